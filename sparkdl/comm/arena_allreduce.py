@@ -13,17 +13,16 @@ hosts also allreduce the i-th slice over the network before the gather stage.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
 from typing import Any
 
 import numpy as np
+from numpy.lib.stride_tricks import as_strided
 
 from sparkdl._typing import Array
 from sparkdl.comm.executor import REDUCERS, compile_schedule, execute_schedule
-from sparkdl.comm.schedules import CollectiveSchedule, chunk_bounds, rabenseifner_schedule, split_range, tree_schedule
+from sparkdl.comm.schedules import CollectiveSchedule, rabenseifner_schedule, split_range, tree_schedule
 from sparkdl.comm.schedules.base import _RankSubsetSchedule
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.arena import (
@@ -48,7 +47,7 @@ __all__ = [
 ]
 
 SHORT_BYTES = 1 << 20  # below this, reducing everything on every rank is cheaper than a second synchronization
-REDUCE_BLOCK_BYTES = 1 << 17  # block size of the reduction, so that the partial sum stays in the cache
+REDUCE_BLOCK_BYTES = 1 << 19  # operands that are reduced at a time, so that the partial sums stay in the cache
 MIN_SLOT_BYTES, MAX_SLOT_BYTES = 1 << 16, 1 << 21
 ARENA_BYTES = 24 << 20  # total size of a host's slots; a typical last-level cache
 
@@ -154,18 +153,21 @@ def _allreduce_small_vector(arena: SharedMemoryArena, vec: Array, op: Op, tag: i
     round_index = arena.round
     arena.round += 1
     arena.wait_for_stage(TAKEN, round_index - SLOTS, tag, vec)
-    slots = [arena.get_staging_buffer(index, round_index, vec.dtype)[: vec.size] for index in range(len(arena.members))]
+    slots = arena.get_staging_buffer(slice(None), round_index, vec.dtype)[:, : vec.size]
     slots[arena.index][:] = vec
     arena.publish_header(round_index, tag, vec)
     arena.mark_stage_done(COPIED, round_index)
     arena.wait_for_stage(COPIED, round_index, tag, vec)
     arena.verify_headers_and_get_vectors(round_index, tag, vec)
-    _reduce_arrays(slots, vec, op)
+    _reduce_rows(slots, vec, op)
     arena.mark_stage_done(TAKEN, round_index)
 
 
 class _PipelinedAllreduce:
-    """One shared-memory allreduce of a long vector, pipelined in copy, reduce and gather stages."""
+    """One shared-memory allreduce of a long vector, pipelined in copy, reduce and gather stages.
+
+    The ranks' data is handled as one matrix, so the number of NumPy calls hardly grows with the number of ranks.
+    """
 
     def __init__(
         self,
@@ -185,7 +187,7 @@ class _PipelinedAllreduce:
         peers = tuple(ranks[arena.index] for ranks in layout.ranks_by_host) if arena.index < self.leaders else ()
         self.between = _RankSubsetSchedule(peers, between) if len(peers) > 1 else None
         self.zero_copy = False  # True if vec itself is in shared memory
-        self.vectors: list[Array | None] = []
+        self.vectors: Array | list[Array | None] | None = None
 
     def run(self) -> None:
         """Allreduce the vector chunk by chunk, overlapping the copy, reduce and gather stages of three chunks."""
@@ -204,27 +206,21 @@ class _PipelinedAllreduce:
             if self.zero_copy:
                 self.arena.wait_for_stage(TAKEN, self.first + rounds - 1, self.tag, self.vec)
 
-    def _iter_rank_slices(self, chunk: int) -> Iterator[tuple[slice, slice]]:
-        """For one chunk of the vector, yield the elements that each rank reduces, as a pair of slices.
-
-        The first slice indexes the shared staging buffer, and the second indexes the whole vector.
-        """
+    def _get_own_slice(self, chunk: int) -> tuple[Array, slice, int]:
+        """Return a chunk of this rank's vector, the part that this rank reduces, and the length of a full part."""
         a, b = self.parts[chunk]
-        bounds = chunk_bounds(b - a, self.leaders) + (b - a,) * (len(self.arena.members) - self.leaders)
-        for c, d in pairwise(bounds):
-            yield slice(c, d), slice(a + c, a + d)
+        length = -(-(b - a) // self.leaders)
+        return self.vec[a:b], slice(self.arena.index * length, (self.arena.index + 1) * length), length
 
-    def _view_rank_chunk_slice(self, local_rank: int, chunk: int, buffer_slice: slice, vector_slice: slice) -> Array:
-        """Return a view of one rank's elements in a chunk of the vector that is being allreduced.
-
-        The view points into that rank's vector if the vector is in shared memory, otherwise into its staging buffer.
-        """
-        vec = self.vectors[local_rank]
-        return (
-            self.arena.get_staging_buffer(local_rank, self.first + chunk, self.vec.dtype)[buffer_slice]
-            if vec is None
-            else vec[vector_slice]
-        )
+    def _get_rows(self, chunk: int) -> Array:
+        """Return a chunk of all ranks' vectors, one per row: from the vectors if they are shared, or else as staged."""
+        a, b = self.parts[chunk]
+        if isinstance(self.vectors, np.ndarray):
+            return self.vectors[:, a:b]
+        staged = self.arena.get_staging_buffer(slice(None), self.first + chunk, self.vec.dtype)[:, : b - a]
+        if self.vectors is None:
+            return staged
+        return np.stack([row if vec is None else vec[a:b] for row, vec in zip(staged, self.vectors, strict=True)])
 
     def _copy_to_shared_memory(self, chunk: int) -> None:
         arena, round_index = self.arena, self.first + chunk
@@ -232,10 +228,13 @@ class _PipelinedAllreduce:
         if chunk == 0:
             self.zero_copy = arena.publish_header(round_index, self.tag, self.vec)
         if not self.zero_copy:
-            own = arena.get_staging_buffer(arena.index, round_index, self.vec.dtype)
-            for index, (buffer_slice, vector_slice) in enumerate(self._iter_rank_slices(chunk)):
-                if index != arena.index:
-                    own[buffer_slice] = self.vec[vector_slice]
+            values, own, _ = self._get_own_slice(chunk)
+            staged = arena.get_staging_buffer(arena.index, round_index, self.vec.dtype)[: values.size]
+            if len(arena.members) > 2:
+                staged[:] = values
+            else:  # a pair reads its own half directly from the vector
+                staged[: own.start] = values[: own.start]
+                staged[own.stop :] = values[own.stop :]
         arena.mark_stage_done(COPIED, round_index)
 
     def _wait_for_copies(self, chunk: int) -> None:
@@ -251,23 +250,32 @@ class _PipelinedAllreduce:
     def _reduce_local_slice(self, chunk: int) -> None:
         self._wait_for_copies(chunk)
         arena = self.arena
-        buffer_slice, vector_slice = list(self._iter_rank_slices(chunk))[arena.index]
-        operands = [
-            self._view_rank_chunk_slice(index, chunk, buffer_slice, vector_slice) for index in range(len(arena.members))
-        ]
-        operands[arena.index] = own = self.vec[vector_slice]
-        _reduce_arrays(operands, own, self.op)
-        self._reduce_between_hosts(own)
+        values, own, _ = self._get_own_slice(chunk)
+        rows = self._get_rows(chunk)[:, own]
+        if len(rows) > 2:
+            _reduce_rows(rows, values[own], self.op)
+        else:
+            first, second = (values[own] if index == arena.index else row for index, row in enumerate(rows))
+            with np.errstate(over="ignore", invalid="ignore"):
+                REDUCERS[self.op](first, second, out=values[own])
+        self._reduce_between_hosts(values[own])
         if not self.zero_copy:
-            self._view_rank_chunk_slice(arena.index, chunk, buffer_slice, vector_slice)[:] = own
+            arena.get_staging_buffer(arena.index, self.first + chunk, values.dtype)[: values.size][own] = values[own]
         arena.mark_stage_done(REDUCED, self.first + chunk)
 
     def _gather_reduced_slices(self, chunk: int) -> None:
         arena, round_index = self.arena, self.first + chunk
         arena.wait_for_stage(REDUCED, round_index, self.tag, self.vec)
-        for index, (buffer_slice, vector_slice) in enumerate(self._iter_rank_slices(chunk)):
-            if index != arena.index:
-                self.vec[vector_slice] = self._view_rank_chunk_slice(index, chunk, buffer_slice, vector_slice)
+        values, _, length = self._get_own_slice(chunk)
+        rows = self._get_rows(chunk)
+        full = values.size // length  # parts; a shorter one may follow
+        # Part i is in row i, so the full parts lie on a diagonal.
+        sources = as_strided(rows, (full, length), (rows.strides[0] + length * rows.itemsize, rows.itemsize))
+        targets = values[: full * length].reshape(full, length)
+        targets[: arena.index] = sources[: arena.index]
+        targets[arena.index + 1 :] = sources[arena.index + 1 :]
+        if full * length < values.size and full != arena.index:
+            values[full * length :] = rows[full, full * length :]
         arena.mark_stage_done(TAKEN, round_index)
 
     def _reduce_between_hosts(self, local_slice: Array) -> None:
@@ -278,43 +286,20 @@ class _PipelinedAllreduce:
             execute_schedule(self.t, program, local_slice, self.op, self.tag)
 
 
-def _reduce_arrays(operands: list[Array], out: Array, op: Op) -> None:
-    """Reduce two or more arrays into `out`, which may be one of them. float16 is summed in float32."""
+def _reduce_rows(rows: Array, out: Array, op: Op) -> None:
+    """Reduce the rows of a matrix along a balanced binary tree into `out`, which may be one of them.
+
+    The first rows are reduced in pairs until a power of two remains. float16 is summed in float32.
+    """
     wide = np.dtype(np.float32) if op == "sum" and out.dtype == np.float16 else out.dtype
     reduce_fn = partial(REDUCERS[op], dtype=wide)
-    step = REDUCE_BLOCK_BYTES // wide.itemsize
+    paired = 2 * (len(rows) - (1 << (len(rows).bit_length() - 1)))
+    step = REDUCE_BLOCK_BYTES // (len(rows) * wide.itemsize)
     with np.errstate(over="ignore", invalid="ignore"):
-        if wide == out.dtype and len(operands) == 2:
-            reduce_fn(*operands, out=out)
-            return
-        leaves = _build_reduction_tree_leaves(len(operands))
-        buffers = [np.empty(min(step, out.size), wide) for _ in range(len(leaves).bit_length())]
-        for block in (slice(a, a + step) for a in range(0, out.size, step)):
-            parts = [buffer[: out[block].size] for buffer in buffers]
-            out[block] = _reduce_tree([o[block] for o in operands], leaves, parts, reduce_fn)
-
-
-def _build_reduction_tree_leaves(size: int) -> list[tuple[int, ...]]:
-    """Group the ranks into the leaves of a balanced binary reduction tree.
-
-    The lowest ranks form pairs and the rest stay single, so that the number of leaves is a power of two.
-    """
-    pairs = size - (1 << (size.bit_length() - 1))
-    return [(2 * i, 2 * i + 1) for i in range(pairs)] + [(i,) for i in range(2 * pairs, size)]
-
-
-def _reduce_tree(operands: list[Array], leaves: list[tuple[int, ...]], scratch: list[Array], reduce_fn: Any) -> Array:
-    """Reduce the ranks' arrays in the order of a balanced binary tree, and return the result.
-
-    Each entry of `leaves` holds one or two indices into `operands`. `scratch` holds buffers for partial results.
-    """
-    if len(leaves) > 1:
-        half = len(leaves) // 2
-        left = _reduce_tree(operands, leaves[:half], scratch, reduce_fn)
-        reduce_fn(left, _reduce_tree(operands, leaves[half:], scratch[1:], reduce_fn), out=scratch[0])
-        return scratch[0]
-    (leaf,) = leaves
-    if len(leaf) == 1:
-        return operands[leaf[0]]
-    reduce_fn(operands[leaf[0]], operands[leaf[1]], out=scratch[0])
-    return scratch[0]
+        for start in range(0, out.size, step):
+            level = rows[:, start : start + step]
+            if paired:
+                level = np.concatenate((reduce_fn(level[:paired:2], level[1:paired:2]), level[paired:]), dtype=wide)
+            while len(level) > 2:
+                level = reduce_fn(level[::2], level[1::2])
+            reduce_fn(level[0], level[1], out=out[start : start + step])

@@ -21,7 +21,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport._futex import sleep_while_equal, wake_all
 from sparkdl.comm.transport.channel import UnexpectedMessage
-from sparkdl.comm.transport.errors import CommError
+from sparkdl.comm.transport.errors import NO_DATA, CommError
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 
 __all__ = [
@@ -148,8 +148,9 @@ class SharedMemoryArena:
         self._complete = complete
         self._mismatch = mismatch
         self._memory: mmap.mmap | None = None
-        self._slots: list[list[Array]] = []
-        self._vectors: list[list[Array]] = []
+        self._slots: Array = NO_DATA  # (members, SLOTS, slot_bytes)
+        self._headers: Array = NO_DATA  # (members, SLOTS, bytes of a header and a location)
+        self._vectors: list[Array] = []  # each (members, bytes)
         self._fence = threading.Lock()  # taking it is an atomic exchange: no load moves ahead of an earlier store
 
     def attach_memory(self, memory: mmap.mmap | None, slot_bytes: int) -> None:
@@ -163,19 +164,19 @@ class SharedMemoryArena:
         self.words = memoryview(memory)[:base].cast("Q")
         whole = np.frombuffer(memory, np.uint8)
         self.address = whole.ctypes.data
-        starts = [base + i * (slot_bytes + _PAGE) + _SHIFT for i in range(size * SLOTS)]
-        views = [whole[start : start + slot_bytes] for start in starts]
-        self._slots = [views[i : i + SLOTS] for i in range(0, size * SLOTS, SLOTS)]
+        self._slots = whole[base:].reshape(size, SLOTS, slot_bytes + _PAGE)[..., _SHIFT : _SHIFT + slot_bytes]
+        lines = whole[: size * _LINES * _LINE].reshape(size, _LINES, _LINE)
+        self._headers = lines[:, _HEADERS:, : HEADER_BYTES + _LOCATION.size]
 
     def register_shared_vectors(self, memory: mmap.mmap, nbytes: int) -> Array:
         """Register a shared-memory region that holds one vector per rank, and return this rank's vector as bytes.
 
         The region must have the size that `compute_shared_vectors_bytes` returns.
         """
-        whole, stride = np.frombuffer(memory, np.uint8), _round_to_pages(nbytes)
-        starts = range(_PAGE, _PAGE + len(self.members) * stride, stride)
-        self._vectors.append([whole[start : start + nbytes] for start in starts])
-        return self._vectors[-1][self.index]
+        vectors = np.frombuffer(memory, np.uint8, offset=_PAGE).reshape(len(self.members), -1)[:, :nbytes]
+        self._vectors.append(vectors)
+        own: Array = vectors[self.index]
+        return own
 
     def locate_shared_vector(self, vec: Array) -> tuple[int, int]:
         """Locate an array in shared memory. Return (allocation index, byte offset), or (-1, 0) if not shared."""
@@ -190,12 +191,13 @@ class SharedMemoryArena:
         """Return the position in shared memory of each rank's progress counter for an allreduce stage."""
         return range(stage * _STEP, len(self.members) * _LINES * _STEP, _LINES * _STEP)
 
-    def get_staging_buffer(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
+    def get_staging_buffer(self, index: int | slice, number: int, dtype: np.dtype[Any]) -> Array:
         """Return the shared-memory staging buffer that a rank uses in a given allreduce round.
 
-        `index` is the rank's position among those that share the memory, and `number` identifies the round.
+        `index` is the rank's position among those that share the memory, or a slice for a matrix with a row per rank.
+        `number` identifies the round.
         """
-        return self._slots[index][number % SLOTS].view(dtype)
+        return self._slots[index, number % SLOTS].view(dtype)
 
     def wait_for_stage(self, stage: int, number: int, tag: int, vec: Array) -> None:
         """Block until all ranks that share this memory have finished the given stage of an allreduce round.
@@ -226,26 +228,28 @@ class SharedMemoryArena:
         self.begun = Header.from_array(number, tag, vec)
         location = self.locate_shared_vector(vec)
         record = self.begun.pack() + _LOCATION.pack(*location)
-        at = self._get_header_offset(self.index, number)
-        self._get_control_byte_view()[at : at + len(record)] = record
+        self._headers[self.index, number % SLOTS].data[:] = record
         return location[0] >= 0
 
-    def verify_headers_and_get_vectors(self, number: int, tag: int, vec: Array) -> list[Array | None]:
+    def verify_headers_and_get_vectors(self, number: int, tag: int, vec: Array) -> Array | list[Array | None] | None:
         """Check that all ranks sharing this memory called allreduce with the same tag, dtype and length.
 
-        Return a list of the ranks' vectors, with None for each vector that is not in shared memory. Raise
-        MessageMismatch if the calls differ. Call this after the copy stage of the first round, which is round `number`.
+        Return the ranks' vectors as a matrix if all are the same part of one shared allocation, and None if none is in
+        shared memory. Otherwise return a list, with None for each private vector. Raise MessageMismatch if the calls
+        differ. Call this after the copy stage of the first round, which is round `number`.
         """
-        expected, lines = self.begun.pack(), self._get_control_byte_view()
+        records = self._headers[:, number % SLOTS]
+        own = records[self.index].tobytes()
+        if records.tobytes() == own * len(records):
+            return self._view_vectors(own, vec)
         vectors: list[Array | None] = []
         for index, peer in enumerate(self.peers):
-            at = self._get_header_offset(index, number)
-            header = bytes(lines[at : at + HEADER_BYTES])
-            if header != expected:
-                raise self._mismatch(peer, self.begun, UnexpectedMessage.from_header_bytes(header), tag, vec)
-            vector, start = _LOCATION.unpack_from(lines, at + HEADER_BYTES)
-            readable = None if vector < 0 else self._vectors[vector][index][start : start + vec.nbytes]
-            vectors.append(None if readable is None else readable.view(vec.dtype))
+            record = records[index].tobytes()
+            if record[:HEADER_BYTES] != own[:HEADER_BYTES]:
+                received = UnexpectedMessage.from_header_bytes(record[:HEADER_BYTES])
+                raise self._mismatch(peer, self.begun, received, tag, vec)
+            matrix = self._view_vectors(record, vec)
+            vectors.append(None if matrix is None else matrix[index])
         return vectors
 
     def mark_blocked_in_collective(self) -> None:
@@ -263,14 +267,13 @@ class SharedMemoryArena:
         """Unmap the shared memory that this rank uses for collectives."""
         if self._memory is not None:
             self.words.release()
-            self._slots, self._vectors = [], []
+            self._slots = self._headers = NO_DATA
+            self._vectors = []
             with suppress(BufferError):  # a view in a traceback keeps the mapping alive until it is freed
                 self._memory.close()
             self._memory, self.words = None, memoryview(b"")
 
-    def _get_control_byte_view(self) -> memoryview:
-        return self.words.cast("B")
-
-    @staticmethod
-    def _get_header_offset(local_rank: int, round_number: int) -> int:
-        return (local_rank * _LINES + _HEADERS + round_number % SLOTS) * _LINE
+    def _view_vectors(self, record: bytes, like: Array) -> Array | None:
+        """Return all ranks' vectors at the location in a header record, or None if that is private memory."""
+        number, start = _LOCATION.unpack_from(record, HEADER_BYTES)
+        return None if number < 0 else self._vectors[number][:, start : start + like.nbytes].view(like.dtype)
