@@ -14,7 +14,7 @@ from typing import Any
 from sparkdl.comm.transport.mesh import FullMeshTransport
 from sparkdl.train.step.gradient import ShardWorker
 
-__all__ = ["Paced", "paced", "sent_bytes"]
+__all__ = ["Paced", "paced", "sent_bytes", "slow_down"]
 
 
 @dataclass(frozen=True)
@@ -34,14 +34,14 @@ class Paced:
         if self.enter is not None:
             self.enter(rank)
         begin = _count_into(Path(self.folder) / str(rank))
-        ShardWorker.gradient = _slowed(ShardWorker.gradient, self.pace_s[rank], begin)
+        ShardWorker.gradient = slow_down(ShardWorker.gradient, self.pace_s[rank], begin)
 
 
 @contextmanager
 def paced(seconds: float) -> Iterator[None]:
     """Pad the gradient computations of this process's threads to a fixed duration."""
     plain = ShardWorker.gradient
-    ShardWorker.gradient = _slowed(plain, seconds)
+    ShardWorker.gradient = slow_down(plain, seconds)
     try:
         yield
     finally:
@@ -54,7 +54,8 @@ def sent_bytes(folder: str) -> float | None:
     return sum(counts) / len(counts) if counts else None
 
 
-def _slowed(gradient: Any, seconds: float, begin: Callable[[], None] | None = None) -> Any:
+def slow_down(gradient: Any, seconds: float, begin: Callable[[], None] | None = None) -> Any:
+    """Wrap `ShardWorker.gradient` so that it takes at least `seconds`. `begin` is called before its first call."""
     spent = [0.0]  # duration of the last pass without padding
     begun = [] if begin is None else [begin]
 

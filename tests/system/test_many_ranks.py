@@ -21,6 +21,7 @@ import numpy as np
 
 from sparkdl import DataSpec, Training, fit, nn
 from sparkdl.backends import ProcessBackend
+from sparkdl.comm import AllReducer
 from sparkdl.errors import SparkdlError
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce
@@ -57,13 +58,15 @@ def prepare(rank):
         resource.setrlimit(resource.RLIMIT_NOFILE, (32, 32))
     if FAULT == "opening the shard" and rank == 1:
         ShardWorker.gradient = use_up_descriptors_before(ShardWorker.gradient)
+    if FAULT == "accepting a peer" and rank == 0:
+        AllReducer.allreduce = use_up_descriptors_before(AllReducer.allreduce)
 
 
 def train(ranks, backend, *callbacks):
     net = nn.Sequential((nn.Dense(16), nn.BatchNorm(), nn.ReLU(), nn.Dense(3)))
     spec = DataSpec(features=("features",), label="label", valid_fraction=0.2)
     training = Training(epochs=2, batch_size=256, dtype="float64")
-    strategy = AllReduce(sync_batch_norm=True)
+    strategy = AllReduce("star" if FAULT == "accepting a peer" else "auto", sync_batch_norm=True)
     return fit(blobs(640), net, spec, optimizer=SGD(0.1), training=training, strategy=strategy, workers=ranks,
         backend=backend, callbacks=callbacks)
 
@@ -107,6 +110,7 @@ def test_64_ranks_train_with_256_descriptors_and_few_connections(tmp_path: Path)
         (100, "", r"The driver of 100 workers needs 3\d\d file descriptors.* is 256"),
         (3, "rank limit", r"Rank 1 of 3, .* needs \d+ file descriptors.* is 32"),
         (3, "opening the shard", "ran out of file descriptors .* is 256"),
+        (6, "accepting a peer", "ran out of file descriptors .* is 256"),
     ],
 )
 def test_lack_of_descriptors_is_a_permanent_error_with_a_fix(
