@@ -23,6 +23,7 @@ from sparkdl.data.spark._location import locate
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.hadoop_fs import to_spark_url
+from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError
 from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
 from sparkdl.lake._output.tables import TableOutput, find_table_output
@@ -187,7 +188,9 @@ def _create_dataframe_writer(
     rows = scored.select(
         *(_convert_column_for_output(scored.schema[n], is_csv, escape and n not in output.partition_by) for n in names)
     )
-    rows = rows.coalesce(1) if output.single_file else rows
+    if output.single_file:  # a shuffle, because coalescing would leave all scoring to the writing task
+        numbered = rows.select("*", F.monotonically_increasing_id().alias(POSITION))
+        rows = numbered.repartition(1).sortWithinPartitions(POSITION).drop(POSITION)
     return rows.write.format(output.format).options(**options).partitionBy(*output.partition_by)
 
 

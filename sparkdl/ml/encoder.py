@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import posixpath
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from sparkdl.api.inference.arrow_function import create_udf
 from sparkdl.api.inference.spark import is_case_sensitive, match_column_name_case
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spark._parallelism import split_for_scoring
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
@@ -133,6 +135,7 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
             )
         encode = create_udf(partial(_encode_batches, broadcast_cached(spark, encoder)), T.ArrayType(T.FloatType()))
         size = {"ml_attr": {"num_attrs": encoder.dim}}  # spares later stages a job to find the vector size
+        dataset = split_for_scoring(dataset, [source], math.inf)
         return dataset.select("*", array_to_vector(encode(quote_column(source))).alias(output, metadata=size))
 
 

@@ -31,6 +31,7 @@ from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import SparkdlError
 from sparkdl.strategies import STRATEGIES, AllReduce, ParameterServer
 from sparkdl.train import Callback
+from tests.support.large_statistics import check_statistics_are_merged_on_the_executors
 from tests.support.waits import BusySlots
 
 DIGITS = Path(__file__).resolve().parents[2] / "data" / "digits"
@@ -153,6 +154,7 @@ def main(folder: Path, master: str = "local[2]") -> None:
     results["callback"] = message_of(lambda: train(train_df, callbacks=[Fails()]))
     results["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
     results["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
+    check_statistics_are_merged_on_the_executors(spark)
     results["regroup"] = regroup(spark, folder)
     with BusySlots(spark, "count the task slots") as busy:
         busy.hold(2)

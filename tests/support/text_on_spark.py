@@ -3,6 +3,7 @@
 import numpy as np
 import pandas as pd
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl.data import Text
@@ -21,6 +22,8 @@ def check_spark_matches_threads(spark):
     remote, local = (sparkdl.fit(data, "mlp", spec, training={"epochs": 1}, workers=2) for data in (df, rows))
     assert remote.data.preprocess.column_kinds["text"] == Text()
     assert remote.data.checksum == local.data.checksum
+    tasks = remote.transform(df).select(F.spark_partition_id()).collect()
+    assert set(tasks) == {(0,), (1,)}  # from one file
     scored = remote.transform(df, output_types="plain").select("probability").collect()
     np.testing.assert_allclose([p for (p,) in scored], local.predict(rows), atol=1e-3)
 

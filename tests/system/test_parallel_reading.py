@@ -1,7 +1,9 @@
-"""How many tasks read a DataFrame, and the regrouping of their shards."""
+"""How many tasks read a DataFrame, and the regrouping and statistics of their shards."""
 
 from __future__ import annotations
 
+import gzip
+import math
 import os
 from dataclasses import replace
 
@@ -9,15 +11,22 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from pyspark.sql import functions as F
 
-from sparkdl.data import DataSpec, Placement, write_local_shards
-from sparkdl.data.spark._parallelism import count_reading_tasks
+import sparkdl
+from sparkdl.cli.predicting import PredictionOutputOptions, write_predictions
+from sparkdl.data import DataSpec, Placement, Text, write_local_shards
+from sparkdl.data.spark._parallelism import count_reading_tasks, distribute_rows, distribute_scan, split_for_scoring
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.materialize import write_shards
-from sparkdl.errors import TrainingError
+from sparkdl.data.spark.parquet_scan import try_build_pyarrow_scan
+from sparkdl.errors import DataError, TrainingError
+from tests.support.large_statistics import check_statistics_are_merged_on_the_executors
+from tests.support.pretrained import GOLDEN, make_images
 from tests.support.spark_processes import ROOT
 
 SPEC = DataSpec(("x", "name"), "y", valid_fraction=0.2)
+ENCODED = replace(SPEC, columns={"name": Text(GOLDEN / "bert")})
 
 
 def table(rows=600):
@@ -53,7 +62,7 @@ def test_the_plan_decides_the_reading_tasks_without_a_job(spark):
     assert 1 < count_reading_tasks(numbers(spark, 3 * 10**6), SPEC, 32) < 32
     assert count_reading_tasks(numbers(spark, 10**9), SPEC, 32) == 32
     assert count_reading_tasks(small, DataSpec("x", "y", image="encoded"), 32) == 32
-    assert count_reading_tasks(small, replace(SPEC, columns={"name": {"kind": "text", "encoder": "e"}}), 32) == 32
+    assert count_reading_tasks(small, ENCODED, 32) == 32
     assert count_reading_tasks(small.mapInArrow(lambda batches: batches, small.schema), SPEC, 32) == 32
     assert count_jobs(spark) == before
 
@@ -87,8 +96,8 @@ def test_regrouping_needs_neither_the_source_nor_the_old_shards(spark, tmp_path,
 def test_regrouped_shards_are_rebuilt_from_the_source_unless_it_has_changed(spark, tmp_path):
     source = tmp_path / "rows.parquet"
     pq.write_table(table(), source)
-    with write_shards(spark.read.parquet(str(source)), SPEC, 1) as first:
-        regrouped = first.reshard(Placement.from_rank_count(2))
+    with write_shards(spark.read.parquet(str(source)), SPEC, 2) as first:
+        regrouped = first.reshard(Placement.from_rank_count(1))
     with regrouped:
         expected = summarize(regrouped)
         regrouped.kept.rdd.cleanShuffleDependencies(blocking=True)  # as if all executors were lost
@@ -97,4 +106,74 @@ def test_regrouped_shards_are_rebuilt_from_the_source_unless_it_has_changed(spar
         pq.write_table(table(500), source)
         regrouped.kept.rdd.cleanShuffleDependencies(blocking=True)
         with pytest.raises(TrainingError, match="changed"):
-            regrouped.reshard(Placement.from_rank_count(1))
+            regrouped.reshard(Placement.from_rank_count(2))
+
+
+def count_rows_per_partition(df):
+    return [
+        rows for _, rows in sorted(df.select(F.spark_partition_id().alias("task")).groupBy("task").count().collect())
+    ]
+
+
+@pytest.mark.versions
+def test_one_input_file_is_split_for_an_encoder_and_small_inputs_are_gathered(spark, tmp_path):
+    pq.write_table(table(), tmp_path / "rows.parquet")
+    df = spark.read.parquet(str(tmp_path / "rows.parquet"))
+    scan = try_build_pyarrow_scan(df, SPEC.required_columns)
+    assert len(distribute_scan(df, SPEC, scan).partitions) == 1
+    split = distribute_scan(df, ENCODED, scan)
+    parts = [pa.Table.from_batches(split.read([pa.record_batch({"id": [task]})])) for task in range(2)]
+    assert [part.num_rows for part in parts] == [300, 300]
+    assert pa.concat_tables(parts).select(["x", "name", "y"]) == table()
+    assert len(count_rows_per_partition(distribute_rows(df.where("y >= 0"), ENCODED)[0])) == 2
+    small = numbers(spark, 100, 8)
+    for gathered in (small, small.repartition(8), small.join(spark.range(2).toDF("y"), "y")):
+        assert count_reading_tasks(gathered, SPEC, 8) == 1
+        assert count_rows_per_partition(distribute_rows(gathered, SPEC)[0]) == [100]
+
+
+@pytest.mark.parametrize("reader", ["pyarrow", "spark"])
+def test_errors_name_the_position_of_a_row_before_it_was_moved(spark, tmp_path, reader):
+    images = [b"not an image" if row == 7 else make_images()[0] for row in range(9)]
+    pq.write_table(pa.table({"x": images, "y": [0] * 9}), tmp_path / "rows.parquet")
+    df = spark.read.parquet(str(tmp_path / "rows.parquet"))
+    spec = DataSpec("x", "y", image="encoded")
+    with pytest.raises(DataError, match="partition 0, row 7,"):
+        write_shards(df if reader == "pyarrow" else df.where("y >= 0"), spec, 1)
+
+
+@pytest.mark.versions
+def test_scoring_one_file_uses_every_slot_and_keeps_the_order(spark, tmp_path):
+    model = sparkdl.fit(table(40), "mlp", ENCODED, training={"epochs": 1}, workers=1)
+    lines = "".join(f"{row},name {row % 5}\n" for row in range(200))
+    (tmp_path / "rows.csv.gz").write_bytes(gzip.compress(f"x,name\n{lines}".encode()))
+    df = read_files(spark, tmp_path / "rows.csv.gz", info=model.data)
+    before = count_jobs(spark)
+    scored = model.transform(df, probability="").withColumn("task", F.spark_partition_id())
+    assert count_jobs(spark) == before
+    write_predictions(scored, df.columns, PredictionOutputOptions(str(tmp_path / "out.parquet"), single_file=True))
+    written = pq.read_table(tmp_path / "out.parquet")
+    assert written.column_names == ["x", "name", "prediction", "task"]
+    assert written["x"].to_pylist() == list(range(200))
+    assert set(written["task"].to_pylist()) == {0, 1}
+
+
+@pytest.mark.versions
+def test_scoring_splits_only_what_pays_and_can_be_read_twice(spark):
+    one = numbers(spark, 1000, 1)
+    assert split_for_scoring(one, ["x"], 1e9) is not one
+    assert split_for_scoring(one, ["x"], 1e4) is one
+    for df in (
+        numbers(spark, 1000, 2),
+        one.repartition(1),
+        one.withColumn("z", F.udf(lambda x: x)("x")),
+        one.observe("rows", F.count("*")),
+        one.localCheckpoint(eager=False),
+        spark.readStream.format("rate").load().toDF("time", "x"),
+    ):
+        assert split_for_scoring(df, ["x"], math.inf) is df
+
+
+@pytest.mark.versions
+def test_large_statistics_are_merged_on_the_executors(spark):
+    check_statistics_are_merged_on_the_executors(spark)

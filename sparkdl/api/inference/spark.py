@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -21,6 +22,7 @@ from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spark._parallelism import has_expensive_rows, split_for_scoring
 from sparkdl.data.spark.columns import Groups, combine_columns_into_arrays, quote_column, split_arrays_into_columns
 from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
 from sparkdl.data.spark.vector_metadata import check_ml_attributes
@@ -65,6 +67,8 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     )
     if not outputs:
         return df
+    cost = math.inf if has_expensive_rows(spec) else scorer.model.net.estimate_cost(scorer.model.in_shape).work
+    df = split_for_scoring(df, list(sources.values()), cost, spec.shape)
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
     score = create_scoring_udf(df.sparkSession, scorer, to_batch)
     # Spark pushes a filter on a plain column below it, which would run the model twice. It keeps such a filter above

@@ -53,8 +53,11 @@ def sum_over_data_shards(
     info, spec = scorer.data, scorer.data.evaluation_spec
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import rename_inputs_to_training_names
+        from sparkdl.data.spark._parallelism import count_evaluation_tasks
 
         data = rename_inputs_to_training_names(data, info, spec.required_columns)
+        row_operations = scorer.model.net.estimate_cost(scorer.model.in_shape).work
+        workers = workers or count_evaluation_tasks(data, spec, row_operations)
     labels = None if info.labels is None else replace(info.labels, grows=True)  # unseen labels get the next indices
     classes = 0 if labels is None else len(labels.classes)
     with (

@@ -53,6 +53,7 @@ __all__ = [
     "FileDataset",
     "cast_batch_to_schema",
     "find_format",
+    "find_row_group_midpoint",
     "open_file_dataset",
     "read_parquet_batches",
     "read_path",
@@ -391,7 +392,7 @@ def read_parquet_batches(
             groups = {
                 i: group
                 for i, group in groups.items()
-                if byte_range[0] <= _find_row_group_midpoint(group) < byte_range[1]
+                if byte_range[0] <= find_row_group_midpoint(group) < byte_range[1]
             }
         row_bytes = max((_estimate_decoded_bytes(g) / g.num_rows for g in groups.values() if g.num_rows), default=1)
         batch_rows = int(max(1, min(rows, BATCH_BYTES / max(1, row_bytes))))
@@ -404,7 +405,7 @@ def _estimate_decoded_bytes(row_group: pq.RowGroupMetaData) -> int:
     return int(max(row_group.total_byte_size, 8 * values))
 
 
-def _find_row_group_midpoint(group: pq.RowGroupMetaData) -> int:
+def find_row_group_midpoint(group: pq.RowGroupMetaData) -> int:
     """Return the byte offset of a row group's midpoint, by which Spark assigns the group to a file split."""
     columns = [group.column(i) for i in range(group.num_columns)]
     starts = (columns[0].data_page_offset, columns[0].dictionary_page_offset)

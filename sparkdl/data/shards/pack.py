@@ -29,7 +29,7 @@ from sparkdl.data.shards.hashing import (
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.stats.invalid_rows import POSITION, InvalidRowCollector
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.records import EncodedCategories, columns_to_structured_array
@@ -216,7 +216,9 @@ class _ShardFormatConverter:
 
         Return the converted rows and a mask that is True for the validation set, or None if no row remains.
         """
-        spec, problems = self.spec, InvalidRowCollector(batch.num_rows, self._partition, self.stats.rows)
+        spec = self.spec
+        positions = batch.column(POSITION).to_numpy() if POSITION in batch.schema.names else None
+        problems = InvalidRowCollector(batch.num_rows, self._partition, self.stats.rows, positions=positions)
         if self.features.kind == "table":
             table = expand_vectors(batch, spec, problems)
             rows, self._categories = columns_to_structured_array(self.features.table, table, spec.missing, problems)

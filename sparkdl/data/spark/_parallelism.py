@@ -1,128 +1,32 @@
-"""Choose how many Spark tasks process a DataFrame.
+"""Choose how many Spark tasks process a DataFrame, and divide its rows among them.
 
-A task starts a Python worker, which costs about a second of CPU time, so it must get at least that much work. The work
-is estimated from the text of the query plan, which classic Spark and Spark Connect both provide without reading rows.
+A task starts a Python worker, which costs about a second of CPU time, so it must get at least that much work. A small
+input is gathered into few tasks, and a large or expensive one is split even if it is one file.
 """
 
 from __future__ import annotations
 
 import math
 import re
-import threading
-import uuid
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from functools import cached_property
-from typing import Any
-from weakref import WeakKeyDictionary
+from collections.abc import Sequence
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql import types as T
 
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.session import add_job_tag, is_connect_session, use_driver_python
+from sparkdl._typing import Shape
+from sparkdl.data.spark._input_plan import LISTED_BYTES, ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
+from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, quote_column
+from sparkdl.data.spark.errors import SPARK_ERRORS
+from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, count_rows_per_partition
+from sparkdl.data.spark.session import get_default_parallelism, is_connect_session
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.data.tabular.column_types import PretrainedKind
 
-TASK_FILE_BYTES = 4 << 20  # of input files per task. Spark does not split files below this size either.
-TASK_ROW_BYTES = 16 << 20  # of uncompressed rows per task
-TASK_FILES = 100  # small files per task
-LISTED_BYTES = 32 << 30  # the files of larger inputs are not listed
-STRING_BYTES = 32  # assumed size of a string
-NESTED_BYTES = 1024  # assumed size of an array, vector or binary value
-UNKNOWN_BYTES = 1 << 60  # Spark reports an unknown size as 8 EiB
 PROBE_SLOTS = 3  # with fewer slots, a probe costs as much as the workers that it could save
-PROBE_S = 10.0  # an input that takes longer to probe is not small
-TEXT_PARSER = "sparkdl_parse_text"  # name of the CSV and JSON parser in query plans
-
-UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
-NODE = re.compile(r"^([ :+|-]*)\w.*Statistics\(sizeInBytes=([\d.E+]+) (\w+)(?:, rowCount=([\d.E+]+))?", re.M)
-# Operators that run the user's code on whole partitions or groups, so that neither its cost nor its output is known.
-TABLE_FUNCTION = re.compile(
-    rf"(MapInArrow|MapInPandas) (?!{TEXT_PARSER})|FlatMap\w*Groups|MapPartitions|MapGroups|UDTF"
-)
-ROW_MULTIPLIER = re.compile(r"Join\b|\bCartesianProduct\b|\bGenerate\b|\bExpand\b|\bUnionLoop\b")
-
-_row_limits: WeakKeyDictionary[DataFrame, int] = WeakKeyDictionary()  # bounds on row counts that probes have found
-
-
-@dataclass(frozen=True)
-class InputPlan:
-    """What Spark's query plan tells about the columns that `spec` reads from `df`."""
-
-    df: DataFrame
-    spec: DataSpec
-    columns: Sequence[str]
-
-    @cached_property
-    def text(self) -> str:
-        """The optimized logical plan with size estimates, or "" if Spark cannot explain the query."""
-        try:
-            explained = explain(self._selected)
-        except SPARK_ERRORS:  # the job that reads the rows reports an invalid query
-            return ""
-        return explained.partition("== Physical Plan ==")[0]
-
-    @cached_property
-    def sources(self) -> list[tuple[float, float]]:
-        """The bytes and rows of each leaf of the plan. The rows are 0 if unknown, and the bytes infinite."""
-        nodes = NODE.findall(self.text)
-        depths = [len(node[0]) for node in nodes]
-        leaves = [node for node, below in zip(nodes, [*depths[1:], 0], strict=False) if below <= len(node[0])]
-        sizes = [(float(size) * 1024 ** UNITS.index(unit), float(rows or 0)) for _, size, unit, rows in leaves]
-        return [(size if size < UNKNOWN_BYTES else math.inf, rows) for size, rows in sizes] or [(math.inf, 0)]
-
-    @property
-    def source_bytes(self) -> float:
-        """The total size of the sources, which is infinite if one is unknown."""
-        return sum(size for size, _ in self.sources)
-
-    @cached_property
-    def files(self) -> list[str]:
-        """The input files. Those of a large table are left out, because listing them can take minutes."""
-        with suppress(*SPARK_ERRORS):
-            return self._selected.inputFiles() if self.source_bytes < LISTED_BYTES and "Relation " in self.text else []
-        return []
-
-    @cached_property
-    def _selected(self) -> DataFrame:
-        # A new DataFrame, because Spark keeps the first plan of each, even if the user caches the rows later.
-        return self.df.select(*map(quote_column, self.columns))
-
-    @cached_property
-    def row_bytes(self) -> int:
-        """The assumed size of one uncompressed row."""
-        types = (field.dataType for field in self.df.schema if field.name in self.columns)
-        return max(8 * math.prod(self.spec.shape or ()), sum(map(_guess_value_bytes, types)))
-
-    @property
-    def source_work(self) -> float:
-        """The number of tasks that the sources could keep busy, which is infinite if a size is unknown."""
-        work = sum(max(size / TASK_FILE_BYTES, rows * self.row_bytes / TASK_ROW_BYTES) for size, rows in self.sources)
-        return max(work, len(self.files) / TASK_FILES)
-
-    @property
-    def work(self) -> float:
-        """The number of tasks that the rows could keep busy, which is infinite if their number is unknown."""
-        if self.df in _row_limits:
-            return _row_limits[self.df] * self.row_bytes / TASK_ROW_BYTES
-        return math.inf if TABLE_FUNCTION.search(self.text) or ROW_MULTIPLIER.search(self.text) else self.source_work
-
-    def probe(self) -> None:
-        """If the plan does not bound the rows, run a short job to see whether one task is enough for them."""
-        _row_limits.pop(self.df, None)  # the source may have grown
-        known = sum(size for size, _ in self.sources if size < math.inf)
-        if self.work < math.inf or known > TASK_FILE_BYTES or not self.text or TABLE_FUNCTION.search(self.text):
-            return
-        rows = max(1, TASK_ROW_BYTES // self.row_bytes)
-        use_driver_python(self.df.sparkSession)
-        # Spark reads more partitions only until it has that many rows, and none of them reaches Python.
-        with suppress(*SPARK_ERRORS), _cancel_jobs_after(self.df.sparkSession, PROBE_S):
-            if not self.df.select(F.lit(0)).offset(rows).take(1):
-                _row_limits[self.df] = rows
+SHUFFLE_GAIN = 2  # a shuffle of cheap rows must change the number of tasks by more than this factor
+DECODE_SPEEDUP = 8  # of decoding Parquet over storing cheap rows. More tasks per row group would mostly skip rows.
+TASK_OPERATIONS = 2e10  # of a network, per task
 
 
 def count_reading_tasks(df: DataFrame, spec: DataSpec, slots: int) -> int:
@@ -132,10 +36,18 @@ def count_reading_tasks(df: DataFrame, spec: DataSpec, slots: int) -> int:
     """
     if slots <= 1 or has_expensive_rows(spec):
         return max(1, slots)
-    plan = InputPlan(df, spec, spec.required_columns)
+    plan = InputPlan(df, spec.required_columns, spec.shape)
     if slots >= PROBE_SLOTS:
         plan.probe()
-    return max(1, math.floor(min(plan.work, slots)))
+    return _round_to_tasks(plan.work, slots)
+
+
+def count_evaluation_tasks(df: DataFrame, spec: DataSpec, row_operations: int) -> int:
+    """Return how many tasks pay for reading `df` and running a network with `row_operations` on each row."""
+    slots = _count_slots(df.sparkSession)
+    plan = InputPlan(df, spec.required_columns, spec.shape)
+    tasks = count_reading_tasks(df, spec, slots)
+    return max(tasks, _round_to_tasks(plan.work * _weigh_network(plan, row_operations), slots))
 
 
 def has_expensive_rows(spec: DataSpec) -> bool:
@@ -144,42 +56,93 @@ def has_expensive_rows(spec: DataSpec) -> bool:
     return spec.image != "none" or any(encoders)
 
 
-def explain(df: DataFrame) -> str:
-    """Return what `df.explain("cost")` prints."""
-    frame: Any = df
-    if is_connect_session(df.sparkSession):
-        return str(frame._explain_string(mode="cost"))
-    return str(frame._sc._jvm.PythonSQLUtils.explainString(frame._jdf.queryExecution(), "cost"))
+def distribute_scan(df: DataFrame, spec: DataSpec, scan: PyArrowParquetScan) -> PyArrowParquetScan | ParquetRowRanges:
+    """Divide the direct Parquet scan of `df` among the tasks that pay."""
+    slots = _count_slots(df.sparkSession)
+    plan = InputPlan(df, spec.required_columns, spec.shape)
+    paths = {path for extents in scan.partitions for path, *_ in extents}
+    if not has_expensive_rows(spec) and min(plan.work, len(paths)) >= slots:  # spares reading all footers
+        return scan
+    rows = count_rows_per_partition(scan)
+    filled = max(1, sum(map(bool, rows)))
+    if has_expensive_rows(spec):
+        return ParquetRowRanges.divide(scan, rows, max(slots, filled))
+    work = max(plan.work, sum(rows) * plan.row_bytes / TASK_ROW_BYTES)
+    if min(work, filled) >= slots:
+        return scan
+    return ParquetRowRanges.divide(scan, rows, _round_to_tasks(work, min(slots, DECODE_SPEEDUP * filled)))
 
 
-def _guess_value_bytes(kind: T.DataType) -> int:
-    if isinstance(kind, T.StringType):
-        return STRING_BYTES
-    return NESTED_BYTES if isinstance(kind, T.ArrayType | T.BinaryType | T.StructType | T.UserDefinedType) else 8
-
-
-@contextmanager
-def _cancel_jobs_after(spark: SparkSession, seconds: float) -> Iterator[None]:
-    """Cancel the Spark jobs of the `with` block if it takes longer than `seconds`."""
-    tag = f"sparkdl-{uuid.uuid4().hex}"
-    finished = threading.Event()
-    connect = is_connect_session(spark)
-    cancel = spark.interruptTag if connect else spark.sparkContext.cancelJobsWithTag
-
-    def cancel_when_late() -> None:
-        wait_s = seconds
-        with suppress(*SPARK_ENDED):
-            while not finished.wait(wait_s):
-                cancel(tag)
-                wait_s = 1.0  # the block may have been between two jobs
-
-    if connect:
-        spark.addTag(tag)
+def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableReader]:
+    """Like `prepare_arrow_transfer`, with one partition for each task that pays. The order of the rows may change."""
+    names = spec.required_columns
+    plan = InputPlan(df, names, spec.shape)
+    slots = _count_slots(df.sparkSession)
+    tasks = _round_to_tasks(plan.work, slots)
+    columns = [quote_column(name) for name in names]
+    numbered = df.select(*columns, F.monotonically_increasing_id().alias(POSITION))
+    partitions = plan.partitions
+    if has_expensive_rows(spec):
+        tasks = max(slots, partitions or 0)
+        is_spread = slots * ROW_GROUP_BYTES < plan.source_bytes < math.inf and (partitions or slots) >= slots
+        shuffles = tasks > 1 and not is_spread
+    elif plan.work < slots and (partitions or math.inf) > tasks:
+        if not plan.may_compute_much:  # else coalescing would make that computation serial
+            return prepare_arrow_transfer(numbered.coalesce(tasks), (*names, POSITION))
+        shuffles = (partitions or math.inf) > SHUFFLE_GAIN * tasks
     else:
-        add_job_tag(spark.sparkContext, tag)
-    threading.Thread(target=cancel_when_late, name="sparkdl-probe", daemon=True).start()
+        shuffles = tasks > SHUFFLE_GAIN * (partitions or math.inf)
+    if not shuffles:
+        return prepare_arrow_transfer(df, names)
+    # By content, so that a repeated task sends each row to the same partition even if its input is in another order.
+    moved = numbered.repartition(tasks, *columns).sortWithinPartitions(POSITION)
+    return prepare_arrow_transfer(moved, (*names, POSITION))
+
+
+def split_for_scoring(
+    df: DataFrame, columns: Sequence[str], row_operations: float, shape: Shape | None = None
+) -> DataFrame:
+    """Split `df` into more partitions if scoring them pays. The rows keep their order, and no job runs.
+
+    `row_operations` is the cost of scoring the `columns` of one row. If it is infinite, every slot pays.
+
+    Spark reads the input a second time to find the bounds of the partitions, so streams and queries that run the
+    user's code or shuffle rows are returned as they are.
+    """
+    if df.isStreaming:
+        return df
+    plan = InputPlan(df, columns, shape, pruned=False)
+    # An RDD may be the micro-batch of a stream, so only one that the user has coalesced is read twice.
+    is_candidate = "Repartition " in plan.text or (plan.source_bytes < LISTED_BYTES and "LogicalRDD" not in plan.text)
+    if not (is_candidate and plan.is_repeatable):
+        return df
+    tasks = _count_slots(df.sparkSession)
+    gain = 1
+    if row_operations < math.inf:
+        weight = _weigh_network(plan, row_operations)
+        tasks = _round_to_tasks(plan.work * weight, tasks) if plan.work < math.inf else 1
+        gain = 1 if weight > SHUFFLE_GAIN else SHUFFLE_GAIN
+    if tasks <= gain or tasks <= gain * (plan.partitions or math.inf):
+        return df
+    numbered = df.select("*", F.monotonically_increasing_id().alias(POSITION))
+    return numbered.repartitionByRange(tasks, POSITION).sortWithinPartitions(POSITION).drop(POSITION)
+
+
+def _weigh_network(plan: InputPlan, row_operations: float) -> float:
+    """Return how many times longer scoring a row takes than reading it."""
+    return 1 + TASK_ROW_BYTES / plan.row_bytes * row_operations / TASK_OPERATIONS
+
+
+def _round_to_tasks(work: float, slots: int) -> int:
+    return max(1, math.floor(min(work, slots)))
+
+
+def _count_slots(spark: SparkSession) -> int:
+    """Return Spark's default parallelism without running a job."""
+    if not is_connect_session(spark):
+        return get_default_parallelism(spark)
     try:
-        yield
-    finally:
-        finished.set()
-        (spark.removeTag if connect else spark.sparkContext.removeJobTag)(tag)
+        splits = re.search(r"splits=(\d+)", explain(spark.range(1)))
+    except SPARK_ERRORS:
+        return 1
+    return int(splits[1]) if splits else 1

@@ -39,6 +39,7 @@ from sparkdl.data._tables.scans import (
     sum_file_row_counts,
     to_datetime,
 )
+from sparkdl.data.spark._input_plan import name_reader
 from sparkdl.data.spark._location import locate, to_url
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.hadoop_fs import HadoopFiles
@@ -203,6 +204,9 @@ def scan_files(
     plans = table.plan_scans(files, get_default_parallelism(spark))
     scans = [(scan, sum_file_row_counts(part)) for scan, part in plans]
     run = partial(_run_assigned_scans, name, scans, to_arrow_schema(schema))
+    counts = [rows for _, rows in scans if rows is not None]
+    if len(counts) == len(scans):
+        name_reader(run, sum(counts))
     return spark.range(0, len(scans), 1, max(1, len(scans))).mapInArrow(run, schema)
 
 

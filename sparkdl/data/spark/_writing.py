@@ -25,7 +25,8 @@ from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_row
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.shards.writer import TrainValidWriter
-from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, repartition_by_id
+from sparkdl.data.spark._parallelism import distribute_rows, distribute_scan
+from sparkdl.data.spark.columns import TableReader, repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.handles import (
     HANDLES,
@@ -37,7 +38,7 @@ from sparkdl.data.spark.handles import (
     shard_handle_to_arrow,
     shard_handles_from_arrow,
 )
-from sparkdl.data.spark.parquet_scan import try_build_pyarrow_scan
+from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, try_build_pyarrow_scan
 from sparkdl.data.spark.session import fail_if_no_executors, is_connect_session
 from sparkdl.data.spark.shuffle import repartition_batches, shuffle_batches
 
@@ -73,33 +74,31 @@ class ShardJobs:
         If `allow_direct_read` is true, tasks may read Parquet files with PyArrow, bypassing the JVM.
         """
         spark = self.tables[0].df.sparkSession
-        scans = [
-            try_build_pyarrow_scan(table.df, table.packing.spec.required_columns) if allow_direct_read else None
-            for table in self.tables
-        ]
+        scans = [_plan_direct_read(table) if allow_direct_read else None for table in self.tables]
         if all(scans):
             sources = [
                 partial(self._bind_encoder(i, scan.read, placement), [pa.record_batch({"id": [partition]})])
-                for i, scan in enumerate(filter(None, scans))
+                for i, scan in enumerate(scans)
+                if scan
                 for partition in range(len(scan.partitions))
             ]
             return shuffle_batches(spark.sparkContext, sources, len(placement.parts), "part")
         packed = []
         for i, (table, scan) in enumerate(zip(self.tables, scans, strict=True)):
-            source, read = (
-                scan.build_partition_ids_and_reader(spark)
-                if scan
-                else prepare_arrow_transfer(table.df, table.packing.spec.required_columns)
-            )
+            if scan:
+                source = spark.range(0, len(scan.partitions), 1, len(scan.partitions))
+                read: TableReader = scan.read
+            else:
+                source, read = distribute_rows(table.df, table.packing.spec)
             packed.append(source.mapInArrow(self._bind_encoder(i, read, placement), BLOCKS))
         blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
         return blocks if is_connect_session(spark) else _pin_shuffle(blocks)
 
-    def plan_writing(self, blocks: DataFrame | RDD[pa.RecordBatch], folder: str) -> CachedShardLocations:
+    def plan_writing(self, blocks: DataFrame | RDD[pa.RecordBatch], shards: int, folder: str) -> CachedShardLocations:
         """Build the job that writes each partition of `blocks` as a shard in the executors' scratch `folder`."""
         write = partial(_write_shard, folder, self.packings)
         if isinstance(blocks, DataFrame):
-            return persist_shard_locations(blocks.mapInArrow(write, HANDLES))
+            return persist_shard_locations(blocks.mapInArrow(write, HANDLES), shards=shards)
         return ShardLocationRdd(blocks.mapPartitions(write).mapPartitions(shard_handles_from_arrow))
 
     def plan_regrouping(
@@ -109,10 +108,12 @@ class ShardJobs:
         parts = len(placement.parts)
         regroup = partial(_regroup_shuffled_blocks, placement)
         if not isinstance(blocks, DataFrame):
-            return self.plan_writing(repartition_batches(blocks.mapPartitions(regroup), parts, "part"), folder)
+            return self.plan_writing(repartition_batches(blocks.mapPartitions(regroup), parts, "part"), parts, folder)
         if not isinstance(old, ShardLocationDataFrame):
-            return self.plan_writing(repartition_by_id(blocks.mapInArrow(regroup, BLOCKS), parts, "part"), folder)
-        new = self.plan_writing(self.shuffle_source(placement, allow_direct_read=False), folder)
+            return self.plan_writing(
+                repartition_by_id(blocks.mapInArrow(regroup, BLOCKS), parts, "part"), parts, folder
+            )
+        new = self.plan_writing(self.shuffle_source(placement, allow_direct_read=False), parts, folder)
         assert isinstance(new, ShardLocationDataFrame)
         with suppress(*SPARK_ERRORS):  # `new` then reads the source, which also reports any lasting failure
             copied = old.frame.mapInArrow(partial(_regroup_shard_files, placement), BLOCKS)
@@ -130,6 +131,11 @@ def resolve_scratch_folder(folder: str) -> str:
     """Return the path of `folder` in this executor's scratch space, which Spark clears when the executor exits."""
     spark_dirs = os.environ.get("SPARK_LOCAL_DIRS", "")
     return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
+
+
+def _plan_direct_read(table: InputTable) -> PyArrowParquetScan | ParquetRowRanges | None:
+    scan = try_build_pyarrow_scan(table.df, table.packing.spec.required_columns)
+    return None if scan is None else distribute_scan(table.df, table.packing.spec, scan)
 
 
 def _pin_shuffle(df: DataFrame) -> DataFrame:

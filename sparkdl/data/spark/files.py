@@ -51,8 +51,8 @@ from sparkdl.data.io.text_table import (
     merge_type_candidates,
 )
 from sparkdl.data.spark._file_options import check_file_options
+from sparkdl.data.spark._input_plan import InputPlan, name_reader
 from sparkdl.data.spark._location import find_catalog_table, is_in_catalog_namespace, locate
-from sparkdl.data.spark._parallelism import TEXT_PARSER
 from sparkdl.data.spark._tables import get_provider, read_catalog_table, read_table
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
@@ -266,9 +266,11 @@ def _parse_csv_or_json_lines(
     if skipped := accompanying + [uri.rpartition("/")[2] for uri in backup_uris]:
         lines = lines.where(~F.substring_index("uri", "/", -1).isin(skipped))
     uris: dict[str, str] = {}
+    is_small = len(file_uris) > 1 and InputPlan(source, [LINE]).work < 2  # Spark would start a task per file
 
     def scan_column_formats(layouts: Mapping[str, TextFileLayout] | None) -> Iterator[SchemaScanResult]:
         selected = lines.where("split < 2") if layouts is None else _filter_lines_by_file(lines, layouts, uris)
+        selected = selected.coalesce(1) if is_small else selected
         task = partial(_infer_types_of_file_splits, reader, layouts or {})
         for uri, result in selected.mapInArrow(task, "uri string, result string").collect():
             uris[_to_display_path(uri)] = uri
@@ -283,8 +285,7 @@ def _parse_csv_or_json_lines(
     if reader.columns is not None and types.keys() >= set(reader.columns):  # else later errors list all columns
         types = {key: value for key, value in types.items() if key in reader.columns}
     schema = from_arrow_schema(pa.schema(list(types.items())))
-    task = partial(_parse_file_splits, table, to_arrow_schema(schema), partitions)
-    vars(task)["__name__"] = TEXT_PARSER
+    task = name_reader(partial(_parse_file_splits, table, to_arrow_schema(schema), partitions))
     rows = _filter_lines_by_file(lines, table.layouts, uris).mapInArrow(task, schema)
     # Naive times are features as written. In all other columns they get Spark's usual type, in the session time zone.
     naive = [f.name for f in schema if f.dataType == T.TimestampNTZType() and f.name not in reader.inference.roles]

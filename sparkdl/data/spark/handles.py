@@ -1,7 +1,7 @@
 """Cache the locations of the workers' data files (shards) in Spark, with one partition per shard.
 
 Spark prefers to run a task where its partition is cached, so training tasks run on the executor that has their files.
-A shard's column statistics can take megabytes, so they go to the driver once and are not passed to later tasks.
+A shard's column statistics can take megabytes, so they are collected once and are not passed to later tasks.
 """
 
 from __future__ import annotations
@@ -16,9 +16,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 import pyarrow as pa
 from pyspark import Accumulator, AccumulatorParam, StorageLevel
 from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructField, StructType
 
 from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
+from sparkdl.data.spark._statistics import NODES, create_tree_node, get_direct_limit, merge_in_tree
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.session import count_task_slots, fail_if_no_executors, is_connect_session
 from sparkdl.errors import TrainingError
 
@@ -47,7 +50,10 @@ class CachedShardLocations(Protocol):
     """References to the executors' shard files, cached in a classic or Spark Connect session."""
 
     def write(self) -> tuple[ShardHandle, ...]:
-        """Write the shards, and return their file locations and column statistics in shard order."""
+        """Write the shards, and return their file locations and column statistics in shard order.
+
+        One handle may carry the merged statistics of several shards, whose other handles then have none.
+        """
 
     def collect(self) -> tuple[ShardHandle, ...]:
         """Return the file locations of all shards, in shard order, rewriting lost shards if Spark can."""
@@ -84,19 +90,29 @@ class ShardLocationRdd:
             with fail_if_no_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
                 written = written.rdd.map(_shard_handle_from_row)
         self._stats = written.context.accumulator(dict[int, str](), _StatisticsByShard())
-        self.rdd = written.map(partial(_send_statistics_to_driver, self._stats)).persist(StorageLevel.MEMORY_AND_DISK)
+        shards = written.getNumPartitions()
+        # Keeps the statistics that are too large to send. Both RDDs of a shard are cached by the same task.
+        self._with_statistics = written.persist(StorageLevel.DISK_ONLY) if shards > 1 else None
+        report = partial(_send_statistics_to_driver, self._stats, shards)
+        self.rdd = written.map(report).persist(StorageLevel.MEMORY_AND_DISK)
 
     def write(self) -> tuple[ShardHandle, ...]:
         for _ in range(WRITE_ATTEMPTS):
             handles, stats = self.collect(), self._stats.value
             if len(stats) == len(handles):
-                return tuple(handle._replace(stats=stats.pop(handle.part)) for handle in handles)
+                handles = tuple(handle._replace(stats=stats.pop(handle.part)) for handle in handles)
+                return _add_withheld_statistics(handles, self._merge_statistics)
             # A retried or speculative task that finds an earlier attempt's result in the cache reports nothing.
             self.invalidate_cache()
         raise TrainingError(
             f"The column statistics of {len(handles) - len(stats)} shards did not reach the driver. Look for failed "
             "accumulator updates in Spark's driver log."
         )
+
+    def _merge_statistics(self, parts: list[int]) -> str:
+        assert self._with_statistics is not None
+        with fail_if_no_executors(self.rdd.context):
+            return merge_in_tree(self._with_statistics.flatMap(partial(_create_leaves, set(parts))), max(parts) + 1)
 
     def collect(self) -> tuple[ShardHandle, ...]:
         with fail_if_no_executors(self.rdd.context):
@@ -108,12 +124,17 @@ class ShardLocationRdd:
                 self.rdd.foreach(fn)
 
     def invalidate_cache(self) -> None:
+        if self._with_statistics is not None:
+            self._with_statistics.unpersist(blocking=True)
+            self._with_statistics.persist(StorageLevel.DISK_ONLY)
         self.rdd.unpersist(blocking=True)
         self.rdd.persist(StorageLevel.MEMORY_AND_DISK)
 
     def unpersist(self) -> None:
         self._stats.value.clear()  # rewritten shards report again, and PySpark never frees an accumulator
         self.rdd.unpersist()
+        if self._with_statistics is not None:
+            self._with_statistics.unpersist()
 
 
 class ShardLocationDataFrame:
@@ -123,8 +144,9 @@ class ShardLocationDataFrame:
     has no lineage, so `invalidate_cache` must be called after an executor is lost.
     """
 
-    def __init__(self, written: DataFrame) -> None:
+    def __init__(self, written: DataFrame, *, shards: int = 1) -> None:
         self.written = written
+        self._shards = shards
         self._checkpoint: DataFrame | None = None
 
     @property
@@ -137,15 +159,25 @@ class ShardLocationDataFrame:
 
     def write_from(self, equivalent: DataFrame) -> None:
         """Write the shards with a cheaper query that gives the same rows. Lost shards are rewritten by `written`."""
-        self._checkpoint = equivalent.localCheckpoint()
+        with watch_jobs(equivalent.sparkSession, "regroup the data"):
+            self._checkpoint = equivalent.localCheckpoint()
 
     def _ensure_checkpoint(self) -> DataFrame:
         if self._checkpoint is None:
-            self._checkpoint = self.written.localCheckpoint()
+            with watch_jobs(self.written.sparkSession, "prepare the data"):
+                self._checkpoint = self.written.localCheckpoint()
         return self._checkpoint
 
     def write(self) -> tuple[ShardHandle, ...]:
-        return tuple(sorted(shard_handles_from_arrow(self._ensure_checkpoint().toArrow().to_batches())))
+        is_small = F.octet_length("stats") <= get_direct_limit(F.spark_partition_id(), self._shards)
+        sent = self._ensure_checkpoint().select("handle", F.when(is_small, F.col("stats")).otherwise(""))
+        handles = tuple(sorted(shard_handles_from_arrow(sent.toArrow().to_batches())))
+        return _add_withheld_statistics(handles, self._merge_statistics)
+
+    def _merge_statistics(self, parts: list[int]) -> str:
+        leaves = self._ensure_checkpoint().mapInArrow(partial(_create_leaves_from_arrow, set(parts)), NODES)
+        with watch_jobs(leaves.sparkSession, "merge the column statistics"):
+            return merge_in_tree(leaves, max(parts) + 1)
 
     def collect(self) -> tuple[ShardHandle, ...]:
         return tuple(sorted(shard_handles_from_arrow(self.frame.toArrow().to_batches())))
@@ -165,9 +197,11 @@ class ShardLocationDataFrame:
         """Do nothing: Spark frees the checkpoint once the DataFrame is no longer referenced."""
 
 
-def persist_shard_locations(written: DataFrame) -> ShardLocationRdd | ShardLocationDataFrame:
+def persist_shard_locations(written: DataFrame, *, shards: int = 1) -> ShardLocationRdd | ShardLocationDataFrame:
     """Cache a DataFrame of shard file locations: as an RDD, or as a local checkpoint under Spark Connect."""
-    return ShardLocationDataFrame(written) if is_connect_session(written.sparkSession) else ShardLocationRdd(written)
+    if is_connect_session(written.sparkSession):
+        return ShardLocationDataFrame(written, shards=shards)
+    return ShardLocationRdd(written)
 
 
 def shard_handle_to_arrow(handle: ShardHandle) -> pa.RecordBatch:
@@ -202,9 +236,28 @@ def _call_for_each_shard(
     return iter(())
 
 
-def _send_statistics_to_driver(stats: Accumulator[dict[int, str]], handle: ShardHandle) -> ShardHandle:
-    """Add a shard's column statistics to the accumulator, and return the shard's description without them."""
-    stats.add({handle.part: handle.stats})
+def _add_withheld_statistics(
+    handles: tuple[ShardHandle, ...], merge: Callable[[list[int]], str]
+) -> tuple[ShardHandle, ...]:
+    """Merge the statistics of the shards that sent none, and attach the result to the first of those shards."""
+    withheld = [handle.part for handle in handles if not handle.stats]
+    return tuple(
+        handle._replace(stats=merge(withheld)) if withheld[:1] == [handle.part] else handle for handle in handles
+    )
+
+
+def _create_leaves(parts: set[int], handle: ShardHandle) -> list[pa.RecordBatch]:
+    return [create_tree_node(handle.part, handle.stats)] if handle.part in parts else []
+
+
+def _create_leaves_from_arrow(parts: set[int], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    for handle in shard_handles_from_arrow(batches):
+        yield from _create_leaves(parts, handle)
+
+
+def _send_statistics_to_driver(stats: Accumulator[dict[int, str]], shards: int, handle: ShardHandle) -> ShardHandle:
+    """Add a shard's column statistics to the accumulator if they are small, and return the handle without them."""
+    stats.add({handle.part: handle.stats if len(handle.stats) <= get_direct_limit(handle.part, shards) else ""})
     exclude_modules_from_gc()
     return handle._replace(stats="")
 

@@ -178,13 +178,13 @@ def write_shards(
         jobs = ShardJobs(tables, SimpleNamespace(value=packings) if share is None else share(packings))
         try:
             blocks = jobs.shuffle_source(placement, allow_direct_read=True)
-            kept = jobs.plan_writing(blocks, folder)
+            kept = jobs.plan_writing(blocks, parts, folder)
             handles = kept.write()
         except SPARK_ERRORS as e:
             if not is_direct_read_error(e):
                 raise
             blocks = jobs.shuffle_source(placement, allow_direct_read=False)
-            kept = jobs.plan_writing(blocks, folder)
+            kept = jobs.plan_writing(blocks, parts, folder)
             handles = kept.write()
         info = build_data_info(handles, packing, labels, preprocess, placement)
     except BaseException as e:

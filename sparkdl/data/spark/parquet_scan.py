@@ -17,22 +17,26 @@ from itertools import chain
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import ArrayType, BinaryType, BooleanType, DataType, NumericType, StringType, StructType
 
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
-from sparkdl.data.io.files import read_parquet_batches
+from sparkdl.data.io.files import find_row_group_midpoint, read_parquet_batches
 from sparkdl.data.spark.columns import TableReader, quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.session import is_connect_session
+from sparkdl.data.stats.invalid_rows import PARTITION_ROWS, POSITION
 from sparkdl.errors import SparkdlError
 from sparkdl.versions import to_arrow_schema
 
 __all__ = [
     "DirectReadError",
+    "ParquetRowRanges",
     "PyArrowParquetScan",
+    "count_rows_per_partition",
     "is_direct_read_error",
     "plan_pyarrow_parquet_read",
     "try_build_pyarrow_scan",
@@ -48,6 +52,7 @@ SMALL_FILE_BYTES = 1 << 20
 BATCH_ROWS = 1 << 14
 
 Extent = tuple[str, int, int]  # path, start byte, stop byte
+RowRange = tuple[int, int, int]  # Spark partition, start row, stop row
 
 
 class DirectReadError(SparkdlError):
@@ -76,6 +81,64 @@ class PyArrowParquetScan:
                     raise DirectReadError(
                         f"An executor cannot read {path} with PyArrow, so Spark's Parquet reader is needed: {e}"
                     ) from e
+
+
+@dataclass(frozen=True)
+class ParquetRowRanges:
+    """A scan whose rows are divided among tasks regardless of files and row groups.
+
+    Each batch has a POSITION column. Parquet cannot seek within a row group, so a task decodes and skips the earlier
+    rows of its first Spark partition.
+    """
+
+    scan: PyArrowParquetScan
+    partitions: Sequence[Sequence[RowRange]]
+
+    @classmethod
+    def divide(cls, scan: PyArrowParquetScan, rows: Sequence[int], tasks: int) -> ParquetRowRanges:
+        """Divide a scan whose partitions have the given numbers of `rows` into at most `tasks` equal parts."""
+        total = sum(rows)
+        size = max(1, -(-total // tasks))
+        ranges: list[list[RowRange]] = [[] for _ in range(max(1, -(-total // size)))]
+        done = 0
+        for partition, count in enumerate(rows):
+            start = 0
+            while start < count:
+                stop = min(count, start + size - done % size)
+                ranges[done // size].append((partition, start, stop))
+                done += stop - start
+                start = stop
+        return cls(scan, ranges)
+
+    def read(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Read the rows of the tasks whose IDs are in the first column of `batches`."""
+        for number in chain.from_iterable(batch.column(0).to_pylist() for batch in batches):
+            for row_range in self.partitions[number]:
+                yield from self._read_range(*row_range)
+
+    def _read_range(self, partition: int, start: int, stop: int) -> Iterator[pa.RecordBatch]:
+        offset = 0
+        for batch in self.scan.read(iter([pa.record_batch({"id": [partition]})])):
+            rows = np.arange(max(start, offset), min(stop, offset + batch.num_rows), dtype=np.int64)
+            if len(rows):
+                positions = pa.array(partition * PARTITION_ROWS + rows)
+                yield batch.slice(rows[0] - offset, len(rows)).append_column(POSITION, positions)
+            offset += batch.num_rows
+            if offset >= stop:
+                return
+
+
+def count_rows_per_partition(scan: PyArrowParquetScan) -> list[int]:
+    """Read from the file footers how many rows each Spark partition of a scan has."""
+    groups = {}
+    for path in {path for path, *_ in chain(*scan.partitions)}:
+        metadata = pq.read_metadata(path)
+        filled = (group for group in map(metadata.row_group, range(metadata.num_row_groups)) if group.num_rows)
+        groups[path] = [(find_row_group_midpoint(group), group.num_rows) for group in filled]
+    return [
+        sum(rows for path, start, stop in extents for middle, rows in groups[path] if start <= middle < stop)
+        for extents in scan.partitions
+    ]
 
 
 def is_direct_read_error(error: BaseException) -> bool:

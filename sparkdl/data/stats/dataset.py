@@ -223,7 +223,7 @@ def format_row_errors(stats: DatasetStats, packing: RowStorageSpec) -> str | Non
 
 def describe_invalid_rows(invalid_rows: Found, stats: DatasetStats) -> str:
     """Summarize invalid rows: counts by column and reason, and the first example."""
-    problems = sorted(invalid_rows.items(), key=lambda item: -item[1].rows)
+    problems = sorted(invalid_rows.items(), key=lambda item: (-item[1].rows, item[1].place, item[1].row))
     listed = "; ".join(f"column {column!r}: {reason} in {f.rows:,}" for (column, reason), f in problems[:MAX_REASONS])
     more = f"; and {len(problems) - MAX_REASONS} more" if len(problems) > MAX_REASONS else ""
     (column, _), first = min(invalid_rows.items(), key=lambda item: (item[1].place, item[1].row))

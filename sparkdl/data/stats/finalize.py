@@ -58,7 +58,8 @@ def build_data_info(
     """
     stats = DatasetStats()
     for handle in handles:
-        stats.merge(DatasetStats.from_json(handle.stats))
+        if handle.stats:  # else another handle carries them
+            stats.merge(DatasetStats.from_json(handle.stats))
     spec = packing.spec
     refused = _check_invalid_rows(stats, packing)
     shape, target_shape = next(iter(stats.shapes))

@@ -11,6 +11,9 @@ from sparkdl._typing import Array
 
 __all__ = ["Array", "Found", "InvalidRowCollector", "InvalidRowSummary", "Sizes", "merge_invalid_row_counts"]
 
+# An optional input column of ascending values partition * PARTITION_ROWS + row, like monotonically_increasing_id.
+POSITION = "_sparkdl_position"
+PARTITION_ROWS = 1 << 33
 EXCERPT = 80  # characters of a value that a message shows
 
 
@@ -38,7 +41,8 @@ Key = TypeVar("Key")
 class InvalidRowCollector:
     """Collects the invalid rows of one batch.
 
-    `place` is the batch's partition, and `start` is the index of its first row within that partition.
+    `place` is the batch's partition, and `start` is the index of its first row within that partition. If the rows
+    were moved between partitions, `positions` (N,) instead gives each row's origin, as in the POSITION column.
 
     Attributes:
         bad: Mask (N,) of the unusable rows.
@@ -46,11 +50,12 @@ class InvalidRowCollector:
         sizes: Row counts by sample shape. If no shape was declared, only the whole dataset shows which is right.
     """
 
-    def __init__(self, rows: int, place: int = 0, start: int = 0) -> None:
+    def __init__(self, rows: int, place: int = 0, start: int = 0, *, positions: Array | None = None) -> None:
         self.bad = np.zeros(rows, bool)
         self.found: Found = {}
         self.sizes: Sizes = {}
         self._partition, self._start = place, start
+        self._positions = positions
 
     def add(self, column: str, reason: str, rows: Array, example_value: object, keep: bool = False) -> None:
         """Record that some rows have an invalid value in a column.
@@ -69,7 +74,7 @@ class InvalidRowCollector:
         example_value = example_value.item() if isinstance(example_value, np.generic) else example_value
         excerpt = example_value if isinstance(example_value, str) else repr(example_value)
         excerpt = excerpt if len(excerpt) <= EXCERPT else excerpt[: EXCERPT - 3] + "..."
-        finding = InvalidRowSummary(len(rows), self._partition, self._start + int(rows[0]), excerpt)
+        finding = InvalidRowSummary(len(rows), *self._locate(int(rows[0])), excerpt)
         merge_invalid_row_counts(self.found, {(column, reason): finding})
 
     def count_sample_lengths(self, column: str, lengths: Array, rows: Array) -> None:
@@ -79,9 +84,13 @@ class InvalidRowCollector:
 
     def record_sample_shape(self, column: str, shape: tuple[int, ...], row: int, count: int = 1) -> None:
         """Record how many samples of a column have the given shape. `row` is the index of the first such sample."""
-        merge_invalid_row_counts(
-            self.sizes, {(column, shape): InvalidRowSummary(count, self._partition, self._start + row, "")}
-        )
+        merge_invalid_row_counts(self.sizes, {(column, shape): InvalidRowSummary(count, *self._locate(row), "")})
+
+    def _locate(self, row: int) -> tuple[int, int]:
+        """Return the input partition of a row of the batch, and its index there."""
+        if self._positions is None:
+            return self._partition, self._start + row
+        return divmod(int(self._positions[row]), PARTITION_ROWS)
 
 
 def merge_invalid_row_counts(into: dict[Key, InvalidRowSummary], other: Mapping[Key, InvalidRowSummary]) -> None:

@@ -9,9 +9,10 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.normalize import NUMBER, WITH_COMMA
-from sparkdl.data.tabular.column_types import Categories, Number
+from sparkdl.data.tabular.column_types import Categories, Category, Number
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.stats import TableStats
+from sparkdl.data.tabular.vocabulary import ValueCounts
 
 __all__ = ["find_suspicious_columns"]
 
@@ -34,6 +35,9 @@ def find_suspicious_columns(
     samples = dict(zip(numeric, stats.sample.feature_matrix.T, strict=True))
     for column in columns:
         name, present = column.name, stats.rows - stats.missing.get(column.name, 0)
+        counts = stats.get_value_counts(name) if name in stats.counts else None
+        if counts is not None and (warning := _build_pruning_warning(column, stats.counts[name], counts)):
+            yield warning
         if not present:
             yield f"column {name!r} has no value in any training row. Remove it from data.features."
         elif stats.truncated[name]:
@@ -43,8 +47,8 @@ def find_suspicious_columns(
             )
         elif name in declared:
             continue
-        elif name in stats.counts:
-            if warning := _build_categorical_column_warning(column, stats.get_value_counts(name), present):
+        elif counts is not None:
+            if warning := _build_categorical_column_warning(column, counts, present):
                 yield warning
         elif name in samples and "date" in name.lower() and not _is_outside_range(samples[name], *SERIAL_DATES):
             yield f"column {name!r} is treated as a number, but looks like spreadsheet dates. Export it as dates."
@@ -52,6 +56,21 @@ def find_suspicious_columns(
 
 def _is_outside_range(x: Array, low: float, high: float) -> bool:
     return bool(((x < low) | (x > high)).any())
+
+
+def _build_pruning_warning(column: TableColumn, counter: ValueCounts, kept: pa.Table) -> str | None:
+    """Describe a vocabulary that lost values, unless the column's `size` would have dropped them anyway."""
+    assert isinstance(column.kind, Category)
+    if not counter.forgotten or 0 < column.kind.size <= len(kept):
+        return None
+    share = counter.forgotten / (counter.forgotten + (pc.sum(kept["count"]).as_py() or 0))
+    unit = "list elements" if isinstance(column.kind, Categories) else "training rows"
+    return (
+        f"column {column.name!r} has too many different values to count, so its vocabulary was pruned to the "
+        f"{len(kept):,} most frequent. Up to {100 * share:.3g}% of the {unit} with a value are treated as unseen. "
+        "To keep all values, set hash to a number of buckets in data.columns, as in hash=1000000. To keep only "
+        "frequent values, set size."
+    )
 
 
 def _build_categorical_column_warning(column: TableColumn, counts: pa.Table, non_null_rows: int) -> str | None:

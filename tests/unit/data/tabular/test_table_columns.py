@@ -255,6 +255,13 @@ def test_a_vocabulary_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert counts.forgotten + sum(table["count"].to_pylist()) == 10_000
 
 
+@pytest.mark.parametrize(("kind", "warns"), [(Category(), True), (Category(size=20), False), (Category(hash=9), False)])
+def test_a_pruned_vocabulary_is_reported(tmp_path: Any, monkeypatch: Any, caplog: Any, kind: Any, warns: bool) -> None:
+    monkeypatch.setattr("sparkdl.data.tabular.vocabulary.MAX_VALUES", 100)
+    fit_info(tmp_path, [*range(50)] * 12 + [*range(50, 250)], kind)
+    assert bool(re.search(r"column 'c' .* pruned to the 50 .* 25% of the training rows .* hash", caplog.text)) == warns
+
+
 def test_growing_a_vocabulary_keeps_existing_indices() -> None:
     def counts(*values: str) -> pa.Table:
         actual = ValueCounts()
