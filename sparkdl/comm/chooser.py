@@ -104,12 +104,14 @@ def available_algorithms(hosts: RankPlacement) -> dict[str, AllreduceName]:
 def _list_reproducible_algorithms(hosts: RankPlacement, arenas: RankPlacement) -> tuple[str, ...]:
     """List algorithms that give identical sums and, if hosts have several ranks, reduce within each host first.
 
-    `arenas` groups the ranks that share memory. A flat butterfly would send each host's data over its network link once
-    per rank, unless the ranks of each host are consecutive.
+    `arenas` groups the ranks that share memory. Recursive doubling would send the vector over a host's network link once
+    per rank, and so would Rabenseifner's algorithm unless the ranks of each host are consecutive.
     """
     if arenas.is_hierarchical:
         return ("shared",)
-    return BUTTERFLIES if matches_recursive_doubling_sum_order(hosts) else ("hierarchical",)
+    if hosts.is_hierarchical:
+        return ("rabenseifner",) if matches_recursive_doubling_sum_order(hosts) else ("hierarchical",)
+    return BUTTERFLIES
 
 
 def sort_algorithms_by_cost(hosts: RankPlacement, links: NetworkMeasurements, nbytes: int) -> list[AlgorithmCandidate]:

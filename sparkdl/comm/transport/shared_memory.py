@@ -68,6 +68,10 @@ class SharedMemoryChannel(Channel):
         """Check for a message that arrived while no receive was active. Return an error describing it, or None."""
         return self._reader.peek_unexpected_message()
 
+    def wake_peer(self) -> None:
+        """Wake the peer process if it is sleeping while it waits for this rank."""
+        self._page.wake_peer()
+
     @property
     def readable(self) -> bool:
         return self._reader.can_read
@@ -111,7 +115,10 @@ class _RingBufferSyncState:
             asleep = self._page[_ASLEEP + self._peers]
         if asleep:
             self._page[_ASLEEP + self._peers] = 0
-            signal_wake_event(self._wake_end)
+            self.wake_peer()
+
+    def wake_peer(self) -> None:
+        signal_wake_event(self._wake_end)
 
     def request_wakeup(self) -> None:
         """Set the flag that asks the peer to wake this process.
