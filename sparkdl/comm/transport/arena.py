@@ -42,8 +42,8 @@ SLOTS = 3
 
 _LINE = 64  # bytes of a cache line: different members write to different ones
 _STEP = _LINE // 8
-_WAITING, _HEADERS, _LINES = 4, 5, 8  # lines of a member, after its three counters
-_FUTEXES = 3 * _STEP  # one word per stage, in a spare line of the first member
+_ASLEEP, _WAITING, _HEADERS, _LINES = 3, 4, 5, 8  # lines of a member, after its three counters
+_FUTEXES = _ASLEEP * _STEP + 1  # one word per stage, in the spare words of the first member
 # NumPy's own arrays begin 16 bytes after a page does. On some processors a short copy is ten times slower where the
 # target is less than a cache line further into its page than the source: so slots begin in the middle of a page.
 _PAGE, _SHIFT = 4096, 2048
@@ -94,13 +94,19 @@ class SharedMemoryBarrier:
             self._next += 1
         return self._next > before
 
+    def register_for_wakeup(self) -> bool:
+        """Request a wake-up from the last rank to reach this barrier. Return False if it has since arrived."""
+        self.arena.request_wakeup(True)
+        self.poll_progress()
+        return not self.done
+
     def sleep(self, timeout_s: float) -> None:
         """Sleep until all ranks have reached this barrier, for at most `timeout_s` seconds."""
         futex = _FUTEXES + self.stage
         before = self.arena.words[futex]  # read first: if the last rank arrives after the poll, the word has changed
-        self.poll_progress()
-        if not self.done:
+        if self.register_for_wakeup():
             sleep_while_equal(self.arena.address + 8 * futex, before, timeout_s)
+        self.arena.request_wakeup(False)
 
 
 Complete = Callable[[SharedMemoryBarrier, int, Array], None]
@@ -215,7 +221,7 @@ class SharedMemoryArena:
         self.words[counters[self.index]] = number + 1
         with self._fence:
             slowest = min(self.words[counters.start : counters.stop : counters.step])
-        if slowest > number:
+        if slowest > number and any(self.words[_ASLEEP * _STEP : counters.stop : counters.step]):
             self.words[_FUTEXES + stage] = number + 1
             wake_all(self.address + 8 * (_FUTEXES + stage))
 
@@ -251,6 +257,15 @@ class SharedMemoryArena:
             matrix = self._view_vectors(record, vec)
             vectors.append(None if matrix is None else matrix[index])
         return vectors
+
+    def request_wakeup(self, asleep: bool) -> None:
+        """Publish whether this rank needs a wake-up, which costs a system call, when the next stage is complete.
+
+        To avoid missing the wake-up, the caller must check the counters again before sleeping.
+        """
+        self.words[(self.index * _LINES + _ASLEEP) * _STEP] = asleep
+        with self._fence:
+            pass
 
     def mark_blocked_in_collective(self) -> None:
         """Publish that this rank is blocked in a collective and will send no messages until it ends."""
