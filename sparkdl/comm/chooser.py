@@ -104,7 +104,7 @@ def available_algorithms(hosts: RankPlacement) -> dict[str, AllreduceName]:
 def _list_reproducible_algorithms(hosts: RankPlacement, arenas: RankPlacement) -> tuple[str, ...]:
     """List algorithms that give identical sums and, if hosts have several ranks, reduce within each host first.
 
-    `arenas` groups the ranks that share memory. Recursive doubling would send the vector over a host's network link once
+    `arenas` groups the ranks that share memory. Recursive doubling would send the vector over a host's link once
     per rank, and so would Rabenseifner's algorithm unless the ranks of each host are consecutive.
     """
     if arenas.is_hierarchical:
