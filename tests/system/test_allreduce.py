@@ -29,7 +29,7 @@ from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.backends.spark.classic import blocked_jobs
 from sparkdl.comm import TransportOptions
 from sparkdl.data import DataSpec
-from sparkdl.data.spark.materialize import _write_partition_to_shard
+from sparkdl.data.spark._writing import _write_shard
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD, Adam, Cosine
@@ -336,7 +336,7 @@ def _write_and_note(notes: str, folder: str, packing: Any, batches: Iterator[Any
     """Write a shard and record whether that happened in a barrier stage."""
     with open(notes, "a") as file:
         print(type(TaskContext.get()).__name__, file=file)
-    yield from _write_partition_to_shard(folder, packing, batches)
+    yield from _write_shard(folder, packing, batches)
 
 
 @pytest.mark.long
@@ -355,9 +355,7 @@ def test_lost_shards_are_rebuilt_before_the_restart(
                 rdd.persist(level)
 
     notes = tmp_path / "notes"
-    monkeypatch.setattr(
-        "sparkdl.data.spark.materialize._write_partition_to_shard", functools.partial(_write_and_note, str(notes))
-    )
+    monkeypatch.setattr("sparkdl.data.spark._writing._write_shard", functools.partial(_write_and_note, str(notes)))
     model = train(df, net_with(Saboteur("SIGKILL", 6, str(tmp_path / "mark"))), callbacks=[Forgets()])
     assert_same(model, undisturbed)
     assert notes.read_text().split() == ["TaskContext"] * 4
