@@ -114,68 +114,129 @@ def materialize_shards(
         ConfigError: If `placement` rejects the number of workers.
     """
     spec = load_encoders(spec)
+    backend = create_backend(data, workers, master)
+    source = _open_source(data, valid, spec, info=info, labels=labels, preprocess=preprocess)
+    ranks = placement(workers or source.count_slots())
+    spec = spec if refine is None else refine(spec, source.detect_column_kinds)
+    shares_cores = len(ranks.parts) > 1 and not is_spark_frame(data)  # BLAS threads would compete with the workers
+    with source.write_shards(spec, ranks) as shards, single_threaded_blas() if shares_cores else nullcontext():
+        yield backend, shards
+
+
+def _open_source(
+    data: Any,
+    valid: Any,
+    spec: DataSpec,
+    *,
+    info: DataInfo | None,
+    labels: LabelMap | None,
+    preprocess: Preparation | None,
+) -> _SparkSource | _LocalSource:
+    """Open training data without reading its rows. The arguments are those of `materialize_shards`."""
     if is_spark_frame(data):
-        from sparkdl.backends.spark.broadcast import broadcast_cached
-        from sparkdl.data.spark.materialize import write_shards
-        from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
-        from sparkdl.data.spark.session import get_default_parallelism
-        from sparkdl.data.spark.vector_metadata import check_ml_attributes, record_ml_attributes
+        return _SparkSource(data, valid, spec, info, labels, preprocess)
+    return _LocalSource(data, valid, spec, info, labels, preprocess)
+
+
+class _SparkSource:
+    """Training and validation rows in Spark DataFrames. Methods import lazily, since local fits need no PySpark."""
+
+    def __init__(
+        self,
+        data: DataFrame,
+        valid: Any,
+        spec: DataSpec,
+        info: DataInfo | None,
+        labels: LabelMap | None,
+        preprocess: Preparation | None,
+    ) -> None:
+        from sparkdl.data.spark.vector_metadata import check_ml_attributes
 
         if info is not None:
             check_ml_attributes(data, info, spec.required_columns)
-        ranks = placement(workers or get_default_parallelism(data.sparkSession))
-        spec = spec if refine is None else refine(spec, partial(detect_text_and_sparse_columns, data))
+        self._data = data
+        self._valid = valid
+        self._fitted: dict[str, Any] = {"labels": labels, "preprocess": preprocess}
+
+    def count_slots(self) -> int:
+        """Return how many tasks can read or train at once."""
+        from sparkdl.data.spark.session import get_default_parallelism
+
+        return get_default_parallelism(self._data.sparkSession)
+
+    def guess_shard_count(self, spec: DataSpec, slots: int) -> int:
+        """Return the number of shards to write while the worker count is unknown."""
+        from sparkdl.data.spark._parallelism import count_reading_tasks
+
+        return count_reading_tasks(self._data, spec, slots)
+
+    def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
+        """Find free text and wide sparse vectors among the named columns, from the first rows."""
+        from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
+
+        return detect_text_and_sparse_columns(self._data, names, missing_markers)
+
+    @contextmanager
+    def write_shards(self, spec: DataSpec, placement: Placement) -> Iterator[Shards]:
+        """Write the rows to the executors' disks for the duration of a `with` block."""
+        from sparkdl.backends.spark.broadcast import broadcast_cached
+        from sparkdl.data.spark.materialize import write_shards
+        from sparkdl.data.spark.vector_metadata import check_ml_attributes, record_ml_attributes
+
         has_encoder = any(isinstance(kind, PretrainedKind) and kind.encoder for kind in spec.columns.values())
-        share = partial(broadcast_cached, data.sparkSession) if has_encoder else None
-        options: dict[str, Any] = {"valid_df": valid, "labels": labels, "preprocess": preprocess, "share": share}
-        with write_with_nonempty_splits(lambda split: write_shards(data, split, ranks, **options), spec) as shards:
-            shards.info = record_ml_attributes(data, shards.info)
-            if valid is not None:
-                check_ml_attributes(valid, shards.info, spec.required_columns)
-            yield create_backend(data), shards
-        return
-    workers = workers or available_cpus()
-    if info is None and preprocess is not None:  # the column types of the model still apply
-        info = DataInfo(spec, (), (), (), (), preprocess, labels)
-    with (
-        _write_temporary_local_shards(
-            data, valid, spec, info, placement(workers), refine, labels=labels, preprocess=preprocess
-        ) as local,
-        single_threaded_blas() if workers > 1 else nullcontext(),  # BLAS threads would compete with the workers
-    ):
-        yield create_backend(data, workers, master), local
+        share = partial(broadcast_cached, self._data.sparkSession) if has_encoder else None
+        write = partial(write_shards, self._data, shards=placement, valid_df=self._valid, share=share, **self._fitted)
+        with write_with_nonempty_splits(write, spec) as shards:
+            shards.info = record_ml_attributes(self._data, shards.info)
+            if self._valid is not None:
+                check_ml_attributes(self._valid, shards.info, spec.required_columns)
+            yield shards
 
 
-@contextmanager
-def _write_temporary_local_shards(
-    data: object,
-    valid: object,
-    spec: DataSpec,
-    info: DataInfo | None,
-    placement: Placement,
-    refine: Refine | None,
-    **fitted: Any,
-) -> Iterator[LocalShards]:
-    train = _open_local_data(data, spec, info)
-    spec = spec if refine is None else refine(spec, partial(_detect_text_and_sparse_columns, train))
-    files = train if isinstance(train, FileDataset) else None
-    held_out = None if valid is None else _open_local_data(valid, spec, info, files)
-    with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
+class _LocalSource:
+    """Training and validation rows in files or in memory. The methods are those of `_SparkSource`."""
 
-        def write_shard_files(spec: DataSpec, shard_placement: Placement, **known: Any) -> LocalShards:
-            valid_batches = None if held_out is None else _iterate_batches(held_out)
-            shards = write_local_shards(
-                _iterate_batches(train), spec, shard_placement, folder, valid=valid_batches, **known
-            )
-            if files is not None:
-                shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
-            return shards
+    def __init__(
+        self,
+        data: Any,
+        valid: Any,
+        spec: DataSpec,
+        info: DataInfo | None,
+        labels: LabelMap | None,
+        preprocess: Preparation | None,
+    ) -> None:
+        if info is None and preprocess is not None:  # the column types of the model still apply
+            info = DataInfo(spec, (), (), (), (), preprocess, labels)
+        self._train = _open_local_data(data, spec, info)
+        self._valid = valid
+        self._info = info
+        self._fitted: dict[str, Any] = {"labels": labels, "preprocess": preprocess}
 
-        with write_with_nonempty_splits(partial(write_shard_files, shard_placement=placement, **fitted), spec) as local:
-            local.reshard = partial(
-                write_shard_files, local.info.spec, labels=local.info.labels, preprocess=local.info.preprocess
-            )
-            yield local
+    def count_slots(self) -> int:
+        return available_cpus()
+
+    def guess_shard_count(self, spec: DataSpec, slots: int) -> int:
+        return 1  # this process reads all rows
+
+    def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
+        return _detect_text_and_sparse_columns(self._train, names, missing_markers)
+
+    @contextmanager
+    def write_shards(self, spec: DataSpec, placement: Placement) -> Iterator[Shards]:
+        files = self._train if isinstance(self._train, FileDataset) else None
+        held_out = None if self._valid is None else _open_local_data(self._valid, spec, self._info, files)
+        with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
+
+            def write(split: DataSpec) -> LocalShards:
+                valid = None if held_out is None else _iterate_batches(held_out)
+                return write_local_shards(
+                    _iterate_batches(self._train), split, placement, folder, valid=valid, **self._fitted
+                )
+
+            with write_with_nonempty_splits(write, spec) as shards:
+                if files is not None:
+                    shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
+                yield shards
 
 
 def _detect_text_and_sparse_columns(

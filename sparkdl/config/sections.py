@@ -101,7 +101,7 @@ class TrainingConfig:
         scale_lr: Whether to multiply the learning rate by the number of workers, or of virtual workers if set.
         backend: Where to train: "" for Spark, "threads" for this process, or "processes" for local processes. Only
             strategies whose workers communicate directly use separate processes.
-        workers: Number of workers. 0 uses one per available task slot.
+        workers: Number of workers. 0 uses as many of the available task slots as shorten the fit.
     """
 
     settings: Annotated[Training, FlattenKeysMarker()] = field(default_factory=Training)

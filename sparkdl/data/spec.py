@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import reprlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import numpy as np
 
@@ -19,6 +20,7 @@ from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 __all__ = ["DataSpec"]
 
 TARGETS = {"classification": "classes", "regression": "values"}
+_T = TypeVar("_T")
 
 
 class _InferredTaskName(str):
@@ -28,6 +30,20 @@ class _InferredTaskName(str):
     """
 
 
+def _mark_omitted_version(cls: type[_T]) -> type[_T]:
+    """Let a fit tell an omitted `defaults_version` from an explicit 2, the default of the released signature."""
+    initialize = cls.__init__
+
+    @functools.wraps(initialize)
+    def initialize_with_marker(self: _T, *args: Any, **kwargs: Any) -> None:
+        kwargs.setdefault("defaults_version", OverridableDefaultInt(2))
+        initialize(self, *args, **kwargs)
+
+    cls.__init__ = initialize_with_marker  # type: ignore[method-assign,assignment]
+    return cls
+
+
+@_mark_omitted_version
 @dataclass(frozen=True)
 class DataSpec:
     """Names the feature, label and weight columns, and describes how rows become arrays.
@@ -76,8 +92,9 @@ class DataSpec:
         category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
             "tabular" model uses 10.
-        defaults_version: 1 selects the column inference and "tabular" model of sparkdl 0.1.0. Resuming and fine-tuning
-            use the version of the stored model.
+        defaults_version: The rules for default hyperparameters: 1 for those of sparkdl 0.1.0, 2 for those of 0.2.0, and
+            3 for large batches on large data. If omitted, a new model gets the newest rules that its strategy supports.
+            Resuming and fine-tuning use the version of the stored model.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -130,7 +147,7 @@ class DataSpec:
             ("resize", self.resize, ("none", "stretch", "crop")),
             ("channels", self.channels, (None, 1, 3, 4)),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
-            ("defaults_version", self.defaults_version, (1, 2)),
+            ("defaults_version", self.defaults_version, (1, 2, 3)),
             ("dtype", self.dtype, ("float32", "float64")),
         ):
             if value not in allowed:

@@ -91,7 +91,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         batchSize: Global minibatch size.
         stepSize: Learning rate.
         seed: Random seed.
-        numWorkers: Number of training tasks. Defaults to all task slots.
+        numWorkers: Number of training tasks. Defaults to as many task slots as shorten the fit.
         loss: Loss object, name or dict. Defaults to softmax cross-entropy.
         optimizer: Optimizer object, name or dict.
         schedule: Learning rate schedule object, name or dict.

@@ -12,6 +12,10 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 
 from sparkdl._text import format_table
+from sparkdl.api.sources import create_backend
+from sparkdl.api.training._plan import FitPlan
+from sparkdl.api.training._workload import estimate_start_s
+from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config, load
 from sparkdl.data import read_path
 from sparkdl.errors import ConfigError, InvalidValueError
@@ -28,8 +32,8 @@ from sparkdl.planner.plot import plot
 from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.planner.spark import get_session, measure_cluster
 from sparkdl.planner.stages import MODE, PipelineSplitEstimate, simulate_pipeline_splits
-from sparkdl.planner.task import build_benchmark_fit_spec
-from sparkdl.resources import BASE_BYTES
+from sparkdl.planner.task import _ConfiguredFit, _describe_fit
+from sparkdl.resources import BASE_BYTES, available_cpus
 from sparkdl.strategies import STRATEGIES, ModelParallel, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.train import FitSpec
@@ -59,6 +63,8 @@ class TrainingPlan:
         workers: The recommended number of workers.
         stages: For model parallelism, the best number of pipeline stages by worker count.
         batches: Predictions for the recommended strategy with larger batch sizes.
+        fit_summary: The line in which `fit` logs its plan for this configuration and cluster. Empty if the compute time
+            is configured, or if the cluster cannot run the configuration.
     """
 
     rows: Mapping[str, Sequence[ScalingEstimate]]
@@ -69,6 +75,7 @@ class TrainingPlan:
     workers: int
     stages: Mapping[int, int] = field(default_factory=dict)
     batches: Sequence[BatchSizeEstimate] = ()
+    fit_summary: str = field(default="", kw_only=True)
 
     def epoch_s(self, mode: str, workers: int) -> float:
         """Look up a predicted epoch time.
@@ -122,7 +129,11 @@ class TrainingPlan:
         if self.epoch_s(self.mode, best) * SLOWDOWN_TOLERANCE >= recommended_s:
             return f"{first}. More workers would not be much faster."
         free = self.workers < (self.conditions.slots or 0)
-        why = "The other task slots would add little speed" if free else "The cluster has no more task slots"
+        why = (
+            "The other task slots would not shorten the whole fit much"
+            if free
+            else "The cluster has no more task slots"
+        )
         return f"{first}. {why}; with {best} it would take {_format_duration(self.epoch_s(self.mode, best))}."
 
     def plot(self, path: str | None = None) -> Figure:
@@ -157,6 +168,7 @@ class TrainingPlan:
             ],
             "limits": [limit._asdict() for limit in self.limits],
             "batches": [row._asdict() for row in self.batches],
+            "fit": self.fit_summary,
             "recommendation": {"mode": self.mode, "workers": self.workers, "reason": self.recommendation_reason},
         }
 
@@ -179,6 +191,7 @@ class TrainingPlan:
             [
                 f"{head}\n{format_table(lines, align='>')}",
                 *parts,
+                *([f"As configured, training uses {self.fit_summary}"] if self.fit_summary else []),
                 self.recommended_config_toml,
                 self.recommendation_reason,
             ]
@@ -195,9 +208,15 @@ class TrainingPlan:
 
 
 def plan(
-    config: Config | str | Path, data: DataFrame | pa.Table | str | Path | None = None, *, workers: Sequence[int] = ()
+    config: Config | str | Path,
+    data: DataFrame | pa.Table | str | Path | None = None,
+    *,
+    workers: Sequence[int] = (),
+    valid: DataFrame | pa.Table | str | Path | None = None,
 ) -> TrainingPlan:
     """Predict the epoch time of each feasible strategy by worker count, and recommend one.
+
+    The recommendation is what `fit` chooses, unless the measurements predict that another choice is 1.5 times as fast.
 
     Args:
         config: A configuration or the path of its file.
@@ -205,6 +224,7 @@ def plan(
             a minute. Otherwise compute speed is measured locally and network speeds come from the [simulate] section.
         workers: The worker counts to simulate. Defaults to powers of two and the number of tasks that the cluster can
             run concurrently.
+        valid: The separate validation data, of the same type as `data`. Without Spark, it defaults to `data.valid`.
 
     Returns:
         The predictions and the recommendation.
@@ -227,11 +247,17 @@ def plan(
     spark = get_session(data)
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))
-    task = build_benchmark_fit_spec(config, data)
+    fit = _describe_fit(config, data, valid)
+    if not fit.shard_bytes and config.data.synthetic is None and not config.training.settings.steps_per_epoch:
+        fit = fit._replace(info=replace(fit.info, train_counts=(_count_training_rows(config, data),)))
+    task = fit.build_task()
     conditions = (
         build_cluster_profile_from_config(config, task) if spark is None else measure_cluster(spark, config, task)
     )
     sizes = _choose_worker_counts(task, workers, conditions.slots or 1)
+    planned = None if config.simulate.compute_s else _plan_as_fit(fit, config, data, max(sizes))
+    if planned is not None and not workers:
+        sizes = sorted({*sizes, planned.workers})
     memory_bytes, rows = _get_worker_memory_limit(conditions, config.strategy), dict[str, list[ScalingEstimate]]()
     strategies = _supported_strategies(config.strategy, task)
     if estimate_worker_bytes(task, task.model.layout.size) <= memory_bytes:
@@ -247,12 +273,43 @@ def plan(
     bottlenecks = find_bottlenecks(rows, fixed_global_batch=not config.simulate.compute_s)
     stages = {part.row.workers: part.stages for part in parts}
     chosen, best = _recommend_strategy_and_workers(rows, conditions.slots)
-    samples, batches = _count_samples(config, data), list[BatchSizeEstimate]()
+    samples = _count_samples(config, task)
+    if planned is not None:
+        chosen, best = _prefer_plan_of_fit(planned, rows, (chosen, best), samples * task.training.epochs)
+    batches = list[BatchSizeEstimate]()
     if chosen != MODE and not config.simulate.compute_s:  # a fixed compute time cannot be scaled to larger batches
         recommended = replace(config, strategy=strategies[chosen])
         usable = [size for size in sizes if size <= (conditions.slots or size)]
         batches = list(simulate_batch_sizes(conditions, chosen, recommended, task, usable, samples))
-    return TrainingPlan(rows, samples, conditions, bottlenecks, chosen, best, stages, batches)
+    summary = "" if planned is None else str(planned)
+    return TrainingPlan(rows, samples, conditions, bottlenecks, chosen, best, stages, batches, fit_summary=summary)
+
+
+def _plan_as_fit(fit: _ConfiguredFit, config: Config, data: Any, hypothetical_slots: int) -> FitPlan | None:
+    """Return the plan of `fit` on the DataFrame's cluster, on a local backend or on a hypothetical cluster."""
+    if get_session(data) is not None or config.training.backend:
+        slots = create_backend(data, 0, "processes" if config.training.backend == "processes" else "threads").slots()
+    else:
+        slots = TaskSlots(hypothetical_slots)
+    try:
+        return fit.plan(slots, slots.default or slots.tasks or available_cpus())
+    except ConfigError:
+        return None
+
+
+def _prefer_plan_of_fit(
+    planned: FitPlan, rows: Mapping[str, Sequence[ScalingEstimate]], simulated_best: tuple[str, int], samples: int
+) -> tuple[str, int]:
+    """Return the strategy name and worker count of `fit`, unless the simulated best shortens the whole fit enough."""
+    seconds = {
+        (mode, row.workers): estimate_start_s(row.workers, "network") + samples / row.samples_per_s
+        for mode, each in rows.items()
+        for row in each
+    }
+    names = [name for name, cls in STRATEGIES.items() if cls is type(planned.strategy)]
+    choice = (names[0] if names else "", planned.workers)
+    is_close = choice in seconds and seconds[choice] < MIN_SPEEDUP * seconds[simulated_best]
+    return choice if is_close else simulated_best
 
 
 def _get_worker_memory_limit(conditions: ClusterProfile, strategy: Strategy) -> float:
@@ -330,13 +387,17 @@ def _recommend_strategy_and_workers(
     return mode, pick_fewest_workers_near_best_speed(usable[mode]).workers
 
 
-def _count_samples(config: Config, data: Any) -> int:
+def _count_samples(config: Config, task: FitSpec) -> int:
     """Count the training samples per epoch."""
-    settings, data_config = config.training.settings, config.data
-    if settings.steps_per_epoch:
-        return settings.steps_per_epoch * settings.accumulate * settings.batch_size
-    if data_config.synthetic is not None:
-        return data_config.synthetic
+    training = task.training
+    if training.steps_per_epoch:
+        return training.steps_per_epoch * training.accumulate * training.batch_size
+    return config.data.synthetic or task.info.train_rows
+
+
+def _count_training_rows(config: Config, data: Any) -> int:
+    """Estimate the training rows of data whose features are not read."""
+    data_config = config.data
     if isinstance(data, pa.Table):
         count = data.num_rows
     elif get_session(data) is not None:

@@ -1,19 +1,23 @@
-"""Build the model and training settings from a configuration, so that the planner can benchmark them."""
+"""Describe the fit of a configuration with the steps of `fit`, so that the planner can benchmark its model."""
 
 from __future__ import annotations
 
-from contextlib import suppress
-from functools import partial
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
-from sparkdl.api.sources import materialize_shards
+from sparkdl.api.sources import is_spark_frame
+from sparkdl.api.training._dataset import read_data
+from sparkdl.api.training._plan import FitPlan, plan_for_data
+from sparkdl.api.training._request import FitRequest, resolve_arguments
+from sparkdl.api.training._workers import describe_cluster
+from sparkdl.api.training.defaults._large_batch import choose_defaults_version
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.api.training.targets import resolve_multilabel_target
-from sparkdl.api.training.text import adapt_spec_to_text_columns
+from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.strategies import Auto
 from sparkdl.train import FitSpec
 
 __all__ = ["build_benchmark_fit_spec"]
@@ -29,18 +33,56 @@ def build_benchmark_fit_spec(config: Config, data: Any = None) -> FitSpec:
         ConfigError: If the network does not fit the data.
         DataError: If the data cannot be read.
     """
-    settings = config.training
+    return _describe_fit(config, data).build_task()
+
+
+class _ConfiguredFit(NamedTuple):
+    """The request of a configuration and a description of its data. `shard_bytes` is 0 if the data was not read."""
+
+    request: FitRequest
+    info: DataInfo
+    shard_bytes: int = 0
+
+    def build_task(self) -> FitSpec:
+        return self.request.settings.build_fit_spec(self.info, 1)[0]
+
+    def plan(self, slots: TaskSlots, default_workers: int) -> FitPlan:
+        """Return the plan of `fit` on these task slots. `default_workers` applies if the strategy names no count."""
+        request = self.request
+        strategy, workers = request.strategy.plan(request.workers, slots)
+        cluster = describe_cluster(request, strategy, workers or default_workers, slots)
+        return plan_for_data(request.settings, self.info, cluster, request.freeze, self.shard_bytes)
+
+
+def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _ConfiguredFit:
+    """Resolve a configuration's arguments, and read its data unless the settings determine the model."""
+    section = config.training
     loss, optimizer, schedule = map(config.get_user_specified_section, ("loss", "optimizer", "schedule"))
-    spec, rows = config.data.spec, config.data.train if data is None else data
-    if rows is not None and config.data.classes is None and config.data.synthetic is None:
-        with suppress(DataError):  # unreadable data is reported below, with advice for planning
-            spec, loss = resolve_multilabel_target(rows, spec, loss)
-    fit_settings = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
-    spec = fit_settings.adapt_data_spec(spec, config.data.valid is not None)
-    info = None if fit_settings.hyperparameter_preset else _describe_dataset_from_config(config, spec)
-    return fit_settings.build_fit_spec(
-        info or _describe_dataset_from_rows(config, spec, data, fit_settings.should_detect_text_columns), 1
-    )[0]
+    spec = config.data.spec
+    rows = config.data.train if data is None else data
+    if valid is None and not is_spark_frame(rows):
+        valid = config.data.valid
+    if config.data.valid is not None:
+        spec = replace(spec, valid_fraction=0.0)
+    spec = replace(spec, defaults_version=choose_defaults_version(spec.defaults_version, config.strategy, is_new=True))
+    settings = FitSettings(
+        config.model, loss, optimizer, schedule, section.settings, section.metrics, section.callbacks, section.scale_lr
+    )
+    request = resolve_arguments(
+        rows,
+        spec,
+        settings,
+        valid=valid,
+        classes=config.data.classes,
+        freeze=config.model.freeze,
+        workers=section.workers,
+    )
+    request = replace(request, strategy=config.strategy)  # the planner advises on a strategy that `fit` would reject
+    if settings.hyperparameter_preset is None:
+        declared = settings.adapt_data_spec(spec, config.data.valid is not None)
+        if (info := _describe_dataset_from_config(config, declared)) is not None:
+            return _ConfiguredFit(request, info)
+    return _describe_dataset_from_rows(request)
 
 
 def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
@@ -60,23 +102,18 @@ def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | 
     )
 
 
-def _describe_dataset_from_rows(config: Config, spec: DataSpec, rows: Any, detect_text: bool) -> DataInfo:
+def _describe_dataset_from_rows(request: FitRequest) -> _ConfiguredFit:
     """Read the training data to determine its input shape, classes and row counts."""
-    rows = config.data.train if rows is None else rows
-    if rows is None:
+    if request.data is None:
         raise ConfigError(
             "Planning needs the model's input shape and classes. Set data.train, or set data.shape and data.classes. "
             "Tabular models always need data.train."
         )
-    labels = None if config.data.classes is None else LabelMap(config.data.classes)
     try:
-        with materialize_shards(
-            rows, spec, labels=labels, workers=1, refine=partial(adapt_spec_to_text_columns, should_detect=detect_text)
-        ) as (
-            _,
-            shards,
-        ):
-            return shards.info
+        with read_data(replace(request, strategy=Auto(), workers=0)) as dataset:
+            return _ConfiguredFit(
+                replace(request, settings=dataset.settings), dataset.shards.info, dataset.count_bytes()
+            )
     except DataError as e:
         raise DataError(
             f"Cannot infer the model's shape from data.train: {e} Set data.shape and data.classes to skip reading it."

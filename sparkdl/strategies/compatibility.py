@@ -81,6 +81,7 @@ def _uses_dropout_or_batch_norm(layer: object) -> bool:
 
 
 VIRTUAL = Option("virtual_workers", lambda s: s.training.virtual_workers)
+_MICROBATCH = Option("microbatch_size", lambda s: s.training.microbatch_size)
 SPARSE = Option('embedding_updates="sparse"', lambda s: s.training.embedding_updates == "sparse")
 DENSE = Option('embedding_updates="dense"', lambda s: s.training.embedding_updates == "dense")
 CLIP_NORM = Option("gradient clipping by norm", lambda s: s.training.clip.norm is not None)
@@ -120,6 +121,12 @@ CONFLICTS = (
     Conflict("AllReduce", SHARD_OPTIMIZER, (_EMA,), "the average includes buffers, which belong to no shard"),
     Conflict("AllReduce", SHARD_TABLES, (COMPRESSOR, LAYERWISE, DENSE), "workers exchange and update single rows"),
     Conflict("AllReduce", COMPRESSOR, (SPARSE,), _WHOLE_VECTOR),
+    Conflict(
+        "AllReduce",
+        _make_boolean_option("sync_batch_norm"),
+        (_MICROBATCH,),
+        "the workers may run different numbers of forward passes",
+    ),
     Conflict("ModelAveraging", None, (VIRTUAL,), _PER_WORKER),
     Conflict("ModelAveraging", None, (_EMA,), _NO_SHARED_WEIGHTS),
     Conflict(
@@ -191,6 +198,7 @@ CONFLICTS = (
     ),
     Conflict("ModelParallel", None, (VIRTUAL,), _PER_WORKER),
     Conflict("ModelParallel", None, (SPARSE,), "each stage runs the optimizer on all of its parameters"),
+    Conflict("ModelParallel", None, (_MICROBATCH,), "strategy.microbatches divides the minibatch"),
     Conflict("ModelParallel", None, (DISTILLATION,), "the last stage does not have the teacher's inputs"),
     Conflict("ModelParallel", None, (NOT_SEQUENTIAL,), "stages are cut between the layers of a Sequential"),
     Conflict("ModelParallel", _make_count_option("tensor"), (LAYERWISE,), _TENSOR_NORM),

@@ -63,6 +63,8 @@ class Training:
             Adam), and "dense" updates all rows. "auto" is sparse if the strategy supports it, and warns otherwise.
         ema_decay: Decay per update of an exponential moving average of the weights, such as 0.99. Validation and the
             trained model then use the average. Update t uses at most (1 - 1/t)^4. None or 0 turns averaging off.
+        microbatch_size: Most rows that a worker passes through the network at once, which bounds its memory for any
+            batch size. Batch normalization uses the statistics of each microbatch. The large-batch defaults set it.
 
     Raises:
         ValueError: If a value is out of range.
@@ -88,6 +90,7 @@ class Training:
     dashboard: bool | int | str = True
     embedding_updates: Literal["auto", "sparse", "dense"] = field(default="auto", kw_only=True)
     ema_decay: float | None = field(default=None, kw_only=True, metadata=FRACTION)
+    microbatch_size: int | None = field(default=None, kw_only=True, metadata=COUNT)
 
     def __post_init__(self) -> None:
         check_fields(self)

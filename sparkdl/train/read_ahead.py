@@ -6,14 +6,12 @@ at a time would therefore make each step slower as the data grows.
 
 from __future__ import annotations
 
-import math
 import time
 
-from sparkdl.train.step.gradient import ShardWorker
+from sparkdl.train.step.gradient import ShardWorker, _count_preloadable_rows
 
 __all__ = ["read_ahead"]
 
-WINDOW_BYTES = 24 << 20  # of float64 network inputs and targets, per worker
 MIN_STEPS = 8  # shorter windows save less than the extra copy costs
 
 
@@ -24,9 +22,9 @@ def read_ahead(worker: ShardWorker, epoch: int, step: int) -> float:
     """
     task, info = worker.task, worker.task.info
     rows = task.count_rows_in_step(0) * max(info.train_counts) / info.train_rows
-    steps = int(WINDOW_BYTES / (8 * rows * (math.prod(info.shape) + math.prod(info.target_shape))))
-    has_variable_size = info.max_batch_rows is not None
-    if steps < MIN_STEPS or step % steps or task.training.augment or has_variable_size:
+    steps = int(_count_preloadable_rows(task) / rows)
+    is_split = rows > (task.training.microbatch_size or rows)  # the worker then reads ahead within each step
+    if steps < MIN_STEPS or step % steps or is_split:
         return 0.0
     started, window = time.perf_counter(), range(step, min(step + steps, task.steps_per_epoch))
     worker.reader.preload([index for i in window for index in worker.rows.get_minibatch_indices(epoch, i)])

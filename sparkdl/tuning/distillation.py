@@ -10,16 +10,18 @@ from typing import Any
 
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, create_backend, materialize_shards
+from sparkdl.api.sources import Master
+from sparkdl.api.training._dataset import read_data
+from sparkdl.api.training._plan import plan_training
+from sparkdl.api.training._request import resolve_arguments
 from sparkdl.api.training.fit import train_on_shards
 from sparkdl.api.training.presets import TabularModelPreset
-from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import Build, FitSettings, resolve_component
 from sparkdl.backends import Backend, Shards
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.nn import Layer, unwrap_loss
-from sparkdl.strategies import Auto, Strategy, build_shard_placement_function, check_compatibility
+from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import FitSpec, MetricSet, PartialResult, Training
 from sparkdl.train.step.distillation import Teacher
@@ -94,20 +96,16 @@ def distill(
     check_compatibility(
         requested, training, optimizer=fit_settings.resolved_components.optimizer, net=net, distillation=True
     )
-    strategy, workers = requested.plan(workers, create_backend(data, workers, backend).slots())
-    encoding: dict[str, Any] = {"labels": info.labels, "preprocess": info.preprocess, "info": info}
-    placement = build_shard_placement_function(strategy, training)
-    options: dict[str, Any] = {"valid": valid, "workers": workers, "master": backend, "placement": placement}
-    with materialize_shards(data, _build_student_data_spec(info, valid is not None), **encoding, **options) as (
-        executor,
-        shards,
-    ):
-        task, callbacks = fit_settings.build_fit_spec(
-            shards.info, len(placement(len(shards.handles)).rank_by_partition)
-        )
-        task = replace(task, teacher=Teacher(teacher.model, teacher.params, temperature, soft))
-        task, run, _ = StartingPoint({}).initialize_training_state(task, executor, None)
-        model = train_on_shards(task, run, strategy, shards, executor, callbacks)
+    spec = _build_student_data_spec(info, valid is not None)
+    request = resolve_arguments(
+        data, spec, fit_settings, valid=valid, strategy=requested, workers=workers, backend=backend
+    )
+    with read_data(request, info) as dataset:
+        plan = plan_training(request, dataset, Teacher(teacher.model, teacher.params, temperature, soft))
+        task = dataset.regroup(plan.placement, plan.task)
+        shards, executor = dataset.shards, dataset.backend
+        task, run, _ = dataset.start.initialize_training_state(task, executor, None)
+        model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)
         metrics = [_evaluate_on_validation_set(task, trained, shards, executor) for trained in (teacher, model)]
     sizes = teacher.model.layout.size, model.model.layout.size
     return DistillationResult(model, metrics[0], metrics[1], sizes)

@@ -19,6 +19,7 @@ from pyspark.sql import DataFrame
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec
+from sparkdl.api.training.defaults._large_batch import choose_defaults_version
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
@@ -231,7 +232,9 @@ def run_search(
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
         searches_networks = bool({"model", "model.name"} & {*tune.space.distributions})
         detect_text = settings.to_fit_settings().should_detect_text_columns and not searches_networks
-        settings = _pin_default_hyperparameters_version(settings, start.known, read_search_settings(files, folder))
+        settings = _pin_default_hyperparameters_version(
+            settings, tune, start.known, read_search_settings(files, folder)
+        )
         detect_text = detect_text and settings.data.defaults_version > 1
         shard_cache = ShardCache(data, valid, classes, start, tune.workers, master, detect_text=detect_text)
         stack.enter_context(shard_cache)
@@ -277,7 +280,7 @@ def _validate_and_adapt_settings_to_data(
 
 
 def _pin_default_hyperparameters_version(
-    settings: TrialSettings, pretrained_info: DataInfo | None, saved_settings: Mapping[str, Any]
+    settings: TrialSettings, tune: TuneConfig, pretrained_info: DataInfo | None, saved_settings: Mapping[str, Any]
 ) -> TrialSettings:
     """Return trial settings that keep an earlier run's default hyperparameters, which can change between releases.
 
@@ -285,7 +288,11 @@ def _pin_default_hyperparameters_version(
     it from that model's dataset metadata, `pretrained_info`.
     """
     spec = settings.data if pretrained_info is None else pretrained_info.spec
-    version = saved_settings.get("data.defaults_version", 1) if saved_settings else spec.defaults_version
+    version = choose_defaults_version(spec.defaults_version, settings.strategy, is_new=pretrained_info is None)
+    if any(key.partition(".")[0] in ("optimizer", "schedule", "strategy") for key in tune.space.distributions):
+        version = min(version, 2)  # such trials get small batches, so the baseline trial must too
+    if saved_settings:
+        version = saved_settings.get("data.defaults_version", 1)
     return replace(settings, data=replace(settings.data, defaults_version=version))
 
 

@@ -13,6 +13,8 @@ from typing import Any
 import numpy as np
 
 from sparkdl.api.model import TrainedModel
+from sparkdl.api.training._workers import Cluster, choose_workers
+from sparkdl.api.training._workload import measure_workload
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import TaskSlots
 from sparkdl.codec import NotSerializableError
@@ -24,7 +26,7 @@ from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import from_safetensors
-from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement_function
+from sparkdl.strategies import Auto, Strategy, TreeAggregate, build_shard_placement_function
 from sparkdl.train import FitSpec, History
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
@@ -111,7 +113,8 @@ class TrialFactory:
         trial_settings, tune = self.settings.with_overrides(trial.values), self.tune
         settings, strategy = trial_settings.to_fit_settings(), self._choose_strategy(trial_settings)
         readers = len(self._choose_data_placement(trial_settings)(tune.workers).rank_by_partition)
-        fit = (*settings.build_fit_spec(self.get_data_info(trial_settings), readers), strategy)
+        task, callbacks = settings.build_fit_spec(self.get_data_info(trial_settings), readers)
+        fit = (task, callbacks, self._protect_batch_norm(trial_settings, task, strategy))
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
         job = TrialJob(*fit, self.monitored_metric, tune.mode, trial.share, state, trial.share < 1, **common)
         return self._build_data_spec(trial_settings), job
@@ -176,6 +179,19 @@ class TrialFactory:
         """Choose a trial's distributed training strategy. One worker uses TreeAggregate, which needs no peers."""
         workers = self.tune.workers
         return TreeAggregate() if workers == 1 else trial_settings.strategy.plan(workers, self.free)[0]
+
+    def _protect_batch_norm(self, trial_settings: TrialSettings, task: FitSpec, strategy: Strategy) -> Strategy:
+        """Synchronize batch normalization as `fit` does. Raise ConfigError where `fit` would use fewer workers."""
+        workers = self.tune.workers
+        is_automatic = isinstance(trial_settings.strategy, Auto)
+        cluster = Cluster(strategy, is_automatic, task.training, self.free, workers, is_explicit=True)
+        choice = choose_workers(cluster, task, measure_workload(task, self.frozen, 0))
+        if choice.workers < workers:
+            raise ConfigError(
+                f"With {workers} workers per trial, batch normalization would get too few rows. Set "
+                f"{self.settings.format_option_name('workers')} to at most {choice.workers}, or raise the batch size."
+            )
+        return choice.strategy
 
     def _choose_data_placement(self, trial_settings: TrialSettings) -> Callable[[int], Placement]:
         return build_shard_placement_function(self._choose_strategy(trial_settings), trial_settings.training.settings)

@@ -62,6 +62,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "one-minibatch": {"training": {"batch_size": 1000}},
     "minibatches-of-one": {"training": {"batch_size": 1, "steps_per_epoch": 6}},
     "accumulate": {"training": {"accumulate": 3}},
+    "microbatches": {"training": {"microbatch_size": 5}},
     "accumulate-beyond": {"training": {"accumulate": 50}},
     "clip-norm": {"training": {"clip": optim.Clip(norm=0.1)}},
     "clip-value": {"training": {"clip": optim.Clip(value=0.01)}},

@@ -11,39 +11,38 @@ from contextlib import nullcontext
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-import numpy as np
-
 from sparkdl import nn
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, Refine, create_backend, expand_vector_features_in_spec, materialize_shards
+from sparkdl.api.sources import Master
 from sparkdl.api.training import finetune
+from sparkdl.api.training._dataset import Dataset, read_data
+from sparkdl.api.training._plan import FitPlan, plan_training
+from sparkdl.api.training._request import FitRequest, resolve_arguments
 from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.quantiles import calibrate_quantiles
-from sparkdl.api.training.resume import CheckpointPlan, find_starting_point, lock_checkpoint_folder
+from sparkdl.api.training.resume import CheckpointPlan, StartingPoint
 from sparkdl.api.training.settings import (
     Build,
     FitSettings,
     resolve_callbacks,
-    resolve_component,
-    resolve_loss,
     resolve_training_options,
 )
-from sparkdl.api.training.targets import resolve_multilabel_target
-from sparkdl.api.training.text import adapt_spec_to_text_columns, list_finetuned_encoders
+from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, convert_argument_to_config
 from sparkdl.config.settings import flatten_settings
+from sparkdl.dashboard.collector import Collector
 from sparkdl.data import DataSpec
-from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, load_encoders
+from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import InvalidTypeError
-from sparkdl.fields import OverridableDefaultFloat, check_choice
+from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
-from sparkdl.strategies import LBFGS, Auto, Strategy, build_shard_placement_function
-from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility, warn_of_dense_updates
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
 from sparkdl.train import (
     INTERRUPTED,
     Callback,
@@ -147,7 +146,8 @@ def fit(
         loss: Defaults to softmax cross-entropy, or to mean squared error for regression.
         optimizer: Defaults to Adam. A dict without a name, such as `{"lr": 0.01}`, overrides only those keys.
         schedule: Learning rate schedule. Defaults to a constant rate.
-        training: Epochs, batch size and other hyperparameters. Defaults to 10 epochs with batches of 32.
+        training: Epochs, batch size and other hyperparameters. Defaults to 10 epochs with batches of 32. Above
+            100,000 rows, the default batch size grows with the data, and the default optimizer and schedule follow.
         strategy: How training is distributed. Defaults to `Auto`.
         metrics: Metrics to report, such as `("auc", "f1")`. Defaults to accuracy, or to MSE and MAE for regression.
         callbacks: Callbacks, which run on the driver.
@@ -155,7 +155,7 @@ def fit(
         weights: A saved model to fine-tune. Its classes and feature scaling are kept, and the output layer grows for
             new labels. A .safetensors file supplies only the weights.
         freeze: Name patterns of parameters that are not trained.
-        workers: Number of data shards and concurrent tasks. 0 uses the available task slots.
+        workers: Number of concurrent training tasks. 0 uses as many of the available task slots as shorten the fit.
         backend: Where workers run without Spark: "threads", "processes" or a `Backend`.
         scale_lr: Whether to multiply the learning rate by the number of workers, or of virtual workers if those are set
             (Goyal et al. 2017).
@@ -181,60 +181,55 @@ def fit(
         (('high', 'low'), (4, 2))
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
-    given_spec, training = convert_argument_to_config(DataSpec, spec, "spec"), resolve_training_options(training)
-    plan, freeze = _to_checkpoint_config(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
-    classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
-    display = FitProgressDisplay(resolve_callbacks(callbacks), training, given_spec.label_name)
-    config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
-    strategy = resolve_component("strategy", strategy) or Auto()
-    check_compatibility(strategy, training, optimizer=config.resolved_components.optimizer, net=config.net)
-    data_spec = given_spec if weights or plan else load_encoders(given_spec)  # a stored model has its own revisions
-    data_spec, config = _adapt_spec_and_loss_to_data(data, data_spec, config, valid is not None)
-    has_preset = config.hyperparameter_preset is not None
-    settings = flatten_settings(data=data_spec, strategy=strategy, **config.components_by_config_section)
-    settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
-    runtime = create_backend(data, workers, backend)
-    strategy, workers = strategy.plan(workers, runtime.slots())
-    placement = build_shard_placement_function(strategy, training)
-    with display, lock_checkpoint_folder(plan, runtime) as lock:
+    training = resolve_training_options(training)
+    data_spec = convert_argument_to_config(DataSpec, spec, "spec")
+    display = FitProgressDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
+    request = resolve_arguments(
+        data,
+        data_spec,
+        FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr),
+        valid=valid,
+        classes=classes,
+        strategy=strategy,
+        checkpoints=checkpoints,
+        weights=weights,
+        freeze=freeze,
+        workers=workers,
+        backend=backend,
+    )
+    with display:
         Callbacks(display.callbacks).start_phase("reading the data")
-        start = find_starting_point(plan, weights, settings, None if has_preset else training.epochs, runtime)
-        options = dict[str, Any](labels=start.merge_class_labels(classes), info=start.known)
-        options["preprocess"] = start.get_saved_preprocessing(data_spec.dtype)
-        options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement}
-        # Hashed n-grams need dropout, which L-BFGS rejects.
-        infer = start.is_from_scratch and config.should_detect_text_columns and not isinstance(strategy, LBFGS)
-        options["refine"] = _build_text_column_detector(config, given_spec, plan, infer)
-        with materialize_shards(data, start.apply_saved_scaling(data_spec), **options) as (shard_backend, shards):
-            training_workers = len(placement(len(shards.handles)).rank_by_partition)
-            task, callbacks = config.build_fit_spec(shards.info, training_workers, start.saved_network_config)
-            task = strategy.to_full_batch_spec(task) if isinstance(strategy, LBFGS) else task
-            _log_training_setup(task, training_workers)
-            _warn_of_virtual_worker_mismatch(task.training, len(shards.handles))
-            task, run, writer = start.initialize_training_state(task, shard_backend, lock, freeze)
-            run.settings = settings | flatten_settings(training=task.training)  # includes values chosen by a preset
-            run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
-            display.collector.record_fit_metadata(task, run.settings)
-            if on_start is not None:
-                on_start(task)
-            del start  # frees the arrays read from the checkpoint
-            Callbacks(callbacks).start_phase("starting the workers")
-            trained = train_on_shards(task, run, strategy, shards, shard_backend, callbacks, writer)
-            trained = calibrate_quantiles(trained, task, shards, shard_backend)
-            model = replace(trained, record=display.collector.to_json_or_none())
-    _warn_untrained_and_propagate_interrupt(model, run, plan, on_interrupt)
+        with read_data(request) as dataset:
+            plan = plan_training(request, dataset)
+            log.info("%s", plan)
+            model, run = _train(request, plan, dataset, display.collector, on_start)
+    _warn_untrained_and_propagate_interrupt(model, run, request.checkpoints, on_interrupt)
     return model
 
 
-def _adapt_spec_and_loss_to_data(
-    data: Any, spec: DataSpec, config: FitSettings, has_valid: bool
-) -> tuple[DataSpec, FitSettings]:
-    """Choose the target type and the loss for the data, and apply the preset's defaults to the data spec."""
-    spec, loss = resolve_multilabel_target(data, spec, resolve_loss(spec, config.loss))
-    config = replace(config, loss=loss)
-    if config.hyperparameter_preset is not None:
-        spec = expand_vector_features_in_spec(data, spec)
-    return config.adapt_data_spec(spec, has_valid), config
+def _train(
+    request: FitRequest,
+    plan: FitPlan,
+    dataset: Dataset,
+    collector: Collector,
+    on_start: Callable[[FitSpec], None] | None,
+) -> tuple[TrainedModel, TrainState]:
+    """Run the last step of a fit: give each planned worker a shard, initialize the weights and train."""
+    task = dataset.regroup(plan.placement, plan.task)
+    backend = dataset.backend
+    task, run, writer = dataset.start.initialize_training_state(task, backend, dataset.lock, request.freeze)
+    run.settings = dataset.start.settings | flatten_settings(training=task.training)  # with the planned values
+    run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
+    run.settings["data.defaults_version"] = task.info.spec.defaults_version
+    del run.settings["model.weights"]
+    dataset.start = StartingPoint({})  # frees the arrays read from the checkpoint
+    collector.record_fit_metadata(task, run.settings)
+    if on_start is not None:
+        on_start(task)
+    Callbacks(plan.callbacks).start_phase("starting the workers")
+    trained = train_on_shards(task, run, plan.strategy, dataset.shards, backend, plan.callbacks, writer)
+    trained = calibrate_quantiles(trained, task, dataset.shards, backend)
+    return replace(trained, record=collector.to_json_or_none()), run
 
 
 def _warn_untrained_and_propagate_interrupt(
@@ -246,28 +241,6 @@ def _warn_untrained_and_propagate_interrupt(
     if on_interrupt == "raise":
         hint = f"; repeat the call to resume from the checkpoint in {checkpoints.folder}" if checkpoints else ""
         propagate_signal(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
-
-
-def _build_text_column_detector(
-    config: FitSettings, user_spec: DataSpec, checkpoints: CheckpointPlan | None, should_detect: bool
-) -> Refine:
-    """Build a function that adds detected text columns to a `DataSpec`. `user_spec` is the user's original spec."""
-    monitors = [getattr(callback, "monitor", None) for callback in config.callbacks]
-    return functools.partial(
-        adapt_spec_to_text_columns,
-        should_detect=should_detect,
-        choose_holdout=isinstance(user_spec.valid_fraction, OverridableDefaultFloat),
-        has_monitored_metric=any(
-            [*monitors, checkpoints and checkpoints.keep_best, getattr(config.schedule, "monitored_metric", None)]
-        ),
-    )
-
-
-def _to_checkpoint_config(value: object) -> CheckpointPlan | None:
-    """Convert the `checkpoints` argument of `fit`, such as a folder path or a dict, to a `CheckpointPlan`."""
-    if isinstance(value, str | os.PathLike):
-        return CheckpointPlan(os.fspath(value))
-    return None if value is None else convert_argument_to_config(CheckpointPlan, value, "checkpoints")
 
 
 def train_on_shards(
@@ -295,42 +268,10 @@ def train_on_shards(
             finetune.fit_output_layer(task, run, pretrained, shards, backend)
     first_step, loop, training = run.step, TrainingLoop(task, run, callbacks, checkpoints), task.training
     batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
-    serial_blas = batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
+    shares_cores = len(shards.handles) > 1
+    serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
     with single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext():
         strategy.train(loop, shards, backend)
     model, params = nn.unfreeze(task.model, run.params)
     metrics, updates = task.metrics.metrics, run.step - first_step
     return TrainedModel(model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates)
-
-
-def _log_training_setup(task: FitSpec, workers: int) -> None:
-    info, training = task.info, task.training
-    log.info(
-        "%s training and %s validation rows for %d workers; global batch %d, about %.4g rows per worker; %d updates "
-        "per epoch, %d epochs; %s parameters",
-        f"{info.train_rows:,}",
-        f"{info.valid_rows:,}",
-        workers,
-        training.batch_size * training.accumulate,
-        training.batch_size * training.accumulate / workers,
-        task.steps_per_epoch,
-        training.epochs,
-        f"{task.model.layout.num_trainable:,}",
-    )
-
-
-def _warn_of_virtual_worker_mismatch(training: Training, workers: int) -> None:
-    """Warn if `training.virtual_workers`, the number of pieces per minibatch, is too small or too large.
-
-    Fewer pieces than workers leave workers idle, and more pieces than the batch size leave pieces empty.
-    """
-    virtual = training.virtual_workers or workers
-    if virtual < workers:
-        log.warning("only %d of %d workers train, since training.virtual_workers = %d", virtual, workers, virtual)
-    elif training.virtual_workers is not None and virtual > training.batch_size:
-        log.warning(
-            "training.virtual_workers = %d exceeds the batch size of %d, so some get no rows. Use at least 32 rows "
-            "per virtual worker for speed",
-            virtual,
-            training.batch_size,
-        )

@@ -195,9 +195,14 @@ class StartingPoint:
             ModelFormatError: If the stored weights do not fit the network.
         """
         net, info, dtype = flatten_settings(model=task.model.net), task.info, np.dtype(task.training.dtype)
+        # A default and an equal explicit value look alike in `settings`, but only the default grows with the data.
+        batches = {"training.batch_size": int(task.training.batch_size)}
         if self.checkpoint is not None:
             net_changes = describe_hyperparameter_changes(self.checkpoint.get_run_metadata("net"), net)
-            self.check_checkpoint_compatibility([*net_changes, *_describe_data_changes(self.known, info)])
+            batch_changes = describe_hyperparameter_changes(self.checkpoint.get_run_metadata("batches"), batches)
+            self.check_checkpoint_compatibility(
+                [*net_changes, *batch_changes, *_describe_data_changes(self.known, info)]
+            )
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
         if tuned := list_finetuned_encoders(info):
             frozen = [*finetune.list_frozen_encoder_param_globs(task.model.net, info.shape), *frozen]
@@ -223,7 +228,13 @@ class StartingPoint:
         )
         if self.plan is None:
             return task, run, None
-        about = {"settings": self.settings, "net": net, "data": info.to_json(), "resume": self.plan.resume}
+        about = {
+            "settings": self.settings,
+            "net": net,
+            "batches": batches,
+            "data": info.to_json(),
+            "resume": self.plan.resume,
+        }
         writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:
             writer.restore(run, self.checkpoint, self.same)

@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
+from sparkdl.api.training.defaults._large_batch import scale_to_large_batches
 from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
 from sparkdl.api.training.defaults.selection import choose_default_hyperparameters_and_network
 from sparkdl.api.training.presets import RECIPES, FitComponents, TabularModelPreset, find_hyperparameter_preset
@@ -189,15 +190,30 @@ class FitSettings:
             chosen = self._apply_defaults(
                 fill_finetuning_defaults(_build_network(cast(Any, net), info, 1), info, self._user_specified_components)
             )
-        loss, optimizer, schedule, training, callbacks = chosen
-        assert loss is not None
+        assert chosen.loss is not None
+        model, metric_set, info = _build_model(net, chosen.loss, metrics, info)
+        if self._setting_against_large_batches is None:
+            is_preset = self.hyperparameter_preset is not None
+            chosen = scale_to_large_batches(chosen, self._user_specified_components, info, model, is_preset)
+        _, optimizer, schedule, training, callbacks = chosen
         assert optimizer is not None
         assert schedule is not None
         workers = training.virtual_workers or workers
         if self.scale_lr and workers > 1:
             optimizer = apply_overrides("optimizer", optimizer, {"lr": optimizer.lr * workers})
-        model, metric_set, info = _build_model(net, loss, metrics, info)
         return FitSpec(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule), callbacks
+
+    @property
+    def _setting_against_large_batches(self) -> str | None:
+        """The name of a setting that the user chose for the small default batch, or None if there is none."""
+        is_set = {
+            "the optimizer": self.optimizer is not None,
+            "the schedule": self.schedule is not None,
+            "training.accumulate": self.training.accumulate > 1,
+            "training.steps_per_epoch": self.training.steps_per_epoch is not None,
+            "training.scale_lr": self.scale_lr,
+        }
+        return next((name for name, value in is_set.items() if value), None)
 
     @property
     def _optimizer_and_schedule_overrides(self) -> dict[str, Table]:

@@ -55,7 +55,8 @@ def _make_plan(args: argparse.Namespace) -> str:
     spark = None if hypothetical else start_session("sparkdl plan", master)
     with Progress() as progress:
         progress.start_phase("planning; the measurements may take a minute")
-        result = plan(config, None if spark is None else open_splits(config.data, spark)[0], workers=args.workers)
+        train, valid, _ = (None, None, None) if spark is None else open_splits(config.data, spark)
+        result = plan(config, train, workers=args.workers, valid=valid)
     if args.plot is not None:
         result.plot(args.plot)
     return json.dumps(result.to_json(), indent=1) if args.json else str(result)

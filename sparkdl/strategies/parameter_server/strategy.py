@@ -215,7 +215,8 @@ class ParameterServer(PeerStrategy):
     def _sends_low_rank_gradients(self, training: Training) -> bool:
         plain = self.compressor == Uncompressed() and self.update_on == "servers" and self.group == 1
         clipped_whole = training.clip.value is None or self.is_bulk_synchronous  # servers clip the full gradient
-        return self.factors and plain and training.accumulate == 1 and clipped_whole
+        is_one_pass = training.accumulate == 1 and training.microbatch_size is None
+        return self.factors and plain and is_one_pass and clipped_whole
 
     def _count_worker_groups(self, workers: int) -> int:
         return -(-(workers - self._num_dedicated_servers) // self.group)

@@ -74,7 +74,8 @@ class VirtualWorkers:
         if not is_blas_single_threaded():
             make_blas_single_threaded()
         self._batched_pass: BatchedForwardBackward | None = None
-        if task.training.accumulate == 1 and BatchedForwardBackward.is_batching_faster(task.model, task.training.dtype):
+        is_one_pass = task.training.accumulate == 1 and task.training.microbatch_size is None
+        if is_one_pass and BatchedForwardBackward.is_batching_faster(task.model, task.training.dtype):
             self._batched_pass = BatchedForwardBackward(
                 task.model, self.count, -(-task.training.batch_size // self.count)
             )

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -34,6 +34,15 @@ _Batch = tuple[Array, Array, Array | None, Objective | None]  # x, y, w and an o
 DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, shard)
 PROFILE_DELAY_S, PROFILE_INTERVAL_S = 1.0, 5.0  # when updates are profiled for the dashboard
 MAX_OPEN = 2 * max(4, available_cpus())  # enough for two fits with one shard per core
+_PRELOAD_BYTES = 24 << 20  # of float64 network inputs and targets, per worker
+
+
+def _count_preloadable_rows(task: FitSpec) -> int:
+    """Return how many rows a worker may read ahead, or 0 if the rows are augmented or vary in size."""
+    info = task.info
+    if task.training.augment or info.max_batch_rows is not None:
+        return 0
+    return _PRELOAD_BYTES // (8 * (math.prod(info.shape) + math.prod(info.target_shape)))
 
 
 class ShardBatchSampler:
@@ -52,14 +61,20 @@ class ShardBatchSampler:
         self._batches: Sequence[Array] = ()
 
     def get_minibatch_indices(self, epoch: int, step: int) -> Sequence[Array]:
-        """Return the shard's row indices for one optimizer step, as one array per accumulated minibatch."""
+        """Return the shard's row indices for one optimizer step, as one array per forward pass.
+
+        Each accumulated minibatch is one pass, or several of nearly equal size if it exceeds `microbatch_size`.
+        """
         task = self._task
         if epoch != self._epoch:
             batches = task.batch_plan.select_batch_rows(self.offset + self.start, self.offset + self.stop, epoch)
             self._batches = [self.start + index for index in batches]
             self._epoch = epoch
         k = task.training.accumulate
-        return self._batches[step * k : min((step + 1) * k, task.batch_plan.steps)]
+        minibatches = self._batches[step * k : min((step + 1) * k, task.batch_plan.steps)]
+        if (most := task.training.microbatch_size) is None:
+            return minibatches
+        return [part for index in minibatches for part in np.array_split(index, max(1, -(-len(index) // most)))]
 
     def draw_mixup_coefficients(self, index: Array, epoch: int) -> MixupCoefficients | None:
         """Draw an epoch's mixup coefficients for the given row indices. Return None if mixup is off."""
@@ -118,9 +133,7 @@ class ShardWorker:
         if self.task.sparse_embeddings is None:
             return None
         started = time.perf_counter()
-        self._prefetched = [
-            self.load_training_batch(index, epoch) for index in self.rows.get_minibatch_indices(epoch, step)
-        ]
+        self._prefetched = list(self._load_passes(self.rows.get_minibatch_indices(epoch, step), epoch))
         working = EmbeddingWorkingSet.from_samples(
             self.task.model, self.task.sparse_embeddings, [x for x, *_ in self._prefetched]
         )
@@ -148,24 +161,23 @@ class ShardWorker:
             The sums, which are zero if the update uses no rows of this shard.
         """
         step_started, task, profile = time.perf_counter(), self.task, self.create_profile_if_due()
-        model, prefetched = (task.model, None) if working is None else (working.reduced_model, iter(self._prefetched))
+        model = task.model if working is None else working.reduced_model
         vec = out or StepVector.empty(model.layout, params.dtype)
         grad = vec.gradient_and_buffer_sums
         acc = task.metrics.create_accumulator()
         ctx = self.create_forward_context(epoch, step, profile)
         loss, weight, rows, data_s = 0.0, 0.0, 0, 0.0 if working is None else self._prefetch_s
         minibatches = self.rows.get_minibatch_indices(epoch, step)
+        batches = self._load_passes(minibatches, epoch) if working is None else iter(self._prefetched)
         if not minibatches:
             grad[:] = 0
         with np.errstate(all="ignore"):  # non-finite values are detected after the reduction
-            for i, index in enumerate(minibatches, 1):
+            for i in range(1, len(minibatches) + 1):
                 exchange = self.exchange if i == len(minibatches) else replace(self.exchange, ready=None)
                 ctx = replace(ctx, exchange=exchange)
                 started = time.perf_counter()
                 with ctx.profile_span("data"):
-                    x, y, w, objective = (
-                        self.load_training_batch(index, epoch) if prefetched is None else next(prefetched)
-                    )
+                    x, y, w, objective = next(batches)
                     x = x if working is None else working.remap_sample_indices(x)
                 data_s += time.perf_counter() - started
                 with ctx.profile_span("compute"):
@@ -265,6 +277,16 @@ class ShardWorker:
         if mixed is not None:
             return mixed.mix_inputs(x), y, w, partial(mixed.loss, self.task.model.loss)
         return x, y, w, self._build_distillation_loss(x, index)
+
+    def _load_passes(self, passes: Sequence[Array], epoch: int) -> Iterator[_Batch]:
+        """Load the rows of a step's forward passes. Microbatches are read from the shard file many at a time."""
+        most = self.task.training.microbatch_size
+        is_split = most is not None and len(passes) > self.task.training.accumulate
+        window = _count_preloadable_rows(self.task) // most if most and is_split else 0
+        for i, index in enumerate(passes):
+            if window > 1 and i % window == 0:
+                self.reader.preload(passes[i : i + window])
+            yield self.load_training_batch(index, epoch)
 
     def _build_augmenter(self, row_indices: Array, epoch: int) -> Callable[[Array], Array] | None:
         """Return the function that augments these rows in this epoch, or None without augmentation."""

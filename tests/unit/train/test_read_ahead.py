@@ -25,7 +25,7 @@ def test_reading_ahead_keeps_the_weights(monkeypatch, buckets, shard_tables):
     monkeypatch.setattr("sparkdl.data.shards.reader.PRELOAD_CHUNK_ROWS", 7)
     weights, passes = [], []
     for window_bytes in (0, 2000):
-        monkeypatch.setattr("sparkdl.train.read_ahead.WINDOW_BYTES", window_bytes)
+        monkeypatch.setattr("sparkdl.train.step.gradient._PRELOAD_BYTES", window_bytes)
         with mock.patch.object(Shard, "gather", autospec=True, side_effect=Shard.gather) as gather:
             weights.append(sparkdl.fit(rows, "tabular", spec, training=training, strategy=strategy, workers=2).params)
         passes.append(gather.call_count)

@@ -12,6 +12,7 @@ from sparkdl.fields import OverridableDefaultInt
 from sparkdl.optim import Adam, Cosine
 from sparkdl.optim.rule import Rule
 
+BAGS = "*_bag/E"  # the tables of all embedding bags
 BAG_LR = 0.01
 FROZEN_HIDDEN = 512
 FROZEN_LR = 3e-3
@@ -32,7 +33,7 @@ def choose_valid_fraction(spec: DataSpec, has_monitored_metric: bool) -> float:
 def add_embedding_bag_rates(optimizer: Rule, info: DataInfo) -> Rule:
     """Adapt the tabular network's optimizer to a table that also has text or sparse vector columns."""
     rates = {f"*{pattern}": rate for pattern, rate in optimizer.rates.items()}  # the layers are now inside a Graph
-    bags = {"*_bag/E": BAG_LR * _compute_lr_factor_from_class_count(info) / optimizer.lr}
+    bags = {BAGS: BAG_LR * _compute_lr_factor_from_class_count(info) / optimizer.lr}
     return replace(optimizer, rates=bags | rates)
 
 
@@ -55,9 +56,7 @@ def fill_components(components: FitComponents, info: DataInfo, lr: float) -> Fit
     if isinstance(training.epochs, OverridableDefaultInt):
         epochs = round(UPDATES * training.batch_size / rows)
         training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
-    optimizer = components.optimizer or Adam(
-        lr * _compute_lr_factor_from_class_count(info), rates={"*_bag/E": BAG_LR / lr}
-    )
+    optimizer = components.optimizer or Adam(lr * _compute_lr_factor_from_class_count(info), rates={BAGS: BAG_LR / lr})
     return components._replace(optimizer=optimizer, schedule=components.schedule or Cosine(), training=training)
 
 

@@ -1,0 +1,74 @@
+"""The first step of a fit: converting its arguments to objects, without reading anything."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Label
+from sparkdl.api.sources import Master
+from sparkdl.api.training.resume import CheckpointPlan
+from sparkdl.api.training.settings import FitSettings, resolve_component
+from sparkdl.backends import Backend
+from sparkdl.config import convert_argument_to_config
+from sparkdl.data import DataSpec
+from sparkdl.strategies import Auto, Strategy, check_compatibility
+
+
+@dataclass(frozen=True)
+class FitRequest:
+    """What the user asked of a fit. The attributes are the arguments of `fit`, and `workers=0` means not specified."""
+
+    data: Any = field(repr=False)
+    valid: Any = field(repr=False)
+    spec: DataSpec
+    settings: FitSettings
+    strategy: Strategy
+    classes: Sequence[Label] | None
+    checkpoints: CheckpointPlan | None
+    weights: str | os.PathLike[str] | None
+    freeze: Sequence[str]
+    workers: int
+    backend: Master | Backend
+
+
+def resolve_arguments(
+    data: Any,
+    spec: DataSpec | Mapping[str, Any],
+    settings: FitSettings,
+    *,
+    valid: Any = None,
+    classes: Sequence[Label] | None = None,
+    strategy: Strategy | str | Mapping[str, Any] | None = None,
+    checkpoints: CheckpointPlan | Mapping[str, Any] | str | os.PathLike[str] | None = None,
+    weights: str | os.PathLike[str] | None = None,
+    freeze: Sequence[str] = (),
+    workers: int = 0,
+    backend: Master | Backend = "threads",
+) -> FitRequest:
+    """Convert the names and dicts among the arguments of `fit` to objects. Raise ConfigError if two conflict."""
+    chosen = resolve_component("strategy", strategy) or Auto()
+    check_compatibility(chosen, settings.training, optimizer=settings.resolved_components.optimizer, net=settings.net)
+    return FitRequest(
+        data=data,
+        valid=valid,
+        spec=convert_argument_to_config(DataSpec, spec, "spec"),
+        settings=settings,
+        strategy=chosen,
+        classes=None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes],
+        checkpoints=_to_checkpoint_plan(checkpoints),
+        weights=weights,
+        freeze=[freeze] if isinstance(freeze, str) else list(freeze),
+        workers=workers,
+        backend=backend,
+    )
+
+
+def _to_checkpoint_plan(value: object) -> CheckpointPlan | None:
+    if isinstance(value, str | os.PathLike):
+        return CheckpointPlan(os.fspath(value))
+    return None if value is None else convert_argument_to_config(CheckpointPlan, value, "checkpoints")

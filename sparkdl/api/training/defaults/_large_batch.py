@@ -1,0 +1,164 @@
+"""Version 3 of the defaults: on large data, the batch size grows with the rows, and the optimizer follows.
+
+The number of updates then stays in the hundreds per epoch, and each update has enough rows for many workers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from sparkdl.api.training.defaults import _text as text_defaults
+from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.api.training.defaults.tabular import MIN_LAST_BATCH
+from sparkdl.comm.compress import Uncompressed
+from sparkdl.data import DataInfo
+from sparkdl.data.text.encoders import list_pretrained_features
+from sparkdl.fields import OverridableDefaultInt
+from sparkdl.nn import Model
+from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
+from sparkdl.optim.muon import _is_weight_name
+from sparkdl.optim.rule import Rule
+from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
+
+VERSION = 3
+MANY_ROWS = 100_000
+WARM_UP_FRACTION = 0.05
+BETA2 = 0.95
+TABLE_LR = 0.04
+TABLE_DECAY = 0.3
+NETWORK_LR = 0.01
+MAX_BAG_GROWTH = 8.0
+# The cost of Muon, in parameters times the shorter side of their matrix, is acceptable below either bound.
+SMALL_MATRICES = 2e7
+MUON_WORK_RATIO = 2000  # forward operations of a minibatch per unit of that cost
+MICROBATCH_VALUES = 1 << 23  # activations of one forward pass
+MIN_MICROBATCH, MAX_MICROBATCH = 32, 2048
+
+
+class Recipe(NamedTuple):
+    """The large-batch rule for one family of models.
+
+    Attributes:
+        steps_per_epoch: The batch size is the power of two that comes closest to this many updates per epoch.
+        min_batch: Smallest batch size. A smaller one that the user sets keeps the small-batch optimizer.
+        max_batch: Largest batch size.
+        scale_optimizer: Derives the optimizer from the small-batch default, the batch size and the model.
+    """
+
+    steps_per_epoch: int
+    min_batch: int
+    max_batch: int
+    scale_optimizer: Callable[[Rule, int, Model], Optimizer]
+
+
+def choose_defaults_version(version: int, strategy: Strategy, is_new: bool) -> int:
+    """Return the version of the defaults for a fit that does not resume a checkpoint.
+
+    `version` is the user's value for a new model, and the stored one for a model that is fine-tuned. Large batches are
+    tuned for exact, replicated data parallelism, so other strategies keep version 2 unless the user asks for more.
+    """
+    if is_new and not isinstance(version, OverridableDefaultInt):
+        return version
+    newest = VERSION if _is_plain_data_parallel(strategy) else VERSION - 1
+    return newest if is_new else min(version, newest)
+
+
+def scale_to_large_batches(
+    chosen: FitComponents, given: FitComponents, info: DataInfo, model: Model, is_preset: bool
+) -> FitComponents:
+    """Replace the small-batch defaults in `chosen` if the data is large. `given` holds the user's own settings."""
+    if info.spec.defaults_version < VERSION or info.train_rows <= MANY_ROWS:
+        return chosen
+    recipe = _select_recipe(info, is_preset)
+    batch_size = given.training.batch_size
+    if isinstance(batch_size, OverridableDefaultInt):
+        batch_size = 1 << round(math.log2(info.train_rows / recipe.steps_per_epoch))
+        batch_size = min(max(batch_size, recipe.min_batch), recipe.max_batch)
+    elif batch_size < recipe.min_batch:
+        return chosen
+    full_steps, rest = divmod(info.train_rows, batch_size)
+    training = replace(
+        chosen.training,
+        batch_size=batch_size,
+        steps_per_epoch=full_steps if full_steps and 0 < rest < MIN_LAST_BATCH * batch_size else None,
+        microbatch_size=given.training.microbatch_size or _choose_microbatch_size(model),
+    )
+    assert isinstance(chosen.optimizer, Rule)
+    optimizer = recipe.scale_optimizer(chosen.optimizer, batch_size, model)
+    schedule = WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Cosine())
+    return chosen._replace(
+        optimizer=optimizer, schedule=chosen.schedule if recipe is FINE_TUNING else schedule, training=training
+    )
+
+
+def _is_plain_data_parallel(strategy: Strategy) -> bool:
+    if isinstance(strategy, AllReduce):
+        is_sharded = strategy.shard_optimizer or strategy.shard_tables
+        return not is_sharded and not strategy.sync_batch_norm and strategy.compressor == Uncompressed()
+    return isinstance(strategy, Auto | TreeAggregate)
+
+
+def _select_recipe(info: DataInfo, is_preset: bool) -> Recipe:
+    if text_defaults.has_finetuned_encoder(info.spec):
+        return FINE_TUNING
+    if not is_preset:
+        return NETWORKS
+    if not text_defaults.needs_text_defaults(info.spec):
+        return TABLES
+    return FROZEN_ENCODERS if list_pretrained_features(info) else N_GRAMS
+
+
+def _grow(batch_size: int, reference: int, most: float) -> float:
+    """Return the factor for a rate that was tuned at the `reference` batch size (Malladi et al., arXiv:2205.10287)."""
+    return min(math.sqrt(batch_size / reference), most)
+
+
+def _scale_for_tables(small: Rule, batch_size: int, model: Model) -> Optimizer:
+    """Use Muon at a high rate. Strong decay keeps the embeddings of rare categories from overfitting at that rate."""
+    lr = TABLE_LR * _grow(batch_size, 4096, 1.0)
+    rates = _scale_bag_rates(small, lr, batch_size)
+    return Muon(lr, beta2=BETA2, weight_decay=TABLE_DECAY, exclude=small.exclude, rates=rates)
+
+
+def _scale_for_n_grams(small: Rule, batch_size: int, model: Model) -> Optimizer:
+    return replace(small, lr=small.lr * _grow(batch_size, text_defaults.MAX_BATCH, MAX_BAG_GROWTH))
+
+
+def _scale_for_networks(small: Rule, batch_size: int, model: Model) -> Optimizer:
+    """Use Muon, unless orthogonalizing the matrices would take a large share of each step. Every worker repeats it."""
+    shapes = [s.shape for s in model.layout.trainable_segments if len(s.shape) > 1 and _is_weight_name(s.name)]
+    size = sum(math.prod(shape) * min(shape[-1], math.prod(shape[:-1])) for shape in shapes)
+    work = batch_size * model.net.estimate_cost(model.in_shape).work
+    if size > max(SMALL_MATRICES, work / MUON_WORK_RATIO):
+        lr = small.lr * _grow(batch_size, 32, 4.0)
+        return AdamW(lr, beta2=BETA2, rates=_scale_bag_rates(small, lr, batch_size))
+    return Muon(NETWORK_LR, beta2=BETA2, rates=_scale_bag_rates(small, NETWORK_LR, batch_size))
+
+
+def _scale_for_fine_tuning(small: Rule, batch_size: int, model: Model) -> Optimizer:
+    return replace(small, lr=small.lr * _grow(batch_size, 32, 4.0))
+
+
+def _scale_bag_rates(small: Rule, lr: float, batch_size: int) -> dict[str, float]:
+    """Return the rate multipliers for a new base rate `lr`. Embedding bags get their rate in text models."""
+    rates = dict(small.rates)
+    if text_defaults.BAGS in rates:
+        rates[text_defaults.BAGS] *= small.lr / lr * _grow(batch_size, text_defaults.MAX_BATCH, MAX_BAG_GROWTH)
+    return rates
+
+
+def _choose_microbatch_size(model: Model) -> int:
+    """Choose how many rows a worker processes at once, so that memory does not grow with the batch size."""
+    cost = model.net.estimate_cost(model.in_shape)
+    rows = MICROBATCH_VALUES // max(1, cost.moved - cost.parameters)
+    return min(max(rows, MIN_MICROBATCH), MAX_MICROBATCH)
+
+
+TABLES = Recipe(128, 1024, 1 << 17, _scale_for_tables)
+N_GRAMS = Recipe(128, 512, 1 << 15, _scale_for_n_grams)
+FROZEN_ENCODERS = Recipe(128, 512, 1 << 15, _scale_for_networks)
+NETWORKS = Recipe(256, 256, 1 << 13, _scale_for_networks)
+FINE_TUNING = Recipe(512, 128, 1 << 11, _scale_for_fine_tuning)

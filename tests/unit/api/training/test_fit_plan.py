@@ -1,0 +1,219 @@
+"""The data and the model choose the hyperparameters, and the worker count follows from them."""
+
+import logging
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl import nn, optim, tuning
+from sparkdl.api.training._dataset import read_data
+from sparkdl.api.training._plan import plan_for_data
+from sparkdl.api.training._request import resolve_arguments
+from sparkdl.api.training._workers import describe_cluster
+from sparkdl.api.training._workload import measure_workload
+from sparkdl.api.training.settings import FitSettings
+from sparkdl.backends.base import TaskSlots
+from sparkdl.errors import ConfigError
+from sparkdl.strategies import AllReduce, Gossip, ModelParallel, ParameterServer, TreeAggregate
+
+RNG = np.random.default_rng(0)
+TABLE = pa.table({"a": RNG.normal(size=200), "b": RNG.choice(list("xyz"), 200), "y": RNG.integers(2, size=200)})
+IMAGES = pa.table({"x": list(RNG.integers(255, size=(8, 3072), dtype=np.uint8)), "y": [0, 1] * 4})
+TEXTS = pa.table({"t": [f"word{i % 7} and word{i % 5} again" for i in range(200)], "y": TABLE["y"]})
+VECTORS = pa.table({"x": list(RNG.normal(size=(64, 6))), "y": RNG.integers(3, size=64)})
+BATCH_NORM = [nn.Dense(8), nn.BatchNorm(), nn.ReLU(), nn.Dense(3)]
+CASES = {
+    "table": (TABLE, "tabular", {"features": ["a", "b"]}),
+    "text": (TEXTS, "tabular", {"features": ["t"], "columns": {"t": "text"}}),
+    "resnet": (IMAGES, "resnet20", {"features": ["x"], "shape": [32, 32, 3]}),
+    "mlp": (VECTORS, "mlp", {"features": ["x"]}),
+    "batch_norm": (VECTORS, BATCH_NORM, {"features": ["x"]}),
+}
+
+
+def plan(case, rows, slots, workers=0, strategy=None, spec=None, shard_bytes=0, **settings):
+    """Plan a fit on a cluster of `slots` task slots, as if the case's data had `rows` training rows."""
+    data, net, columns = CASES[case]
+    spec = {**columns, "label": "y", **(spec or {})}
+    request = resolve_arguments(data, spec, FitSettings(net, **settings), strategy=strategy)
+    with read_data(replace(request, workers=8 if isinstance(strategy, ParameterServer) else 0)) as dataset:
+        info = replace(dataset.shards.info, train_counts=(rows,), valid_counts=(rows // 10,))
+    request = replace(request, workers=workers)
+    free = TaskSlots(slots)
+    resolved, most = request.strategy.plan(workers, free)
+    cluster = describe_cluster(request, resolved, most or slots, free)
+    return plan_for_data(dataset.settings, info, cluster, shard_bytes=shard_bytes)
+
+
+def warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("rows", [2_000, 10**6])
+def test_hyperparameters_ignore_the_cluster_and_more_slots_never_slow_the_fit(case, rows, caplog):
+    plans = [plan(case, rows, slots) for slots in (1, 7, 256)]
+    task = plans[0].task
+    for other in plans[1:]:
+        assert (other.task.training, other.task.optimizer) == (task.training, task.optimizer)
+        assert (other.task.schedule, other.task.model.net) == (task.schedule, task.model.net)
+    workload = measure_workload(task, (), 0)
+    seconds = [workload.estimate_fit_s(each.workers, "network") for each in plans]
+    assert max(seconds) == seconds[0]
+    assert all(
+        each.workers <= min(slots, task.training.batch_size) for each, slots in zip(plans, (1, 7, 256), strict=True)
+    )
+    assert warnings(caplog) == []
+
+
+def test_small_table_trains_on_one_of_many_slots_and_says_why():
+    planned = plan("table", 30_000, 32)
+    assert planned.workers == 1
+    assert "more of the 32 task slots would cost more" in str(planned)
+    assert "\n" not in str(planned)
+
+
+def test_large_image_set_uses_every_slot_with_enough_rows_for_batch_norm():
+    planned = plan("resnet", 10**6, 256)
+    assert planned.workers == 256
+    assert planned.task.training.batch_size // planned.workers >= 16
+    assert planned.task.training.microbatch_size <= 64
+
+
+@pytest.mark.parametrize(
+    ("rows", "batch_size"), [(100_000, 512), (130_000, 1024), (400_000, 4096), (8_500_000, 65_536)]
+)
+def test_table_batch_size_grows_with_the_rows(rows, batch_size):
+    task = plan("table", rows, 2).task
+    assert task.training.batch_size == batch_size
+    assert isinstance(task.optimizer, optim.Muon) == (rows > 100_000)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        {"spec": {"defaults_version": 2}},
+        {"optimizer": {"lr": 0.003}},
+        {"optimizer": "adamw"},
+        {"schedule": "cosine"},
+        {"training": {"batch_size": 512}},
+        {"training": {"accumulate": 2}},
+        {"training": {"steps_per_epoch": 500}},
+        {"scale_lr": True},
+        {"strategy": "parameter_server"},
+        {"strategy": AllReduce(shard_optimizer=True)},
+    ],
+    ids=str,
+)
+def test_settings_made_for_small_batches_keep_them(setting):
+    task = plan("table", 400_000, 2, **setting).task
+    assert (task.training.batch_size, type(task.optimizer)) == (512, optim.AdamW)
+
+
+def test_explicit_workers_win_with_a_warning(caplog):
+    assert plan("table", 30_000, 64, workers=2).workers == 2
+    assert warnings(caplog) == []
+    assert plan("table", 30_000, 64, workers=64).workers == 64
+    assert "training.workers = 64 wastes task slots" in warnings(caplog)[0]
+    assert plan("resnet", 10**6, 64, workers=2).workers == 2
+    assert "training.workers = 2 leaves task slots idle" in warnings(caplog)[1]
+
+
+def test_small_explicit_batch_on_large_data_warns_of_idle_slots(caplog):
+    planned = plan("table", 10**7, 256, training={"batch_size": 64})
+    assert planned.task.training.batch_size == 64
+    assert "Leave training.batch_size unset" in warnings(caplog)[0]
+
+
+def test_no_worker_gets_more_data_than_a_disk_should_hold():
+    assert plan("table", 10**7, 256, training={"batch_size": 64}, shard_bytes=100 << 30).workers == 13
+
+
+@pytest.mark.parametrize(
+    ("strategy", "workers"),
+    [(Gossip(), 4), (AllReduce(), 4), (ParameterServer(servers=6, dedicated=True), 7), (ModelParallel(), 32)],
+    ids=["gossip", "allreduce", "servers", "pipeline"],
+)
+def test_named_strategy_stays_distributed_on_small_data(strategy, workers):
+    assert plan("mlp", 2_000, 32, strategy=strategy).workers == workers
+
+
+def fit_batch_norm(workers, **arguments):
+    training = {"epochs": 2, "batch_size": 16, "dtype": "float64", **arguments.pop("training", {})}
+    spec = {"features": ["x"], "label": "y"}
+    return sparkdl.fit(VECTORS, BATCH_NORM, spec, workers=workers, training=training, **arguments)
+
+
+@pytest.mark.parametrize(("strategy", "workers"), [(None, 2), (None, 8), (AllReduce(), 4)])
+def test_batch_norm_is_synchronized(strategy, workers):
+    np.testing.assert_allclose(fit_batch_norm(workers, strategy=strategy).params, fit_batch_norm(1).params, atol=1e-7)
+
+
+def test_batch_norm_limits_the_workers_of_a_strategy_that_cannot_synchronize(caplog):
+    limited = fit_batch_norm(8, strategy=TreeAggregate())
+    assert "8 workers would get 2 each, so the fit uses 2 workers" in caplog.text
+    np.testing.assert_array_equal(limited.params, fit_batch_norm(2, strategy=TreeAggregate()).params)
+
+
+def test_frozen_batch_norm_does_not_limit_the_workers():
+    model = fit_batch_norm(8, strategy=TreeAggregate(), freeze=["batch_norm_1"])
+    assert len(model.data.train_counts) == 8
+
+
+@pytest.mark.parametrize("training", [{"virtual_workers": 8}, {"microbatch_size": 2}, {"batch_size": 2}], ids=str)
+def test_other_causes_of_few_rows_are_named(training, caplog):
+    fit_batch_norm(1, training=training)
+    assert f"training.{next(iter(training))} leaves it 2" in caplog.text
+
+
+def test_search_rejects_trial_workers_that_starve_batch_norm():
+    with pytest.raises(sparkdl.errors.SparkdlError, match="at most 2"):
+        tuning.search(
+            VECTORS,
+            BATCH_NORM,
+            {"features": ["x"], "label": "y", "valid_fraction": 0.2},
+            {"optimizer.lr": [0.1]},
+            training={"batch_size": 16},
+            strategy="tree_aggregate",
+            workers=8,
+        )
+
+
+@pytest.fixture
+def few_rows_are_many(monkeypatch):
+    monkeypatch.setattr("sparkdl.api.training.defaults._large_batch.MANY_ROWS", 100)
+
+
+def fit_table(**arguments):
+    spec = {"features": ["a", "b"], "label": "y", **arguments.pop("spec", {})}
+    tasks = []
+    model = sparkdl.fit(TABLE, "tabular", spec, on_start=tasks.append, **arguments)
+    return model, type(tasks[0].optimizer)
+
+
+def test_stored_models_and_checkpoints_keep_their_rules(few_rows_are_many, tmp_path):
+    new, optimizer = fit_table(training={"epochs": 1})
+    assert (new.data.spec.defaults_version, optimizer) == (3, optim.Muon)
+    old, _ = fit_table(spec={"defaults_version": 2}, training={"epochs": 1}, checkpoints=tmp_path / "checkpoints")
+    old.save(tmp_path / "model")
+    for start in ({"checkpoints": tmp_path / "checkpoints"}, {"weights": tmp_path / "model"}):
+        model, optimizer = fit_table(training={"epochs": 2}, **start)
+        assert (model.data.spec.defaults_version, optimizer) == (2, optim.AdamW)
+
+
+def test_resuming_rejects_an_explicit_batch_size_in_place_of_the_large_default(few_rows_are_many, tmp_path):
+    fit_table(training={"epochs": 1}, checkpoints=tmp_path)
+    with pytest.raises(ConfigError, match=r"training\.batch_size was 1024, is 32"):
+        fit_table(training={"epochs": 2, "batch_size": 32}, checkpoints=tmp_path)
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_microbatches_give_the_gradient_of_the_whole_minibatch(workers):
+    def fit(**training):
+        training |= {"epochs": 2, "batch_size": 50, "dtype": "float64"}
+        return sparkdl.fit(VECTORS, "mlp", {"features": ["x"], "label": "y"}, training=training, workers=workers).params
+
+    np.testing.assert_allclose(fit(microbatch_size=7), fit(), atol=1e-10)
