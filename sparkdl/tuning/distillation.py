@@ -12,6 +12,7 @@ from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.training._dataset import read_data
+from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._plan import plan_training
 from sparkdl.api.training._request import resolve_arguments
 from sparkdl.api.training.fit import train_on_shards
@@ -104,6 +105,7 @@ def distill(
         plan = plan_training(request, dataset, Teacher(teacher.model, teacher.params, temperature, soft))
         task = dataset.regroup(plan.placement, plan.task)
         shards, executor = dataset.shards, dataset.backend
+        check_training_memory(task, plan.strategy, shards, executor, callbacks=plan.callbacks)
         task, run, _ = dataset.start.initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)
         metrics = [_evaluate_on_validation_set(task, trained, shards, executor) for trained in (teacher, model)]

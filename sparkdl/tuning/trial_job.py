@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from sparkdl._typing import Array
+from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training.fit import train_on_shards
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
@@ -111,6 +112,7 @@ class TrialJob:
 
     def _train(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback], folder: str) -> TrialOutcome:
         started = time.monotonic()
+        check_training_memory(self.task, self.strategy, shards, backend, freeze=self.frozen, callbacks=self.callbacks)
         task, run, _ = self.start.initialize_training_state(self.task, backend, None, self.frozen)
         saved = CheckpointManager(LocalFiles(), folder, task.model.layout, every_epochs=None)
         if self.state:

@@ -16,6 +16,7 @@ import numpy as np
 
 from sparkdl._typing import Shape
 from sparkdl.api.training.finetune import list_frozen_encoder_param_globs
+from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import BatchNorm, Container, EmbeddingBag, Layer, Model
@@ -100,7 +101,7 @@ def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> 
     columns = len(model.in_shape.parts) if isinstance(model.in_shape, Inputs) else 0
     row_bytes = shard_bytes / (info.train_rows + info.valid_rows)
     forward_s = _estimate_forward_s(model, row_bytes)
-    frozen = _find_frozen_parameters(model, freeze)
+    frozen = find_frozen_parameters(task, freeze)
     batch_size = min(training.batch_size, info.train_rows)
     lookups = row_bytes / LOOKUP_BYTES if any(isinstance(layer, EmbeddingBag) for layer, _ in layers) else 0.0
     updated = _count_updated_parameters(task, frozen, batch_size * training.accumulate, lookups)
@@ -151,10 +152,13 @@ def _iter_layers(layer: Layer, in_shape: Shape) -> Iterator[tuple[Layer, Shape]]
             yield from _iter_layers(child.layer, child.in_shape)
 
 
-def _find_frozen_parameters(model: Model, freeze: Sequence[str]) -> set[str]:
-    patterns = [*list_frozen_encoder_param_globs(model.net, model.in_shape), *freeze]
+def find_frozen_parameters(task: FitSpec, freeze: Sequence[str]) -> set[str]:
+    """Return the names of the parameters that a fit will freeze: those of `freeze`, and parts of its encoders."""
+    model = task.model
+    if list_finetuned_encoders(task.info):
+        freeze = [*list_frozen_encoder_param_globs(model.net, model.in_shape), *freeze]
     try:
-        return set(match_parameters([s.name for s in model.layout.segments], patterns)) if patterns else set()
+        return set(match_parameters(model.layout.shapes(), freeze))
     except ValueError as e:
         raise ConfigError(f"model.freeze: {e}") from e
 

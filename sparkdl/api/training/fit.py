@@ -17,6 +17,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.training import finetune
 from sparkdl.api.training._dataset import Dataset, read_data
+from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._plan import FitPlan, plan_training
 from sparkdl.api.training._request import FitRequest, resolve_arguments
 from sparkdl.api.training.display import FitProgressDisplay
@@ -217,6 +218,7 @@ def _train(
     """Run the last step of a fit: give each planned worker a shard, initialize the weights and train."""
     task = dataset.regroup(plan.placement, plan.task)
     backend = dataset.backend
+    check_training_memory(task, plan.strategy, dataset.shards, backend, freeze=request.freeze, callbacks=plan.callbacks)
     task, run, writer = dataset.start.initialize_training_state(task, backend, dataset.lock, request.freeze)
     run.settings = dataset.start.settings | flatten_settings(training=task.training)  # with the planned values
     run.settings["data.valid_fraction"] = task.info.spec.valid_fraction

@@ -31,6 +31,7 @@ for message, action in {
     "'c'.*dim must be at most": lambda: fit(columns={"c": {"kind": "category", "dim": 10**9}}),
     "bins must be at most": lambda: fit(numbers={"bins": 10**10}),
     "data.shape must be at most": lambda: fit(shape=(10**6, 10**6)),
+    "columns.c.hash from 100,000,000": lambda: fit(columns={"c": {"kind": "category", "hash": 10**8}}),
     "virtual_workers": lambda: sparkdl.Training(virtual_workers=10**9),
     "nest": lambda: load(folder / "deep.toml"),
     "'y': longer than the limit": lambda: fit(y=("no", "x" * 50_000_000)),

@@ -1,0 +1,79 @@
+"""A fit that cannot fit in memory is refused before its weights exist, and the suggested value is accepted."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl.api.training import _memory
+from sparkdl.errors import ConfigError
+
+ROWS = 64
+DATA = pa.table({"c": [f"id{i} word" for i in range(ROWS)], "u": np.arange(ROWS) / 7, "y": np.arange(ROWS) % 2})
+
+
+class Started(Exception):
+    """The fit passed the check."""
+
+
+@pytest.fixture(autouse=True)
+def _small_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_memory, "available_memory", lambda: 20_000_000)
+    monkeypatch.setattr(_memory, "MIN_CHECKED_BYTES", 0)
+
+
+def start(net: Any = "tabular", columns: Any = None, **options: Any) -> None:
+    def stop(_: object) -> None:
+        raise Started
+
+    spec = sparkdl.DataSpec(("c", "u"), "y", columns=columns or {})
+    sparkdl.fit(DATA, net, spec, on_start=stop, **{"workers": 1} | options)
+
+
+CASES = {
+    "data.columns.c.hash": (10**8, lambda n: start(columns={"c": {"kind": "category", "hash": n}})),
+    "data.columns.c.hash, text": (10**9, lambda n: start(columns={"c": {"kind": "text", "hash": n}})),
+    "data.columns.c.dim": (65_536, lambda n: start(columns={"c": {"kind": "category", "dim": n}})),
+    "data.columns.u.bins": (10**6, lambda n: start(columns={"u": {"kind": "number", "scale": "bins", "bins": n}})),
+    "model.dim": (50_000, lambda n: start({"name": "tabular", "dim": n})),
+    "model.hidden": (10**5, lambda n: start({"name": "mlp", "hidden": [n, n]})),
+    "model.members": (10**6, lambda n: start({"name": "tabular", "members": n})),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_error_names_the_key_and_a_value_that_fits(name: str) -> None:
+    value, fit = CASES[name]
+    with pytest.raises(ConfigError, match=r"needs at least .*weights .*optimizer state .*20\.0 MB is avail") as error:
+        fit(value)
+    suggestion = re.search(rf"{name.partition(',')[0]}\)? from {value:,} to ([\d,]*\d)", str(error.value))
+    assert suggestion, error.value
+    with pytest.raises(Started):
+        fit(int(suggestion[1].replace(",", "")))
+
+
+def test_classes_are_named() -> None:
+    with pytest.raises(ConfigError, match="number of classes or targets from 10,000"):
+        start({"name": "mlp", "hidden": [512]}, classes=range(10_000))
+
+
+@pytest.mark.parametrize(
+    "relief",
+    [
+        {"strategy": {"name": "allreduce", "shard_tables": True}},
+        {"strategy": "model_parallel"},
+        {"strategy": "allreduce", "freeze": ["c/E"]},
+    ],
+    ids=["sharded", "partitioned", "frozen"],
+)
+def test_only_the_copies_that_exist_are_counted(relief: dict[str, Any]) -> None:
+    columns = {"c": {"kind": "category", "hash": 65_000, "dim": 16}}  # 4.2 MB
+    with pytest.raises(ConfigError, match="the driver and 2 workers"):
+        start("mlp", columns, workers=2, strategy="allreduce")
+    with pytest.raises(Started):
+        start("mlp", columns, workers=2, **relief)
