@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import re
 from collections import Counter
@@ -110,11 +111,13 @@ class RowStorageSpec:
         spec: The original spec.
         features: How the features are read and stored.
         label: How the label is read and stored. None when predicting.
+        learns_vocabularies: Whether the categories of the rows enter the model's vocabularies.
     """
 
     spec: DataSpec
     features: StorageField
     label: StorageField | None
+    learns_vocabularies: bool = dataclasses.field(default=True, kw_only=True)
 
     @property
     def validation_spec(self) -> DataSpec:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import reduce
+from typing import cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -172,13 +173,22 @@ class CsvParser:
         self._record = re.compile(rf"{field}(?:{s}{field})*(?:\r\n?|\n)".encode(), re.S)
         self._open_record = re.compile(rf"(?:{field}{s})*{pad}{q}{content}\Z".encode(), re.S)
         self._quoted_field = re.compile(rf"(?<![^{s}\r\n]){pad}{q}({content}){q}{pad}".encode(), re.S)
+        self._field_content = re.compile(content.encode(), re.S)
         self._escaped = re.compile(f"{e}([{q}{e}])".encode())
 
     def parse(self, blocks: Iterable[bytes], at_start: bool) -> Iterator[pa.RecordBatch]:
         """Parse blocks of CSV text into Arrow batches. If `at_start` (of the file) is true, skip the header lines."""
-        state, rest = self._state, b""
+        state = self._state
+        pending: list[bytes] = []  # a row whose last quoted field is still open
         for lines in blocks:
-            block = rest + lines
+            if pending:
+                # Only the new lines are scanned while the field goes on, or a long field would take quadratic time.
+                inside = len(cast(re.Match[bytes], self._field_content.match(lines))[0])
+                check_record_size(sum(map(len, pending)) + inside, state)
+                if inside == len(lines):
+                    pending.append(lines)
+                    continue
+            block = b"".join([*pending, lines])
             if at_start and state.line <= self._layout.skip_lines:
                 start = _find_offset_after_lines(block, self._layout.skip_lines + 1 - state.line)
                 state.line += count_lines(block[:start])
@@ -188,8 +198,10 @@ class CsvParser:
                 yield from self._drop_repeated_header_rows(self._parse_to_string_table(block)).to_batches()
             state.line += count_lines(block)
             check_record_size(len(rest), state)
-        if rest:
-            raise self._build_quote_error(rest, 0, "a quoted field is never closed, so the file may be truncated")
+            pending = [rest] if rest else []
+        if pending:
+            problem = "a quoted field is never closed, so the file may be truncated"
+            raise self._build_quote_error(b"".join(pending), 0, problem)
 
     def _split_off_incomplete_row(self, block: bytes) -> tuple[bytes, bytes]:
         """Split CSV text into complete rows, with standardized quoting, and a last row whose quote is still open."""
@@ -199,6 +211,8 @@ class CsvParser:
             return self._quoted_field.sub(self._normalize_quoted_field, block) if self._layout.escape else block, b""
         end = records = 0
         while match := self._record.match(block, end):
+            if not records:  # the only row that can span several blocks
+                check_record_size(match.end(), self._state)
             end, records = match.end(), records + 1
         if end < len(block) and not self._open_record.match(block, end):
             raise self._build_quote_error(block, end, "a quoted field has text after its closing quote")

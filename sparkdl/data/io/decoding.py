@@ -85,7 +85,7 @@ def detect_utf16_or_utf32(head: bytes) -> str | None:
 
 
 def check_record_size(size: int, state: TextParserState) -> None:
-    """Raise DataError if a partly read CSV row or JSON value is already larger than MAX_RECORD_BYTES."""
+    """Raise DataError if a CSV row or JSON value, or its part so far, is larger than MAX_RECORD_BYTES."""
     if size > MAX_RECORD_BYTES:
         raise DataError(
             f"{state.format_location()}: a CSV row or JSON value must be at most {MAX_RECORD_BYTES >> 20} MiB. "
@@ -96,16 +96,18 @@ def check_record_size(size: int, state: TextParserState) -> None:
 def decode_to_utf8_blocks(chunks: Iterable[bytes], layout: TextFileLayout, state: TextParserState) -> Iterator[bytes]:
     """Regroup arbitrary chunks of a file into UTF-8 blocks that end with a line break."""
     decoder = None if layout.encoding is None else codecs.getincrementaldecoder(layout.encoding)()
-    rest = b""
+    rest = bytearray()
     try:
         for chunk in chunks:
             rest += chunk if decoder is None else decoder.decode(chunk).encode()
+            line_ends = [at for at in (rest.find(b"\n"), rest.find(b"\r")) if at >= 0]
+            check_record_size(min(line_ends, default=len(rest)), state)
             if end := (rest.rfind(b"\n") + 1 or rest.rfind(b"\r", 0, -1) + 1):
-                block, rest = rest[:end], rest[end:]
+                block = bytes(memoryview(rest)[:end])
+                rest = rest[end:]
                 yield _to_utf8(block, layout, state)
-            check_record_size(len(rest), state)
         if rest:
-            yield _to_utf8(rest + b"\n", layout, state)
+            yield _to_utf8(bytes(rest + b"\n"), layout, state)
     except UnicodeError as error:
         where = (
             state.format_location(error.object, error.start) if isinstance(error, UnicodeDecodeError) else state.path

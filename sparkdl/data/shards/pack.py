@@ -30,6 +30,7 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
 from sparkdl.data.stats.invalid_rows import POSITION, InvalidRowCollector
+from sparkdl.data.tabular._long_values import VocabularyGuard
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.records import EncodedCategories, columns_to_structured_array
@@ -192,6 +193,7 @@ class _ShardFormatConverter:
         self._partition, self._is_validation = partition_index, is_validation
         self._categories: dict[str, EncodedCategories] = {}
         self._payloads: Array | None = None
+        self._vocabularies = VocabularyGuard(packing)
 
     @property
     def max_rows_per_batch(self) -> int:
@@ -276,6 +278,8 @@ class _ShardFormatConverter:
             valid = validation_mask(h, spec.valid_fraction)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
         rows = StatisticsInputBatch(x, y, None if w is None else w.to_numpy(), h, self._categories)
+        counted = ~valid if rows.w is None else ~valid & (rows.w > 0)
+        self._vocabularies.add(self._categories, counted)
         self.stats.update_from_batch(self._packing, rows, ~valid)
         columns = [
             _attach_dtype_and_shape_metadata("x", _to_fixed_binary(x), self.features),
@@ -284,7 +288,7 @@ class _ShardFormatConverter:
         columns += [] if w is None else [(pa.field("w", pa.float64()), w)]
         if self._payloads is not None:
             assert self.stats.table is not None
-            table, counted = self.features.table, ~valid if rows.w is None else ~valid & (rows.w > 0)
+            table = self.features.table
             self.stats.table.update_embedding_moments(
                 table, x[counted, 0].view(build_record_dtype(table)), self._payloads[counted]
             )

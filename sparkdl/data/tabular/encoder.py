@@ -13,6 +13,7 @@ from sparkdl._typing import Array
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular._long_values import check_vocabulary_bytes
 from sparkdl.data.tabular.column_types import Category, Kind, Number, has_same_encoding
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype
@@ -28,13 +29,11 @@ from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.data.text.features import column_encoder_from_json, fit_variable_length_feature
 from sparkdl.data.text.values import split_row_bytes_by_column
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.limits import MAX_VOCABULARY_BYTES
 
 __all__ = ["Preparation", "TableEncoder", "match_training_types"]
 
-VOCABULARY_BYTES = MAX_VOCABULARY_BYTES
 MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more distinct values
 
 
@@ -203,14 +202,7 @@ class TableEncoder:
 def _check_vocabulary_size(features: Sequence[Feature]) -> None:
     """Raise DataError if the vocabularies are too large to be saved with a model."""
     known = {f.column.name: f.vocabulary for f in features if isinstance(f, CategoryFeatureEncoder)}
-    sizes = {name: vocabulary.values.nbytes for name, vocabulary in known.items() if vocabulary is not None}
-    if sum(sizes.values()) > VOCABULARY_BYTES:
-        largest = max(sizes, key=sizes.__getitem__)
-        raise DataError(
-            f"the category vocabularies take {sum(sizes.values()) / 1e6:,.0f} MB, but the limit is "
-            f"{VOCABULARY_BYTES / 1e6:,.0f} MB. The largest belongs to column {largest!r}: set min_count, size or hash "
-            "for it in data.columns."
-        )
+    check_vocabulary_bytes({name: each.values.nbytes for name, each in known.items() if each is not None})
 
 
 Preparation = Preprocess | TableEncoder  # converts stored rows to network inputs
@@ -234,7 +226,7 @@ def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None
     ]
     trained = "the model was trained on"
     table = align_column_types(preprocess.columns, packing.features.table, trained, digit_strings=digit_strings)
-    return replace(packing, features=replace(packing.features, table=table))
+    return replace(packing, features=replace(packing.features, table=table), learns_vocabularies=preprocess.grows)
 
 
 def _fit_vocabulary(

@@ -17,8 +17,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.compiled import are_kernels_enabled
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
+from sparkdl.data.tabular._long_values import LONG_BYTES
 from sparkdl.errors import InvalidTypeError
 
 __all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "ValueCounts", "Vocabulary", "hash_categories"]
@@ -27,6 +29,7 @@ MISSING, UNSEEN, FIRST = 0, 1, 2  # indices of a missing value, an unseen value 
 MAX_VALUES = 1 << 20  # distinct values that are counted exactly
 WORD = 8  # bytes hashed per step; fixed, so that a hash does not depend on the rest of the batch
 FEW_TEXTS = 64  # below this many, Python integers hash long texts faster than NumPy calls
+COMPILED_BYTES = 1 << 20  # long texts of this total size are worth loading a compiled kernel
 SCHEMA = ["value", "count"]
 
 
@@ -45,6 +48,12 @@ def _hash_strings(texts: pa.Array) -> Array:
     ends = np.frombuffer(offsets, np.int64)[texts.offset : texts.offset + len(texts) + 1]
     raw = np.frombuffer(data, np.uint8) if data is not None else np.empty(0, np.uint8)
     lengths = np.diff(ends)
+    if ends[-1] - ends[0] >= max(COMPILED_BYTES, LONG_BYTES * len(texts)) and are_kernels_enabled():
+        from sparkdl.data.tabular._hash_kernel import hash_strings_into  # imports numba
+
+        hashes = np.empty(len(texts), np.int64)
+        hash_strings_into(raw[None], ends, hashes)
+        return hashes.view(np.uint64)
     codes = mix64(lengths.astype(np.uint64) * GOLDEN)
     starts, active = ends[:-1].copy(), np.arange(len(texts))
     while len(active := active[lengths[active] > 0]):

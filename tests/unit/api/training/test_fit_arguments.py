@@ -15,13 +15,12 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn, optim
+from sparkdl import limits, nn, optim
 from sparkdl.api import TrainedModel
 from sparkdl.cli import job
 from sparkdl.config import from_dict, load
 from sparkdl.data import Category, DataSpec, Number
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.tabular import encoder as encoder_module
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage import records
 from sparkdl.strategies import AllReduce
@@ -116,7 +115,7 @@ class TestCsv:
 
 
 def test_oversized_vocabulary_is_rejected_before_training(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(encoder_module, "VOCABULARY_BYTES", 1000)
+    monkeypatch.setattr(limits, "MAX_VOCABULARY_BYTES", 1000)
     data = pa.table({"c": [f"{i:0100d}" for i in range(50)], "y": np.arange(50) % 2})
     with pytest.raises(DataError, match=r"largest belongs to column 'c': set min_count, size or hash"):
         fit(data, spec=DataSpec(("c",), "y"))
