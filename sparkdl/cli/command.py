@@ -11,7 +11,8 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from pyspark.sql import SparkSession
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.cli.spark_install import find_conf_folder
 from sparkdl.credentials import redact, redact_text
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.session import is_connect_session, use_driver_python
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
@@ -44,6 +46,8 @@ MAX_WORKERS = 1 << 16
 INTERRUPT_CODE = Interrupted.exit_code
 CATALOG_KEY = "spark.sql.catalogImplementation"
 RESEND_DELAY_S = 0.1
+
+_command_cleanup = ContextVar[ExitStack]("command_cleanup")  # closed when the running command ends
 
 
 def create_parser(description: str | None, *, prog: str | None = None) -> argparse.ArgumentParser:
@@ -172,6 +176,8 @@ def start_session(name: str, master: str | None = None) -> SparkSession:
         settings[CATALOG_KEY] = "hive"
     spark = SparkSession.builder.config(map=dict[str, Any](settings)).getOrCreate()
     use_driver_python(spark)
+    if (cleanup := _command_cleanup.get(None)) is not None:
+        cleanup.enter_context(watch_jobs(spark, f"run a job of {name}", long_tasks=True))
     if threading.current_thread() is threading.main_thread():  # Spark's SIGINT handler is not reentrant
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if not is_connect_session(spark):
@@ -245,7 +251,8 @@ def run_command_reporting_errors(
     if getattr(args, "allow_code", None) and os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())  # as under `python -m`; console scripts leave it out
     try:
-        with _handle_interrupts_quietly():
+        with _handle_interrupts_quietly(), ExitStack() as cleanup:
+            cleanup.callback(_command_cleanup.reset, _command_cleanup.set(cleanup))
             return main(args)
     except KeyboardInterrupt as e:
         print(f"stopped: {e}" if str(e) else "stopped", file=sys.stderr)

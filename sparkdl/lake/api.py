@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pyspark.sql import SparkSession
 
 from sparkdl.config import Config, load
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
@@ -73,7 +74,7 @@ def retrain(
     partition = _parse_partition_argument(as_of, config, "as_of")
     registry = Registry.at(config.registry.path, config.registry.name)
     Location(registry.files, registry.root).require_outside_tables("registry.path")
-    with LakeTable(config, spark) as lake:
+    with watch_jobs(spark, "retrain the model", long_tasks=True), LakeTable(config, spark) as lake:
         run = RetrainRun(config, registry, lake, partition, force, from_scratch)
         return run.dry_run() if dry_run else run.run()
 
@@ -111,7 +112,7 @@ def retrain_range(
         parse_partition_value(_parse_partition_argument(first, config, "the first partition"), kind),
         _parse_partition_argument(last, config, "the last partition"),
     )
-    with LakeTable(config, spark) as lake:
+    with watch_jobs(spark, "list the partitions"), LakeTable(config, spark) as lake:
         seen = lake.list_partitions(end)
     partitions = [value for value in seen.partition_values if parse_partition_value(value, kind) >= start]  # type: ignore[operator]
     if not partitions:

@@ -19,6 +19,7 @@ from sparkdl.config import LakeConfig
 from sparkdl.credentials import SQL_MASK, is_masked, redact
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._location import locate
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.errors import ConfigError, DataError
@@ -136,7 +137,8 @@ def score_partition(
         raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
     spark = spark or SparkSession.builder.getOrCreate()
     value = normalize_partition_value(str(as_of), config.type, "as_of")
-    with closing(open_source(spark, config, info=model.data)) as source:
+    waits = watch_jobs(spark, "score the partition", long_tasks=True)
+    with waits, closing(open_source(spark, config, info=model.data)) as source:
         table = find_table_output(spark, str(out), form, options or {})
         manifest = source.list_partitions(value)
         digest = next((p.digest for p in manifest.partitions if p.value == value), None)

@@ -401,7 +401,10 @@ def _count_training_rows(config: Config, data: Any) -> int:
     if isinstance(data, pa.Table):
         count = data.num_rows
     elif get_session(data) is not None:
-        count = data.count()
+        from sparkdl.data.spark._waits import watch_jobs
+
+        with watch_jobs(data.sparkSession, "count the rows"):
+            count = data.count()
     else:
         path = str(data_config.train if data is None else data)
         count = sum(batch.num_rows for batch in read_path(path, list(data_config.spec.label_columns)))

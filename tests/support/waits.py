@@ -84,7 +84,7 @@ class BusySlots(ExitStack):
 @contextmanager
 def impatient_monitor() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        for name, seconds in {"POLL_S": 0.1, "NOTICE_S": 0.8, "REPEAT_S": 0.2, "CLEANUP_S": 0.2}.items():
+        for name, seconds in {"POLL_S": 0.1, "NOTICE_S": 0.8, "REPEAT_S": 0.2}.items():
             patch.setattr(_waits, name, seconds)
         yield
 

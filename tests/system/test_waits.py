@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
+
 import pytest
 from pyspark.sql import SparkSession
 
+import sparkdl
 from sparkdl.backends.spark.classic.backend import SparkBackend
-from sparkdl.data.spark import _waits
+from sparkdl.cli.command import run_command_reporting_errors, start_session
+from sparkdl.data.spark import _waits, handles
+from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import TrainingError
 from sparkdl.versions import create_dataframe
 from tests.support.reference import blobs
@@ -37,14 +42,13 @@ def test_only_the_innermost_wait_is_reported(spark: SparkSession, caplog: pytest
     assert "do everything" not in caplog.text
 
 
-def test_job_with_a_limit_is_cancelled(spark: SparkSession) -> None:
-    with BusySlots(spark, "never logged") as busy:
+def test_cleanup_does_not_wait_for_other_jobs(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handles, "CLEANUP_S", 0.2)
+    shards = write_shards(create_dataframe(spark, blobs(8)), sparkdl.DataSpec(("features",), "label"), 1)
+    with shards, BusySlots(spark, "never logged") as busy:
         busy.hold(2)
-        with (
-            pytest.raises(TrainingError, match=r"to count within 0\.2 s"),
-            _waits.watch_jobs(spark, "count", limit_s=0.2),
-        ):
-            spark.range(1).count()
+        with pytest.raises(TrainingError, match=r"to delete the data shards within 0\.2 s"):
+            shards.kept.foreach(str)
     assert not [tag for tag in spark.sparkContext.getJobTags() if "callbacks" not in tag]
 
 
@@ -61,3 +65,22 @@ def test_stuck_task_is_reported(spark: SparkSession, tmp_path, caplog, monkeypat
     with impatient_monitor(), _waits.watch_jobs(spark, "read"):
         spark.sparkContext.parallelize([0], 1).foreach(lambda _: wait_until(release.exists))
     assert "to read: no task has ended" in caplog.text
+
+
+def test_fit_warns_from_its_first_job(spark: SparkSession) -> None:
+    rows = spark.range(8).selectExpr("string(id % 3) c", "id % 2 y")
+    with BusySlots(spark, "sample the data") as busy:
+        busy.hold(2)
+        sparkdl.fit(rows, "mlp", sparkdl.DataSpec(("c",), "y"), training={"epochs": 1}, workers=1)
+    assert "hold 2 of 2 task slots" in busy.warnings[1]
+
+
+def test_command_warns_of_any_queued_job(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spark.sparkContext, "setLogLevel", lambda _: None)
+    with BusySlots(spark, "run a job of demo") as busy:
+        busy.hold(2)
+        assert (
+            run_command_reporting_errors(lambda _: start_session("demo").range(7).count(), Namespace(verbose=False))
+            == 7
+        )
+    assert len(busy.warnings) > 1

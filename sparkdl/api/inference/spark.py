@@ -23,6 +23,7 @@ from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark._parallelism import has_expensive_rows, split_for_scoring
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import Groups, combine_columns_into_arrays, quote_column, split_arrays_into_columns
 from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
 from sparkdl.data.spark.vector_metadata import check_ml_attributes
@@ -87,7 +88,8 @@ def count_unseen_categories(df: DataFrame, scorer: Scorer) -> tuple[list[int], i
     """Return the number of rows with an out-of-vocabulary value per categorical feature, and the row count."""
     unseen = F.col(scorer.outputs.unseen)
     sums = [F.count(F.when(F.array_contains(unseen, name), 1)) for name in scorer.categorical_input_slices]
-    *counts, rows = transform(df, scorer).agg(*sums, F.count("*")).collect()[0]
+    with watch_jobs(df.sparkSession, "count the unseen categories"):
+        *counts, rows = transform(df, scorer).agg(*sums, F.count("*")).collect()[0]
     return counts, rows
 
 

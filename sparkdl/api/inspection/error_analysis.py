@@ -36,13 +36,15 @@ def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
         limit = min(limit, 2 * batch_rows)
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import rename_inputs_to_training_names
+        from sparkdl.data.spark._waits import watch_jobs
         from sparkdl.data.spark.columns import select_columns_as_arrays, split_arrays_into_columns
 
         columns, groups = select_columns_as_arrays(
             rename_inputs_to_training_names(data, scorer.data, spec.required_columns), spec.required_columns
         )
-        count = columns.count()
-        table = to_arrow(columns.sample(fraction=limit / count, seed=0) if count > limit else columns)
+        with watch_jobs(data.sparkSession, "sample the data"):
+            count = columns.count()
+            table = to_arrow(columns.sample(fraction=limit / count, seed=0) if count > limit else columns)
         batches = [
             split_arrays_into_columns(batch, spec.required_columns, groups)
             for batch in table.combine_chunks().to_batches()

@@ -69,12 +69,14 @@ def _collect_multilabel_classes_on_spark(df: DataFrame, name: str) -> set[str] |
     """
     from pyspark.sql import functions as F
 
+    from sparkdl.data.spark._waits import watch_jobs
     from sparkdl.data.spark.columns import quote_column
 
     if [dtype for column, dtype in df.dtypes if column == name] != ["array<string>"]:
         return None
     tags = df.select(F.explode(quote_column(name))).dropna().distinct()
-    return {row[0] for row in tags.limit(MAX_TAGS + 1).collect()}
+    with watch_jobs(df.sparkSession, "list the labels"):
+        return {row[0] for row in tags.limit(MAX_TAGS + 1).collect()}
 
 
 def _collect_multilabel_classes_locally(batches: Iterable[pa.RecordBatch], name: str) -> set[str] | None:

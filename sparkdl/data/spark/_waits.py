@@ -30,7 +30,6 @@ POLL_S = 1.0
 NOTICE_S = 20.0  # time without a running task before the first warning
 REPEAT_S = 60.0  # interval of the later warnings
 SLOW_S = 300.0  # interval of the warnings while tasks run but none ends
-CLEANUP_S = 30.0  # time for a job that only deletes files to get a task slot
 NO_EXECUTORS_S = 3600  # generous, because a batch queue may be full for a long time
 
 _serial_numbers = itertools.count()

@@ -54,6 +54,7 @@ from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._input_plan import InputPlan, name_reader
 from sparkdl.data.spark._location import find_catalog_table, is_in_catalog_namespace, locate
 from sparkdl.data.spark._tables import get_provider, read_catalog_table, read_table
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.native_csv import read_with_spark_parser
@@ -276,7 +277,8 @@ def _parse_csv_or_json_lines(
             uris[_to_display_path(uri)] = uri
             yield _scan_result_from_json(result)
 
-    table = reader.infer_schema(scan_column_formats, display_path)
+    with watch_jobs(source.sparkSession, "scan the files"):
+        table = reader.infer_schema(scan_column_formats, display_path)
     keys = [key for key in source.columns if key != LINE]
     folders = {path: parse_partitions(unquote(uri).split("/")[:-1]) for path, uri in uris.items()}
     partitions = {path: {key: values.get(key) for key in keys} for path, values in folders.items()}

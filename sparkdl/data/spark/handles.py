@@ -20,8 +20,9 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructField, StructType
 
 from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
+from sparkdl.data.spark._jobs import SparkJobTracker
 from sparkdl.data.spark._statistics import NODES, create_tree_node, get_direct_limit, merge_in_tree
-from sparkdl.data.spark._waits import watch_jobs
+from sparkdl.data.spark._waits import WaitMonitor, watch_jobs
 from sparkdl.data.spark.session import count_task_slots, fail_if_no_executors, is_connect_session
 from sparkdl.errors import TrainingError
 
@@ -43,6 +44,8 @@ HANDLES = StructType([StructField("handle", StringType()), StructField("stats", 
 NOWHERE = ShardHandle(0, ShardFileInfo("", 0, 0, 0), ShardFileInfo("", 0, 0, 0), "")
 SWEPT = 1 << 14  # more rows than any cluster has cores
 WRITE_ATTEMPTS = 3
+CLEANUP = "delete the data shards"
+CLEANUP_S = 30.0  # time for a job that only deletes files to get a task slot
 _frozen_modules = 0  # number of loaded modules at the last call of `exclude_modules_from_gc`
 
 
@@ -120,7 +123,7 @@ class ShardLocationRdd:
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         if count_task_slots(self.rdd.context):  # without executors there are no shards to visit
-            with fail_if_no_executors(self.rdd.context):
+            with SparkJobTracker(self.rdd.context) as jobs, WaitMonitor(jobs, CLEANUP, limit_s=CLEANUP_S):
                 self.rdd.foreach(fn)
 
     def invalidate_cache(self) -> None:
@@ -171,7 +174,8 @@ class ShardLocationDataFrame:
     def write(self) -> tuple[ShardHandle, ...]:
         is_small = F.octet_length("stats") <= get_direct_limit(F.spark_partition_id(), self._shards)
         sent = self._ensure_checkpoint().select("handle", F.when(is_small, F.col("stats")).otherwise(""))
-        handles = tuple(sorted(shard_handles_from_arrow(sent.toArrow().to_batches())))
+        with watch_jobs(sent.sparkSession, "locate the data shards"):
+            handles = tuple(sorted(shard_handles_from_arrow(sent.toArrow().to_batches())))
         return _add_withheld_statistics(handles, self._merge_statistics)
 
     def _merge_statistics(self, parts: list[int]) -> str:
@@ -180,7 +184,8 @@ class ShardLocationDataFrame:
             return merge_in_tree(leaves, max(parts) + 1)
 
     def collect(self) -> tuple[ShardHandle, ...]:
-        return tuple(sorted(shard_handles_from_arrow(self.frame.toArrow().to_batches())))
+        with watch_jobs(self.written.sparkSession, "locate the data shards"):
+            return tuple(sorted(shard_handles_from_arrow(self.frame.toArrow().to_batches())))
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         """Call `fn` with each shard's file description (ShardHandle), on the executor that stores the shard.
@@ -188,7 +193,8 @@ class ShardLocationDataFrame:
         If writing the shards failed, run one task per core and pass an empty description instead.
         """
         frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self.frame
-        frame.mapInArrow(partial(_call_for_each_shard, fn, self._checkpoint is not None), HANDLES).toArrow()
+        with watch_jobs(frame.sparkSession, CLEANUP, limit_s=CLEANUP_S):
+            frame.mapInArrow(partial(_call_for_each_shard, fn, self._checkpoint is not None), HANDLES).toArrow()
 
     def invalidate_cache(self) -> None:
         self._checkpoint = None

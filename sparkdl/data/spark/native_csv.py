@@ -12,6 +12,7 @@ from pyspark.sql import types as T
 from sparkdl.data.io.normalize import NUMBER
 from sparkdl.data.io.options import merge_options
 from sparkdl.data.io.text_table import CsvJsonReader
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError
 
@@ -54,7 +55,8 @@ def cast_numeric_strings(df: DataFrame, names: Collection[str], missing: Sequenc
     for rows in (df.limit(PROBE_ROWS), df):
         if not candidates:
             return df
-        (totals,) = rows.agg(*(c for name in candidates for c in _count_numeric_strings(name, missing))).collect()
+        with watch_jobs(df.sparkSession, "infer the column types"):
+            (totals,) = rows.agg(*(c for name in candidates for c in _count_numeric_strings(name, missing))).collect()
         counts = {name: tuple(totals[3 * i : 3 * i + 3]) for i, name in enumerate(candidates)}
         candidates = [name for name, (numbers, words, _) in counts.items() if not words and (numbers or rows is not df)]
     for name in candidates:

@@ -8,6 +8,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
@@ -34,7 +35,8 @@ def detect_text_and_sparse_columns(
     try:
         if strings:
             columns = (F.substring(quote_column(name), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(strings))
-            rows = df.select(*columns).take(SAMPLE_ROWS)
+            with watch_jobs(df.sparkSession, "sample the data"):
+                rows = df.select(*columns).take(SAMPLE_ROWS)
             for i, name in enumerate(strings):
                 kinds[name] = detect_text_or_sparse_vector(
                     pa.chunked_array([[row[i] for row in rows]], pa.string()), missing_markers
@@ -42,7 +44,8 @@ def detect_text_and_sparse_columns(
         for field in fields:
             known_size = field.metadata.get("ml_attr", {}).get("num_attrs", MIN_SPARSE_SIZE)
             if field.dataType.simpleString() == "vector" and known_size >= MIN_SPARSE_SIZE:
-                rows = df.select(quote_column(field.name).alias("vector")).dropna().take(VECTOR_ROWS)
+                with watch_jobs(df.sparkSession, "sample the data"):
+                    rows = df.select(quote_column(field.name).alias("vector")).dropna().take(VECTOR_ROWS)
                 size = max((len(vector) for (vector,) in rows if hasattr(vector, "indices")), default=0)
                 kinds[field.name] = SparseVector(size) if size >= MIN_SPARSE_SIZE else None
     except SPARK_ERRORS as e:

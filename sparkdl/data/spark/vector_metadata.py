@@ -10,6 +10,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl.data.info import DataInfo
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category, Kind
@@ -90,7 +91,8 @@ def _get_vector_length(df: DataFrame, name: str) -> int:
     if "num_attrs" in ml_attr or "attrs" in ml_attr:
         return int(ml_attr.get("num_attrs", 0)) or len(read_vector_attributes(df, name))
     column = quote_column(name)
-    row = df.select(column).where(column.isNotNull()).first()
+    with watch_jobs(df.sparkSession, "sample the data"):
+        row = df.select(column).where(column.isNotNull()).first()
     return 0 if row is None else len(row[0])
 
 
