@@ -70,7 +70,7 @@ def load_clicks(folder: Path, rows: int) -> Problem:
 
 
 def measure_accuracy(problem: Problem, defaults_version: int) -> dict[str, float]:
-    """Train on one worker with one version of the defaults. Return the batch size, updates, CPU time and test metric."""
+    """Train on one worker with a version of the defaults. Return the batch size, updates, CPU time and metric."""
     started: dict[str, float] = {}
     model = sparkdl.fit(
         problem.train,

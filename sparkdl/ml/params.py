@@ -138,7 +138,9 @@ class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStep
         "batchSize", "minibatch size, summed over all workers", _make_positive_int_converter("batchSize")
     )
     numWorkers = declare_param(
-        "numWorkers", "number of training tasks; defaults to as many as shorten the fit", _make_positive_int_converter("numWorkers")
+        "numWorkers",
+        "number of training tasks; defaults to as many as shorten the fit",
+        _make_positive_int_converter("numWorkers"),
     )
     network = declare_param(
         "network",
