@@ -234,11 +234,11 @@ class PeerStrategy(ABC):
                         continue
                     wanted = self._choose_worker_count_after_partial_start(failure.error)
                     if not wanted:
-                        return self._continue_with_fallback(loop, shards, backend)
+                        return self._continue_with_fallback(loop, shards, backend, stack)
                     shards = self._reshard(loop.task, shards, backend, stack, wanted)
                 elif failure.unreachable and restart == 0 and self.on_insufficient_slots == "tree_aggregate":
                     self._warn_of_fallback(f"{str(failure.error).rstrip('.')}. {NETWORK_ADVICE}")
-                    return self._continue_with_fallback(loop, shards, backend)
+                    return self._continue_with_fallback(loop, shards, backend, stack)
                 elif restart == self.max_restarts or not failure.transient:
                     raise failure.error
                 else:
@@ -382,7 +382,13 @@ class PeerStrategy(ABC):
                 " and ".join(changes),
             )
 
-    def _continue_with_fallback(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
+    def _count_fallback_workers(self, task: FitSpec, workers: int) -> int:
+        """Return how many of the workers the fallback strategy may use."""
+        return workers
+
+    def _continue_with_fallback(self, loop: TrainingLoop, shards: Shards, backend: Backend, stack: ExitStack) -> None:
+        workers = self._count_fallback_workers(loop.task, len(shards.handles))
+        shards = self._reshard(loop.task, shards, backend, stack, workers)
         loop.task = replace(loop.task, info=shards.info)  # the number of shards may have changed
         self.create_fallback().continue_training(loop, shards, backend)
 

@@ -24,13 +24,13 @@ from sparkdl.strategies import (
     TreeAggregate,
     build_shard_placement_function,
 )
+from sparkdl.strategies.allreduce.strategy import _MIN_BATCH_NORM_ROWS
 from sparkdl.train import FitSpec, Training
 
 log = logging.getLogger(__name__)
 
 TOLERANCE = 1.1  # prefer fewer workers if they are at most this factor slower than the best count
 SMALL_CLUSTER = 4  # a strategy that the user names gets this many workers whether or not they pay
-MIN_BATCH_NORM_ROWS = 8  # statistics of fewer rows harm accuracy (Wu and He 2018, arXiv:1803.08494)
 AMPLE_ROWS = 16  # per worker, if the planner chooses the count and the rows of a worker interact
 MAX_SHARD_BYTES = 8 << 30  # the planner adds workers before it fills the disk of one executor
 LONG_FIT_S = 60.0  # idle slots are not worth a warning in shorter fits
@@ -109,6 +109,8 @@ def describe_cluster(request: FitRequest, strategy: Strategy, workers: int, slot
     most = min(workers, training.virtual_workers or workers)
     if request.workers and most < workers:
         log.warning("only %d of %d workers train, since training.virtual_workers = %d", most, workers, most)
+    if is_automatic and not request.workers and isinstance(strategy, AllReduce):
+        strategy = replace(strategy, min_workers=1)  # the user asked for no count, so losing executors ends no fit
     return Cluster(strategy, is_automatic, training, slots, most, is_explicit=bool(request.workers))
 
 
@@ -197,7 +199,7 @@ def _can_synchronize(cluster: Cluster, task: FitSpec) -> bool:
 def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, workload: Workload) -> WorkerChoice:
     strategy = choice.strategy
     readers = cluster.count_readers(choice.workers)
-    most_readers = max(1, workload.batch_size // MIN_BATCH_NORM_ROWS)
+    most_readers = max(1, workload.batch_size // _MIN_BATCH_NORM_ROWS)
     _warn_of_small_groups(strategy, task, workload.batch_size, min(readers, most_readers))
     if readers <= 1 or task.training.virtual_workers or getattr(strategy, "sync_batch_norm", False):
         return choice
@@ -209,7 +211,7 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
     if readers <= most_readers:
         return choice
     problem = (
-        f"Batch normalization needs at least {MIN_BATCH_NORM_ROWS} rows per worker unless it is synchronized, but "
+        f"Batch normalization needs at least {_MIN_BATCH_NORM_ROWS} rows per worker unless it is synchronized, but "
         f"{choice.workers} workers would get {workload.batch_size / readers:.3g} each"
     )
     fix = 'Raise training.batch_size, or use the "allreduce" strategy without training.microbatch_size.'
@@ -231,11 +233,11 @@ def _warn_of_small_groups(strategy: Strategy, task: FitSpec, batch_size: int, re
         "strategy.microbatches": batch_size / readers / microbatches if microbatches else batch_size,
     }
     for key, rows in rows_by_key.items():
-        if rows < MIN_BATCH_NORM_ROWS:
+        if rows < _MIN_BATCH_NORM_ROWS:
             log.warning(
                 "Batch normalization needs at least %d rows for reliable statistics, but %s leaves it %.3g. Change "
                 "that setting, or use LayerNorm or GroupNorm.",
-                MIN_BATCH_NORM_ROWS,
+                _MIN_BATCH_NORM_ROWS,
                 key,
                 rows,
             )

@@ -42,6 +42,8 @@ __all__ = ["AllReduce"]
 
 log = logging.getLogger(__name__)
 
+_MIN_BATCH_NORM_ROWS = 8  # statistics of fewer rows harm accuracy (Wu and He 2018, arXiv:1803.08494)
+
 
 @dataclass(frozen=True)
 class AllReduce(PeerStrategy):
@@ -83,6 +85,12 @@ class AllReduce(PeerStrategy):
         options = {"sync_batch_norm": self.sync_batch_norm, "compressor": self.compressor != Uncompressed()}
         options["shard_optimizer (and with it the dense updates of large embedding tables)"] = self.shard_optimizer
         return [name for name, enabled in options.items() if enabled]
+
+    def _count_fallback_workers(self, task: FitSpec, workers: int) -> int:
+        layout = task.model.layout
+        if self.sync_batch_norm and layout.size > layout.num_trainable:  # the fallback cannot share the statistics
+            return min(workers, max(1, task.count_rows_in_step(0) // task.training.accumulate // _MIN_BATCH_NORM_ROWS))
+        return workers
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         """Check that the algorithm suits the hosts and resolve the worker count. See `Strategy.plan`.

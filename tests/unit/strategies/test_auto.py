@@ -7,6 +7,8 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+import pyarrow as pa
 import pytest
 
 from sparkdl.api import fit
@@ -17,6 +19,7 @@ from sparkdl.comm.compress import Int8
 from sparkdl.config import from_dict
 from sparkdl.data import DataSpec
 from sparkdl.errors import TrainingError
+from sparkdl.nn import BatchNorm, Dense
 from sparkdl.strategies import AllReduce, Auto, Gossip, ModelParallel, Strategy, TreeAggregate
 from sparkdl.strategies.tree_aggregate import JobOverheadMonitor
 from sparkdl.train import Callback, Training
@@ -131,6 +134,19 @@ def test_fallback_names_the_options_it_drops(
     )
     assert "Training by tree aggregation instead" in caplog.text
     assert re.findall("drops (.*), so the trained weights can differ", caplog.text) == dropped
+
+
+def test_fallback_leaves_batch_norm_enough_rows():
+    rows = pa.table({"x": list(np.random.default_rng(0).normal(size=(64, 4))), "y": [0, 1] * 32})
+
+    def fit_on(workers, **arguments):
+        net = [Dense(8), BatchNorm(), Dense(2)]
+        return fit(
+            rows, net, DataSpec(["x"], "y"), training={"epochs": 1, "batch_size": 16}, workers=workers, **arguments
+        )
+
+    fallen_back = fit_on(3, backend=FirewalledBackend(3))
+    np.testing.assert_array_equal(fallen_back.params, fit_on(2, strategy="tree_aggregate").params)
 
 
 class TwoSlotBackend(LocalBackend):
