@@ -163,7 +163,7 @@ class TwoSlotBackend(LocalBackend):
 
 
 def test_default_worker_count_shrinks_to_the_granted_slots() -> None:
-    assert len(train(backend=TwoSlotBackend()).history[-1]["compute_s"]) == 2
+    assert len(train(strategy="allreduce", backend=TwoSlotBackend()).history[-1]["compute_s"]) == 2
 
 
 def test_auto_keeps_an_explicit_worker_count_by_falling_back() -> None:
