@@ -71,6 +71,7 @@ def test_the_plan_decides_the_reading_tasks_without_a_job(spark):
 def test_an_input_of_unknown_size_is_probed(spark):
     listed = spark.createDataFrame([(1.0, "a", 0)] * 50, "x double, name string, y int")
     assert count_reading_tasks(listed, SPEC, 32) == 1
+    assert distribute_rows(listed, SPEC)[0].rdd.getNumPartitions() == 1
     assert count_reading_tasks(numbers(spark, 2000).crossJoin(spark.range(2000)), SPEC, 32) == 32
 
 

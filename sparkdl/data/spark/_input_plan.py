@@ -34,6 +34,7 @@ ROW_GROUP_BYTES = 128 << 20  # the usual size of the units that Parquet and ORC 
 STRING_BYTES = 32  # assumed size of a string
 NESTED_BYTES = 1024  # assumed size of an array, vector or binary value
 UNKNOWN_BYTES = 1 << 60  # Spark reports an unknown size as 8 EiB
+SERIAL_PARTITIONS = 64  # of a small RDD, that one task reads faster than their own Python workers start
 PROBE_S = 10.0  # an input that takes longer to probe is not small
 
 UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
@@ -162,7 +163,17 @@ class InputPlan:
     @property
     def may_compute_much(self) -> bool:
         """Whether producing the rows may take much longer than their size suggests."""
-        return any(pattern.search(self.text) for pattern in (OPAQUE, TABLE_FUNCTION, ROW_MULTIPLIER))
+        patterns = (OPAQUE, TABLE_FUNCTION, ROW_MULTIPLIER)
+        return not self.is_small_rdd and any(pattern.search(self.text) for pattern in patterns)
+
+    @property
+    def is_small_rdd(self) -> bool:
+        """Whether one task of a probe has read all rows of an RDD, such as a list from `createDataFrame`."""
+        return self.df in _row_limits and self._has_few_rdd_partitions and not re.search("UDF|EvalPython", self.text)
+
+    @property
+    def _has_few_rdd_partitions(self) -> bool:
+        return self._top_operator.startswith("LogicalRDD") and (self.partitions or math.inf) <= SERIAL_PARTITIONS
 
     @property
     def is_repeatable(self) -> bool:
@@ -185,7 +196,8 @@ class InputPlan:
         use_driver_python(self.df.sparkSession)
         # Spark reads more partitions only until it has that many rows, and none of them reaches Python.
         with suppress(*SPARK_ERRORS), _cancel_jobs_after(self.df.sparkSession, PROBE_S):
-            if not self.df.select(F.lit(0)).offset(rows).take(1):
+            source = self.df.coalesce(1) if self._has_few_rdd_partitions else self.df
+            if not source.select(F.lit(0)).offset(rows).take(1):
                 _row_limits[self.df] = rows
 
 

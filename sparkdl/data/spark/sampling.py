@@ -8,6 +8,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
@@ -32,6 +33,8 @@ def detect_text_and_sparse_columns(
     strings = [field.name for field in fields if field.dataType.simpleString() == "string"]
     kinds: dict[str, Kind | None] = {}
     use_driver_python(df.sparkSession)
+    if fields and InputPlan(df, [field.name for field in fields]).is_small_rdd:
+        df = df.coalesce(1)  # spares starting a Python worker per partition
     try:
         if strings:
             columns = (F.substring(quote_column(name), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(strings))
