@@ -11,6 +11,7 @@ from sparkdl.api.training._plan import FitPlan, plan_for_data
 from sparkdl.api.training._request import FitRequest, resolve_arguments
 from sparkdl.api.training._workers import describe_cluster
 from sparkdl.api.training.defaults._large_batch import choose_defaults_version
+from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
@@ -42,16 +43,21 @@ class _ConfiguredFit(NamedTuple):
     request: FitRequest
     info: DataInfo
     shard_bytes: int = 0
+    start: StartingPoint | None = None
 
     def build_task(self) -> FitSpec:
-        return self.request.settings.build_fit_spec(self.info, 1)[0]
+        start = self.start or StartingPoint({})
+        is_warm_start = start.weights is not None
+        return self.request.settings.build_fit_spec(
+            self.info, 1, start.saved_network_config, is_warm_start=is_warm_start
+        )[0]
 
     def plan(self, slots: TaskSlots, default_workers: int) -> FitPlan:
         """Return the plan of `fit` on these task slots. `default_workers` applies if the strategy names no count."""
         request = self.request
         strategy, workers = request.strategy.plan(request.workers, slots)
         cluster = describe_cluster(request, strategy, workers or default_workers, slots)
-        return plan_for_data(request.settings, self.info, cluster, request.freeze, self.shard_bytes)
+        return plan_for_data(request.settings, self.info, cluster, request.freeze, self.shard_bytes, self.start)
 
 
 def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _ConfiguredFit:
@@ -74,11 +80,12 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
         settings,
         valid=valid,
         classes=config.data.classes,
+        weights=config.model.weights,
         freeze=config.model.freeze,
         workers=section.workers,
     )
     request = replace(request, strategy=config.strategy)  # the planner advises on a strategy that `fit` would reject
-    if settings.hyperparameter_preset is None:
+    if settings.hyperparameter_preset is None and (request.weights is None or rows is None):
         declared = settings.adapt_data_spec(spec, config.data.valid is not None)
         if (info := _describe_dataset_from_config(config, declared)) is not None:
             return _ConfiguredFit(request, info)
@@ -111,8 +118,13 @@ def _describe_dataset_from_rows(request: FitRequest) -> _ConfiguredFit:
         )
     try:
         with read_data(replace(request, strategy=Auto(), workers=0)) as dataset:
+            info = dataset.shards.info
+            version = choose_defaults_version(
+                info.spec.defaults_version, request.strategy, is_new=request.weights is None
+            )
+            info = replace(info, spec=replace(info.spec, defaults_version=version))
             return _ConfiguredFit(
-                replace(request, settings=dataset.settings), dataset.shards.info, dataset.count_bytes()
+                replace(request, settings=dataset.settings), info, dataset.count_bytes(), dataset.start
             )
     except DataError as e:
         raise DataError(

@@ -113,7 +113,9 @@ class TrialFactory:
         trial_settings, tune = self.settings.with_overrides(trial.values), self.tune
         settings, strategy = trial_settings.to_fit_settings(), self._choose_strategy(trial_settings)
         readers = len(self._choose_data_placement(trial_settings)(tune.workers).rank_by_partition)
-        task, callbacks = settings.build_fit_spec(self.get_data_info(trial_settings), readers)
+        task, callbacks = settings.build_fit_spec(
+            self.get_data_info(trial_settings), readers, is_warm_start=self.start.weights is not None
+        )
         fit = (task, callbacks, self._protect_batch_norm(trial_settings, task, strategy))
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
         job = TrialJob(*fit, self.monitored_metric, tune.mode, trial.share, state, trial.share < 1, **common)
@@ -122,7 +124,8 @@ class TrialFactory:
     def build_fit_spec(self, values: Values) -> FitSpec:
         """Build the training setup for a trial's hyperparameters. Raise TypeError if a model argument is missing."""
         trial_settings = self.settings.with_overrides(values)
-        return trial_settings.to_fit_settings().build_fit_spec(self.get_data_info(trial_settings), 1)[0]
+        info = self.get_data_info(trial_settings)
+        return trial_settings.to_fit_settings().build_fit_spec(info, 1, is_warm_start=self.start.weights is not None)[0]
 
     def get_data_info(self, trial_settings: TrialSettings) -> DataInfo:
         """Return the dataset's metadata, such as shapes and classes, running the trial's preprocessing if needed."""

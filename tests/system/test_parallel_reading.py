@@ -167,12 +167,31 @@ def test_scoring_splits_only_what_pays_and_can_be_read_twice(spark):
     for df in (
         numbers(spark, 1000, 2),
         one.repartition(1),
+        numbers(spark, 1000, 2).coalesce(1),
         one.withColumn("z", F.udf(lambda x: x)("x")),
         one.observe("rows", F.count("*")),
         one.localCheckpoint(eager=False),
         spark.readStream.format("rate").load().toDF("time", "x"),
     ):
         assert split_for_scoring(df, ["x"], math.inf) is df
+
+
+def test_cheap_scoring_of_a_wide_file_keeps_its_partitions(spark, tmp_path, monkeypatch):
+    monkeypatch.setattr("sparkdl.data.spark._parallelism._count_slots", lambda _: 32)
+    padding = pa.array([os.urandom(20_000) for _ in range(1000)])
+    pq.write_table(pa.table({"x": range(1000), "padding": padding}), tmp_path / "rows.parquet")
+    df = spark.read.parquet(str(tmp_path / "rows.parquet"))
+    assert split_for_scoring(df, ["x"], 100) is df
+
+
+def test_deleting_shards_again_runs_no_job(spark):
+    shards = write_shards(
+        numbers(spark, 100, 1).withColumn("label", F.col("x") % 2 == 0), sparkdl.DataSpec(["x"], "label"), 2
+    )
+    shards.delete()
+    before = count_jobs(spark)
+    shards.delete()
+    assert count_jobs(spark) == before
 
 
 @pytest.mark.versions

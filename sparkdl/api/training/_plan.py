@@ -5,17 +5,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from sparkdl.api.training._dataset import Dataset
 from sparkdl.api.training._request import FitRequest
 from sparkdl.api.training._workers import Cluster, choose_workers, warn_of_waste
 from sparkdl.api.training._workload import measure_workload
 from sparkdl.api.training.defaults._large_batch import MANY_ROWS
+from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, Placement
 from sparkdl.fields import OverridableDefaultInt
 from sparkdl.strategies import LBFGS, Strategy
+from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import Callback, FitSpec, Training
 from sparkdl.train.step.distillation import Teacher
 
@@ -64,9 +66,8 @@ def plan_training(request: FitRequest, dataset: Dataset, teacher: Teacher | None
         ConfigError: If the network, the loss or the strategy does not suit the data.
     """
     info = dataset.shards.info
-    saved_network = dataset.start.saved_network_config
     return plan_for_data(
-        dataset.settings, info, dataset.cluster, request.freeze, dataset.count_bytes(), saved_network, teacher
+        dataset.settings, info, dataset.cluster, request.freeze, dataset.count_bytes(), dataset.start, teacher
     )
 
 
@@ -76,21 +77,34 @@ def plan_for_data(
     cluster: Cluster,
     freeze: Sequence[str] = (),
     shard_bytes: int = 0,
-    saved_network: Settings | None = None,
+    start: StartingPoint | None = None,
     teacher: Teacher | None = None,
 ) -> FitPlan:
     """Choose the hyperparameters for the data that `info` describes, and then the workers that pay."""
-    task, callbacks = settings.build_fit_spec(info, 1, saved_network)
+    start = start or StartingPoint({})
+    build = partial(
+        settings.build_fit_spec,
+        info,
+        saved_network_config=start.saved_network_config,
+        is_warm_start=start.weights is not None,
+    )
+    task, callbacks = build(1)
+    if settings.training.microbatch_size is None and _rejects_microbatches(cluster.strategy):
+        task = replace(task, training=replace(task.training, microbatch_size=None))  # a default must not conflict
     workload = measure_workload(replace(task, teacher=teacher), freeze, shard_bytes)
     strategy, workers, reason = choose_workers(cluster, task, workload)
     placement = cluster.place(workers)
     if settings.scale_lr:
-        task, callbacks = settings.build_fit_spec(info, len(placement.rank_by_partition), saved_network)
+        task, callbacks = build(len(placement.rank_by_partition))
     warn_of_waste(cluster, task, workload, workers, _name_batch_size_constraint(settings, info))
     _warn_of_empty_virtual_workers(task.training)
     if isinstance(strategy, LBFGS):
         task = strategy.to_full_batch_spec(task)
     return FitPlan(replace(task, teacher=teacher), callbacks, strategy, placement, reason)
+
+
+def _rejects_microbatches(strategy: Strategy) -> bool:
+    return any(find_conflicts(TrainingSetup(strategy, Training(microbatch_size=1))))
 
 
 def _name_batch_size_constraint(settings: FitSettings, info: DataInfo) -> str | None:

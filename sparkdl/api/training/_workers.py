@@ -50,6 +50,7 @@ class Cluster:
         slots: The backend's task slots.
         most: The requested worker count, or else the number of usable slots.
         is_explicit: Whether the user set the worker count.
+        scales_lr: Whether the learning rate is multiplied by the worker count, which the planner must then not choose.
     """
 
     strategy: Strategy
@@ -58,13 +59,16 @@ class Cluster:
     slots: TaskSlots
     most: int
     is_explicit: bool
+    scales_lr: bool = False
 
     @property
     def is_fixed(self) -> bool:
         """Whether the fit uses `most` workers, as requested or because the workers partition the model."""
         if isinstance(self.strategy, AllReduce) and (self.strategy.shard_tables or self.strategy.shard_optimizer):
             return True
-        return self.is_explicit or type(self.strategy) not in (*_PER_STEP_STRATEGIES, *_LOCAL_STRATEGIES)
+        return (
+            self.is_explicit or self.scales_lr or type(self.strategy) not in (*_PER_STEP_STRATEGIES, *_LOCAL_STRATEGIES)
+        )
 
     @property
     def exchange(self) -> Exchange:
@@ -109,9 +113,10 @@ def describe_cluster(request: FitRequest, strategy: Strategy, workers: int, slot
     most = min(workers, training.virtual_workers or workers)
     if request.workers and most < workers:
         log.warning("only %d of %d workers train, since training.virtual_workers = %d", most, workers, most)
-    if is_automatic and not request.workers and isinstance(strategy, AllReduce):
+    if is_automatic and not request.workers and not request.settings.scale_lr and isinstance(strategy, AllReduce):
         strategy = replace(strategy, min_workers=1)  # the user asked for no count, so losing executors ends no fit
-    return Cluster(strategy, is_automatic, training, slots, most, is_explicit=bool(request.workers))
+    scales_lr = request.settings.scale_lr and training.virtual_workers is None
+    return Cluster(strategy, is_automatic, training, slots, most, bool(request.workers), scales_lr)
 
 
 def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> WorkerChoice:
@@ -123,7 +128,8 @@ def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> Worke
     if cluster.is_explicit:
         workers, reason = cluster.most, "as training.workers says"
     elif cluster.is_fixed:
-        workers, reason = cluster.most, f"{type(cluster.strategy).__name__} uses every slot that it can"
+        cause = "training.scale_lr" if cluster.scales_lr else type(cluster.strategy).__name__
+        workers, reason = cluster.most, f"{cause} uses every task slot that it can"
     else:
         workers, reason = _choose_paying_count(cluster, task, workload)
     choice = WorkerChoice(cluster.strategy, workers, reason)

@@ -165,7 +165,7 @@ class FitSettings:
         return spec
 
     def build_fit_spec(
-        self, info: DataInfo, workers: int, saved_network_config: Settings | None = None
+        self, info: DataInfo, workers: int, saved_network_config: Settings | None = None, *, is_warm_start: bool = False
     ) -> tuple[FitSpec, Sequence[Callback]]:
         """Build the model for the data. Return a `FitSpec` (model, optimizer, schedule, metrics) and the callbacks.
 
@@ -173,6 +173,7 @@ class FitSettings:
             info: Description of the prepared data.
             workers: Number of training workers, for `scale_lr`.
             saved_network_config: Flattened settings of the network being resumed or fine-tuned, if any.
+            is_warm_start: Whether the fit fine-tunes stored weights.
 
         Raises:
             ConfigError: If the network, loss or metrics do not fit the data.
@@ -194,7 +195,9 @@ class FitSettings:
         model, metric_set, info = _build_model(net, chosen.loss, metrics, info)
         if self._setting_against_large_batches is None:
             is_preset = self.hyperparameter_preset is not None
-            chosen = scale_to_large_batches(chosen, self._user_specified_components, info, model, is_preset)
+            chosen = scale_to_large_batches(
+                chosen, self._user_specified_components, info, model, is_preset=is_preset, is_warm_start=is_warm_start
+            )
         _, optimizer, schedule, training, callbacks = chosen
         assert optimizer is not None
         assert schedule is not None

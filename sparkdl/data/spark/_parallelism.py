@@ -26,6 +26,7 @@ from sparkdl.data.tabular.column_types import PretrainedKind
 PROBE_SLOTS = 3  # with fewer slots, a probe costs as much as the workers that it could save
 SHUFFLE_GAIN = 2  # a shuffle of cheap rows must change the number of tasks by more than this factor
 DECODE_SPEEDUP = 8  # of decoding Parquet over storing cheap rows. More tasks per row group would mostly skip rows.
+LONG_SCORING_TASKS = 16  # with less work than this many tasks, a cheap model keeps the partitions of its input
 TASK_OPERATIONS = 2e10  # of a network, per task
 
 
@@ -112,8 +113,8 @@ def split_for_scoring(
     if df.isStreaming:
         return df
     plan = InputPlan(df, columns, shape, pruned=False)
-    # An RDD may be the micro-batch of a stream, so only one that the user has coalesced is read twice.
-    is_candidate = "Repartition " in plan.text or (plan.source_bytes < LISTED_BYTES and "LogicalRDD" not in plan.text)
+    # An RDD may be the micro-batch of a stream, and a user who coalesces has chosen the number of output files.
+    is_candidate = plan.source_bytes < LISTED_BYTES and not re.search("LogicalRDD|Repartition ", plan.text)
     if not (is_candidate and plan.is_repeatable):
         return df
     tasks = _count_slots(df.sparkSession)
@@ -121,7 +122,8 @@ def split_for_scoring(
     if row_operations < math.inf:
         weight = _weigh_network(plan, row_operations)
         tasks = _round_to_tasks(plan.work * weight, tasks) if plan.work < math.inf else 1
-        gain = 1 if weight > SHUFFLE_GAIN else SHUFFLE_GAIN
+        if weight <= SHUFFLE_GAIN:  # reading takes most of the time, and the split reads twice
+            gain = SHUFFLE_GAIN if plan.work >= LONG_SCORING_TASKS else tasks
     if tasks <= gain or tasks <= gain * (plan.partitions or math.inf):
         return df
     numbered = df.select("*", F.monotonically_increasing_id().alias(POSITION))

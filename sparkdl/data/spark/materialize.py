@@ -84,10 +84,13 @@ class SparkShards:
     ) -> None:
         self.kept, self.handles, self.info = kept, handles, info
         self._folder, self._reshard = folder, over
+        self._is_deleted = False
 
     def delete(self) -> None:
         """Delete the shard files, and unpersist the Spark dataset that records their locations."""
-        _delete_shards(self.kept, self._folder, self.handles)
+        if not self._is_deleted:  # a second job would recompute the shards in order to delete them
+            self._is_deleted = True
+            _delete_shards(self.kept, self._folder, self.handles)
 
     def rebuild(self) -> None:
         """Rewrite all shards after a task reported a missing shard. Raise TrainingError if the source data changed."""

@@ -46,12 +46,14 @@ class Recipe(NamedTuple):
         min_batch: Smallest batch size. A smaller one that the user sets keeps the small-batch optimizer.
         max_batch: Largest batch size.
         scale_optimizer: Derives the optimizer from the small-batch default, the batch size and the model.
+        scale_warm_start: The same for stored weights, which a high rate and strong decay would erase.
     """
 
     steps_per_epoch: int
     min_batch: int
     max_batch: int
     scale_optimizer: Callable[[Rule, int, Model], Optimizer]
+    scale_warm_start: Callable[[Rule, int, Model], Optimizer]
 
 
 def choose_defaults_version(version: int, strategy: Strategy, is_new: bool) -> int:
@@ -67,7 +69,7 @@ def choose_defaults_version(version: int, strategy: Strategy, is_new: bool) -> i
 
 
 def scale_to_large_batches(
-    chosen: FitComponents, given: FitComponents, info: DataInfo, model: Model, is_preset: bool
+    chosen: FitComponents, given: FitComponents, info: DataInfo, model: Model, *, is_preset: bool, is_warm_start: bool
 ) -> FitComponents:
     """Replace the small-batch defaults in `chosen` if the data is large. `given` holds the user's own settings."""
     if info.spec.defaults_version < VERSION or info.train_rows <= MANY_ROWS:
@@ -87,7 +89,8 @@ def scale_to_large_batches(
         microbatch_size=given.training.microbatch_size or _choose_microbatch_size(model),
     )
     assert isinstance(chosen.optimizer, Rule)
-    optimizer = recipe.scale_optimizer(chosen.optimizer, batch_size, model)
+    scale = recipe.scale_warm_start if is_warm_start else recipe.scale_optimizer
+    optimizer = scale(chosen.optimizer, batch_size, model)
     schedule = WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Cosine())
     return chosen._replace(
         optimizer=optimizer, schedule=chosen.schedule if recipe is FINE_TUNING else schedule, training=training
@@ -123,6 +126,13 @@ def _scale_for_tables(small: Rule, batch_size: int, model: Model) -> Optimizer:
     return Muon(lr, beta2=BETA2, weight_decay=TABLE_DECAY, exclude=small.exclude, rates=rates)
 
 
+def _scale_for_trained_tables(small: Rule, batch_size: int, model: Model) -> Optimizer:
+    """Use half the rate and the small-batch decay, so that categories absent from the new rows are not forgotten."""
+    lr = TABLE_LR / 2 * _grow(batch_size, 4096, 1.0)
+    rates = _scale_bag_rates(small, lr, batch_size)
+    return Muon(lr, beta2=BETA2, weight_decay=small.weight_decay, exclude=small.exclude, rates=rates)
+
+
 def _scale_for_n_grams(small: Rule, batch_size: int, model: Model) -> Optimizer:
     return replace(small, lr=small.lr * _grow(batch_size, text_defaults.MAX_BATCH, MAX_BAG_GROWTH))
 
@@ -133,9 +143,13 @@ def _scale_for_networks(small: Rule, batch_size: int, model: Model) -> Optimizer
     size = sum(math.prod(shape) * min(shape[-1], math.prod(shape[:-1])) for shape in shapes)
     work = batch_size * model.net.estimate_cost(model.in_shape).work
     if size > max(SMALL_MATRICES, work / MUON_WORK_RATIO):
-        lr = small.lr * _grow(batch_size, 32, 4.0)
-        return AdamW(lr, beta2=BETA2, rates=_scale_bag_rates(small, lr, batch_size))
+        return _scale_adam(small, batch_size, model)
     return Muon(NETWORK_LR, beta2=BETA2, rates=_scale_bag_rates(small, NETWORK_LR, batch_size))
+
+
+def _scale_adam(small: Rule, batch_size: int, model: Model) -> Optimizer:
+    lr = small.lr * _grow(batch_size, 32, 4.0)
+    return AdamW(lr, beta2=BETA2, rates=_scale_bag_rates(small, lr, batch_size))
 
 
 def _scale_for_fine_tuning(small: Rule, batch_size: int, model: Model) -> Optimizer:
@@ -157,8 +171,8 @@ def _choose_microbatch_size(model: Model) -> int:
     return min(max(rows, MIN_MICROBATCH), MAX_MICROBATCH)
 
 
-TABLES = Recipe(128, 1024, 1 << 17, _scale_for_tables)
-N_GRAMS = Recipe(128, 512, 1 << 15, _scale_for_n_grams)
-FROZEN_ENCODERS = Recipe(128, 512, 1 << 15, _scale_for_networks)
-NETWORKS = Recipe(256, 256, 1 << 13, _scale_for_networks)
-FINE_TUNING = Recipe(512, 128, 1 << 11, _scale_for_fine_tuning)
+TABLES = Recipe(128, 1024, 1 << 17, _scale_for_tables, _scale_for_trained_tables)
+N_GRAMS = Recipe(128, 512, 1 << 15, _scale_for_n_grams, _scale_for_n_grams)
+FROZEN_ENCODERS = Recipe(128, 512, 1 << 15, _scale_for_networks, _scale_adam)
+NETWORKS = Recipe(256, 256, 1 << 13, _scale_for_networks, _scale_adam)
+FINE_TUNING = Recipe(512, 128, 1 << 11, _scale_for_fine_tuning, _scale_for_fine_tuning)

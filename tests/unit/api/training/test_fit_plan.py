@@ -5,6 +5,8 @@ from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
@@ -14,8 +16,10 @@ from sparkdl.api.training._plan import plan_for_data
 from sparkdl.api.training._request import resolve_arguments
 from sparkdl.api.training._workers import describe_cluster
 from sparkdl.api.training._workload import measure_workload
+from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
+from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, Gossip, ModelParallel, ParameterServer, TreeAggregate
 
@@ -202,6 +206,47 @@ def test_stored_models_and_checkpoints_keep_their_rules(few_rows_are_many, tmp_p
     for start in ({"checkpoints": tmp_path / "checkpoints"}, {"weights": tmp_path / "model"}):
         model, optimizer = fit_table(training={"epochs": 2}, **start)
         assert (model.data.spec.defaults_version, optimizer) == (2, optim.AdamW)
+
+
+def test_warm_start_keeps_the_categories_that_the_new_rows_lack(few_rows_are_many, tmp_path):
+    first, _ = fit_table(training={"epochs": 1})
+    first.save(tmp_path / "model")
+    rows = TABLE.filter(pc.not_equal(TABLE["b"], "z"))
+    spec = {"features": ["a", "b"], "label": "y", "valid_fraction": 0.0}
+    tuned = sparkdl.fit(rows, "tabular", spec, weights=tmp_path / "model", training={"epochs": 60})
+    before, after = (m.model.layout.view_by_name(m.params)["table_embedding_0/b/E"] for m in (first, tuned))
+    trained = before.all(axis=1)
+    ratios = after[trained] / before[trained]
+    only_decayed = ratios[ratios.std(axis=1) < 1e-4]
+    assert only_decayed.min() > 0.95
+
+
+@pytest.mark.parametrize("strategy", [ModelParallel(), AllReduce(sync_batch_norm=True)], ids=["pipeline", "sync"])
+def test_default_microbatch_size_yields_to_the_strategy(strategy):
+    training = plan("batch_norm", 10**6, 2, strategy=strategy, spec={"defaults_version": 3}).task.training
+    assert (training.batch_size, training.microbatch_size) == (4096, None)
+
+
+def test_scale_lr_keeps_every_slot_so_that_a_checkpoint_keeps_its_rate():
+    planned = plan("mlp", 2_000, 8, scale_lr=True, optimizer=optim.SGD(0.01))
+    assert (planned.workers, planned.task.optimizer.lr) == (8, 0.08)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stored_version", [None, 2])
+def test_plan_command_agrees_with_fit(stored_version, few_rows_are_many, tmp_path, caplog):
+    pq.write_table(TABLE, tmp_path / "rows.parquet")
+    model = {"name": "tabular"}
+    if stored_version:
+        fit_table(spec={"defaults_version": stored_version}, training={"epochs": 1})[0].save(tmp_path / "model")
+        model["weights"] = str(tmp_path / "model")
+    data = {"train": str(tmp_path / "rows.parquet"), "features": ["a", "b"], "label": "y"}
+    config = from_dict({"data": data, "model": model, "training": {"backend": "threads", "epochs": 1}})
+    with caplog.at_level(logging.INFO):
+        fit_from_config(config, data["train"], weights=model.get("weights"))
+    summary = sparkdl.plan(config, workers=[1]).fit_summary
+    assert ("AdamW" if stored_version else "Muon") in summary
+    assert summary in caplog.messages
 
 
 def test_resuming_rejects_an_explicit_batch_size_in_place_of_the_large_default(few_rows_are_many, tmp_path):
