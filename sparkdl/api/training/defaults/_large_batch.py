@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from sparkdl.api.training.defaults import _text as text_defaults
@@ -17,6 +18,7 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.fields import OverridableDefaultInt
+from sparkdl.inputs import Inputs
 from sparkdl.nn import Model
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
 from sparkdl.optim.muon import _is_weight_name
@@ -30,6 +32,7 @@ BETA2 = 0.95
 TABLE_LR = 0.04
 TABLE_DECAY = 0.3
 NETWORK_LR = 0.01
+EMBEDDINGS = "*/E"
 MAX_BAG_GROWTH = 8.0
 # The cost of Muon, in parameters times the shorter side of their matrix, is acceptable below either bound.
 SMALL_MATRICES = 2e7
@@ -142,14 +145,22 @@ def _scale_for_networks(small: Rule, batch_size: int, model: Model) -> Optimizer
     shapes = [s.shape for s in model.layout.trainable_segments if len(s.shape) > 1 and _is_weight_name(s.name)]
     size = sum(math.prod(shape) * min(shape[-1], math.prod(shape[:-1])) for shape in shapes)
     work = batch_size * model.net.estimate_cost(model.in_shape).work
+    optimizer: Rule = Muon(NETWORK_LR, beta2=BETA2)
     if size > max(SMALL_MATRICES, work / MUON_WORK_RATIO):
-        return _scale_adam(small, batch_size, model)
-    return Muon(NETWORK_LR, beta2=BETA2, rates=_scale_bag_rates(small, NETWORK_LR, batch_size))
+        optimizer = _scale_for_trained_networks(small, batch_size, model)
+    has_embeddings = any(fnmatchcase(s.name, EMBEDDINGS) for s in model.layout.trainable_segments)
+    if isinstance(model.in_shape, Inputs) and has_embeddings:  # few updates must move them as far as many did
+        return replace(optimizer, weight_decay=TABLE_DECAY, rates={EMBEDDINGS: TABLE_LR / optimizer.lr})
+    return optimizer
 
 
-def _scale_adam(small: Rule, batch_size: int, model: Model) -> Optimizer:
-    lr = small.lr * _grow(batch_size, 32, 4.0)
-    return AdamW(lr, beta2=BETA2, rates=_scale_bag_rates(small, lr, batch_size))
+def _scale_for_trained_networks(small: Rule, batch_size: int, model: Model) -> Rule:
+    return AdamW(small.lr * _grow(batch_size, 32, 4.0), beta2=BETA2)
+
+
+def _scale_for_frozen_encoders(small: Rule, batch_size: int, model: Model) -> Optimizer:
+    lr = small.lr * _grow(batch_size, text_defaults.MAX_BATCH, 2.0)
+    return replace(small, lr=lr, rates=_scale_bag_rates(small, lr, batch_size))
 
 
 def _scale_for_fine_tuning(small: Rule, batch_size: int, model: Model) -> Optimizer:
@@ -173,6 +184,6 @@ def _choose_microbatch_size(model: Model) -> int:
 
 TABLES = Recipe(128, 1024, 1 << 17, _scale_for_tables, _scale_for_trained_tables)
 N_GRAMS = Recipe(128, 512, 1 << 15, _scale_for_n_grams, _scale_for_n_grams)
-FROZEN_ENCODERS = Recipe(128, 512, 1 << 15, _scale_for_networks, _scale_adam)
-NETWORKS = Recipe(256, 256, 1 << 13, _scale_for_networks, _scale_adam)
+FROZEN_ENCODERS = Recipe(128, 512, 1 << 15, _scale_for_frozen_encoders, _scale_for_frozen_encoders)
+NETWORKS = Recipe(256, 256, 1 << 13, _scale_for_networks, _scale_for_trained_networks)
 FINE_TUNING = Recipe(512, 128, 1 << 11, _scale_for_fine_tuning, _scale_for_fine_tuning)
