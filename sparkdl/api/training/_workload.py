@@ -27,8 +27,8 @@ from sparkdl.train import FitSpec
 
 Exchange = Literal["threads", "host", "network", "driver", "rare"]  # how the workers combine gradients
 
-OPERATIONS_PER_S = 6e10
-ACTIVATION_S = 1e-9  # per value that a layer reads or writes
+OPERATIONS_PER_S = 1e11
+ACTIVATION_S = 2e-10  # per value that a layer reads or writes
 COLUMN_S = 3e-7  # to read and encode one table column of one row
 LAYER_S = 5e-5  # interpreter time per layer or table column in each step
 STEP_S = 3e-4  # interpreter time of the training loop

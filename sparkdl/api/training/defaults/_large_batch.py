@@ -38,6 +38,7 @@ MAX_BAG_GROWTH = 8.0
 SMALL_MATRICES = 2e7
 MUON_WORK_RATIO = 2000  # forward operations of a minibatch per unit of that cost
 MICROBATCH_VALUES = 1 << 23  # activations of one forward pass
+MICROBATCH_WORK = 10**10  # its operations, which also bound layers that do not report their inner activations
 MIN_MICROBATCH, MAX_MICROBATCH = 32, 2048
 
 
@@ -178,7 +179,7 @@ def _scale_bag_rates(small: Rule, lr: float, batch_size: int) -> dict[str, float
 def _choose_microbatch_size(model: Model) -> int:
     """Choose how many rows a worker processes at once, so that memory does not grow with the batch size."""
     cost = model.net.estimate_cost(model.in_shape)
-    rows = MICROBATCH_VALUES // max(1, cost.moved - cost.parameters)
+    rows = min(MICROBATCH_VALUES // max(1, cost.moved - cost.parameters), MICROBATCH_WORK // max(1, cost.work))
     return min(max(rows, MIN_MICROBATCH), MAX_MICROBATCH)
 
 
