@@ -113,7 +113,8 @@ class TestSynchronisedBatchNorm:
 
     def test_unsynchronized_batch_norm_depends_on_the_worker_count(self) -> None:
         table = blobs(60)
-        model, alone = (train(table, AllReduce(), workers, NORMALISED) for workers in (3, 1))
+        training = {"batch_size": 30}  # enough rows for each worker, or the fit would synchronize
+        model, alone = (train(table, AllReduce(), workers, NORMALISED, training=training) for workers in (3, 1))
         assert abs(model.params - alone.params).max() > 1e-6
 
 

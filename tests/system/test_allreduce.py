@@ -213,7 +213,8 @@ class TestSlots:
         assert_same(model, undisturbed)
 
     def test_tree_aggregate_policy_keeps_the_worker_count(self, df: DataFrame) -> None:
-        model = train(df, workers=3, strategy=AllReduce(on_insufficient_slots="tree_aggregate"), training={"epochs": 1})
+        strategy = AllReduce(on_insufficient_slots="tree_aggregate")
+        model = train(df, workers=3, strategy=strategy, training={"epochs": 1, "batch_size": 24})
         assert len(model.data.train_counts) == 3
         assert "communication_s" not in model.history
 

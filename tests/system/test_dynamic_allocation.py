@@ -47,6 +47,7 @@ SCENARIOS: dict[str, Callable[[Driver], None]] = {}
 
 def train(data: Any, action: Callable[[nn.Ctx], None] = lambda ctx: None, **options: Any) -> TrainedModel:
     net = nn.Sequential((Does(action), nn.Dense(8), nn.Tanh(), nn.Dense(3)))
+    options.setdefault("workers", 2)  # the default strategy would plan one worker for so few rows
     return fit(data, net, SPEC, training=Training(epochs=2, batch_size=16, seed=3, dashboard=False), **options)
 
 
@@ -123,7 +124,7 @@ def wait_for_the_first_executor_is_bounded(driver: Driver) -> None:
     with pytest.MonkeyPatch.context() as patch, impatient_monitor():
         patch.setattr(_waits, "NO_EXECUTORS_S", 2)
         with pytest.raises(TrainingError, match="granted no executor"):
-            train(driver.df)
+            train(driver.df, workers=0)
     assert "The application has no executor" in driver.log.getvalue()
 
 
@@ -135,7 +136,7 @@ def auto_scales_up_from_zero_executors_and_uses_allreduce(driver: Driver) -> Non
 @scenario
 def other_strategies_match_fixed_workers(driver: Driver) -> None:
     for strategy in (ModelAveraging(period=2), ParameterServer("bsp")):
-        assert_matches_fixed_workers(train(driver.df, strategy=strategy), strategy=strategy)
+        assert_matches_fixed_workers(train(driver.df, workers=0, strategy=strategy), strategy=strategy)
 
 
 @scenario

@@ -58,7 +58,7 @@ def test_job_survives_a_hung_executor(cluster: StandaloneCluster, tmp_path: Path
 
     The Python worker of a suspended executor keeps training, but its task cannot finish until the executor is replaced.
     """
-    training = submit(cluster, *overrides(tmp_path / "hit"), "--verbose")
+    training = submit(cluster, *overrides(tmp_path / "hit", training__workers=2), "--verbose")
     training.wait_for(r"epoch +3/")
     suspended = cluster.executors()[0]
     os.kill(suspended, signal.SIGSTOP)

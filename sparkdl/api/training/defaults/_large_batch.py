@@ -29,6 +29,7 @@ VERSION = 3
 MANY_ROWS = 100_000
 WARM_UP_FRACTION = 0.05
 BETA2 = 0.95
+TABLE_BATCH = 4096
 TABLE_LR = 0.04
 TABLE_DECAY = 0.3
 NETWORK_LR = 0.01
@@ -125,16 +126,23 @@ def _grow(batch_size: int, reference: int, most: float) -> float:
 
 def _scale_for_tables(small: Rule, batch_size: int, model: Model) -> Optimizer:
     """Use Muon at a high rate. Strong decay keeps the embeddings of rare categories from overfitting at that rate."""
-    lr = TABLE_LR * _grow(batch_size, 4096, 1.0)
+    lr = _choose_table_lr(batch_size)
+    decay = TABLE_DECAY * TABLE_LR / lr if batch_size > TABLE_BATCH else TABLE_DECAY
     rates = _scale_bag_rates(small, lr, batch_size)
-    return Muon(lr, beta2=BETA2, weight_decay=TABLE_DECAY, exclude=small.exclude, rates=rates)
+    return Muon(lr, beta2=BETA2, weight_decay=decay, exclude=small.exclude, rates=rates)
 
 
 def _scale_for_trained_tables(small: Rule, batch_size: int, model: Model) -> Optimizer:
     """Use half the rate and the small-batch decay, so that categories absent from the new rows are not forgotten."""
-    lr = TABLE_LR / 2 * _grow(batch_size, 4096, 1.0)
+    lr = _choose_table_lr(batch_size) / 2
     rates = _scale_bag_rates(small, lr, batch_size)
     return Muon(lr, beta2=BETA2, weight_decay=small.weight_decay, exclude=small.exclude, rates=rates)
+
+
+def _choose_table_lr(batch_size: int) -> float:
+    """Return a rate that peaks at TABLE_BATCH. Beyond it, gradients have too little noise to prevent memorizing."""
+    ratio = batch_size / TABLE_BATCH
+    return TABLE_LR * math.pow(ratio, 1 / 2 if ratio < 1 else -1 / 3)
 
 
 def _scale_for_n_grams(small: Rule, batch_size: int, model: Model) -> Optimizer:
