@@ -105,7 +105,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 # Options that leave this network's weights as they are, up to rounding.
 NEUTRAL = {"defaults", "virtual-workers", "sparse-embeddings", "dense-embeddings", "profile", "skip", "checkpoints"}
-NEUTRAL |= {"one-worker", "five-workers"}
+NEUTRAL |= {"one-worker", "five-workers", "microbatches"}
 # Each worker draws the random numbers and computes the batch statistics of its own rows.
 PER_WORKER = {"mixup", "batch-norm-dropout"}
 # With these updates, the average of the workers' models differs from one update with the average gradient.
@@ -180,6 +180,11 @@ def test_supported_pair_trains(mode: StrategyCase, option: str, tmp_path: Path) 
         np.testing.assert_allclose(model.params, expected, rtol=0, atol=ROUNDING)
     elif option not in NEUTRAL and mode not in FULL_BATCH:  # L-BFGS uses neither minibatches nor an optimizer
         assert changes_the_weights(mode, option, tmp_path)
+
+
+def test_averaging_keeps_the_optimizer_state_through_weightless_rounds(tmp_path):
+    mode = next(mode for mode in STRATEGIES if mode.id == "model_averaging")
+    test_supported_pair_trains(mode, "mostly-weightless", tmp_path)
 
 
 @pytest.mark.parametrize(("mode", "option"), [pytest.param(m, o, id=f"{m.id}-{o}") for m, o in UNSUPPORTED])

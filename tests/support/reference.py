@@ -59,5 +59,9 @@ def steps(rows: int, batch_size: int) -> int:
 
 
 def lasting_threads() -> set[threading.Thread]:
-    """List this process's threads, except the dashboard's, which outlives individual fits."""
-    return {thread for thread in threading.enumerate() if thread.name != "sparkdl-dashboard"}
+    """List this process's threads, except those of the dashboard and of Py4J, which outlive individual fits."""
+    return {
+        thread
+        for thread in threading.enumerate()
+        if thread.name != "sparkdl-dashboard" and "py4j" not in repr(getattr(thread, "_target", None))
+    }

@@ -20,6 +20,7 @@ from sparkdl.strategies import (
     ModelAveraging,
     ModelParallel,
     ParameterServer,
+    PeerStrategy,
     Strategy,
     TreeAggregate,
     build_shard_placement_function,
@@ -31,6 +32,7 @@ log = logging.getLogger(__name__)
 
 TOLERANCE = 1.1  # prefer fewer workers if they are at most this factor slower than the best count
 SMALL_CLUSTER = 4  # a strategy that the user names gets this many workers whether or not they pay
+UNUSABLE_ROWS = 3  # statistics of this many rows or fewer ruin a model
 AMPLE_ROWS = 16  # per worker, if the planner chooses the count and the rows of a worker interact
 MAX_SHARD_BYTES = 8 << 30  # the planner adds workers before it fills the disk of one executor
 LONG_FIT_S = 60.0  # idle slots are not worth a warning in shorter fits
@@ -209,6 +211,10 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
     _warn_of_small_groups(strategy, task, workload.batch_size, min(readers, most_readers))
     if readers <= 1 or task.training.virtual_workers or getattr(strategy, "sync_batch_norm", False):
         return choice
+    rows = workload.batch_size / readers
+    if cluster.is_fixed and not cluster.is_automatic and UNUSABLE_ROWS < rows < _MIN_BATCH_NORM_ROWS:
+        _warn_of_few_rows("training.workers", rows)  # explicit settings win while the statistics are merely noisy
+        return choice
     matches_one_worker = cluster.is_automatic and task.info.spec.defaults_version > 2
     if _can_synchronize(cluster, task) and (matches_one_worker or readers > most_readers):
         allreduce = strategy if isinstance(strategy, AllReduce) else AllReduce()
@@ -218,10 +224,11 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
         return choice
     problem = (
         f"Batch normalization needs at least {_MIN_BATCH_NORM_ROWS} rows per worker unless it is synchronized, but "
-        f"{choice.workers} workers would get {workload.batch_size / readers:.3g} each"
+        f"{choice.workers} workers would get {rows:.3g} each"
     )
     fix = 'Raise training.batch_size, or use the "allreduce" strategy without training.microbatch_size.'
-    fewer = next((n for n in range(choice.workers, 0, -1) if 0 < cluster.count_readers(n) <= most_readers), None)
+    counts = (n for n in range(choice.workers, 0, -1) if 0 < cluster.count_readers(n) <= most_readers)
+    fewer = next((n for n in counts if _accepts(strategy, task, n)), None)
     if fewer is None:
         raise ConfigError(f"{problem}. {fix}")
     log.warning("%s, so the fit uses %s. %s", problem, _format_workers(fewer), fix)
@@ -240,14 +247,27 @@ def _warn_of_small_groups(strategy: Strategy, task: FitSpec, batch_size: int, re
     }
     for key, rows in rows_by_key.items():
         if rows < _MIN_BATCH_NORM_ROWS:
-            log.warning(
-                "Batch normalization needs at least %d rows for reliable statistics, but %s leaves it %.3g. Change "
-                "that setting, or use LayerNorm or GroupNorm.",
-                _MIN_BATCH_NORM_ROWS,
-                key,
-                rows,
-            )
+            _warn_of_few_rows(key, rows)
             return
+
+
+def _warn_of_few_rows(key: str, rows: float) -> None:
+    log.warning(
+        "Batch normalization needs at least %d rows for reliable statistics, but %s leaves it %.3g. Change that "
+        "setting, or use LayerNorm or GroupNorm.",
+        _MIN_BATCH_NORM_ROWS,
+        key,
+        rows,
+    )
+
+
+def _accepts(strategy: Strategy, task: FitSpec, workers: int) -> bool:
+    try:
+        if isinstance(strategy, PeerStrategy):
+            strategy.check(task, workers)
+    except ConfigError:
+        return False
+    return True
 
 
 def _format_workers(workers: int) -> str:

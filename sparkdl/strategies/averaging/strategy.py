@@ -294,12 +294,13 @@ class _AveragingTrainer(WorkerSteps):
     def _sync_sample_fraction_and_stop_requests(self) -> tuple[float, float]:
         """Return this rank's coefficient in the parameter average, and the number of ranks that request a stop.
 
-        The coefficient is the rank's fraction of the weighted sample count since the last average.
+        The coefficient is the rank's fraction of the weighted sample count since the last average. If all rows had
+        weight 0, the ranks count equally, so that the averaged optimizer state is kept.
         """
         totals = np.array([self._weight[0], self.context.stop_request is not None])
         self.allreduce(totals)
         total, stop_requests = totals.tolist()
-        return (float(self._weight[0]) / total if total else 0.0), stop_requests
+        return (float(self._weight[0]) / total if total else 1 / self.context.comm.size), stop_requests
 
     def _apply_averaging_round(self, weights: AveragingRoundState, sample_fraction: float) -> None:
         """Combine the workers' weights, buffers and optimizer state at the end of a round, in place. Collective.

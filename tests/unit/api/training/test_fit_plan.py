@@ -151,7 +151,7 @@ def fit_batch_norm(workers, **arguments):
     return sparkdl.fit(VECTORS, BATCH_NORM, spec, workers=workers, training=training, **arguments)
 
 
-@pytest.mark.parametrize(("strategy", "workers"), [(None, 2), (None, 8), (AllReduce(), 4)])
+@pytest.mark.parametrize(("strategy", "workers"), [(None, 2), (None, 8), (AllReduce(), 8)])
 def test_batch_norm_is_synchronized(strategy, workers):
     np.testing.assert_allclose(fit_batch_norm(workers, strategy=strategy).params, fit_batch_norm(1).params, atol=1e-7)
 
@@ -160,6 +160,16 @@ def test_batch_norm_limits_the_workers_of_a_strategy_that_cannot_synchronize(cap
     limited = fit_batch_norm(8, strategy=TreeAggregate())
     assert "8 workers would get 2 each, so the fit uses 2 workers" in caplog.text
     np.testing.assert_array_equal(limited.params, fit_batch_norm(2, strategy=TreeAggregate()).params)
+
+
+def test_explicit_strategy_and_count_win_with_a_warning_if_batch_norm_is_only_noisy(caplog):
+    assert len(fit_batch_norm(4, strategy=TreeAggregate()).data.train_counts) == 4
+    assert "training.workers leaves it 4" in caplog.text
+
+
+def test_batch_norm_rejects_a_strategy_that_cannot_use_fewer_workers():
+    with pytest.raises(ConfigError, match="8 workers would get 2 each"):
+        fit_batch_norm(8, strategy=ParameterServer(servers=8))
 
 
 def test_frozen_batch_norm_does_not_limit_the_workers():
