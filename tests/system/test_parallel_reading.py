@@ -143,7 +143,6 @@ def test_errors_name_the_position_of_a_row_before_it_was_moved(spark, tmp_path, 
         write_shards(df if reader == "pyarrow" else df.where("y >= 0"), spec, 1)
 
 
-@pytest.mark.versions
 def test_scoring_one_file_uses_every_slot_and_keeps_the_order(spark, tmp_path):
     model = sparkdl.fit(table(40), "mlp", ENCODED, training={"epochs": 1}, workers=1)
     lines = "".join(f"{row},name {row % 5}\n" for row in range(200))

@@ -9,7 +9,7 @@ from functools import partial
 
 from sparkdl.api.training._dataset import Dataset
 from sparkdl.api.training._request import FitRequest
-from sparkdl.api.training._workers import Cluster, choose_workers, warn_of_waste
+from sparkdl.api.training._workers import Cluster, choose_workers, format_workers, warn_of_waste
 from sparkdl.api.training._workload import measure_workload
 from sparkdl.api.training.defaults._large_batch import MANY_ROWS
 from sparkdl.api.training.resume import StartingPoint
@@ -52,7 +52,8 @@ class FitPlan:
         batch_size = task.training.batch_size * task.training.accumulate
         readers = len(self.placement.rank_by_partition)
         return (
-            f"{task.info.train_rows:,} training and {task.info.valid_rows:,} validation rows for {readers} workers; "
+            f"{task.info.train_rows:,} training and {task.info.valid_rows:,} validation rows "
+            f"for {format_workers(readers)}; "
             f"global batch {batch_size}, about {batch_size / readers:.4g} rows per worker; {task.steps_per_epoch} "
             f"updates per epoch, {task.training.epochs} epochs; {task.model.layout.num_trainable:,} parameters; "
             f"{type(task.optimizer).__name__} at rate {task.optimizer.lr:.3g}; workers: {self.reason}"

@@ -147,7 +147,7 @@ def warn_of_waste(cluster: Cluster, task: FitSpec, workload: Workload, workers: 
     best = _choose_paying_count(free, task, workload)[0]
     fit_s = _estimate_fit_s(cluster, task, workload, workers)
     best_s = _estimate_fit_s(free, task, workload, best)
-    fix = f"Leave it unset to train on {_format_workers(best)}"
+    fix = f"Leave it unset to train on {format_workers(best)}"
     if cluster.is_explicit and workers > max(SMALL_CLUSTER, 2 * best) and fit_s * TOLERANCE >= best_s:
         rows = workload.batch_size / workers
         log.warning(
@@ -231,7 +231,7 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
     fewer = next((n for n in counts if _accepts(strategy, task, n)), None)
     if fewer is None:
         raise ConfigError(f"{problem}. {fix}")
-    log.warning("%s, so the fit uses %s. %s", problem, _format_workers(fewer), fix)
+    log.warning("%s, so the fit uses %s. %s", problem, format_workers(fewer), fix)
     return WorkerChoice(strategy, fewer, "more would leave batch normalization too few rows")
 
 
@@ -270,5 +270,6 @@ def _accepts(strategy: Strategy, task: FitSpec, workers: int) -> bool:
     return True
 
 
-def _format_workers(workers: int) -> str:
+def format_workers(workers: int) -> str:
+    """Return "1 worker" or, for example, "2 workers"."""
     return f"{workers} worker" + "s" * (workers != 1)
