@@ -195,4 +195,4 @@ TABLES = Recipe(128, 1024, 1 << 17, _scale_for_tables, _scale_for_trained_tables
 N_GRAMS = Recipe(128, 512, 1 << 15, _scale_for_n_grams, _scale_for_n_grams)
 FROZEN_ENCODERS = Recipe(128, 512, 1 << 15, _scale_for_frozen_encoders, _scale_for_frozen_encoders)
 NETWORKS = Recipe(256, 256, 1 << 13, _scale_for_networks, _scale_for_trained_networks)
-FINE_TUNING = Recipe(512, 128, 1 << 11, _scale_for_fine_tuning, _scale_for_fine_tuning)
+FINE_TUNING = Recipe(256, 128, 1 << 12, _scale_for_fine_tuning, _scale_for_fine_tuning)
