@@ -24,8 +24,8 @@ from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.cost import LinkCost
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
-from sparkdl.simulate import Cluster, ComputeTimeModel, SimulatedAllReduce, simulate
-from sparkdl.strategies import TreeAggregate
+from sparkdl.simulate import Cluster, ComputeTimeModel, simulate
+from sparkdl.strategies import AllReduce, TreeAggregate
 from sparkdl.train import Callback, FitSpec, TrainingLoop, TrainState
 
 CORES_PER_HOST = 16
@@ -116,7 +116,7 @@ class Simulation:
         # Every step waits for its slowest worker, so the spread of the measured times matters.
         compute = ComputeTimeModel(float(seconds.mean()), "lognormal", float(seconds.std() / seconds.mean()))
         cluster = Cluster(plan.workers, BETWEEN_HOSTS, CORES_PER_HOST, WITHIN_HOST)
-        allreduce = SimulatedAllReduce(bucket_bytes=0)
+        allreduce = AllReduce(bucket_mb=0).simulated(plan.workers)  # the default algorithm, without overlap
         step_s = simulate(allreduce, cluster, compute, workload.gradient_bytes).throughput.step_s
         if getattr(plan.strategy, "sync_batch_norm", False):
             small_s = simulate(allreduce, cluster, ComputeTimeModel(1e-9), 1024).throughput.step_s
