@@ -1,4 +1,4 @@
-"""A sparse all-to-all: matrix rows travel between the ranks that need them and their owners, along a butterfly.
+"""A sparse all-to-all: matrix rows are sent between the ranks that need them and their owners, along a butterfly.
 
 Each rank talks to at most log2(size) + 1 peers. Requests for the same row are merged at every hop, so a popular row
 crosses each link once. The first hops stay within a host, as far as the placement allows.

@@ -216,7 +216,7 @@ def gather_rank_state(comm: Transport, local_arrays: Mapping[str, Array]) -> dic
         [(name, dtype, tuple(shape)) for name, dtype, shape in json.loads(text.tobytes())]
         for text in allgatherv(comm, np.frombuffer(own_specs.encode(), np.uint8))
     ]
-    # The arrays travel up a binomial tree one at a time, so that rank 0 needs no connection to every rank.
+    # The arrays are gathered one at a time over a binomial tree, so that rank 0 needs no connection to every rank.
     if comm.rank:
         span = comm.rank & -comm.rank
         for rank in range(comm.rank, min(comm.rank + span, comm.size)):

@@ -52,7 +52,7 @@ class _Footprint:
     keeps_best: bool
 
     def estimate(self, model: Model, *, driver: bool, workers: int, threads: bool = False) -> dict[str, int]:
-        """Return the bytes, by purpose, that `workers` workers need, together with the driver if `driver` is true."""
+        """Estimate the bytes of weights, gradients, optimizer state and activations of the workers and the driver."""
         training = self.task.training
         itemsize = np.dtype(training.dtype).itemsize
         sizes = {s.name: s.stop - s.start for s in model.layout.trainable_segments if s.name not in self.frozen}

@@ -246,7 +246,7 @@ class BackgroundConnector:
         connector.handshakes.wake_on(self._wake)
 
     def start(self, on_connected: Callable[[int, Channel, Stream], None], on_error: Callable[[str], None]) -> None:
-        """Start the thread. It passes each new peer to `on_connected`, and the reason for its failure to `on_error`."""
+        """Start the connector thread, which calls `on_connected` for each new peer and `on_error` if it fails."""
         self._thread = threading.Thread(
             target=self._run, args=(on_connected, on_error), name="sparkdl-connector", daemon=True
         )

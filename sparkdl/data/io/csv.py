@@ -182,7 +182,7 @@ class CsvParser:
         pending: list[bytes] = []  # a row whose last quoted field is still open
         for lines in blocks:
             if pending:
-                # Only the new lines are scanned while the field goes on, or a long field would take quadratic time.
+                # Only the new lines are scanned while the field is open, or a long field would take quadratic time.
                 inside = len(cast(re.Match[bytes], self._field_content.match(lines))[0])
                 check_record_size(sum(map(len, pending)) + inside, state)
                 if inside == len(lines):

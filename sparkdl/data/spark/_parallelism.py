@@ -75,7 +75,7 @@ def distribute_scan(df: DataFrame, spec: DataSpec, scan: PyArrowParquetScan) -> 
 
 
 def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableReader]:
-    """Like `prepare_arrow_transfer`, with one partition for each task that pays. The order of the rows may change."""
+    """Repartition `df` to suit its size, and return it with a reader of its Arrow batches. Rows may be reordered."""
     names = spec.required_columns
     plan = InputPlan(df, names, spec.shape)
     slots = _count_slots(df.sparkSession)

@@ -1,4 +1,4 @@
-"""The compiled form of the string hash of `vocabulary.py`. NumPy needs a call per word of the longest string."""
+"""A compiled kernel that hashes category strings, since the NumPy version is slow for very long strings."""
 
 from __future__ import annotations
 

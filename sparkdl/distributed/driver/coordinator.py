@@ -146,7 +146,7 @@ class Coordinator:
         def run() -> None:
             try:
                 target()
-            except Exception as error:  # of any kind: the fit cannot go on without this thread
+            except Exception as error:  # of any kind: the fit cannot continue without this thread
                 self._reports.put(find_descriptor_error(error) or error)
 
         thread = threading.Thread(target=run, name=f"sparkdl-coordinator-{name}", daemon=True)

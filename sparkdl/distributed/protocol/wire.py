@@ -77,7 +77,7 @@ class MessageConnection:
                 self._stream.wait(selectors.EVENT_READ, timeout_s)
 
     def read_some(self) -> tuple[int, Message | None]:
-        """Read once without blocking. Return the number of bytes, and the message if they complete one."""
+        """Read from the socket without blocking. Return the byte count, and the message if it is complete."""
         with self._lock:
             count = self._stream.read(self._unfilled)
         self._unfilled = self._unfilled[count:]
