@@ -65,7 +65,7 @@ def test_old_module_path_does_not_shadow_a_function(monkeypatch):
 def test_aliases_and_lazy_subpackages_work_from_a_zip_file(tmp_path):
     package = Path(sparkdl.__file__).parent
     with zipfile.ZipFile(tmp_path / "sparkdl.zip", "w") as archive:
-        for path in package.rglob("*.py"):
+        for path in [*package.rglob("*.py"), *package.rglob("*.json")]:
             archive.write(path, path.relative_to(package.parent))
     code = (
         "import sys; sys.path.insert(0, 'sparkdl.zip'); import sparkdl; assert '.zip' in sparkdl.optim.__file__;"

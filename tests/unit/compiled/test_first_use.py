@@ -50,7 +50,7 @@ print(json.dumps(status | {"compiled": compiled, "imported": "numba" in sys.modu
 def package_zip(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path, package = tmp_path_factory.mktemp("zip") / "sparkdl.zip", Path(sparkdl.__file__).parent
     with zipfile.ZipFile(path, "w") as archive:
-        for source in package.rglob("*.py"):
+        for source in [*package.rglob("*.py"), *package.rglob("*.json")]:
             archive.write(source, source.relative_to(package.parent))
     return path
 
