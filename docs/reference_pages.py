@@ -97,7 +97,7 @@ def render_deprecations() -> Iterator[str]:
     ):
         yield f"\n## {title}\n\n| Old | New |\n|---|---|"
         for old, new in rows.items():
-            is_private = new.startswith(("_", "sparkdl._compat"))
+            is_private = new.startswith("_") or "._deprecated:" in new
             yield f"| `{old}` | {'No replacement' if is_private else f'`{new}`'} |".replace(":", ".")
 
 

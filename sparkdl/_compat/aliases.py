@@ -23,18 +23,3 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = _TABLE["arguments"]
 
 # Old dotted configuration key -> its new name within the same section.
 RENAMED_KEYS: dict[str, str] = _TABLE["config_keys"]
-
-# "module:name" -> the decorator in `shims` that restores its old interface.
-SHIMS: dict[str, str] = {
-    "sparkdl.api.training.resume:CheckpointPlan": "restore_deprecated_config_hash_argument",
-    "sparkdl.comm.compress:ErrorFeedbackPolicy": "restore_deprecated_residual_flush",
-    "sparkdl.data.labels:LabelMap": "restore_deprecated_label_check",
-    "sparkdl.data.shards.local:write_local_shards": "restore_deprecated_shard_count_arguments",
-    "sparkdl.nn.layer:Ctx": "restore_deprecated_communication_hooks",
-    "sparkdl.strategies:PeerStrategy": "restore_deprecated_server_count",
-    "sparkdl.strategies:Strategy": "restore_deprecated_server_count",
-    "sparkdl.strategies:TreeAggregate": "restore_deprecated_server_count",
-    "sparkdl.train.checkpoint.writer:CheckpointManager": "restore_deprecated_config_hash_argument",
-    "sparkdl.train.step.gradient:ShardWorker": "restore_deprecated_shard_handle_argument",
-    "sparkdl.train.update:apply_update": "restore_deprecated_gradient_array_argument",
-}

@@ -9,9 +9,11 @@ import operator
 import sys
 import warnings
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from sparkdl.errors import InvalidTypeError
+
+T = TypeVar("T")
 
 
 def warn_deprecated(old: str, new: str) -> None:
@@ -21,7 +23,8 @@ def warn_deprecated(old: str, new: str) -> None:
         old: The deprecated name or usage, as shown in the message.
         new: The replacement to recommend.
     """
-    frame, level = sys._getframe(), 1
+    frame = sys._getframe()
+    level = 1
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("sparkdl", "importlib", "abc"):
         level += "importlib._bootstrap" not in frame.f_code.co_filename  # warnings.warn skips these frames itself
         frame = frame.f_back
@@ -29,33 +32,105 @@ def warn_deprecated(old: str, new: str) -> None:
 
 
 def accept_deprecated_arguments(
-    function: Callable[..., Any],
-    adapt: Callable[[list[Any], dict[str, Any]], None] | None,
-    renames: Mapping[str, str | None],
-) -> Callable[..., Any]:
-    """Wrap a function so that it accepts calls written for an earlier release.
+    renames: Mapping[str, str | None], convert: Callable[[list[Any], dict[str, Any]], None] | None = None
+) -> Callable[[T], T]:
+    """Return a decorator that lets a function or a class's constructor accept the keywords of earlier releases.
 
     Args:
-        function: The current function.
-        adapt: Converts the positional and keyword arguments in place, after keywords have been renamed.
-        renames: Maps each old keyword to its new name, or to None if `adapt` handles it.
+        renames: Maps each old keyword to its new name, or to None if `convert` handles it.
+        convert: Converts the positional and keyword arguments in place, after keywords have been renamed. It runs
+            only for calls that use an old keyword.
+    """
+
+    def decorate(target: Any) -> Any:
+        if inspect.isclass(target):
+            target.__init__ = _wrap_function(target.__init__, renames, convert)  # type: ignore[method-assign]
+            return target
+        return _wrap_function(target, renames, convert)
+
+    return decorate
+
+
+def resolve_renamed_argument(function: Any, keywords: dict[str, Any], name: str, value: T) -> T:
+    """Return the value of a keyword-only argument that the caller may have passed under its old name.
+
+    A function that calls this receives its old keyword in a `**` parameter, so `alias_arguments` does not wrap it.
+
+    Args:
+        function: The calling function.
+        keywords: Its `**` parameter, from which the old keyword is removed.
+        name: Current name of the argument.
+        value: Value of the argument under its current name.
+
+    Raises:
+        InvalidTypeError: If both names are used, or a parameter named `**deprecated` holds an unknown keyword.
+    """
+    if not keywords:
+        return value
+    parameters = inspect.signature(function).parameters
+    if value != parameters[name].default:
+        keywords[name] = value
+    _rename_keywords(function.__name__, keywords, function.renamed_arguments)
+    value = keywords.pop(name, value)
+    if keywords and "deprecated" in parameters:
+        raise InvalidTypeError(f"{function.__name__}() got an unexpected keyword argument {next(iter(keywords))!r}")
+    return value
+
+
+def add_deprecated_property(cls: type, name: str, replacement: str, getter: Callable[[Any], Any]) -> None:
+    """Add a read-only property that warns and recommends `replacement`, and then returns `getter(self)`."""
+
+    def warn_and_get_value(self: Any) -> Any:
+        warn_deprecated(f"{cls.__name__}.{name}", replacement)
+        return getter(self)
+
+    setattr(cls, name, property(warn_and_get_value, doc=f"Deprecated; use {replacement}."))
+
+
+def _rename_keywords(
+    label: str, keywords: dict[str, Any], renames: Mapping[str, str | None], *, allow_both: bool = False
+) -> None:
+    """Replace old keywords with their new names in place, with a warning for each."""
+    for old, new in renames.items():
+        if new is None or old not in keywords:
+            continue
+        if new in keywords and not allow_both:
+            raise InvalidTypeError(f"{label}() got both {new} and its old name {old}. Pass only {new}.")
+        warn_deprecated(f"{label}({old}=...)", f"{new}=...")
+        keywords[new] = keywords.pop(old)
+
+
+def _wrap_function(
+    function: Callable[..., Any],
+    renames: Mapping[str, str | None],
+    convert: Callable[[list[Any], dict[str, Any]], None] | None = None,
+) -> Callable[..., Any]:
+    """Wrap a function so that it accepts old keywords.
+
+    Python rejects an unknown keyword before the function's body runs, so only a wrapper can accept one. The wrapper
+    forwards other calls unchanged and leaves no frame in tracebacks, except on Python 3.10, which does not allow that.
     """
     label = function.__qualname__.removesuffix(".__init__")
-    renamed = [(old, new) for old, new in renames.items() if new is not None]
+    old_keywords = frozenset(renames)
+
+    def upgrade_arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+        # dataclasses.replace(obj, old=...) also passes the field's current value under its new name.
+        is_dataclass_init = function.__name__ == "__init__" and dataclasses.is_dataclass(args[0])
+        _rename_keywords(label, kwargs, renames, allow_both=is_dataclass_init)
+        positional = list(args)
+        if convert is not None:
+            convert(positional, kwargs)
+        return tuple(positional)
 
     @functools.wraps(function)
     def call_with_current_arguments(*args: Any, **kwargs: Any) -> Any:
-        for old, new in renamed:
-            if old in kwargs:
-                # dataclasses.replace(obj, old=...) also passes the field's current value under its new name.
-                if new in kwargs and not (function.__name__ == "__init__" and dataclasses.is_dataclass(args[0])):
-                    raise InvalidTypeError(f"{label}() got both {new} and its old name {old}. Pass only {new}.")
-                warn_deprecated(f"{label}({old}=...)", f"{new}=...")
-                kwargs[new] = kwargs.pop(old)
-        positional = list(args)
-        if adapt is not None:
-            adapt(positional, kwargs)
-        return function(*positional, **kwargs)
+        if kwargs and not old_keywords.isdisjoint(kwargs):
+            args = upgrade_arguments(args, kwargs)
+        try:
+            return function(*args, **kwargs)
+        except BaseException as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
 
     aliases = {**getattr(function, "renamed_arguments", {}), **renames}
     vars(call_with_current_arguments).update(
@@ -72,7 +147,8 @@ def _build_signature_with_deprecated_keywords(
     The signature gains `**deprecated`, and required parameters that were renamed get the default `...`.
     """
     signature = inspect.signature(function)
-    parameters, optional = list(signature.parameters.values()), False
+    parameters = list(signature.parameters.values())
+    optional = False
     for index, parameter in enumerate(parameters):
         optional = optional or parameter.name in renames.values()
         if optional and parameter.default is parameter.empty and parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
@@ -93,7 +169,10 @@ def alias_arguments(owner: Any, name: str, renames: Mapping[str, str]) -> None:
             _accept_old_field_names_in_subclasses(target, renames)
         owner, name, target = target, "__init__", target.__init__
     function = getattr(target, "__func__", target)
-    wrapper = accept_deprecated_arguments(function, None, renames)
+    if resolve_renamed_argument.__name__ in inspect.unwrap(function).__code__.co_names:
+        function.renamed_arguments = renames
+        return
+    wrapper = _wrap_function(function, renames)
     setattr(owner, name, wrapper if function is target else type(target)(wrapper))
 
 
@@ -106,7 +185,7 @@ def _accept_old_field_names_in_subclasses(base: Any, renames: Mapping[str, str])
     def patch_init_and_create_instance(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
         unhandled = renames.keys() & kwargs.keys() - getattr(cls.__init__, "renamed_arguments", {}).keys()
         if unhandled and not unhandled & inspect.signature(cls.__init__).parameters.keys():
-            cls.__init__ = accept_deprecated_arguments(cls.__init__, None, renames)
+            cls.__init__ = _wrap_function(cls.__init__, renames)
         return object.__new__(cls)
 
     base.__new__ = staticmethod(patch_init_and_create_instance)

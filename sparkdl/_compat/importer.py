@@ -15,8 +15,7 @@ from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
 from typing import Any, TypeVar
 
-from sparkdl._compat import shims
-from sparkdl._compat.aliases import MOVED_MODULES, RENAMED_ARGUMENTS, RENAMED_MEMBERS, RENAMED_NAMES, SHIMS
+from sparkdl._compat.aliases import MOVED_MODULES, RENAMED_ARGUMENTS, RENAMED_MEMBERS, RENAMED_NAMES
 from sparkdl._compat.deprecation import alias_arguments, alias_member, warn_deprecated
 
 T = TypeVar("T")
@@ -43,8 +42,7 @@ def _group_by_module(aliases: Mapping[str, T]) -> dict[str, dict[str, T]]:
 _NAMES = _group_by_module(RENAMED_NAMES)
 _MEMBERS = _group_by_module(RENAMED_MEMBERS)
 _ARGUMENTS = _group_by_module(RENAMED_ARGUMENTS)
-_SHIMS = _group_by_module(SHIMS)
-_MODULES_WITH_ALIASES = {*_NAMES, *_SHIMS, *_MEMBERS, *_ARGUMENTS, *(path.rpartition(".")[0] for path in MOVED_MODULES)}
+_MODULES_WITH_ALIASES = {*_NAMES, *_MEMBERS, *_ARGUMENTS, *(path.rpartition(".")[0] for path in MOVED_MODULES)}
 
 
 def install_aliases() -> None:
@@ -146,8 +144,6 @@ def _prevent_submodule_shadowing(package: ModuleType, protected_name: str) -> No
 
 
 def _add_deprecated_names(module: ModuleType) -> None:
-    for name, shim in _SHIMS.get(module.__name__, {}).items():
-        setattr(module, name, getattr(shims, shim)(getattr(module, name)))
     for path, renames in _ARGUMENTS.get(module.__name__, {}).items():
         *owners, name = path.split(".")
         alias_arguments(functools.reduce(getattr, owners, module), name, renames)
@@ -172,7 +168,7 @@ def _resolve_deprecated_attribute(module: str, fallback: Callable[[str], Any] | 
         home, _, new = target.rpartition(":")
         home = resolve_moved_module(home or module)
         if not _is_lookup_by_import_system(sys._getframe(1)):
-            is_private = home == shims.__name__ or new.startswith("_")
+            is_private = home.endswith("._deprecated") or new.startswith("_")
             warn_deprecated(path, "your own implementation" if is_private else f"{home}.{new}")
         return functools.reduce(getattr, new.split("."), importlib.import_module(home))
     if resolve_moved_module(path) != path:

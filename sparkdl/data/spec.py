@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import functools
+import inspect
 import math
 import reprlib
 from collections.abc import Iterable, Mapping
@@ -32,14 +32,9 @@ class _InferredTaskName(str):
 
 def _mark_omitted_version(cls: type[_T]) -> type[_T]:
     """Let a fit tell an omitted `defaults_version` from an explicit 2, the default of the released signature."""
-    initialize = cls.__init__
-
-    @functools.wraps(initialize)
-    def initialize_with_marker(self: _T, *args: Any, **kwargs: Any) -> None:
-        kwargs.setdefault("defaults_version", OverridableDefaultInt(2))
-        initialize(self, *args, **kwargs)
-
-    cls.__init__ = initialize_with_marker  # type: ignore[method-assign,assignment]
+    initialize: Any = cls.__init__
+    initialize.__signature__ = inspect.signature(initialize)
+    initialize.__kwdefaults__["defaults_version"] = OverridableDefaultInt(2)
     return cls
 
 

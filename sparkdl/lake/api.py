@@ -6,7 +6,9 @@ import os
 from collections.abc import Iterator
 
 from pyspark.sql import SparkSession
+from typing_extensions import Never
 
+from sparkdl._compat import resolve_renamed_argument
 from sparkdl.config import Config, load
 from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.errors import ConfigError, DataError
@@ -27,6 +29,7 @@ def retrain(
     dry_run: bool = False,
     force: bool = False,
     from_scratch: bool = False,
+    **deprecated: Never,
 ) -> RetrainResult:
     """Fine-tune the production model on new data partitions, and promote the result if it passes evaluation.
 
@@ -63,6 +66,7 @@ def retrain(
         >>> retrain(from_dict(sections, folder=os.getcwd()), "3", spark=spark).decision
         'promoted'
     """
+    from_scratch = resolve_renamed_argument(retrain, deprecated, "from_scratch", from_scratch)
     config = config if isinstance(config, Config) else load(os.fspath(config))
     if config.lake is None or config.registry is None:
         missing = "lake" if config.lake is None else "registry"

@@ -7,11 +7,13 @@ from typing import Protocol
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.data import Placement
 from sparkdl.simulate import SimulatedStrategy
+from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.train import TrainingLoop
 
 __all__ = ["Strategy"]
 
 
+@add_spare_property
 class Strategy(Protocol):
     """Immutable description of how workers combine their gradients into parameter updates.
 

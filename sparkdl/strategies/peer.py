@@ -29,6 +29,7 @@ from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
 from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, check_fields
 from sparkdl.simulate import SimulatedStrategy
+from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
 from sparkdl.train import FitSpec, TrainingLoop, TrainState
@@ -56,6 +57,7 @@ class FallbackStrategy(Strategy, Protocol):
         """Run the remaining epochs through the driver, without restarting callbacks."""
 
 
+@add_spare_property
 @dataclass(frozen=True)
 class PeerStrategy(ABC):
     """Base class of the strategies whose workers communicate directly. Subclasses define the training step.

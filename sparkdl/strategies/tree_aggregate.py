@@ -20,6 +20,7 @@ from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
+from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies.allreduce.deterministic_steps import list_reduction_subtrees_by_rank
 from sparkdl.train import (
     EmbeddingWorkingSet,
@@ -48,6 +49,7 @@ OVERHEAD_RATIO = 5.0  # ratio of step time to compute time above which the overh
 WARN_AFTER_S = 60.0  # total overhead that justifies a warning
 
 
+@add_spare_property
 @dataclass(frozen=True)
 class TreeAggregate:
     """Sum gradients with a tree of Spark tasks and update the weights on the driver.

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import ParameterSegment
@@ -80,7 +81,11 @@ class ParameterShard:
 
 
 def apply_update(
-    task: FitSpec, run: TrainState, sums: StepVector, mean: Array | None = None, own: ParameterShard | None = None
+    task: FitSpec,
+    run: TrainState,
+    sums: StepVector | Array,
+    mean: Array | None = None,
+    own: ParameterShard | None = None,
 ) -> StepStats:
     """Update the parameters, optimizer state and step counter of `run`, in place.
 
@@ -100,7 +105,11 @@ def apply_update(
     Raises:
         TrainingError: If the loss or gradient is not finite and `on_nonfinite` is "error".
     """
-    lr, grad_norm = learning_rate(task, run), 0.0
+    if isinstance(sums, np.ndarray):
+        warn_deprecated("Passing an array to apply_update", "a StepVector")
+        sums = StepVector.wrap_array(task.model.layout, sums)
+    lr = learning_rate(task, run)
+    grad_norm = 0.0
     own = own or ParameterShard(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
     accepted = False
     if sums.sample_weight_sum > 0:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sparkdl._compat import resolve_renamed_argument
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
@@ -89,6 +90,7 @@ def distill(
         ConfigError: If a setting is invalid or the strategy does not support distillation.
         DataError: If the data does not have the teacher's columns.
     """
+    backend = resolve_renamed_argument(distill, settings, "backend", backend)
     info, loss = teacher.data, teacher.model.loss
     training = replace(convert_argument_to_config(Training, training, "training") or Training(), dtype=info.spec.dtype)
     settings = {"loss": unwrap_loss(loss)} | settings

@@ -16,6 +16,7 @@ from typing import Any
 from pyspark import InheritableThread
 from pyspark.sql import DataFrame
 
+from sparkdl._compat import resolve_renamed_argument
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec
@@ -128,6 +129,7 @@ def search(
         >>> len(result.records)
         2
     """
+    backend = resolve_renamed_argument(search, settings, "backend", backend)
     trial_settings = TrialSettings.from_fit_arguments(
         convert_argument_to_config(DataSpec, spec, "spec"), net, **settings
     )

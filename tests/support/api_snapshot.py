@@ -42,7 +42,7 @@ def describe_signature(obj):
     return [
         PREFIXES.get(p.kind.name, "") + p.name + ("" if p.default is p.empty else f"={describe_default(p.default)}")
         for p in parameters
-        if p.name not in ("self", "cls")
+        if p.name not in ("self", "cls", "deprecated")
     ]
 
 

@@ -11,7 +11,10 @@ from contextlib import nullcontext
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from typing_extensions import Never
+
 from sparkdl import nn
+from sparkdl._compat import resolve_renamed_argument
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
@@ -130,6 +133,7 @@ def fit(
     scale_lr: bool = False,
     on_start: Callable[[FitSpec], None] | None = None,
     on_interrupt: OnInterrupt = "raise",
+    **deprecated: Never,
 ) -> TrainedModel:
     """Train a neural network on a Spark DataFrame, or on local data without Spark.
 
@@ -182,6 +186,7 @@ def fit(
         (('high', 'low'), (4, 2))
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
+    backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
     training = resolve_training_options(training)
     data_spec = convert_argument_to_config(DataSpec, spec, "spec")
     display = FitProgressDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)

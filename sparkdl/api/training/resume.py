@@ -32,6 +32,7 @@ from sparkdl.storage.lock import Lock
 from sparkdl.train import CheckpointManager, FitSpec, TrainState
 from sparkdl.train._averaging import prepare_average
 from sparkdl.train.callbacks.monitor import MonitorMode
+from sparkdl.train.checkpoint._deprecated import accept_config_hash
 from sparkdl.train.checkpoint.reader import Checkpoint, read_latest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
 from sparkdl.train.update import learning_rate_at
@@ -45,6 +46,7 @@ UNSCALED_TARGETS: dict[str, Any] = {"standardize_target": False, "target_mean": 
 SCALING = ("scale", "standardize", "mean", "std")
 
 
+@accept_config_hash
 @dataclass(frozen=True)
 class CheckpointPlan:
     """Where and how often to write checkpoints, and whether to resume from them.

@@ -9,9 +9,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
+from typing import Any
 
 import pyarrow as pa
 
+from sparkdl._compat import accept_deprecated_arguments, warn_deprecated
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import RowStorageSpec, match_training_storage_types, resolve_column_storage
@@ -54,6 +56,18 @@ class LocalShards:
         self.delete()
 
 
+def _convert_spare_argument(args: list[Any], kwargs: dict[str, Any]) -> None:
+    """Merge the deprecated `spare` argument, the number of empty shards, into the `shards` argument."""
+    if "spare" not in kwargs:
+        return
+    warn_deprecated("spool_local(spare=...)", "Placement.from_rank_count(shards, idle)")
+    if "shards" in kwargs:
+        kwargs["shards"] = Placement.from_rank_count(kwargs["shards"], kwargs.pop("spare"))
+    else:
+        args[2] = Placement.from_rank_count(args[2], kwargs.pop("spare"))
+
+
+@accept_deprecated_arguments({"parts": "shards", "spare": None}, _convert_spare_argument)
 def write_local_shards(
     batches: Iterable[pa.RecordBatch],
     spec: DataSpec,

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.data import ShardHandle, ShardReader, augment
 from sparkdl.nn import CommunicationHooks, Ctx
@@ -105,8 +106,12 @@ class ShardWorker:
         share: Ranges of the shard's rows to use. Defaults to the whole shard.
     """
 
-    def __init__(self, task: FitSpec, reader: ShardReader, share: RowAssignment | None = None) -> None:
-        self.task, self.reader = task, reader
+    def __init__(self, task: FitSpec, reader: ShardReader | ShardHandle, share: RowAssignment | None = None) -> None:
+        if isinstance(reader, ShardHandle):
+            warn_deprecated("Passing a Handle to ShardWorker", "a ShardReader")
+            reader = ShardReader(reader, task.info)
+        self.task = task
+        self.reader = reader
         self.share = share or RowAssignment(reader.handle.part)
         self.rows = ShardBatchSampler(task, reader.handle.part, self.share.train)
         self._targets: Array | None = None  # cached teacher predictions (rows, ...); NaN until computed

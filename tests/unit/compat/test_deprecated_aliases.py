@@ -10,6 +10,8 @@ import pickle
 import pkgutil
 import subprocess
 import sys
+import traceback
+import warnings
 import zipfile
 from pathlib import Path
 
@@ -26,6 +28,13 @@ from tests.support import api_snapshot, releases
 
 ignore_deprecations = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
 
+ENTRY_POINTS = (
+    "sparkdl.api.training.fit:fit",
+    "sparkdl.lake.api:retrain",
+    "sparkdl.tuning.distillation:distill",
+    "sparkdl.tuning.search:search",
+)
+
 
 @ignore_deprecations
 def test_every_row_of_the_table_has_a_target():
@@ -40,6 +49,83 @@ def test_every_row_of_the_table_has_a_target():
         parameters = inspect.signature(api_snapshot.get_function(pkgutil.resolve_name(path))).parameters
         assert set(renames.values()) <= set(parameters), path
         assert not set(renames) & set(parameters), path
+
+
+class Stop(Exception):
+    """Raised as soon as the function under test is entered."""
+
+
+def list_compat_frames(frames):
+    return [frame.name for frame in frames if Path(frame.filename).parent.name == "_compat"]
+
+
+def call_until_entered(function, **keywords):
+    """Call a function without running its body. Return the arguments that it received, and the traceback."""
+    original = inspect.unwrap(function)
+    instance = [keywords.pop("self")] if "self" in keywords else []
+    received = {}
+
+    def stop_on_entry(frame, event, arg):
+        if frame.f_code is original.__code__:
+            received.update(frame.f_locals)
+            raise Stop
+
+    previous = sys.gettrace()
+    sys.settrace(stop_on_entry)
+    try:
+        with pytest.raises(Stop) as caught:
+            result = function(*instance, **keywords)
+            # The body of a generator or context manager starts on first use.
+            next(getattr(result, "gen", result))
+    finally:
+        sys.settrace(previous)
+    return received, traceback.extract_tb(caught.tb)
+
+
+def find_functions_with_old_keywords():
+    """Map the path of each function, method and constructor with a deprecated keyword to its plain function."""
+    declared_in_source = ["sparkdl.nn:Ctx", "sparkdl:CheckpointPlan", "sparkdl.train:CheckpointManager"]
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        paths = [*aliases.RENAMED_ARGUMENTS, *declared_in_source, "sparkdl.data:write_local_shards"]
+        functions = {path: api_snapshot.get_function(pkgutil.resolve_name(path)) for path in paths}
+    return {path: getattr(function, "__func__", function) for path, function in functions.items()}
+
+
+def test_every_renamed_argument_is_forwarded_and_leaves_no_frame_in_tracebacks():
+    for path, function in find_functions_with_old_keywords().items():
+        if path in ENTRY_POINTS:
+            continue
+        parameters = inspect.signature(inspect.unwrap(function)).parameters
+        values = {name: object() for name, p in parameters.items() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
+        _, frames = call_until_entered(function, **values)
+        assert len(list_compat_frames(frames)) == (0 if sys.version_info >= (3, 11) else 1), path
+        for old, new in function.renamed_arguments.items():
+            if new is not None:
+                with pytest.warns(DeprecationWarning, match=f"{old}=...\\) is deprecated; use {new}="):
+                    received, _ = call_until_entered(function, **{old if k == new else k: v for k, v in values.items()})
+                assert received[new] is values[new], path
+
+
+@pytest.mark.parametrize("path", ENTRY_POINTS)
+def test_entry_points_accept_their_old_keyword_without_a_wrapper(path):
+    function = pkgutil.resolve_name(path)
+    ((old, new),) = aliases.RENAMED_ARGUMENTS[path].items()
+    positional = [None] * inspect.unwrap(function).__code__.co_argcount
+    with pytest.raises(DeprecationWarning, match=f"{old}=...\\) is deprecated; use {new}="):  # warnings are errors
+        function(*positional, **{old: "processes"})
+    with pytest.raises(TypeError, match=f"got both {new} and its old name {old}"):
+        function(*positional, **{old: "threads", new: "processes"})
+    assert Path(function.__code__.co_filename).parent.name != "_compat"
+
+
+def test_no_compat_frame_lies_between_fit_and_its_callbacks():
+    def stop(task):
+        raise Stop(list_compat_frames(traceback.extract_stack()))
+
+    with pytest.raises(Stop) as caught:
+        sparkdl.fit(releases.make_rows(), nn.Dense(2), sparkdl.DataSpec(("a", "b"), "label"), on_start=stop)
+    assert caught.value.args == ([],)
 
 
 def test_old_name_warns_once_at_the_importing_line():
