@@ -85,7 +85,7 @@ LIBRARIES = {
     "typing_extensions": set(MAY_IMPORT),
     "pyarrow": {"tuning", "versions", "storage", "data", "backends", "api", "cli", "ml", "lake", "tracking", "planner"},
     "safetensors": {"pretrained", "storage"},
-    "threadpoolctl": {"compiled"},
+    "threadpoolctl": {"compiled", "doctor"},
     "tqdm": {"train"},
     "numba": {"compiled"},
     "llvmlite": {"compiled"},
@@ -120,6 +120,9 @@ SPARK = tuple(
 # Strategies and their runtime use only the backend interface.
 CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
 
+# Functions that import the module that their first argument names.
+IMPORTERS = {"import_module", "__import__", "dispatch_to"}
+
 PRINTING = ("sparkdl/cli/command", "sparkdl/compiled/__main__.py", "sparkdl/__main__.py")  # the command line
 
 
@@ -135,9 +138,30 @@ def tree(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"), str(path))
 
 
+@functools.cache
+def nodes(path: Path) -> list[ast.AST]:
+    return list(ast.walk(tree(path)))
+
+
+def string_imports(path: Path, importers: set[str] = IMPORTERS) -> Iterator[Import]:
+    """The modules that a file names in strings: arguments of `importers` and values of a lazy-export table."""
+    calls = [node for node in nodes(path) if isinstance(node, ast.Call)]
+    functions = [getattr(call.func, "attr", None) or getattr(call.func, "id", None) for call in calls]
+    strings = [call.args[0] for call, function in zip(calls, functions, strict=True) if function in importers]
+    if "make_lazy_getattr" in functions:
+        strings += [value for node in nodes(path) if isinstance(node, ast.Dict) for value in node.values]
+    for node in strings:
+        if isinstance(node, ast.Constant):
+            yield Import(node.value, node.lineno)
+        elif isinstance(node, ast.JoinedStr) and isinstance(prefix := node.values[0], ast.Constant):
+            modules = map(module_name, FILES)
+            yield from (Import(module, node.lineno) for module in modules if module.startswith(prefix.value))
+
+
 def imports(path: Path) -> Iterator[Import]:
-    """All import statements of a file, those inside functions and TYPE_CHECKING blocks too."""
-    for node in ast.walk(tree(path)):
+    """All imports of a file, those inside functions, TYPE_CHECKING blocks and strings too."""
+    yield from string_imports(path)
+    for node in nodes(path):
         if isinstance(node, ast.Import):
             yield from (Import(alias.name, node.lineno) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -200,6 +224,13 @@ def test_imports_go_downward_only(name: str) -> None:
         ("sparkdl/strategies/x.py", "from sparkdl.backends.base import Backend", False),
         ("sparkdl/strategies/x.py", "from sparkdl.backends.spark.classic.backend import SparkBackend", True),
         ("sparkdl/train/loop.py", "from sparkdl.strategies import Strategy", True),
+        ("sparkdl/_compat/x.py", "import_module('sparkdl.nn').Ctx", True),
+        ("sparkdl/nn/x.py", "importlib.import_module('sparkdl.ops.conv')", False),
+        ("sparkdl/nn/x.py", "importlib.import_module(f'sparkdl.cli.commands.{name}')", True),
+        ("sparkdl/nn/x.py", "__import__('pandas')", True),
+        ("sparkdl/ops/x.py", "@dispatch_to('sparkdl.optim.fast')\ndef f(): ...", True),
+        ("sparkdl/nn/__init__.py", "make_lazy_getattr(__name__, {'fit': 'sparkdl.api'})", True),
+        ("sparkdl/nn/__init__.py", "HOMES = {'fit': 'sparkdl.api'}\nmake_lazy_getattr(__name__, HOMES)", True),
     ],
 )
 def test_import_rules_detect_violations(tmp_path: Path, name: str, statement: str, bad: bool) -> None:
@@ -210,7 +241,7 @@ def test_import_rules_detect_violations(tmp_path: Path, name: str, statement: st
 
 @within("name", [name for name in names(FILES) if not name.startswith(PRINTING)])
 def test_the_package_never_prints(name: str) -> None:
-    for node in ast.walk(tree(ROOT / name)):
+    for node in nodes(ROOT / name):
         called = isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id
         assert called not in {"print", "exit", "quit", "breakpoint"}, f"{name}:{getattr(node, 'lineno', 0)}"
 
@@ -223,14 +254,16 @@ def test_init_files_only_re_export(name: str) -> None:
 
 
 def dependencies() -> dict[str, set[str]]:
-    """The modules that each module of the package imports, in functions and TYPE_CHECKING blocks too.
+    """The modules that each module of the package imports, in functions, TYPE_CHECKING blocks and strings too.
 
     The top (`import sparkdl`) does not count: who imports it wants its version.
     """
     modules = {module_name(path): path for path in FILES}
     found: dict[str, set[str]] = {name: set() for name in modules}
     for name, path in modules.items():
-        for node in ast.walk(tree(path)):
+        # A compiled kernel replaces a NumPy function on first use, and may share constants with that function's module.
+        found[name] |= {module for module, _ in string_imports(path, IMPORTERS - {"dispatch_to"})}
+        for node in nodes(path):
             if isinstance(node, ast.Import):
                 found[name] |= {alias.name for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and node.module:
