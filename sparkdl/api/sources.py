@@ -18,7 +18,8 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
-from sparkdl.data.tabular.column_types import Kind, PretrainedKind
+from sparkdl.data.tabular._kinds.pretrained import select_pretrained
+from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
@@ -183,7 +184,7 @@ class _SparkSource:
         from sparkdl.data.spark.materialize import write_shards
         from sparkdl.data.spark.vector_metadata import check_ml_attributes, record_ml_attributes
 
-        has_encoder = any(isinstance(kind, PretrainedKind) and kind.encoder for kind in spec.columns.values())
+        has_encoder = bool(select_pretrained(spec.columns))
         share = partial(broadcast_cached, self._data.sparkSession) if has_encoder else None
         write = partial(write_shards, self._data, shards=placement, valid_df=self._valid, share=share, **self._fitted)
         with write_with_nonempty_splits(write, spec) as shards:

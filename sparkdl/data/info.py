@@ -11,7 +11,8 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import PretrainedKind, kind_from_json, kind_to_json
+from sparkdl.data.tabular._kinds.pretrained import select_pretrained
+from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
 from sparkdl.data.text.values import max_batch_rows
 
@@ -73,7 +74,7 @@ class DataInfo:
     def encoders(self) -> dict[str, Encoder]:
         """The pretrained encoders by column name. A fine-tuned encoder's weights are in the model's parameters."""
         kinds = self.preprocess.column_kinds if isinstance(self.preprocess, TableEncoder) else {}
-        return {name: k.get_encoder() for name, k in kinds.items() if isinstance(k, PretrainedKind) and k.encoder}
+        return {name: kind.get_encoder() for name, kind in select_pretrained(kinds).items()}
 
     @property
     def max_batch_rows(self) -> int | None:

@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 import math
-from typing import Any, cast
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.data import DataInfo, Number, Preprocess, TableEncoder
-from sparkdl.data.tabular.column_types import Time
-from sparkdl.data.tabular.features import (
-    ROUNDS,
-    CategoryFeatureEncoder,
-    Feature,
-    NumberFeatureEncoder,
-    SequenceFeatureEncoder,
-    TimeFeatureEncoder,
-)
-from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN
+from sparkdl.data import DataInfo, Preprocess, TableEncoder
+from sparkdl.data.tabular._kinds.base import Feature
+from sparkdl.data.tabular._kinds.numeric import choose_float_dtype, is_lossy_in_float32
 from sparkdl.nn import (
     BinaryCrossEntropy,
     Loss,
@@ -40,8 +33,6 @@ __all__ = ["describe_inputs", "export_model"]
 FORMAT_VERSION = 1  # of the sidecar
 FLOAT, INT64, DOUBLE = 1, 7, 11  # ONNX element types
 ELEMENT_TYPES = {"float32": FLOAT, "int64": INT64, "float64": DOUBLE}
-# Largest acceptable float32 rounding step, relative to a column's standard deviation and to its typical bin width.
-MAX_STD_ROUNDING, MAX_BIN_ROUNDING = 1e-4, 1e-3
 
 
 def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str = "auto") -> Any:
@@ -49,7 +40,9 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
     writer, dtypes = GraphWriter(), _choose_input_dtypes(data, input_dtype)
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
-            writer.parts[feature.column.name] = _emit_feature_input(writer, feature, dtypes[feature.column.name])
+            name = feature.column.name
+            part = feature._emit_onnx(_ColumnExporter(writer, name, dtypes[name]))
+            writer.parts[name] = _emit_cast(writer, part, "float64", "float32") if dtypes[name] == "float64" else part
         x = emit_tabular_input(writer, data.preprocess.shape)
     else:
         x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape)
@@ -77,59 +70,22 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
 
 
 def _describe_feature_encoding(feature: Feature) -> dict[str, Any]:
-    if feature.column.is_variable_length:
-        raise build_export_error(feature.column.name, "text, image and sparse vector columns have no ONNX equivalent.")
-    kind = feature.column.kind
-    entry: dict[str, Any] = {"kind": type(kind).__name__.lower()}
-    if isinstance(feature, TimeFeatureEncoder) and feature.knots:
-        entry["trend"] = {"microseconds": list(feature.knots), "values": feature.trend_values_at_quantiles.tolist()}
-    if isinstance(kind, Time):
-        return entry | {
-            "parts": list(kind.parts),
-            "periods": [ROUNDS[p] for p in kind.parts],
-            "zone": kind.zone or None,
-        }
-    if not isinstance(feature, CategoryFeatureEncoder):
-        return entry
-    if feature.vocabulary is None:
-        raise build_export_error(
-            feature.column.name, "its categories are hashed. Train without hash, so that it has a vocabulary."
-        )
-    values = feature.vocabulary.values.to_pylist()
-    return entry | {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": values}
+    try:
+        return {"kind": type(feature.column.kind).__name__.lower(), **feature._describe_onnx_input()}
+    except NotImplementedError as e:
+        raise build_export_error(feature.column.name, str(e)) from None
 
 
 def _choose_input_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
     """Choose the dtype of each ONNX input. "auto" uses float64 only where float32 loses too much precision."""
-    preprocess, names = data.preprocess, data.spec.features
-    dtypes, lossy = dict.fromkeys(names, "float32"), dict[str, bool]()
+    preprocess = data.preprocess
+    names = data.spec.features
     if isinstance(preprocess, TableEncoder):
-        dtypes |= {f.column.name: "int64" for f in preprocess.features if isinstance(f, CategoryFeatureEncoder)}
-        numeric = (f for f in preprocess.features if isinstance(f, NumberFeatureEncoder | SequenceFeatureEncoder))
-        lossy = {feature.column.name: _needs_float64(feature) for feature in numeric}
-    else:
-        mean, std = (
-            (0.0, 1.0) if preprocess.mean is None or preprocess.std is None else (preprocess.mean, preprocess.std)
-        )
-        coarse = np.broadcast_to(_estimate_float32_spacing(mean) > MAX_STD_ROUNDING * std, data.shape)
-        lossy = dict(zip(names, np.asarray(coarse.reshape(len(names), -1).any(axis=1)), strict=True))
-    return dtypes | {
-        name: "float64" for name in lossy if requested == "float64" or (requested == "auto" and lossy[name])
-    }
-
-
-def _needs_float64(feature: NumberFeatureEncoder | SequenceFeatureEncoder) -> bool:
-    scale = getattr(feature.column.kind, "scale", "standard")
-    if isinstance(feature, NumberFeatureEncoder) and scale in ("bins", "quantile"):
-        rounding = _estimate_float32_spacing(feature.knots[1:]) / np.diff(feature.knots)
-        if np.median(rounding) > MAX_BIN_ROUNDING or rounding.max() >= 1:
-            return True
-    return scale != "none" and bool(_estimate_float32_spacing(feature.mean) > MAX_STD_ROUNDING * feature.std)
-
-
-def _estimate_float32_spacing(x: Array | float) -> Array:
-    """Return an upper bound on the distance between neighboring float32 values around x."""
-    return np.asarray(np.abs(x) * float(np.finfo(np.float32).eps))
+        return {feature.column.name: feature._choose_onnx_dtype(requested) for feature in preprocess.features}
+    mean, std = preprocess.mean, preprocess.std
+    lossy = np.broadcast_to(mean is not None and std is not None and is_lossy_in_float32(mean, std), data.shape)
+    by_column = np.asarray(lossy.reshape(len(names), -1).any(axis=1))
+    return {name: choose_float_dtype(requested, each) for name, each in zip(names, by_column, strict=True)}
 
 
 def _emit_cast(writer: GraphWriter, x: ExportedTensor, source: str, target: str) -> ExportedTensor:
@@ -156,57 +112,25 @@ def _emit_preprocess(
     return _emit_cast(writer, x, dtype, "float32")
 
 
-def _emit_feature_input(writer: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
-    """Add the ONNX input of one feature column, and the nodes that preprocess it as in training."""
-    name, part = feature.column.name, feature.input_spec
-    if isinstance(feature, NumberFeatureEncoder):
-        return _emit_cast(
-            writer, _NumericColumnExporter(writer, name, (1,), dtype).encode_number(feature), dtype, "float32"
-        )
-    if isinstance(feature, SequenceFeatureEncoder):
-        return _emit_cast(
-            writer,
-            _NumericColumnExporter(writer, name, (part.shape[0], 1), dtype).encode_sequence(feature),
-            dtype,
-            "float32",
-        )
-    return writer.add_input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
+@dataclass
+class _ColumnExporter:
+    """Builds the ONNX input and the preprocessing nodes of one column, in the input's dtype. See `OnnxColumn`."""
 
+    writer: GraphWriter
+    name: str
+    dtype: str
 
-class _NumericColumnExporter:
-    """Builds the ONNX input and the preprocessing nodes of one numeric column, in the input's dtype."""
+    def add_input(self, shape: Shape) -> ExportedTensor:
+        self.x = self.writer.add_input(self.name, shape, ELEMENT_TYPES[self.dtype])
+        return self.x
 
-    def __init__(self, writer: GraphWriter, name: str, shape: Shape, dtype: str) -> None:
-        self.writer, self.dtype = writer, dtype
-        self.x = writer.add_input(name, shape, ELEMENT_TYPES[dtype])
-        self.missing = self._emit_operator("IsNaN", self.x)
+    def concatenate(self, *parts: ExportedTensor) -> ExportedTensor:
+        return self.writer.concatenate(list(parts))
 
-    def encode_sequence(self, feature: SequenceFeatureEncoder) -> ExportedTensor:
-        """Emit ONNX nodes that encode each time step as [standardized value, 1], or [0, 0] if missing."""
-        present = _emit_cast(self.writer, self._emit_operator("Not", self.missing), "bool", self.dtype)
-        return self.writer.concatenate(
-            [self._emit_missing_value_fill(self._emit_standardization(self.x, feature), 0.0), present]
-        )
+    def cast_mask(self, mask: ExportedTensor) -> ExportedTensor:
+        return _emit_cast(self.writer, mask, "bool", self.dtype)
 
-    def encode_number(self, feature: NumberFeatureEncoder) -> ExportedTensor:
-        """Add ONNX nodes that encode a scalar column.
-
-        Missing values are filled in before scaling. A binned column instead gives a bin position and a standardized
-        value, which are filled in last, with -1 and 0.
-        """
-        scale = cast(Number, feature.column.kind).scale
-        if scale == "bins":
-            z = self._emit_operator("Clip", self._emit_standardization(self.x, feature), *feature.clip_bounds)
-            position = self._emit_interpolation(self.x, feature.knots, np.arange(len(feature.knots)))
-            return self.writer.concatenate(
-                [self._emit_missing_value_fill(position, -1.0), self._emit_missing_value_fill(z, 0.0)]
-            )
-        x = self._emit_missing_value_fill(self.x, feature.fill)
-        if scale == "quantile":
-            return self._emit_interpolation(x, feature.knots, feature.ranks)
-        return self._emit_standardization(x, feature) if scale == "standard" else x
-
-    def _emit_interpolation(self, x: ExportedTensor, knots: Array, values: Array) -> ExportedTensor:
+    def interpolate(self, x: ExportedTensor, knots: Array, values: Array) -> ExportedTensor:
         """Emit ONNX nodes for piecewise linear interpolation, equal to `np.interp(x, knots, values)`."""
         reached = self.writer.add_node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
         count = self.writer.add_node(
@@ -216,23 +140,12 @@ class _NumericColumnExporter:
         )
         index = _emit_cast(self.writer, count, "float32", "int64")
         lower, width, base, rise = (
-            self._emit_operator("Gather", per_bin, index)
-            for per_bin in (knots, np.diff(knots), values, np.diff(values))
+            self.emit("Gather", per_bin, index) for per_bin in (knots, np.diff(knots), values, np.diff(values))
         )
-        fraction = self._emit_operator(
-            "Clip", self._emit_operator("Div", self._emit_operator("Sub", x, lower), width), 0.0, 1.0
-        )
-        return self._emit_operator("Add", base, self._emit_operator("Mul", fraction, rise))
+        fraction = self.emit("Clip", self.emit("Div", self.emit("Sub", x, lower), width), 0.0, 1.0)
+        return self.emit("Add", base, self.emit("Mul", fraction, rise))
 
-    def _emit_standardization(
-        self, x: ExportedTensor, feature: NumberFeatureEncoder | SequenceFeatureEncoder
-    ) -> ExportedTensor:
-        return self._emit_operator("Div", self._emit_operator("Sub", x, feature.mean), feature.std)
-
-    def _emit_missing_value_fill(self, x: ExportedTensor, value: float) -> ExportedTensor:
-        return self._emit_operator("Where", self.missing, value, x)
-
-    def _emit_operator(self, op: str, *operands: ExportedTensor | Array | float) -> ExportedTensor:
+    def emit(self, op: str, *operands: ExportedTensor | Array | float) -> ExportedTensor:
         names = [x.name if isinstance(x, ExportedTensor) else self._add_constant(x) for x in operands]
         return self.writer.add_node(op, names, self.x.shape)
 

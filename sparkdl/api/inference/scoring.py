@@ -16,7 +16,6 @@ import pyarrow as pa
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
-from sparkdl.data.tabular.features import CategoryFeatureEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
@@ -189,7 +188,7 @@ class Scorer:
         return {
             feature.column.name: position
             for feature, (_, position) in zip(encoder.features, encoder.shape.iter_column_slices(), strict=True)
-            if isinstance(feature, CategoryFeatureEncoder) and feature.vocabulary is not None
+            if feature._vocabulary is not None
         }
 
     def score(self, batch: pa.RecordBatch) -> pa.StructArray:

@@ -8,22 +8,20 @@ invalid row takes it entirely, so that cleaning rules and error messages exist o
 from __future__ import annotations
 
 import math
-import re
-from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, log_unseen_categories
-from sparkdl.data import DataInfo, Number, TableEncoder, features_to_array, resolve_column_storage
+from sparkdl.api.inference.scoring import log_unseen_categories
+from sparkdl.data import DataInfo, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.schema import RowStorageSpec
-from sparkdl.data.tabular.column_types import Category
-from sparkdl.data.tabular.features import CategoryFeatureEncoder, Feature, NumberFeatureEncoder, TimeFeatureEncoder
+from sparkdl.data.tabular._kinds.base import Feature
+from sparkdl.data.tabular._kinds.numeric import is_plain_number
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import DataError
 
@@ -32,7 +30,6 @@ __all__ = ["RawColumnValueEncoder", "RowEncoder"]
 MAX_CACHED = 50_000  # encoded values per column; half of them may be preloaded from the vocabulary
 MAX_CACHED_CHARS = 200
 SCALARS = (str, int, float, datetime, type(None))
-LOCAL_TIME = re.compile(r"(19|20)\d\d-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d{1,6})?)?", re.ASCII)
 
 
 class RowEncoder:
@@ -68,7 +65,7 @@ class RowEncoder:
 
     def _encode_numeric_row(self, values: list[Any]) -> Array | None:
         """Preprocess one row of an all-numeric model. Return None unless each input is a plain int or float."""
-        if len(values) != math.prod(self._info.shape) or not all(map(_is_plain_number, values)):
+        if len(values) != math.prod(self._info.shape) or not all(map(is_plain_number, values)):
             return None
         return self._info.preprocess(np.array(values, np.float64).reshape(1, *self._info.shape))
 
@@ -77,7 +74,8 @@ class RawColumnValueEncoder:
     """Converts raw Python values of one feature column to the numbers that the network reads."""
 
     def __init__(self, info: DataInfo, feature: Feature) -> None:
-        self._feature, self._name = feature, feature.column.name
+        self._feature = feature
+        self._name = feature.column.name
         spec = replace(info.spec, features=(self._name,), columns={}, entries={}, text=(), handle_invalid="error")
         self._info = replace(info, spec=spec, preprocess=TableEncoder((feature,)))
         self._packings: dict[pa.DataType, RowStorageSpec] = {}
@@ -95,48 +93,18 @@ class RawColumnValueEncoder:
 
     def build_single_value_encoder(self) -> Callable[[Any], Sequence[float]]:
         """Return a function that preprocesses a single value of this column, optimized for the column's type."""
-        feature = self._feature
-        if isinstance(feature, NumberFeatureEncoder):
-            self._knots, self._range = feature.knots.tolist(), feature.clip_bounds
-            return self._encode_number
-        if isinstance(feature, CategoryFeatureEncoder) and feature.vocabulary and type(feature.column.kind) is Category:
-            values = feature.vocabulary.values[: MAX_CACHED // 2].to_pylist()
-            codes = self.encode_batch(values).tolist() if values else []
+        if values := self._feature._list_frequent_values(MAX_CACHED // 2):
+            codes = self.encode_batch(values).tolist()
             self._cache = {(type(value), value): x for value, x in zip(values, codes, strict=True)}
-        return self._encode_time if isinstance(feature, TimeFeatureEncoder) else self._encode_value_with_cache
-
-    def _encode_number(self, value: Any) -> Sequence[float]:
-        """Scale or bin a single numeric value, with exactly the same result as batch preprocessing."""
-        if not _is_plain_number(value):
-            return self._encode_value_with_cache(None if isinstance(value, float) and math.isnan(value) else value)
-        feature, x = cast(NumberFeatureEncoder, self._feature), float(value)
-        scale, z = cast(Number, feature.column.kind).scale, (x - feature.mean) / feature.std
-        if scale == "standard":
-            return (z,)
-        knots, (low, high) = self._knots, self._range
-        at = min(max(bisect_right(knots, x) - 1, 0), len(knots) - 2)
-        if scale == "bins" and (width := knots[at + 1] - knots[at]):
-            return at + min(max((x - knots[at]) / width, 0.0), 1.0), min(max(z, low), high)
-        return list(feature.encode(np.array([x]))[0])
-
-    def _encode_time(self, value: Any) -> Sequence[float]:
-        is_iso = isinstance(value, str) and LOCAL_TIME.fullmatch(value) and value not in self._info.spec.missing
-        if is_iso or (type(value) is datetime and value.tzinfo is None):
-            return list(self._feature.encode(np.array([value], "datetime64[us]").view(np.int64))[0])
-        return self._encode_value_with_cache(value)
+        return self._feature._build_value_encoder(self._encode_value_with_cache, self._info.spec.missing)
 
     def _encode_value_with_cache(self, value: Any) -> Sequence[float]:
         cacheable = len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | None)
         if cacheable and (cached := self._cache.get((type(value), value))) is not None:
             return cached
         x: list[float] = self.encode_batch([value])[0].tolist()
-        if isinstance(self._feature, CategoryFeatureEncoder) and UNSEEN in x:
+        if self._feature._vocabulary is not None and UNSEEN in x:
             log_unseen_categories({self._name: 1}, 1)
         if cacheable and len(self._cache) < MAX_CACHED:
             self._cache[type(value), value] = x
         return x
-
-
-def _is_plain_number(value: Any) -> bool:
-    """Return whether a value is an int or float that needs no validation and converts to float64 exactly."""
-    return type(value) in (float, int, np.float64, np.int64) and -MAX_EXACT_INTEGER <= value <= MAX_EXACT_INTEGER

@@ -20,8 +20,6 @@ from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.data import DataInfo, TableEncoder
-from sparkdl.data.tabular.column_types import Category
-from sparkdl.data.tabular.features import CategoryFeatureEncoder, Feature, NumberFeatureEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 
@@ -166,7 +164,7 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
     """
     fitted = info.preprocess
     if isinstance(fitted, TableEncoder):
-        row = {feature: values.get(feature.column.name, _choose_baseline_value(feature)) for feature in fitted.features}
+        row = {feature: values.get(feature.column.name, feature._choose_baseline()) for feature in fitted.features}
         return np.hstack([RawColumnValueEncoder(info, feature).encode_batch([value]) for feature, value in row.items()])
     means = np.zeros(len(names)) if fitted.mean is None else fitted.mean / fitted.scale
     try:
@@ -177,13 +175,3 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
             "number, or omit the feature to use its default."
         ) from e
     return fitted(x)
-
-
-def _choose_baseline_value(feature: Feature) -> Any:
-    """Choose a feature's default value in the baseline row of an attribution.
-
-    Numeric features use their imputation value, categorical features their most frequent value, and others None.
-    """
-    if isinstance(feature, CategoryFeatureEncoder) and feature.vocabulary and type(feature.column.kind) is Category:
-        return next(iter(feature.vocabulary.values[:1].to_pylist()), None)
-    return feature.fill if isinstance(feature, NumberFeatureEncoder) else None

@@ -12,12 +12,19 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_list, is_spark_image_type, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings, parse_floats, trim_and_mask_missing
+from sparkdl.data.io.normalize import (
+    decode_arrow_encodings,
+    null_mask,
+    nullify_oversized_strings,
+    parse_floats_recording_invalid,
+    record_unparsable_rows,
+    to_numpy_vector,
+    trim_and_mask_missing,
+)
 from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.vision.decode import decode_image, spark_image_to_array
-from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LABEL_BYTES
 
 TOO_LARGE = "too large for float32"
@@ -38,52 +45,6 @@ __all__ = [
 def get_decoded_column(batch: pa.RecordBatch, name: str) -> pa.Array:
     """Return the named column of a batch, with dictionary and other encodings decoded."""
     return decode_arrow_encodings(batch.column(name))
-
-
-def record_unparsable_rows(
-    name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRowCollector
-) -> pa.Array:
-    """Record the rows whose value could not be parsed (became null) as invalid, and return the parsed column."""
-    if parsed.null_count > original.null_count:
-        rows = np.flatnonzero(null_mask(parsed) & ~null_mask(original))
-        problems.add(name, reason, rows, original[int(rows[0])].as_py())
-    return parsed
-
-
-def parse_floats_recording_invalid(
-    column_name: str, texts: pa.Array, problems: InvalidRowCollector, decimal_mark: str = "."
-) -> pa.Array:
-    """Parse a column of trimmed strings as float64, and record the rows that are not numbers in `problems`."""
-    return record_unparsable_rows(column_name, "not a number", texts, parse_floats(texts, decimal_mark), problems)
-
-
-def nullify_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRowCollector) -> pa.Array:
-    """Replace strings longer than `max_bytes` with null, and record their rows as invalid in `problems`."""
-    if texts.nbytes <= max_bytes or not (too_long := pc.greater(pc.binary_length(texts), max_bytes)).true_count:
-        return texts
-    reason = f"longer than the limit of {max_bytes:,} bytes"
-    return record_unparsable_rows(name, reason, texts, pc.if_else(too_long, None, texts), problems)
-
-
-def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
-    """Convert a numeric column to a NumPy array (N,), with 0 for nulls. Avoids a copy where possible.
-
-    Raises:
-        DataError: If an integer does not fit in int64.
-    """
-    whole = np.dtype(dtype).kind == "i"
-    if pa.types.is_decimal(values.type) or (whole and pa.types.is_uint64(values.type)):
-        try:
-            values = values.cast(pa.int64() if whole else pa.float64(), safe=whole)
-        except pa.ArrowInvalid as e:
-            raise DataError(
-                f"Integer columns must fit in int64, but a value has more than 64 bits ({e}). Cast that column to "
-                "strings."
-            ) from None
-    if values.null_count:
-        values = values.fill_null(False if pa.types.is_boolean(values.type) else 0)
-    with np.errstate(over="ignore"):  # overflow gives infinity, which callers report
-        return np.asarray(values.to_numpy(zero_copy_only=False)).astype(dtype, copy=False)
 
 
 def read_columns_as_matrix(
@@ -359,10 +320,3 @@ def _find_rows_with_flagged_elements(mask: Array, row_indices: Array, elements_p
         return row_indices[:0]
     hit: Array = row_indices[mask.reshape(len(row_indices), elements_per_row).any(axis=1)]
     return hit
-
-
-def null_mask(values: pa.Array) -> Array:
-    """Return a boolean mask (N,) of the null values."""
-    if values.null_count == 0:
-        return np.zeros(len(values), bool)
-    return np.asarray(values.is_null().to_numpy(zero_copy_only=False))

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -24,7 +24,7 @@ from sparkdl.data.io.normalize import NUMBER, normalize_string_array, trim_and_m
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.data.io.values import BOOLEAN, DECIMAL_COMMA, DECIMAL_POINT, ISO, PLAIN, TEXT, parse_values
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Category, Number, Text, Time
+from sparkdl.data.tabular._kinds.base import Role as Role
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import DataError
 
@@ -36,10 +36,6 @@ MISSING_MARKERS = (
     *("#N/A", "#N/A N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"),
 )
 PLACEHOLDERS = ("None", "-", "--", ".")  # also missing, except in the label column, where they may be classes
-
-# How a column is used, which limits its formats. "code" is a category or key that may be an integer. "verbatim" is
-# parsed later by the feature encoder. "clock" is a time for a model without a time zone. "unused" is only copied.
-Role = Literal["any", "number", "time", "clock", "code", "text", "verbatim", "unused"]
 
 
 class ColumnType(NamedTuple):
@@ -93,17 +89,9 @@ def derive_column_type_hints(spec: DataSpec, info: DataInfo | None) -> dict[str,
     encoder = info.preprocess if info is not None and isinstance(info.preprocess, TableEncoder) else None
     if info is not None and encoder is None:
         roles |= dict.fromkeys(info.spec.features, "number")
-    for name, kind in (spec.columns if encoder is None else encoder.column_kinds).items():
-        if isinstance(kind, Number):
-            roles[name] = "verbatim" if kind.decimal == "," else "number"
-        elif isinstance(kind, Time):
-            roles[name] = "time" if kind.zone or encoder is None else "clock"
-        elif isinstance(kind, Category):
-            roles[name] = "code"
-        elif isinstance(kind, Text):
-            roles[name] = "text"
-    if encoder is not None:
-        roles |= {c.name: "text" for c in encoder.columns if c.source == "text" and isinstance(c.kind, Category)}
+    sources = {} if encoder is None else {column.name: column.source for column in encoder.columns}
+    kinds = spec.columns if encoder is None else encoder.column_kinds
+    roles |= {name: role for name, kind in kinds.items() if (role := kind._choose_role(sources.get(name)))}
     if isinstance(spec.label, str) and info is not None and info.labels is not None and info.labels.type is str:
         roles[spec.label] = "text"
     return roles | dict.fromkeys(spec.text, "text")

@@ -1,20 +1,25 @@
 """Normalization of Arrow columns, so that equal values encode equally whatever their physical type.
 
 Training and every scoring path read their columns through these functions. A value that cannot be converted becomes
-null, and the caller reports its row.
+null, and `record_unparsable_rows` reports its row.
 """
 
 from __future__ import annotations
 
 import unicodedata
 from collections.abc import Sequence
+from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._typing import Array
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_list_view
 from sparkdl.data.io.values import ISO, normalize_number_or_date_strings
 from sparkdl.data.io.zones import to_naive_local_time
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.errors import DataError
 
 NUMBER = r"^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$"
 WITH_COMMA = r"^[+-]?((\d+|\d{1,3}(\.\d{3})+)(,\d*)?|,\d+)([eE][+-]?\d+)?$"  # dots separate thousands
@@ -106,3 +111,56 @@ def _cast_or_null(texts: pa.Array, target: pa.DataType) -> pa.Array:
         if (half := len(texts) // 2) == 0:
             return pa.nulls(1, target)
         return pa.concat_arrays([_cast_or_null(texts[:half], target), _cast_or_null(texts[half:], target)])
+
+
+def null_mask(values: pa.Array) -> Array:
+    """Return a boolean mask (N,) of the null values."""
+    if values.null_count == 0:
+        return np.zeros(len(values), bool)
+    return np.asarray(values.is_null().to_numpy(zero_copy_only=False))
+
+
+def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
+    """Convert a numeric column to a NumPy array (N,), with 0 for nulls. Avoids a copy where possible.
+
+    Raises:
+        DataError: If an integer does not fit in int64.
+    """
+    whole = np.dtype(dtype).kind == "i"
+    if pa.types.is_decimal(values.type) or (whole and pa.types.is_uint64(values.type)):
+        try:
+            values = values.cast(pa.int64() if whole else pa.float64(), safe=whole)
+        except pa.ArrowInvalid as e:
+            raise DataError(
+                f"Integer columns must fit in int64, but a value has more than 64 bits ({e}). Cast that column to "
+                "strings."
+            ) from None
+    if values.null_count:
+        values = values.fill_null(False if pa.types.is_boolean(values.type) else 0)
+    with np.errstate(over="ignore"):  # overflow gives infinity, which callers report
+        return np.asarray(values.to_numpy(zero_copy_only=False)).astype(dtype, copy=False)
+
+
+def record_unparsable_rows(
+    name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRowCollector
+) -> pa.Array:
+    """Record the rows whose value could not be parsed (became null) as invalid, and return the parsed column."""
+    if parsed.null_count > original.null_count:
+        rows = np.flatnonzero(null_mask(parsed) & ~null_mask(original))
+        problems.add(name, reason, rows, original[int(rows[0])].as_py())
+    return parsed
+
+
+def parse_floats_recording_invalid(
+    column_name: str, texts: pa.Array, problems: InvalidRowCollector, decimal_mark: str = "."
+) -> pa.Array:
+    """Parse a column of trimmed strings as float64, and record the rows that are not numbers in `problems`."""
+    return record_unparsable_rows(column_name, "not a number", texts, parse_floats(texts, decimal_mark), problems)
+
+
+def nullify_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRowCollector) -> pa.Array:
+    """Replace strings longer than `max_bytes` with null, and record their rows as invalid in `problems`."""
+    if texts.nbytes <= max_bytes or not (too_long := pc.greater(pc.binary_length(texts), max_bytes)).true_count:
+        return texts
+    reason = f"longer than the limit of {max_bytes:,} bytes"
+    return record_unparsable_rows(name, reason, texts, pc.if_else(too_long, None, texts), problems)

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.data.io.columns import to_numpy_vector
+from sparkdl.data.io.normalize import to_numpy_vector
 
 __all__ = [
     "KEY_BITS",

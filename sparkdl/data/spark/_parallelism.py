@@ -21,7 +21,7 @@ from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan
 from sparkdl.data.spark.session import get_default_parallelism, is_connect_session
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import POSITION
-from sparkdl.data.tabular.column_types import PretrainedKind
+from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 
 PROBE_SLOTS = 3  # with fewer slots, a probe costs as much as the workers that it could save
 SHUFFLE_GAIN = 2  # a shuffle of cheap rows must change the number of tasks by more than this factor
@@ -53,8 +53,7 @@ def count_evaluation_tasks(df: DataFrame, spec: DataSpec, row_operations: int) -
 
 def has_expensive_rows(spec: DataSpec) -> bool:
     """Return whether each row is decoded as an image or passes through a pretrained encoder."""
-    encoders = (kind.encoder for kind in spec.columns.values() if isinstance(kind, PretrainedKind))
-    return spec.image != "none" or any(encoders)
+    return spec.image != "none" or bool(select_pretrained(spec.columns))
 
 
 def distribute_scan(df: DataFrame, spec: DataSpec, scan: PyArrowParquetScan) -> PyArrowParquetScan | ParquetRowRanges:

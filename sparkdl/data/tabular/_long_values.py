@@ -12,9 +12,9 @@ from sparkdl import limits
 from sparkdl._typing import Array
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.tabular.column_types import Category
+from sparkdl.data.tabular.vocabulary import LONG_BYTES
 from sparkdl.errors import DataError
 
-LONG_BYTES = 256  # mean size of the values of a batch from which they count as long
 MAX_TRACKED = 1 << 19  # values per column; pruning never leaves fewer
 
 

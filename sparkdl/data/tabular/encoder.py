@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -14,27 +14,15 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular._long_values import check_vocabulary_bytes
-from sparkdl.data.tabular.column_types import Category, Kind, Number, has_same_encoding
-from sparkdl.data.tabular.column_types import Sequence as Steps
+from sparkdl.data.tabular.column_types import Kind, has_same_encoding
 from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype
-from sparkdl.data.tabular.features import (
-    CategoryFeatureEncoder,
-    Feature,
-    NumberFeatureEncoder,
-    SequenceFeatureEncoder,
-    TimeFeatureEncoder,
-    feature_to_json,
-)
+from sparkdl.data.tabular.features import Feature, feature_from_json, feature_to_json
 from sparkdl.data.tabular.stats import TableStats
-from sparkdl.data.tabular.vocabulary import Vocabulary
-from sparkdl.data.text.features import column_encoder_from_json, fit_variable_length_feature
 from sparkdl.data.text.values import split_row_bytes_by_column
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 
 __all__ = ["Preparation", "TableEncoder", "match_training_types"]
-
-MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more distinct values
 
 
 @dataclass(frozen=True, eq=False)
@@ -77,28 +65,16 @@ class TableEncoder:
         """
         if initial_encoder is not None:
             align_column_types(initial_encoder.columns, columns, "the model was trained on")
-        mean, std = stats.moments.mean_std()
-        number, features = 0, list[Feature]()
-        for i, column in enumerate(columns):
+        features = []
+        for i, (column, own) in enumerate(zip(columns, stats._split_by_column(columns), strict=True)):
             previous = None if initial_encoder is None else initial_encoder.features[i]
-            if isinstance(column.kind, Category):
-                features.append(CategoryFeatureEncoder(column, _fit_vocabulary(column, stats, previous, spec)))
-            elif previous is not None:
-                features.append(previous)
-            elif column.is_variable_length:
-                features.append(fit_variable_length_feature(column, stats))
-            elif isinstance(column.kind, Number):
-                features.append(
-                    NumberFeatureEncoder.fit(column, mean[number], std[number], stats.sample.feature_matrix[:, number])
-                )
-            elif isinstance(column.kind, Steps):
-                (m,), (s,) = stats.steps[column.name].mean_std()
-                features.append(SequenceFeatureEncoder(column, float(m), float(s) or 1.0))
-            else:
-                legacy = spec is not None and spec.defaults_version == 1
-                features.append(TimeFeatureEncoder.fit(column, stats.times[column.name].feature_matrix[:, 0], legacy))
-            number += isinstance(column.kind, Number)
-        _check_vocabulary_size(features)
+            own = own._replace(
+                initial_vocabulary=None if previous is None else previous._vocabulary,
+                min_category_count=1 if spec is None else spec.min_category_count,
+                legacy_defaults=spec is not None and spec.defaults_version == 1,
+            )
+            features.append(column.kind._fit(column, own) if previous is None or column.kind._is_refitted else previous)
+        check_vocabulary_bytes({f.column.name: f._vocabulary.values.nbytes for f in features if f._vocabulary})
         return cls(tuple(features))
 
     @property
@@ -154,7 +130,7 @@ class TableEncoder:
                     f"data.columns declares {name!r} as {kind}, but the initial model uses {old}. Fine-tuning cannot "
                     "change a column's encoding, so remove it from data.columns."
                 )
-        bounds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Category)}
+        bounds = {name: kind for name, kind in spec.columns.items() if kind._is_refitted}
         return {**self.column_kinds, **bounds}
 
     def _encode_variable_length_rows(self, x: Array) -> Array:
@@ -196,13 +172,7 @@ class TableEncoder:
         Returns:
             The restored encoder.
         """
-        return cls(tuple(map(column_encoder_from_json, data["table"])))
-
-
-def _check_vocabulary_size(features: Sequence[Feature]) -> None:
-    """Raise DataError if the vocabularies are too large to be saved with a model."""
-    known = {f.column.name: f.vocabulary for f in features if isinstance(f, CategoryFeatureEncoder)}
-    check_vocabulary_bytes({name: each.values.nbytes for name, each in known.items() if each is not None})
+        return cls(tuple(map(feature_from_json, data["table"])))
 
 
 Preparation = Preprocess | TableEncoder  # converts stored rows to network inputs
@@ -219,24 +189,8 @@ def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None
     digit_strings = [
         new.name
         for old, new in zip(preprocess.features, packing.features.table, strict=True)
-        if (old.column.source, new.source) == ("text", "whole")
-        and isinstance(old, CategoryFeatureEncoder)
-        and old.vocabulary is not None
-        and old.vocabulary.accepts_integers
+        if (old.column.source, new.source) == ("text", "whole") and old._vocabulary and old._vocabulary.accepts_integers
     ]
     trained = "the model was trained on"
     table = align_column_types(preprocess.columns, packing.features.table, trained, digit_strings=digit_strings)
     return replace(packing, features=replace(packing.features, table=table), learns_vocabularies=preprocess.grows)
-
-
-def _fit_vocabulary(
-    column: TableColumn, stats: TableStats, previous: Feature | None, spec: DataSpec | None
-) -> Vocabulary | None:
-    kind = cast(Category, column.kind)
-    if kind.hash:
-        return None
-    known = previous.vocabulary if isinstance(previous, CategoryFeatureEncoder) else None
-    counts, min_count = stats.get_value_counts(column.name), kind.min_count
-    if spec is not None and (min_count, kind.size) == (1, 0) and len(counts) > MANY_VALUES:
-        min_count = spec.min_category_count
-    return Vocabulary.fit(counts, min_count, kind.size, known)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,12 +12,10 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.stats.quantiles import RowSample
-from sparkdl.data.tabular.column_types import Category, Number, PretrainedKind, Time
-from sparkdl.data.tabular.column_types import Sequence as Steps
-from sparkdl.data.tabular.columns import TableColumn
-from sparkdl.data.tabular.records import NO_TIME, EncodedCategories
+from sparkdl.data.tabular._kinds.base import ColumnStats, EncodedCategories, TableColumn
+from sparkdl.data.tabular._kinds.pretrained import PretrainedKind
 from sparkdl.data.tabular.vocabulary import ValueCounts
-from sparkdl.data.text.values import SIZE, TRUNCATED, split_row_bytes_by_column
+from sparkdl.data.text.values import TRUNCATED, split_row_bytes_by_column
 
 __all__ = ["TableStats"]
 
@@ -50,7 +48,7 @@ class TableStats:
     @classmethod
     def create_empty(cls, columns: Sequence[TableColumn]) -> TableStats:
         """Create empty statistics for the given columns."""
-        return cls(sum(isinstance(column.kind, Number) for column in columns))
+        return cls(sum(column.kind._statistic == "joint" for column in columns))
 
     def add(
         self,
@@ -66,29 +64,26 @@ class TableStats:
         category values. If `categories` is None, the hashes of those values are counted instead.
         """
         self.rows += sign * len(x)
-        numbers = [x[f"f{i}"] for i, column in enumerate(columns) if isinstance(column.kind, Number)]
+        numbers = [x[f"f{i}"] for i, column in enumerate(columns) if column.kind._statistic == "joint"]
         table = np.stack(numbers, axis=1) if numbers else np.empty((len(x), 0))
         self.moments.add(table, sign=sign)
         if sign > 0:
             self.sample.add(h, table)  # a removed row has duplicates that remain
         for i, column in enumerate(columns):
-            if isinstance(column.kind, Category):
-                values, which = _dictionary_encode_hashes(x[f"f{i}"]) if categories is None else categories[column.name]
-                is_missing = which < 0
-                if not column.kind.hash:
-                    rows = np.bincount((which + 1).ravel(), minlength=len(values) + 1)[1:]
-                    counts = self.codes if categories is None else self.counts
-                    counts.setdefault(column.name, ValueCounts()).add(values, sign * rows)
-            elif column.is_variable_length:
-                is_missing = x[f"f{i}"][:, SIZE] == 0
-                self.truncated[column.name] += sign * int(x[f"f{i}"][:, TRUNCATED].sum())
-            else:
-                stored = x[f"f{i}"]
-                is_missing = stored == NO_TIME if isinstance(column.kind, Time) else np.isnan(stored)
-            if isinstance(column.kind, Steps):
+            kind = column.kind
+            stored = x[f"f{i}"]
+            is_missing = kind._find_missing(stored)
+            if kind._has_vocabulary:
+                values, which = _dictionary_encode_hashes(stored) if categories is None else categories[column.name]
+                rows = np.bincount((which + 1).ravel(), minlength=len(values) + 1)[1:]
+                counts = self.codes if categories is None else self.counts
+                counts.setdefault(column.name, ValueCounts()).add(values, sign * rows)
+            if kind._statistic == "moments":
                 self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), sign=sign)
-            if isinstance(column.kind, Time) and sign > 0:
+            if kind._statistic == "sample" and sign > 0:
                 self.times.setdefault(column.name, RowSample(1)).add(h[~is_missing], stored[~is_missing, None] * 1.0)
+            if column.is_variable_length:
+                self.truncated[column.name] += sign * int(stored[:, TRUNCATED].sum())
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
             self.missing[column.name] = self.missing.get(column.name, 0) + sign * int(np.count_nonzero(empty))
 
@@ -105,6 +100,18 @@ class TableStats:
     def get_value_counts(self, name: str) -> pa.Table:
         """Return the (value, count) table of a categorical column, most frequent first."""
         return self.counts[name].to_sorted_table(self.codes.get(name))
+
+    def _split_by_column(self, columns: Sequence[TableColumn]) -> Iterator[ColumnStats]:
+        """Yield the statistics of each column."""
+        joint = zip(*(v[:, None] for v in self.moments.mean_std()), self.sample.feature_matrix.T, strict=True)
+        for column in columns:
+            if column.kind._statistic == "joint":
+                mean, std, sample = next(joint)
+            else:
+                mean, std = self.steps.get(column.name, Moments(0)).mean_std()
+                sample = self.times.get(column.name, RowSample(1)).feature_matrix[:, 0]
+            counts = self.get_value_counts(column.name) if column.kind._has_vocabulary else None
+            yield ColumnStats(mean, std, sample, counts, self.truncated[column.name])
 
     def merge(self, other: TableStats) -> None:
         """Add the statistics of `other`, in place."""

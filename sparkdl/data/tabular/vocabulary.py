@@ -20,13 +20,13 @@ from sparkdl._typing import Array
 from sparkdl.compiled import are_kernels_enabled
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
-from sparkdl.data.tabular._long_values import LONG_BYTES
 from sparkdl.errors import InvalidTypeError
 
 __all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "ValueCounts", "Vocabulary", "hash_categories"]
 
 MISSING, UNSEEN, FIRST = 0, 1, 2  # indices of a missing value, an unseen value and the first known value
 MAX_VALUES = 1 << 20  # distinct values that are counted exactly
+LONG_BYTES = 256  # mean size of the values of a batch from which they count as long
 WORD = 8  # bytes hashed per step; fixed, so that a hash does not depend on the rest of the batch
 FEW_TEXTS = 64  # below this many, Python integers hash long texts faster than NumPy calls
 COMPILED_BYTES = 1 << 20  # long texts of this total size are worth loading a compiled kernel

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from typing import cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.normalize import NUMBER, WITH_COMMA
-from sparkdl.data.tabular.column_types import Categories, Category, Number
+from sparkdl.data.tabular.column_types import Category
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.vocabulary import ValueCounts
@@ -31,7 +32,7 @@ def find_suspicious_columns(
 
     Columns whose type the user set explicitly (`declared`) get no warning about their type.
     """
-    numeric = (column.name for column in columns if isinstance(column.kind, Number))
+    numeric = (column.name for column in columns if column.kind._statistic == "joint")
     samples = dict(zip(numeric, stats.sample.feature_matrix.T, strict=True))
     for column in columns:
         name, present = column.name, stats.rows - stats.missing.get(column.name, 0)
@@ -60,11 +61,10 @@ def _is_outside_range(x: Array, low: float, high: float) -> bool:
 
 def _build_pruning_warning(column: TableColumn, counter: ValueCounts, kept: pa.Table) -> str | None:
     """Describe a vocabulary that lost values, unless the column's `size` would have dropped them anyway."""
-    assert isinstance(column.kind, Category)
-    if not counter.forgotten or 0 < column.kind.size <= len(kept):
+    if not counter.forgotten or 0 < cast(Category, column.kind).size <= len(kept):
         return None
     share = counter.forgotten / (counter.forgotten + (pc.sum(kept["count"]).as_py() or 0))
-    unit = "list elements" if isinstance(column.kind, Categories) else "training rows"
+    unit = "list elements" if column.kind._list_length else "training rows"
     return (
         f"column {column.name!r} has too many different values to count, so its vocabulary was pruned to the "
         f"{len(kept):,} most frequent. Up to {100 * share:.3g}% of the {unit} with a value are treated as unseen. "
@@ -93,12 +93,11 @@ def _build_categorical_column_warning(column: TableColumn, counts: pa.Table, non
     has_digits = is_text and _compute_regex_match_fraction(counts, r"\d") >= MIN_SHARE
     if has_digits and _compute_regex_match_fraction(counts, FORMATTED_NUMBER) >= MIN_SHARE:
         return f"{start} holds numbers with units or separators, such as {values[0].as_py()!r}. Remove those."
-    if not isinstance(column.kind, Categories) and len(values) >= MIN_SHARE * non_null_rows >= MIN_SHARE * MIN_ID_ROWS:
+    if not column.kind._list_length and len(values) >= MIN_SHARE * non_null_rows >= MIN_SHARE * MIN_ID_ROWS:
         return (
             f"column {name!r} has {len(values):,} different values in {non_null_rows:,} rows. If it is an identifier, "
-            "remove "
-            "it from data.features: a model cannot learn from values that occur once. If it is free text, set its "
-            'kind to "text" in data.columns.'
+            "remove it from data.features: a model cannot learn from values that occur once. If it is free text, set "
+            'its kind to "text" in data.columns.'
         )
     return None
 

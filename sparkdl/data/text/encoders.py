@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
+from sparkdl.data.tabular._kinds.pretrained import PretrainedFeatureEncoder, select_pretrained
+from sparkdl.data.tabular.column_types import Kind, PretrainedKind
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.text.features import PretrainedFeatureEncoder
 from sparkdl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -38,8 +38,8 @@ def load_encoders(spec: DataSpec) -> DataSpec:
     Raise ConfigError if an encoder cannot be loaded.
     """
     loaded: dict[Kind, Kind] = {}  # columns with equal kinds share one encoder
-    for name, kind in spec.columns.items():
-        if isinstance(kind, PretrainedKind) and kind.encoder and not kind.is_loaded and kind not in loaded:
+    for name, kind in select_pretrained(spec.columns).items():
+        if not kind.is_loaded and kind not in loaded:
             loaded[kind] = kind.with_encoder(_load_column_encoder(name, kind, kind.revision))
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
 
@@ -95,12 +95,7 @@ def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:
 def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str) -> Encoder:
     from sparkdl import pretrained
 
-    encoder = pretrained.load(
-        column_kind.encoder,
-        revision=revision or None,
-        max_length=column_kind.max_length or None if isinstance(column_kind, Text) else None,
-        image_size=column_kind.size or None if isinstance(column_kind, Image) else None,
-    )
+    encoder = pretrained.load(column_kind.encoder, revision=revision or None, **column_kind._get_load_options())
     if encoder.modality != (expected := type(column_kind).__name__.lower()):
         raise ConfigError(
             f'Column {column!r} has the kind "{expected}", but {column_kind.encoder} encodes {encoder.modality} '

@@ -17,7 +17,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl._compat import check_format_version
-from sparkdl.data import Category, DataSpec, Text
+from sparkdl.data import DataSpec
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.materialize import exclude_modules_from_gc
@@ -223,8 +223,8 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnN
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
         kind, declared = types[name].partition("(")[0], spec.columns.get(name) or detected.get(name)
         scalar = kind in ("tinyint", "smallint", "int", "bigint", "float", "double", "decimal", "boolean", "string")
-        scalar &= not isinstance(declared, Text)  # every free text would count as an unseen category
-        categorical = type(declared) is Category or (declared is None and kind in ("string", "boolean"))
+        scalar &= declared is None or declared._drift_group != "others"
+        categorical = kind in ("string", "boolean") if declared is None else declared._drift_group == "categories"
         if name in spec.label_columns:
             categorical = target == "classes" or kind in ("string", "boolean")
         groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)

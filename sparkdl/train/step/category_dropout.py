@@ -9,7 +9,6 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.data.shards.hashing import GOLDEN, mix64
-from sparkdl.data.tabular.features import CategoryFeatureEncoder
 from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN
 
 __all__ = ["CategoryDropout"]
@@ -30,7 +29,7 @@ class CategoryDropout:
         strength, encoder, rates = info.spec.category_dropout, info.preprocess, dict[int, float]()
         if strength and isinstance(encoder, TableEncoder):
             for feature, (part, at) in zip(encoder.features, encoder.shape.iter_column_slices(), strict=True):
-                if isinstance(feature, CategoryFeatureEncoder) and feature.vocabulary is not None and part.size > FIRST:
+                if feature._vocabulary is not None and part.size > FIRST:
                     rate = strength / (strength + info.train_rows / (part.size - FIRST))
                     rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, MIN_RATE), MAX_RATE))
         self._seed, self._columns = seed, np.array(list(rates), np.intp)

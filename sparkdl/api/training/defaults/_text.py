@@ -6,8 +6,8 @@ import math
 from dataclasses import replace
 
 from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.data import DataInfo, DataSpec, SparseVector
-from sparkdl.data.tabular.column_types import PretrainedKind
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.fields import OverridableDefaultInt
 from sparkdl.optim import Adam, Cosine
 from sparkdl.optim.rule import Rule
@@ -39,13 +39,13 @@ def add_embedding_bag_rates(optimizer: Rule, info: DataInfo) -> Rule:
 
 def has_finetuned_encoder(spec: DataSpec) -> bool:
     """Return whether the pretrained encoder of any column is trained with the network."""
-    return any(isinstance(kind, PretrainedKind) and kind.is_fine_tuned for kind in spec.columns.values())
+    return any(kind.is_fine_tuned for kind in select_pretrained(spec.columns).values())
 
 
 def needs_text_defaults(spec: DataSpec) -> bool:
     """Return whether the data has a fine-tuned encoder, or nothing but text, images and sparse vectors."""
     kinds = map(spec.columns.get, spec.features)
-    return has_finetuned_encoder(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
+    return has_finetuned_encoder(spec) or all(kind is not None and kind._is_variable_length for kind in kinds)
 
 
 def fill_components(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:

@@ -1,0 +1,285 @@
+"""The column kinds of numbers and of numeric time series."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Literal, cast
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges
+from sparkdl.data.tabular._kinds import base
+from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
+from sparkdl.errors import InvalidValueError
+from sparkdl.fields import COUNT, NATURAL
+from sparkdl.inputs import Input
+
+MAX_DEVIATIONS = 10.0  # binned values are clipped to this many standard deviations
+MIN_ROWS_PER_VALUE = 100  # average from which an adaptive column gets a bin per value
+# Largest acceptable float32 rounding step, relative to a column's standard deviation and to its typical bin width.
+MAX_STD_ROUNDING, MAX_BIN_ROUNDING = 1e-4, 1e-3
+
+
+@dataclass(frozen=True)
+class Number(Kind):
+    """A numeric feature.
+
+    Args:
+        missing: Imputation for missing values: the training "median" or "mean", or "zero".
+        scale: "standard" standardizes the value. "quantile" standardizes its rank among the training rows, which is
+            robust to outliers. "none" keeps it. "bins" gives [position, standardized value], where position is the
+            quantile bin plus a fraction, or -1 if missing; tabular networks learn an embedding per bin.
+        bins: Number of quantile bins.
+        decimal: Decimal mark of numbers given as strings. With ",", dots separate thousands, as in 1.234,5.
+        adaptive: Treat `bins` as an upper bound. A column gets a bin per value if its values repeat often, and at most
+            32 bins otherwise.
+    """
+
+    missing: Literal["median", "mean", "zero"] = "median"
+    scale: Literal["standard", "quantile", "none", "bins"] = "standard"
+    bins: int = field(default=256, metadata=COUNT)
+    decimal: Literal[".", ","] = "."
+    adaptive: bool = field(default=False, kw_only=True)
+
+    _statistic = "joint"
+    _drift_group = "numbers"
+
+    def _choose_role(self, trained: base.ColumnSource | None) -> base.Role:
+        return "verbatim" if self.decimal == "," else "number"
+
+    def _read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+        return base.read_floats(column, values, missing, problems, self.decimal)
+
+    def _fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        return NumberFeatureEncoder.fit(column, stats.mean[0], stats.std[0], stats.sample)
+
+    def _restore(self, column: TableColumn, state: base.State) -> Feature:
+        knots = np.array(state["knots"], np.float64)
+        if self.scale == "quantile":  # older models store no ranks; theirs were evenly spaced
+            even = (np.linspace(0, 1, len(knots)) - 0.5) * np.sqrt(12.0)
+            ranks = np.array(state.get("ranks", even), np.float64)
+        else:
+            ranks = np.empty(0)
+        if not (np.diff(knots) >= 0).all():  # also catches NaN
+            raise InvalidValueError(
+                f"the saved preprocessing is corrupt: the bin edges (knots) of column {column.name!r} must be "
+                "ascending. Restore the model from a copy, or train it again"
+            )
+        if self.scale == "quantile" and not (len(ranks) == len(knots) and np.isfinite(ranks).all()):
+            raise InvalidValueError(
+                f"the saved quantile transform is corrupt: column {column.name!r} must store one finite rank per bin "
+                "edge. Restore the model from a copy, or train it again"
+            )
+        return NumberFeatureEncoder(column, **{**state, "knots": knots, "ranks": ranks})
+
+
+@dataclass(frozen=True, eq=False)
+class NumberFeatureEncoder(Feature):
+    """Imputes and scales a numeric column.
+
+    Attributes:
+        mean: Training mean.
+        std: Training standard deviation, or 1 for a constant column.
+        fill: Replacement for missing values.
+        low: Smallest sampled training value.
+        high: Largest sampled training value.
+        knots: Bin edges.
+        ranks: Standardized rank of each bin edge, for quantile scaling.
+    """
+
+    mean: float
+    std: float
+    fill: float
+    low: float
+    high: float
+    knots: Array
+    ranks: Array
+
+    @classmethod
+    def fit(cls, column: TableColumn, mean: float, std: float, x: Array) -> NumberFeatureEncoder:
+        kind = cast(Number, column.kind)
+        x = x[~np.isnan(x)]
+        fill = {"median": float(np.median(x)) if len(x) else 0.0, "mean": mean, "zero": 0.0}[kind.missing]
+        bins = kind.bins if kind.scale in ("bins", "quantile") else 1
+        if kind.adaptive and len(np.unique(x)) > min(bins + 1, len(x) / MIN_ROWS_PER_VALUE):
+            bins = min(bins, base.COARSE_BINS)
+        ends = (float(x.min()), float(x.max())) if len(x) else (0.0, 0.0)
+        knots = compute_bin_edges(x, bins)
+        ranks = compute_bin_edge_ranks(knots, x) if kind.scale == "quantile" else np.empty(0)
+        return cls(column, mean, std if std > 0 else 1.0, fill, *ends, knots, ranks)
+
+    @property
+    def input_spec(self) -> Input:
+        kind = cast(Number, self.column.kind)
+        if kind.scale == "bins":
+            return Input(self.column.name, (2,), bins=len(self.knots) - 1 if kind.adaptive else kind.bins)
+        return Input(self.column.name, (1,))
+
+    def encode(self, stored: Array) -> Array:
+        x = stored.astype(np.float64)
+        null = np.isnan(x)
+        scale = cast(Number, self.column.kind).scale
+        if scale == "bins":
+            z = ((x - self.mean) / self.std).clip(*self.clip_bounds)
+            return np.stack([np.where(null, -1.0, self._compute_bin_position(x)), np.where(null, 0.0, z)], axis=1)
+        x = np.where(null, self.fill, x)
+        if scale == "standard":
+            x = (x - self.mean) / self.std
+        elif scale == "quantile":
+            x = np.interp(x, self.knots, self.ranks)
+        return x[:, None]
+
+    def describe(self) -> str:
+        return f"number, mean {self.mean:.4g}, standard deviation {self.std:.4g}"
+
+    def export_fitted_state(self) -> dict[str, Any]:
+        plain = {name: getattr(self, name) for name in ("mean", "std", "fill", "low", "high")}
+        return plain | {"knots": self.knots.tolist(), "ranks": self.ranks.tolist()}
+
+    @property
+    def clip_bounds(self) -> tuple[float, float]:
+        """The (lower, upper) z-scores at which the column is clipped when it is encoded with `scale="bins"`."""
+        return self._standardize_and_clip(self.low), self._standardize_and_clip(self.high)
+
+    def _standardize_and_clip(self, x: float) -> float:
+        return min(max((x - self.mean) / self.std, -MAX_DEVIATIONS), MAX_DEVIATIONS)
+
+    def _compute_bin_position(self, x: Array) -> Array:
+        """Return each value's bin index plus its fractional position within the bin."""
+        knots = self.knots
+        with np.errstate(invalid="ignore"):
+            at = (np.searchsorted(knots, x, side="right") - 1).clip(0, len(knots) - 2)
+            return np.asarray(at + ((x - knots[at]) / (knots[at + 1] - knots[at])).clip(0.0, 1.0))
+
+    def _choose_baseline(self) -> float:
+        return self.fill
+
+    def _build_value_encoder(self, fallback: base.ValueEncoder, missing: Markers) -> base.ValueEncoder:
+        return partial(self._encode_value, fallback, self.knots.tolist(), *self.clip_bounds)
+
+    def _encode_value(self, fallback: base.ValueEncoder, knots: list[float], low: float, high: float, x: Any) -> Any:
+        if not is_plain_number(x):
+            return fallback(None if isinstance(x, float) and math.isnan(x) else x)
+        x = float(x)
+        z = (x - self.mean) / self.std
+        scale = cast(Number, self.column.kind).scale
+        if scale == "standard":
+            return (z,)
+        at = min(max(bisect_right(knots, x) - 1, 0), len(knots) - 2)
+        if scale == "bins" and (width := knots[at + 1] - knots[at]):
+            return at + min(max((x - knots[at]) / width, 0.0), 1.0), min(max(z, low), high)
+        return list(self.encode(np.array([x]))[0])
+
+    def _choose_onnx_dtype(self, requested: str) -> str:
+        scale = cast(Number, self.column.kind).scale
+        lossy = scale != "none" and is_lossy_in_float32(self.mean, self.std)
+        if scale in ("bins", "quantile"):
+            rounding = _estimate_float32_spacing(self.knots[1:]) / np.diff(self.knots)
+            lossy = lossy or np.median(rounding) > MAX_BIN_ROUNDING or rounding.max() >= 1
+        return choose_float_dtype(requested, lossy)
+
+    def _emit_onnx(self, graph: base.OnnxColumn) -> Any:
+        scale = cast(Number, self.column.kind).scale
+        x = graph.add_input((1,))
+        null = graph.emit("IsNaN", x)
+        if scale == "bins":
+            z = graph.emit("Clip", _emit_standardization(graph, x, self.mean, self.std), *self.clip_bounds)
+            position = graph.interpolate(x, self.knots, np.arange(len(self.knots)))
+            return graph.concatenate(graph.emit("Where", null, -1.0, position), graph.emit("Where", null, 0.0, z))
+        x = graph.emit("Where", null, self.fill, x)
+        if scale == "quantile":
+            return graph.interpolate(x, self.knots, self.ranks)
+        return _emit_standardization(graph, x, self.mean, self.std) if scale == "standard" else x
+
+
+@dataclass(frozen=True)
+class Sequence(Kind):
+    """A variable-length numeric time series.
+
+    Each step is encoded as [standardized value, 1]. Missing steps and left padding are [0, 0], which recurrent and
+    attention layers skip with `mask_value=0`.
+
+    Args:
+        length: Number of most recent steps to keep. Required.
+    """
+
+    length: int = field(default=0, metadata=NATURAL)
+
+    _statistic = "moments"
+    _noun = "list"
+
+    def _read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+        numbers, row, position, lengths = base.read_list_elements(base.read_floats, column, values, missing, problems)
+        position += self.length - lengths[row]
+        x = np.full((len(values), self.length), np.nan)
+        x[row[position >= 0], position[position >= 0]] = numbers[position >= 0]
+        return x
+
+    def _fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        return SequenceFeatureEncoder(column, float(stats.mean[0]), float(stats.std[0]) or 1.0)
+
+    def _restore(self, column: TableColumn, state: base.State) -> Feature:
+        return SequenceFeatureEncoder(column, **state)
+
+
+@dataclass(frozen=True, eq=False)
+class SequenceFeatureEncoder(Feature):
+    """Encodes a numeric time series as (standardized value, presence flag) pairs. Missing time steps are (0, 0)."""
+
+    mean: float
+    std: float
+
+    @property
+    def input_spec(self) -> Input:
+        return Input(self.column.name, (cast(Sequence, self.column.kind).length, 2))
+
+    def encode(self, stored: Array) -> Array:
+        present = ~np.isnan(stored)
+        z = np.where(present, (stored - self.mean) / self.std, 0.0)
+        return np.stack([z, present], axis=2).reshape(len(stored), -1)
+
+    def describe(self) -> str:
+        return f"sequence of up to {cast(Sequence, self.column.kind).length} numbers, mean {self.mean:.4g}"
+
+    def export_fitted_state(self) -> dict[str, Any]:
+        return {"mean": self.mean, "std": self.std}
+
+    def _choose_onnx_dtype(self, requested: str) -> str:
+        return choose_float_dtype(requested, is_lossy_in_float32(self.mean, self.std))
+
+    def _emit_onnx(self, graph: base.OnnxColumn) -> Any:
+        x = graph.add_input((self.input_spec.shape[0], 1))
+        null = graph.emit("IsNaN", x)
+        present = graph.cast_mask(graph.emit("Not", null))
+        z = _emit_standardization(graph, x, self.mean, self.std)
+        return graph.concatenate(graph.emit("Where", null, 0.0, z), present)
+
+
+def is_plain_number(value: Any) -> bool:
+    """Return whether a value is an int or float that needs no validation and converts to float64 exactly."""
+    return type(value) in (float, int, np.float64, np.int64) and -MAX_EXACT_INTEGER <= value <= MAX_EXACT_INTEGER
+
+
+def is_lossy_in_float32(mean: Array | float, std: Array | float) -> Any:
+    """Return whether float32 rounds the values of each column too coarsely for their spread."""
+    return _estimate_float32_spacing(mean) > MAX_STD_ROUNDING * std
+
+
+def choose_float_dtype(requested: str, is_lossy: bool) -> str:
+    """Choose the dtype of a numeric ONNX input. "auto" uses float64 only where float32 loses too much precision."""
+    return "float64" if requested == "float64" or (requested == "auto" and is_lossy) else "float32"
+
+
+def _estimate_float32_spacing(x: Array | float) -> Array:
+    """Return an upper bound on the distance between neighboring float32 values around x."""
+    return np.asarray(np.abs(x) * float(np.finfo(np.float32).eps))
+
+
+def _emit_standardization(graph: base.OnnxColumn, x: Any, mean: float, std: float) -> Any:
+    return graph.emit("Div", graph.emit("Sub", x, mean), std)

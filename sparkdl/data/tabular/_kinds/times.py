@@ -1,0 +1,199 @@
+"""The column kind of dates and timestamps."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+import pyarrow as pa
+from typing_extensions import Self
+
+from sparkdl._typing import Array
+from sparkdl.data.io.arrow import is_text
+from sparkdl.data.io.normalize import parse_times, record_unparsable_rows, trim_and_mask_missing
+from sparkdl.data.io.zones import normalize_zone, to_naive_local_time
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.stats.quantiles import compute_bin_edges
+from sparkdl.data.tabular._kinds import base
+from sparkdl.data.tabular._kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
+from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.inputs import Input
+
+TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
+NO_TIME = np.iinfo(np.int64).min  # a missing time
+TREND_BOUND = 3**0.5  # ranks within this bound have variance 1
+DEFAULT_PARTS = (("hour", "weekday", "yearday"), ("weekday", "yearday"))  # of timestamps and of dates
+MINUTE = 60_000_000  # microseconds
+ROUNDS = {"minute": 60.0, "hour": 24.0, "weekday": 7.0, "monthday": 31.0, "yearday": 365.25, "month": 12.0}
+LOCAL_TIME = re.compile(r"(19|20)\d\d-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d{1,6})?)?", re.ASCII)
+
+
+@dataclass(frozen=True)
+class Time(Kind):
+    """A date or timestamp. Each cyclical part is encoded as (sin, cos), so that hour 23 is close to hour 0.
+
+    Args:
+        parts: Any of "minute", "hour", "weekday", "monthday", "yearday" and "month".
+        zone: Time zone to convert to, in any form that Spark accepts. Defaults to the zone of the training data, and is
+            saved with the model. Naive timestamps are used as they are.
+        trend: Add the time's rank among the training rows, so that years differ. Times outside the training period get
+            the rank of its nearest end. By default, it is added unless `parts` is customized.
+    """
+
+    parts: tuple[str, ...] = ("hour", "weekday", "yearday")
+    zone: str = ""
+    trend: bool | None = field(default=None, kw_only=True)
+
+    _dtype = "i8"
+    _statistic = "sample"
+    _noun = "time"
+    _drift_group = "numbers"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        object.__setattr__(self, "parts", tuple(self.parts))
+        unknown = [part for part in self.parts if part not in TIME_PARTS]
+        if unknown or not self.parts:
+            raise InvalidValueError(f"Time(parts={self.parts!r}): parts must be among {', '.join(TIME_PARTS)}.")
+        object.__setattr__(self, "zone", self.zone and normalize_zone(self.zone))
+
+    def _resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
+        if pa.types.is_floating(arrow_type):  # pandas types an empty column as float64
+            return TableColumn(name, self, "nothing")
+        column = super()._resolve_column(name, arrow_type)
+        zone = arrow_type.tz if pa.types.is_timestamp(arrow_type) else None
+        return replace(column, kind=replace(self, zone=self.zone or zone)) if zone else column
+
+    def _infer_source(self, name: str, arrow_type: pa.DataType) -> ColumnSource:
+        if pa.types.is_timestamp(arrow_type) or pa.types.is_date(arrow_type) or is_text(arrow_type):
+            return "date" if pa.types.is_date(arrow_type) else "time"
+        raise DataError(
+            f"column {name!r} has type {arrow_type}, not a time. Convert it to dates, timestamps or ISO 8601 strings, "
+            "for example with Spark's to_timestamp or pandas.to_datetime."
+        )
+
+    def _align_source(self, trained: ColumnSource, new: TableColumn, phrase: str, has_digits: bool) -> ColumnSource:
+        lost = [part for part in ("hour", "minute") if part in self.parts]
+        if lost and (trained, new.source) == ("time", "date"):
+            raise DataError(
+                f"column {new.name!r} holds dates, but {phrase} timestamps, and the model uses their "
+                f"{' and '.join(lost)}. Pass the column as timestamps."
+            )
+        return new.source
+
+    def _choose_role(self, trained: ColumnSource | None) -> base.Role:
+        return "time" if self.zone or trained is None else "clock"
+
+    def _inherit(self, trained: Self) -> Self:
+        return replace(self, zone=self.zone or trained.zone)
+
+    def _read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+        """Convert the values to microseconds since 1970 in local time."""
+        if is_text(values.type):
+            texts = trim_and_mask_missing(values, (*missing, "NaT"))
+            times = parse_times(texts, self.zone)
+            values = record_unparsable_rows(column.name, "not an ISO 8601 time", texts, times, problems)
+        elif pa.types.is_timestamp(values.type) and values.type.tz is not None:
+            values = to_naive_local_time(values, self.zone or values.type.tz)
+        values = values.cast(pa.timestamp("us"), safe=False).cast(pa.int64()).fill_null(NO_TIME)
+        return np.asarray(values.to_numpy(zero_copy_only=False))
+
+    def _find_missing(self, stored: Array) -> Array:
+        return np.asarray(stored == NO_TIME)
+
+    def _fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        return TimeFeatureEncoder.fit(column, stats.sample, stats.legacy_defaults)
+
+    def _restore(self, column: TableColumn, state: base.State) -> Feature:
+        return TimeFeatureEncoder(column, knots=tuple(map(float, state.get("knots", ()))))
+
+
+@dataclass(frozen=True, eq=False)
+class TimeFeatureEncoder(Feature):
+    """Encodes a timestamp's hour, weekday and other calendar cycles as (sin, cos) pairs, or zeros if it is missing.
+
+    Attributes:
+        knots: Quantiles of the training times, in microseconds. If there are any, the time's rank is appended.
+    """
+
+    knots: tuple[float, ...] = field(default=(), kw_only=True)
+
+    @classmethod
+    def fit(cls, column: TableColumn, times: Array, legacy_defaults: bool = False) -> TimeFeatureEncoder:
+        """Fit a time column's encoder to a sample (N,) of training timestamps.
+
+        The sample's quantiles define an optional trend feature: a time's rank within the training period. If
+        `legacy_defaults` is true, the trend feature is off by default, as in earlier releases.
+        """
+        kind = cast(Time, column.kind)
+        trend = kind.parts in DEFAULT_PARTS and not legacy_defaults if kind.trend is None else kind.trend
+        varies = len(times) > 0 and times.min() < times.max()
+        knots = compute_bin_edges(times, base.COARSE_BINS).tolist() if trend and varies else ()
+        return cls(column, knots=tuple(knots))
+
+    @property
+    def trend_values_at_quantiles(self) -> Array:
+        """The values of the time trend feature at the quantiles of the training timestamps.
+
+        The trend feature tells the network how early or late a timestamp is in the training period. It is interpolated
+        between these evenly spaced values.
+        """
+        return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
+
+    @property
+    def input_spec(self) -> Input:
+        return Input(self.column.name, (2 * len(cast(Time, self.column.kind).parts) + bool(self.knots),))
+
+    def encode(self, stored: Array) -> Array:
+        null = stored == NO_TIME
+        times = np.where(null, 0, stored).astype("datetime64[us]")
+        turns = [_compute_cycle_position(times, part) / ROUNDS[part] for part in cast(Time, self.column.kind).parts]
+        angles = 2 * np.pi * np.stack(turns, axis=1)
+        x = np.stack([np.sin(angles), np.cos(angles)], axis=2).reshape(len(stored), -1)
+        if self.knots:
+            x = np.column_stack([x, np.interp(stored, self.knots, self.trend_values_at_quantiles)])
+        return np.where(null[:, None], 0.0, x)
+
+    def describe(self) -> str:
+        return f"time, by {', '.join(cast(Time, self.column.kind).parts)}{' and trend' if self.knots else ''}"
+
+    def export_fitted_state(self) -> dict[str, Any]:
+        return {"knots": list(self.knots)} if self.knots else {}
+
+    def _build_value_encoder(self, fallback: base.ValueEncoder, missing: Markers) -> base.ValueEncoder:
+        return partial(self._encode_value, fallback, missing)
+
+    def _encode_value(self, fallback: base.ValueEncoder, missing: Markers, value: Any) -> Sequence[float]:
+        is_iso = isinstance(value, str) and LOCAL_TIME.fullmatch(value) and value not in missing
+        if is_iso or (type(value) is datetime and value.tzinfo is None):
+            return list(self.encode(np.array([value], "datetime64[us]").view(np.int64))[0])
+        return fallback(value)
+
+    def _describe_onnx_input(self) -> dict[str, Any]:
+        kind = cast(Time, self.column.kind)
+        trend = {"microseconds": list(self.knots), "values": self.trend_values_at_quantiles.tolist()}
+        cycles = {"parts": list(kind.parts), "periods": [ROUNDS[p] for p in kind.parts], "zone": kind.zone or None}
+        return {"trend": trend, **cycles} if self.knots else cycles
+
+
+def _compute_cycle_position(times: Array, cycle_name: str) -> Array:
+    """Return each timestamp's position within a calendar cycle, such as hours since midnight for "hour"."""
+    day = times.astype("datetime64[D]")
+    minutes = (times - day).astype(np.int64) / MINUTE
+    if cycle_name == "minute":
+        return np.asarray(minutes % 60)
+    if cycle_name == "hour":
+        return np.asarray(minutes / 60)
+    days = day.astype(np.int64)
+    if cycle_name == "weekday":  # 1 January 1970 was a Thursday
+        return np.asarray((days + 3) % 7 + minutes / 1440)
+    month = day.astype("datetime64[M]")
+    if cycle_name == "month":
+        return np.asarray(month.astype(np.int64) % 12 + (day - month.astype("datetime64[D]")).astype(np.int64) / 31)
+    start = (month if cycle_name == "monthday" else day.astype("datetime64[Y]")).astype("datetime64[D]")
+    return np.asarray((day - start).astype(np.int64) + minutes / 1440)
