@@ -29,6 +29,7 @@ from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, summary
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.transforms.quantize import quantize_model
+from sparkdl.tasks._registry import attach_task, find_named_task, get_task
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
 
@@ -121,10 +122,6 @@ class TrainedModel:
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
         """
-        if self._scorer.predicts_probabilities and self.targets:
-            return self._scorer.decode_multilabel_predictions(self.predict(x))
-        if not self._scorer.classes:
-            raise DataError("predict_labels requires a classifier; this model predicts values. Call predict instead.")
         return self._scorer.decode_labels(self.predict(x))
 
     def predict_top_k(self, x: Features, k: int = 5) -> tuple[Array, Array]:
@@ -184,7 +181,7 @@ class TrainedModel:
     @property
     def classes(self) -> tuple[Label, ...]:
         """Class labels in the order of the predicted probabilities. Empty for regression and sigmoid outputs."""
-        return () if self.data.labels is None else self.data.labels.classes
+        return self.data.classes
 
     @property
     def targets(self) -> tuple[Label, ...]:
@@ -525,10 +522,10 @@ def load(
     """
     path = resolve_read_path(os.fspath(path))
     state = load_model(resolve_filesystem(path), path, layers, losses)
-    info, model = restore_encoders(parse_data_info(state.data, path), state.encoders), state.model
-    classes = None if info.labels is None else len(info.labels.classes)
+    info = restore_encoders(parse_data_info(state.data, path), state.encoders)
+    model = state.model
     try:
-        model.loss.check_shapes(model.out_shape, classes, None if classes else info.target_shape)
+        get_task(info, model.loss)._check_output_shape(model.loss, model.out_shape, info)
         if info.shape != model.in_shape:
             raise InvalidValueError(f"the network expects shape {model.in_shape}, but the features have {info.shape}")
     except ValueError as e:
@@ -543,6 +540,8 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
     """
     try:
         info = DataInfo.from_json(data)
+        if (task := find_named_task(info.spec)) is not None:
+            info = replace(info, spec=attach_task(info.spec, task))
         if (
             isinstance(info.preprocess, Preprocess)
             and info.preprocess.mean is not None

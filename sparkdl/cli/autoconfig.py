@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import logging
-import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -30,6 +29,8 @@ from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import DataError
+from sparkdl.tasks._inference import MAX_INTEGER_CLASSES, infer_task
+from sparkdl.tasks._registry import MULTILABEL
 from sparkdl.versions import to_arrow, tomllib
 
 __all__ = ["InferredConfig", "add_data_options", "infer_config"]
@@ -37,7 +38,6 @@ __all__ = ["InferredConfig", "add_data_options", "infer_config"]
 log = logging.getLogger(__name__)
 
 SAMPLE_ROWS = 1000
-MAX_INTEGER_CLASSES = 20  # an integer label with more distinct values is a regression target
 MAX_LIST_LENGTH = 200
 
 
@@ -125,15 +125,8 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
             f"{data.train} has no usable feature besides the label {label!r}. Features must be numbers, strings, "
             "timestamps or lists. For images, write a configuration file that sets data.image."
         )
-    dtype, several = get_logical_type(sample[spec.label_columns[0]].type), len(spec.label_columns) > 1
-    tags = is_list(dtype) and is_text(dtype.value_type)
-    if args.task or tags:
-        regression = args.task == "regression"
-    elif several:
-        regression = any(value not in (0, 1, None) for batch in labels for value in batch)
-    else:
-        regression = _is_regression(label, dtype, labels)
-    return InferredConfig(data, features, skipped, regression, (tags or several) and not regression)
+    task = infer_task(spec, get_logical_type(sample[spec.label_columns[0]].type), labels, args.task)
+    return InferredConfig(data, features, skipped, not task.is_classification, task is MULTILABEL)
 
 
 def _read_sample_rows_and_labels(
@@ -183,23 +176,3 @@ def _infer_column_type(name: str, values: pa.ChunkedArray, *, is_only_feature: b
         return {"kind": kind_to_json(infer_column_kind(name, dtype))["kind"]}
     except DataError:
         return None
-
-
-def _is_regression(label: str, dtype: pa.DataType, batches: Iterable[Sequence[Any]]) -> bool:
-    """Return whether a label is an array, has fractional values, or has too many integer values to be classes."""
-    if not is_number(dtype):
-        return is_list(dtype) or is_ml_vector_type(dtype)
-    distinct: set[Any] = set()
-    for batch in batches:
-        distinct.update(value for value in batch if value is not None and math.isfinite(value))
-        if any(value != int(value) for value in distinct):
-            return True
-        if len(distinct) > MAX_INTEGER_CLASSES:
-            log.warning(
-                "label %r has more than %d integer values, so the task is regression. If they are classes, pass "
-                "--task classification.",
-                label,
-                MAX_INTEGER_CLASSES,
-            )
-            return True
-    return False

@@ -148,7 +148,8 @@ class PromotionRulesConfig:
         holdout: Number of latest partitions to evaluate the new and production versions on. A later run trains on them.
             With 0, the held-out rows of the new partitions are used.
         holdout_fraction: Fraction of each partition's rows, chosen by hash, that is never trained on.
-        metric: Metric to compare. Defaults to log loss for classification and mean squared error for regression.
+        metric: Metric to compare. Defaults to log loss for classification, mean squared error for regression and the
+            pinball loss for quantiles.
         margin: How much worse the new version's metric may be.
         confidence: Required bootstrap probability that the new version is within `margin` or better.
         slices: Columns whose values divide the evaluation rows into slices.

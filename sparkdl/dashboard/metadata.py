@@ -35,7 +35,8 @@ def describe_fit(model: Model, info: DataInfo, settings: Mapping[str, Any]) -> d
 
 
 def _describe_data(info: DataInfo) -> dict[str, Any]:
-    names, classes = info.spec.features, () if info.labels is None else info.labels.classes
+    names = info.spec.features
+    classes = info.classes
     counts = info.class_counts or ()
     return {
         "label": info.spec.label_name,

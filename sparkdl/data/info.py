@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._typing import Shape
+from sparkdl._typing import Label, Shape
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import TARGETS, DataSpec
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
@@ -59,6 +59,11 @@ class DataInfo:
     csv: Mapping[str, Any] = field(default_factory=dict)
     detected: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     vectors: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+
+    @property
+    def classes(self) -> tuple[Label, ...]:
+        """The class labels in index order. Empty unless each row belongs to one class."""
+        return () if self.labels is None else self.labels.classes
 
     @property
     def train_rows(self) -> int:
@@ -198,5 +203,7 @@ def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     columns = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     numbers = None if spec.numbers is None else kind_to_json(spec.numbers)
     fields = asdict(replace(spec, columns={}, numbers=None))
-    del fields["task"]  # stored as "target"
+    fields["task"] = getattr(spec.task, "name", spec.task)
+    if spec.task in TARGETS:
+        del fields["task"]  # stored as "target"
     return fields | {"columns": columns, "numbers": numbers}

@@ -7,7 +7,7 @@ import math
 import reprlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, TypeVar
+from typing import Any, ClassVar, Literal, Protocol, TypeVar
 
 import numpy as np
 
@@ -19,8 +19,14 @@ from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 __all__ = ["DataSpec"]
 
-TARGETS = {"classification": "classes", "regression": "values"}
+TARGETS: dict[object, str] = {"classification": "classes", "regression": "values"}
 _T = TypeVar("_T")
+
+
+class _NamedTask(Protocol):
+    """A `sparkdl.tasks.Task`. `fit` and `load` put it in place of its name, so that executors need no registry."""
+
+    name: ClassVar[str]
 
 
 class _InferredTaskName(str):
@@ -50,7 +56,8 @@ class DataSpec:
         label: Target column, or several numeric or boolean columns. Required for training and evaluation.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags from lists of strings.
-        task: "classification" (the default) or "regression". It selects the default loss.
+        task: "classification" (the default), "regression", "multilabel", "quantile" or the name of a custom
+            `sparkdl.tasks.Task`. It selects the default loss. The first two yield to the task that a loss implies.
         columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
@@ -130,13 +137,12 @@ class DataSpec:
     min_category_count: int = field(default=OverridableDefaultInt(1), kw_only=True)
     category_dropout: float = field(default=OverridableDefaultFloat(0.0), kw_only=True)
     defaults_version: int = field(default=2, kw_only=True)
-    task: Literal["classification", "regression"] | None = field(default=None, kw_only=True, compare=False, repr=False)
+    task: str | _NamedTask | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         self._coerce_arguments()
         self._normalize_label_and_tags()
         for name, value, allowed in (
-            ("task", self.task, (None, *TARGETS)),
             ("target", self.target, ("classes", "values")),
             ("image", self.image, ("none", "encoded", "spark")),
             ("resize", self.resize, ("none", "stretch", "crop")),
@@ -152,13 +158,19 @@ class DataSpec:
                 raise ConfigError(f"data.{name} must be a list of distinct column names, all strings; got {columns!r}.")
         if not _is_string_tuple(self.missing):
             raise ConfigError(f"data.missing must be a list of strings; got {self.missing!r}.")
-        if self.task is not None and type(self.task) is not _InferredTaskName:
-            object.__setattr__(self, "target", TARGETS[self.task])
-        object.__setattr__(
-            self, "task", _InferredTaskName("regression" if self.target == "values" else "classification")
-        )
+        self._reconcile_task_and_target()
         self._check_value_ranges()
         self._check_option_conflicts()
+
+    def _reconcile_task_and_target(self) -> None:
+        task = self.task
+        if not isinstance(getattr(task, "name", task), str | None) or isinstance(task, type):
+            raise ConfigError(f'data.task must be the name of a task, such as "regression"; got {task!r}.')
+        if task in TARGETS and type(task) is not _InferredTaskName:
+            object.__setattr__(self, "target", TARGETS[task])
+        if task is None or task in TARGETS:
+            inferred = "regression" if self.target == "values" else "classification"
+            object.__setattr__(self, "task", _InferredTaskName(inferred))
 
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""

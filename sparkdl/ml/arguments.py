@@ -28,6 +28,7 @@ from sparkdl.ml.params import get_param_values, list_feature_columns
 from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
 from sparkdl.optim import Optimizer
 from sparkdl.strategies import LBFGS
+from sparkdl.tasks._registry import CLASSIFICATION, choose_task, find_named_task
 
 __all__ = ["build_fit_arguments", "initial_model_as_path", "match_column_case_to_params"]
 
@@ -60,8 +61,8 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     if "seed" not in options or params.isSet("seed"):
         options["seed"] = values["seed"] % SEED_MODULUS
     training = SCHEMA.build_dataclass(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
-    loss = _choose_loss(values.get("loss"), default_loss)
     spec, network = _choose_network(df, _build_data_spec(df, list_feature_columns(params), values), values, full_batch)
+    loss = _choose_loss(spec, values.get("loss"), default_loss)
     optimizer = values.get("optimizer")
     config = network if isinstance(network, ModelConfig) else ModelConfig()
     if "stepSize" in values and not full_batch:
@@ -72,7 +73,9 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     return {
         "net": network,
         "spec": spec,
-        "classes": _list_declared_classes(df, spec.label, values) if loss is None or loss.target == "classes" else None,
+        "classes": _list_declared_classes(df, spec.label, values)
+        if choose_task(spec, loss) is CLASSIFICATION
+        else None,
         "loss": loss,
         "optimizer": optimizer,
         "schedule": values.get("schedule"),
@@ -119,17 +122,20 @@ def _choose_strategy(param_values: Mapping[str, Any]) -> Any:
     return replace(strategy, tol=param_values["tol"])
 
 
-def _choose_loss(loss: Loss | None, default: Loss | None) -> Loss | None:
-    """Return the user's loss or the estimator's default. Raise ConfigError if the loss is for the wrong task.
+def _choose_loss(spec: DataSpec, loss: Loss | None, default: Loss | None) -> Loss | None:
+    """Return the user's loss or the default. Raise ConfigError if the loss or the task is for the other estimator.
 
     `default` is None for the classifier and a regression loss for the regressor.
     """
-    if loss is None:
+    if loss is None and find_named_task(spec) is None:
         return default
-    classifies = loss.target == "classes" or loss.from_logits
-    if classifies == (default is not None):
-        task, estimator = ("classification", "Classifier") if classifies else ("regression", "Regressor")
-        raise ConfigError(f"{type(loss).__name__} is a {task} loss. Use NeuralNetwork{estimator}, or another loss.")
+    task = choose_task(spec, loss)
+    loss = loss or task.default_loss
+    if task.is_classification == (default is not None):
+        raise ConfigError(
+            f"{type(loss).__name__} is a {task._family} loss. Use "
+            f"NeuralNetwork{'Classifier' if task.is_classification else 'Regressor'}, or another loss."
+        )
     return loss
 
 

@@ -13,13 +13,14 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from typing_extensions import Self
 
 from sparkdl.api import TrainedModel
-from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, OutputColumns
+from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError
 from sparkdl.ml.params import NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
+from sparkdl.tasks import OutputColumns
 from sparkdl.train import Callback, Training
 
 __all__ = ["NeuralNetworkClassificationModel", "NeuralNetworkClassifier"]

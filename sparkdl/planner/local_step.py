@@ -206,8 +206,8 @@ class _SyntheticShardReader(ShardReader):
         empty_piece = ShardFileInfo("", 0, 0, 0)
         super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)
-        shape, classes = model.loss.infer_prediction_shape(model.out_shape), model.loss.target == "classes"
-        self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if classes else rng.random((rows, *shape))
+        shape = model.loss.infer_prediction_shape(model.out_shape)
+        self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if task.info.classes else rng.random((rows, *shape))
 
     def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
         """Return the features and targets of the given rows. `change` is an optional augmentation function."""

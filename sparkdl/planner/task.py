@@ -15,10 +15,11 @@ from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
-from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
+from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import Auto
+from sparkdl.tasks._registry import choose_loss, choose_task
 from sparkdl.train import FitSpec
 
 __all__ = ["build_benchmark_fit_spec"]
@@ -72,7 +73,14 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
         spec = replace(spec, valid_fraction=0.0)
     spec = replace(spec, defaults_version=choose_defaults_version(spec.defaults_version, config.strategy, is_new=True))
     settings = FitSettings(
-        config.model, loss, optimizer, schedule, section.settings, section.metrics, section.callbacks, section.scale_lr
+        config.model,
+        choose_loss(spec, loss),
+        optimizer,
+        schedule,
+        section.settings,
+        section.metrics,
+        section.callbacks,
+        section.scale_lr,
     )
     request = resolve_arguments(
         rows,
@@ -98,12 +106,12 @@ def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | 
     shape, classes = spec.shape, data.classes
     if data.synthetic is not None:
         shape, classes = shape or SYNTHETIC_SHAPE, classes or tuple(range(SYNTHETIC_CLASSES))
-    if shape is None or classes is None or (spec.target == "values" and data.synthetic is None):
+    if shape is None or classes is None:
         return None
     rows = max(data.synthetic or 0, training.batch_size * training.accumulate * (training.steps_per_epoch or 1))
-    target_fields: dict[str, Any] = {"target_shape": (len(classes),)}
-    if spec.target == "classes":
-        target_fields = {"target_shape": (), "labels": LabelMap(tuple(classes)), "class_counts": (rows,) * len(classes)}
+    target_fields = choose_task(spec, None)._describe_declared_targets(classes, rows, data.synthetic is not None)
+    if not target_fields:
+        return None
     return DataInfo(
         spec, shape, train_counts=(rows,), valid_counts=(0,), preprocess=Preprocess(spec.dtype), **target_fields
     )

@@ -12,13 +12,14 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, Scorer
+from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.session_zone import (
     find_task_time_zone,
     list_columns_with_time_zone,
     restore_session_time_zone,
 )
 from sparkdl.api.sources import read_rows
+from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 
 if TYPE_CHECKING:

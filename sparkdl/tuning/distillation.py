@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -18,14 +16,13 @@ from sparkdl.api.training._plan import plan_training
 from sparkdl.api.training._request import resolve_arguments
 from sparkdl.api.training.fit import train_on_shards
 from sparkdl.api.training.presets import TabularModelPreset
+from sparkdl.api.training.quantiles import _evaluate_on_validation_rows
 from sparkdl.api.training.settings import Build, FitSettings, resolve_component
-from sparkdl.backends import Backend, Shards
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.nn import Layer, unwrap_loss
 from sparkdl.strategies import Auto, Strategy, check_compatibility
-from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
-from sparkdl.train import FitSpec, MetricSet, PartialResult, Training
+from sparkdl.train import Training
 from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning.shard_cache import TrainingData
 
@@ -110,7 +107,10 @@ def distill(
         check_training_memory(task, plan.strategy, shards, executor, callbacks=plan.callbacks)
         task, run, _ = dataset.start.initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)
-        metrics = [_evaluate_on_validation_set(task, trained, shards, executor) for trained in (teacher, model)]
+        metrics = [
+            _evaluate_on_validation_rows(trained, task.metrics.metrics, task, shards, executor)
+            for trained in (teacher, model)
+        ]
     sizes = teacher.model.layout.size, model.model.layout.size
     return DistillationResult(model, metrics[0], metrics[1], sizes)
 
@@ -122,15 +122,3 @@ def _build_student_data_spec(info: DataInfo, has_validation_data: bool) -> DataS
     return (
         spec if has_validation_data else replace(spec, valid_fraction=old.valid_fraction, valid_column=old.valid_column)
     )
-
-
-def _evaluate_on_validation_set(task: FitSpec, model: TrainedModel, shards: Shards, backend: Backend) -> dict[str, Any]:
-    """Evaluate a model on the validation set. Return {} if there is none."""
-    metrics = MetricSet(model.model.loss, task.metrics.metrics, model.model.out_shape)
-    evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model.model, metrics=metrics, teacher=None)
-    depth = choose_tree_depth(len(shards.handles), 8 * metrics.accumulator_size, backend.max_result_bytes)
-    with backend.share(evaluation) as shared, backend.share(model.params) as params:
-        part = backend.tree_aggregate(
-            shards, functools.partial(evaluate_shard, shared, params), PartialResult.add_in_place, depth
-        )
-    return metrics.results(part.finalize_sums().metrics)

@@ -15,20 +15,18 @@ from sparkdl.nn import (
     Affine,
     Concat,
     Layer,
-    Log,
     Loss,
     MemberMean,
     Model,
     Permute,
-    Reduce,
     Reshape,
     Sequential,
-    Softmax,
     Standardized,
     unwrap_loss,
 )
 from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.losses.regression import TargetScalingLoss
+from sparkdl.tasks import Task
 from sparkdl.train import History
 
 __all__ = ["ensemble", "have_same_data_encoding"]
@@ -57,7 +55,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
                 f"Ensemble members must have the same features, preprocessing, classes and loss type; model {i} "
                 "differs from the first. Train them together, by fit_ensemble or in one search."
             )
-    nets, shape = _align_member_output_shapes([model.model for model in models], losses[0])
+    nets, shape = _align_member_output_shapes([model.model for model in models], first._scorer._task, losses[0])
     joined = Concat(
         [
             Sequential((net, *_build_target_rescaling_layers(losses[0], loss)))
@@ -112,20 +110,14 @@ def _build_target_rescaling_layers(first_loss: Loss, member_loss: Loss) -> tuple
     return (Affine(std[0] / s[0], (mean[0] - m[0]) / s[0]),)
 
 
-def _align_member_output_shapes(models: Sequence[Model], loss: Loss) -> tuple[list[Layer], Shape]:
+def _align_member_output_shapes(models: Sequence[Model], task: Task, loss: Loss) -> tuple[list[Layer], Shape]:
     """Return the networks of an ensemble's members and their common output shape.
 
     If the shapes differ, each member that is itself an ensemble gets layers that average its predictions.
     """
     if len({model.out_shape for model in models}) == 1:
         return [model.net for model in models], models[0].out_shape
-    if loss.target == "values" and loss.from_logits:
-        raise ConfigError(
-            f"Ensembles with different member counts cannot be combined under {type(loss).__name__}. "
-            "Use models with equal member counts."
-        )
-    # softmax(log p) = p: the logarithm of the mean probabilities can serve as logits.
-    mean = (Softmax(), Reduce("mean", (0,)), Log()) if loss.from_logits else (Reduce("mean", (0,)),)
+    mean = task._build_averaging_layers(loss)
     nets = [Sequential((m.net, *mean)) if isinstance(m.loss, MemberMean) else m.net for m in models]
     return nets, nets[0].out_shape(models[0].in_shape)
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sparkdl.api.sources import Master, materialize_shards
 from sparkdl.api.training.resume import StartingPoint
+from sparkdl.api.training.targets import _make_training_examples
 from sparkdl.api.training.text import adapt_spec_to_text_columns
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataSpec, Placement
@@ -49,8 +50,11 @@ class ShardCache:
         *,
         detect_text: bool = False,
     ) -> None:
-        self.data, self.held_out, self.workers = data, valid is not None, workers
-        self._options: dict[str, Any] = {"valid": valid, "workers": workers, "master": master}
+        self.data = data
+        self.held_out = valid is not None
+        self.workers = workers
+        self._valid = valid
+        self._options: dict[str, Any] = {"workers": workers, "master": master}
         self._classes, self._start = classes, start or StartingPoint({})
         self._options["refine"] = partial(
             adapt_spec_to_text_columns, should_detect=detect_text and self._start.is_from_scratch
@@ -73,19 +77,18 @@ class ShardCache:
             for key, cached in self._cache:
                 if key == cache_key:
                     return cached
-            labels, preprocess = (
-                self._start.merge_class_labels(self._classes),
-                self._start.get_saved_preprocessing(spec.dtype),
+            data, valid = _make_training_examples(self.data, self._valid, spec)
+            shards = materialize_shards(
+                data,
+                self._start.apply_saved_scaling(spec),
+                valid=valid,
+                labels=self._start.merge_class_labels(self._classes),
+                preprocess=self._start.get_saved_preprocessing(spec.dtype),
+                placement=placement,
+                info=self._start.known,
+                **self._options,
             )
-            encoding: dict[str, Any] = {
-                "labels": labels,
-                "preprocess": preprocess,
-                "placement": placement,
-                "info": self._start.known,
-            }
-            entry = self._stack.enter_context(
-                materialize_shards(self.data, self._start.apply_saved_scaling(spec), **encoding, **self._options)
-            )
+            entry = self._stack.enter_context(shards)
             self._cache.append((cache_key, entry))
             return entry
 

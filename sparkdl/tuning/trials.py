@@ -27,6 +27,7 @@ from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import from_safetensors
 from sparkdl.strategies import Auto, Strategy, TreeAggregate, build_shard_placement_function
+from sparkdl.tasks._registry import choose_task
 from sparkdl.train import FitSpec, History
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
@@ -69,9 +70,9 @@ class TrialFactory:
             return self.tune.monitor
         varies_loss = any(key.partition(".")[0] == "loss" for key in self.tune.space.distributions)
         if recipe is not None:  # the metrics of version 1 do not depend on the loss, so they compare different ones
-            return recipe.choose_monitored_metric(
-                self.settings.loss, version=1 if varies_loss else self.settings.data.defaults_version
-            )
+            version = 1 if varies_loss else self.settings.data.defaults_version
+            task = choose_task(self.settings.data, self.settings.loss)
+            return recipe.choose_monitored_metric(self.settings.loss, version=version, task=task)
         if varies_loss:
             raise ConfigError(
                 f"Different losses are not comparable: set {self.settings.format_option_name('monitor')} to a metric "
@@ -169,7 +170,8 @@ class TrialFactory:
             dumped = SCHEMA.dump(trial_settings.model, ModelConfig)
             tables["model"] = dumped | {k: v for k, v in tables["model"].items() if k and k not in dumped}
         recipe = self.settings.model_preset
-        if recipe is None or recipe.choose_monitored_metric(self.settings.loss) != self.monitored_metric:
+        task = choose_task(self.settings.data, self.settings.loss)
+        if recipe is None or recipe.choose_monitored_metric(self.settings.loss, task=task) != self.monitored_metric:
             best = {"monitor": self.monitored_metric} | ({} if self.tune.mode == "auto" else {"mode": self.tune.mode})
             tables.setdefault("training", {})["best_model"] = best
         return {section: _expand_dotted_keys(tables[section]) for section in SECTIONS if section in tables}

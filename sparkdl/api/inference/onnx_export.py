@@ -65,7 +65,7 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
         "format_version": FORMAT_VERSION,
         "inputs": inputs,
         "missing_markers": list(data.spec.missing),
-        "classes": None if data.labels is None else list(data.labels.classes),
+        "classes": list(data.classes) or None,
     }
 
 

@@ -6,21 +6,25 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import KW_ONLY, dataclass, field
-from functools import cache
+from dataclasses import dataclass, field
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, features_to_array, resolve_column_storage
+from sparkdl.data import DataInfo, DataSpec, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Model, unwrap_loss
-from sparkdl.nn.losses.regression import Quantile
+from sparkdl.nn import Model
+from sparkdl.tasks import Decoder, OutputColumns, Task
+from sparkdl.tasks._classification import expand_binary_probabilities
+from sparkdl.tasks._decoders import LABEL_TYPES
+from sparkdl.tasks._multilabel import list_tags
+from sparkdl.tasks._registry import get_task
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory
 from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
 from sparkdl.versions import from_arrow_schema
@@ -34,11 +38,7 @@ log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 64 << 20  # network inputs and outputs that are processed at once
 BYTES_PER_OUTPUT = 32  # logit, probability and raw prediction, including their float64 copies
-DOUBLE_LIST = pa.list_(pa.field("element", pa.float64(), nullable=False))
 FEATURE_MAP = pa.map_(pa.string(), pa.float64())
-LABEL_TYPES = {bool: pa.bool_(), int: pa.int64(), float: pa.float64(), str: pa.string()}
-MAX_EXACT_INTEGER = 2**53  # doubles represent every integer up to this one
-ABSENT_CLASS_LOGIT = -1e9  # has probability 0 after softmax but, unlike -inf, is valid JSON
 UNSEEN_WARNING_SHARE = 0.01
 
 
@@ -57,49 +57,6 @@ class FeatureAttributionMethod(Protocol):
         """
 
 
-@dataclass(frozen=True)
-class OutputColumns:
-    """Names and formats of the output columns. A column with an empty name is omitted.
-
-    Attributes:
-        prediction: Column for the predicted label or regression value.
-        probability: Column for the class probabilities. Classification only.
-        raw: Column for the centered logits. Classification only.
-        thresholds: One value per class. The class with the largest probability / threshold is predicted.
-        indexed: Put the class index instead of the label into the prediction column.
-        label: Column for the predicted label in its training type, regardless of `indexed`.
-        unseen: Column that lists the features whose value is outside the training vocabulary, instead of a warning.
-        plain_types: Keep integer labels and arrays instead of converting them to Spark ML's doubles and vectors.
-        index_by_label: Store the probability and logit of label k at position k. Labels must be integers >= 0.
-        top_k: Length of the two top-k columns. 0 omits both.
-        top_labels: Column for the most probable labels, best first.
-        top_probabilities: Column for their probabilities.
-        attributions: Column for a map from feature name to attribution. It needs `explainer`.
-        explainer: Computes the attributions.
-    """
-
-    prediction: str = "prediction"
-    probability: str = "probability"
-    raw: str = ""
-    thresholds: tuple[float, ...] = ()
-    indexed: bool = False
-    _: KW_ONLY
-    label: str = ""
-    unseen: str = ""
-    plain_types: bool = False
-    index_by_label: bool = False
-    top_k: int = 0
-    top_labels: str = "top_labels"
-    top_probabilities: str = "top_probabilities"
-    attributions: str = ""
-    explainer: FeatureAttributionMethod | None = None
-
-    @property
-    def baseline(self) -> str:
-        """Name of the output column for the baseline prediction, to which the feature attributions are relative."""
-        return self.attributions and f"{self.attributions}_baseline"
-
-
 @dataclass(frozen=True, eq=False)
 class Scorer:
     """Validates and encodes raw feature columns, runs the network and decodes its outputs.
@@ -114,9 +71,17 @@ class Scorer:
     outputs: OutputColumns = field(default_factory=OutputColumns)
 
     @property
+    def _task(self) -> Task:
+        return get_task(self.data, self.model.loss)
+
+    @cached_property
+    def _decoder(self) -> Decoder:
+        return self._task.create_decoder(self.model.loss, self.data, self.prediction_shape)
+
+    @property
     def predicts_probabilities(self) -> bool:
         """Whether the model predicts probabilities rather than regression values."""
-        return self.data.labels is not None or self.model.loss.from_logits
+        return self._decoder.predicts_probabilities
 
     @property
     def prediction_shape(self) -> Shape:
@@ -126,25 +91,17 @@ class Scorer:
     @property
     def classes(self) -> tuple[Label, ...]:
         """Class labels: (0, 1) for a single sigmoid output, and () for regression and multi-label models."""
-        if self.data.labels is not None:
-            return self.data.labels.classes
-        return (
-            (0, 1) if self.predicts_probabilities and self.prediction_shape in ((), (1,)) and not self.targets else ()
-        )
+        return self._decoder.classes
 
     @property
     def targets(self) -> tuple[Label, ...]:
         """The name of each output of a quantile, multi-label or multi-target model. Empty for other models."""
-        spec, loss = self.data.spec, unwrap_loss(self.model.loss)
-        if isinstance(loss, Quantile):
-            return loss.levels
-        one_each = self.prediction_shape == (len(spec.label_columns),) != (1,)
-        return spec.tags or (spec.label_columns if one_each else ())
+        return self._decoder.targets
 
     @property
     def output_labels(self) -> tuple[Label, ...]:
         """A label for each predicted value: its class, its target name, or its index if it has neither."""
-        return self.classes or self.targets or tuple(range(math.prod(self.prediction_shape)))
+        return self._decoder.labels
 
     @property
     def output_width(self) -> int:
@@ -162,14 +119,11 @@ class Scorer:
     @property
     def arrow_schema(self) -> pa.Schema:
         """Arrow schema of the output columns, with fields named after the attributes of `OutputColumns`."""
-        types = {"prediction": self._prediction_arrow_type}
-        if self.predicts_probabilities:
-            types |= {"probability": DOUBLE_LIST, "raw": DOUBLE_LIST}
-        if self.classes:
-            types["label"] = LABEL_TYPES[type(self.classes[0])]
+        types = dict(self._decoder.get_column_types(self.outputs))
         if self.outputs.top_k:
             self._check_top_k(self.outputs.top_k)
-            types |= {"top_labels": self._label_list_arrow_type, "top_probabilities": pa.list_(pa.float64())}
+            types["top_labels"] = pa.list_(LABEL_TYPES[type(self.output_labels[0])])
+            types["top_probabilities"] = pa.list_(pa.float64())
         types |= {"attributions": FEATURE_MAP, "baseline": pa.float64()}
         types["unseen"] = pa.list_(pa.string())
         return pa.schema({name: dtype for name, dtype in types.items() if getattr(self.outputs, name)})
@@ -266,7 +220,7 @@ class Scorer:
         `y` holds the predicted probabilities of N rows. Ties go to the lowest class index.
         """
         self._check_top_k(k)
-        y = _expand_binary_probabilities(y) if self.classes else y
+        y = expand_binary_probabilities(y) if self.classes else y
         order = np.argsort(-y, axis=1, kind="stable")[:, :k]
         labels, probabilities = np.array(self.output_labels, object)[order], np.take_along_axis(y, order, axis=1)
         labels[np.isnan(probabilities)] = None
@@ -277,17 +231,11 @@ class Scorer:
 
         The result is an object array (N,), with None for invalid rows.
         """
-        names = np.array(self.targets, object)
-        return np.fromiter((None if np.isnan(p).any() else names[p > 0.5].tolist() for p in y), object, len(y))
+        return list_tags(y, self.targets)
 
     def decode_labels(self, y: Array) -> Array:
         """Convert the probabilities from `predict` to class labels (N,), with None for invalid rows."""
-        y = _expand_binary_probabilities(y)
-        labels: Array = np.array(self.classes)[self._choose_class_indices(y)]
-        if (invalid := np.isnan(y).any(axis=1)).any():
-            labels = labels.astype(object)
-            labels[invalid] = None
-        return labels
+        return self._decoder.decode_labels(y, self.outputs)
 
     def convert_labelled_batch_to_arrays(
         self, batch: pa.RecordBatch, spec: DataSpec | None = None, start: int = 0
@@ -342,24 +290,9 @@ class Scorer:
     def _compute_output_columns(self, x: Array, valid_mask: Array, schema: pa.Schema) -> dict[str, pa.Array]:
         z, valid_mask = _drop_nan_rows(self._run_network(x), valid_mask)
         y = self.model.loss.to_predictions(z)
-        values = {"prediction": y}
-        if self.predicts_probabilities:
-            values = {"prediction": y > 0.5, "probability": y}
-            if self.outputs.raw:
-                values["raw"] = self._compute_raw_predictions(z, y)
-        if self.classes:
-            values["probability"] = _expand_binary_probabilities(y)
-            index = self._choose_class_indices(values["probability"])
-            values["label"] = (self.data.labels or LabelMap(self.classes)).decode(index)
-            values["prediction"] = index if self.outputs.indexed else values["label"]
-        if self.data.spec.tags and self.predicts_probabilities:
-            values["prediction"] = self.decode_multilabel_predictions(y)
+        values = dict(self._decoder.decode(z, y, self.outputs))
         if self.outputs.top_k:
             values["top_labels"], values["top_probabilities"] = self.select_top_k(y, self.outputs.top_k)
-        if self.outputs.index_by_label:
-            for name, fill in (("probability", 0.0), ("raw", ABSENT_CLASS_LOGIT)):
-                if name in schema.names:
-                    values[name] = _scatter_columns(values[name], np.array(self.classes, np.int64), fill)
         return {
             f.name: _insert_nulls_for_invalid_rows(_to_arrow(values[f.name], f.type), valid_mask)
             for f in schema
@@ -385,43 +318,6 @@ class Scorer:
             )
         if not isinstance(k, int | np.integer) or k < 1:
             raise ConfigError(f"Top-k output needs an integer k >= 1; got {k!r}.")
-
-    @property
-    def _label_list_arrow_type(self) -> pa.DataType:
-        return pa.list_(LABEL_TYPES[type(self.output_labels[0])])
-
-    def _choose_class_indices(self, y: Array) -> Array:
-        """Return each row's predicted class index: the largest probability, divided by its class threshold if set."""
-        if self.outputs.thresholds:
-            thresholds = np.array(self.outputs.thresholds)
-            with np.errstate(divide="ignore", invalid="ignore"):
-                y = np.where(thresholds == 0, np.inf, y / thresholds)
-        return np.asarray(y.argmax(axis=1))
-
-    def _compute_raw_predictions(self, z: Array, y: Array) -> Array:
-        """Compute Spark ML's raw predictions from network outputs `z` and probabilities `y`.
-
-        Softmax logits are centered, because Spark's evaluators and OneVsRest rank rows by a single entry. An ensemble
-        has logits per member, so its raw predictions are derived from the mean probabilities.
-        """
-        sigmoid, tiny = self.data.labels is None or self.prediction_shape == (1,), np.finfo(y.dtype).tiny
-        if z.shape != y.shape:
-            z = np.log(np.maximum(y, tiny)) - (np.log(np.maximum(1 - y, tiny)) if sigmoid else 0)
-        if sigmoid:
-            return np.column_stack([-z, z]) if self.classes else z
-        return np.asarray(z - z.mean(axis=1, keepdims=True))
-
-    @property
-    def _prediction_arrow_type(self) -> pa.DataType:
-        labels = self.data.labels
-        if self.data.spec.tags and self.predicts_probabilities:
-            return self._label_list_arrow_type
-        if labels is None:
-            return pa.float64() if self.prediction_shape in ((), (1,)) else DOUBLE_LIST
-        exact = labels.type is int and all(abs(int(label)) <= MAX_EXACT_INTEGER for label in labels.classes)
-        if self.outputs.indexed or (exact and not self.outputs.plain_types):
-            return pa.float64()
-        return LABEL_TYPES[labels.type]
 
 
 def log_unseen_categories(counts: dict[str, int], total_rows: int) -> None:
@@ -457,18 +353,6 @@ def _reshape_samples(x: Array, shape: Shape) -> Array:
     elif (*x.shape[2:], *x.shape[1:2]) == tuple(shape):
         hint = "Channels must come last: np.moveaxis(x, 1, -1)."
     raise DataError(f"The model expects an array of shape (N, {', '.join(map(str, shape))}); got {x.shape}. {hint}")
-
-
-def _expand_binary_probabilities(y: Array) -> Array:
-    """Turn a single probability p per row into (1 - p, p). Return wider arrays unchanged."""
-    return np.column_stack([1 - y, y]) if y.shape[1:] in ((), (1,)) else y
-
-
-def _scatter_columns(values: Array, positions: Array, fill: float) -> Array:
-    """Return a matrix that has column k of `values` at index `positions[k]`, and `fill` in all other columns."""
-    wide = np.full((len(values), positions.max() + 1), fill, values.dtype)
-    wide[:, positions] = values
-    return wide
 
 
 def _drop_nan_rows(z: Array, valid_mask: Array) -> tuple[Array, Array]:

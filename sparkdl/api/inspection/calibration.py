@@ -160,7 +160,7 @@ def _format_optional_metric(value: float | None) -> str:
 
 def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
     """Compute a binary classifier's calibration in one pass over the data."""
-    model, labels = scorer.model, scorer.data.labels
+    model = scorer.model
     try:
         metrics = MetricSet(model.loss, (_ProbabilityHistogram(),), model.out_shape)
     except ValueError as e:
@@ -168,7 +168,7 @@ def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
     sums, _ = sum_over_data_shards(
         scorer, data, functools.partial(sum_metrics, metrics), metrics.accumulator_size, workers
     )
-    return Calibration(1 if labels is None else labels.classes[1], sums[-3 * BINS :].reshape(3, BINS))
+    return Calibration((scorer.classes or (0, 1))[1], sums[-3 * BINS :].reshape(3, BINS))
 
 
 @dataclass(frozen=True)

@@ -21,16 +21,14 @@ from sparkdl.versions import to_arrow
 __all__ = ["analyze_errors", "sample_rows"]
 
 MAX_ROWS, MAX_BYTES = 20_000, 128 << 20  # size of the sample, counting network inputs and outputs
-MAX_CLASSES = 40  # a larger confusion matrix is unreadable
-CONFIDENCE_BINS = 10
-MAX_MISTAKES, MAX_COLUMNS, MAX_TEXT = 24, 30, 60  # rows, columns and characters per value in the worst predictions
-MAX_POINTS = 400  # in the predicted-versus-actual plot
+MAX_COLUMNS, MAX_TEXT = 30, 60  # columns and characters per value in the worst predictions
 THUMBNAIL_PIXELS = 96
 
 
 def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
     """Collect a uniform random sample of labelled rows, bounded by MAX_ROWS and MAX_BYTES."""
     spec = scorer.data.evaluation_spec
+    data = scorer._task.make_examples(data, spec)
     limit = max(1, min(MAX_ROWS, MAX_BYTES // (8 * (math.prod(scorer.data.shape) + math.prod(scorer.model.out_shape)))))
     if (batch_rows := scorer.data.max_batch_rows) is not None:  # the shape does not show the size of texts and images
         limit = min(limit, 2 * batch_rows)
@@ -79,60 +77,21 @@ def _keep_rows_with_smallest_keys(
 def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
     """Score labelled rows and return the report's error analysis as a JSON-serializable dict."""
     batch = table.combine_chunks().to_batches()[0]
-    info = scorer.data
     rows = scorer.convert_labelled_batch_to_arrays(batch)
     if rows is None:
         raise DataError(
             "The report requires valid rows, but every row has an invalid feature, label or weight. Check that the "
             "columns have the same types and labels as in training."
         )
-    x, y = rows.rows.x, rows.rows.y
+    x = rows.rows.x
     predicted = scorer.model.loss.to_predictions(scorer.forward(x))
-    analysis: dict[str, Any] = {"rows": len(x)}
-    if info.labels is None:
-        values = y.astype(np.float64).reshape(len(y), -1)
-        if values.shape[1] != 1 or math.prod(predicted.shape[1:]) != 1:
-            return analysis
-        y_pred, actual = predicted.reshape(-1).astype(np.float64), values[:, 0]
-        analysis |= _summarize_regression(y_pred, actual)
-        worst = np.argsort(-np.abs(y_pred - actual))[:MAX_MISTAKES]
-        mistakes: list[dict[str, Any]] = [{"actual": float(actual[i]), "predicted": float(y_pred[i])} for i in worst]
-    else:
-        classes, index = info.labels.classes, info.labels.encode(y, unknown=-1)
-        p = predicted if predicted.shape[1] > 1 else np.concatenate([1 - predicted, predicted], axis=1)
-        is_known = index >= 0
-        analysis |= _summarize_classification(p[is_known], index[is_known], [str(name)[:MAX_TEXT] for name in classes])
-        confidence = np.where(is_known & (p.argmax(axis=1) != index), p.max(axis=1), -1.0)
-        worst = np.argsort(-confidence, kind="stable")[: min(MAX_MISTAKES, int((confidence >= 0).sum()))]
-        mistakes = [
-            {"actual": str(classes[index[i]]), "predicted": str(classes[p[i].argmax()]), "sure": float(confidence[i])}
-            for i in worst
-        ]
+    if (analysis := scorer._task._analyze_errors(predicted, rows.rows.y, scorer.data)) is None:
+        return {"rows": len(x)}
+    worst = analysis.worst
     positions = np.flatnonzero(rows.usable)[worst]
     previews = _encode_thumbnails(x[worst]) if x.ndim == 4 else _format_row_previews(batch.take(pa.array(positions)))
-    return analysis | {"mistakes": [{**each, **row} for each, row in zip(mistakes, previews, strict=True)]}
-
-
-def _summarize_classification(probabilities: Array, y_true: Array, class_names: list[str]) -> dict[str, Any]:
-    """Compute accuracy, the confusion matrix (rows are true classes) and accuracy by confidence bin."""
-    y_pred, confidence = probabilities.argmax(axis=1), probabilities.max(axis=1)
-    analysis: dict[str, Any] = {"accuracy": float((y_pred == y_true).mean()) if len(probabilities) else 0.0}
-    if len(class_names) <= MAX_CLASSES:
-        counts = np.bincount(y_true * len(class_names) + y_pred, minlength=len(class_names) ** 2)
-        analysis |= {"classes": class_names, "confusion": counts.reshape(len(class_names), -1).tolist()}
-    level = np.clip((confidence * CONFIDENCE_BINS).astype(np.int64), 0, CONFIDENCE_BINS - 1)
-    rows, right, total = (np.bincount(level, w, CONFIDENCE_BINS) for w in (None, y_pred == y_true, confidence))
-    levels = [(total[i] / rows[i], right[i] / rows[i], int(rows[i])) for i in np.flatnonzero(rows)]
-    return analysis | {"calibration": [(round(float(a), 4), round(float(b), 4), n) for a, b, n in levels]}
-
-
-def _summarize_regression(predicted: Array, actual: Array) -> dict[str, Any]:
-    """Return sample points (actual, predicted) and quantiles of the absolute error."""
-    errors = np.abs(predicted - actual)
-    step = max(1, len(actual) // MAX_POINTS)
-    points = np.stack([actual[::step], predicted[::step]], axis=1)[:MAX_POINTS]
-    quantiles = np.quantile(errors, (0.5, 0.9, 0.99))
-    return {"points": np.round(points, 5).tolist(), "off": [float(f"{value:.4g}") for value in quantiles]}
+    mistakes = [{**each, **row} for each, row in zip(analysis.mistakes, previews, strict=True)]
+    return {"rows": len(x), **analysis.summary, "mistakes": mistakes}
 
 
 def _format_row_previews(rows: pa.RecordBatch) -> list[dict[str, Any]]:

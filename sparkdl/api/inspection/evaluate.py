@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.sources import is_spark_frame, materialize_shards
 from sparkdl.backends.base import BroadcastRef
@@ -50,7 +50,15 @@ def sum_over_data_shards(
     Returns:
         The sum (result_size,) of the results, and the number of rows excluded because their label is not a known class.
     """
-    info, spec = scorer.data, scorer.data.evaluation_spec
+    examples = scorer._task.make_examples(data, scorer.data.evaluation_spec)
+    return _sum_over_examples(scorer, examples, reducer, result_size, workers)
+
+
+def _sum_over_examples(
+    scorer: Scorer, data: Dataset, reducer: ShardReducer, result_size: int, workers: int
+) -> tuple[Array, int]:
+    info = scorer.data
+    spec = info.evaluation_spec
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import rename_inputs_to_training_names
         from sparkdl.data.spark._parallelism import count_evaluation_tasks
@@ -58,8 +66,8 @@ def sum_over_data_shards(
         data = rename_inputs_to_training_names(data, info, spec.required_columns)
         row_operations = scorer.model.net.estimate_cost(scorer.model.in_shape).work
         workers = workers or count_evaluation_tasks(data, spec, row_operations)
-    labels = None if info.labels is None else replace(info.labels, grows=True)  # unseen labels get the next indices
-    classes = 0 if labels is None else len(labels.classes)
+    labels = info.labels and replace(info.labels, grows=True)  # unseen labels get the next indices
+    classes = len(info.classes)
     with (
         materialize_shards(data, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info) as (
             backend,
@@ -73,8 +81,8 @@ def sum_over_data_shards(
         )
     rows, excluded, *unseen = map(int, total.metrics[result_size:])
     log_unseen_categories(dict(zip(scorer.categorical_input_slices, unseen, strict=True)), rows)
-    if excluded and labels is not None and shards.info.labels is not None:
-        _report_unseen_labels(labels, shards.info.labels, excluded, rows)
+    if excluded:
+        _report_unseen_labels(LabelMap(info.classes), shards.info.classes[classes], excluded, rows)
     return total.metrics[:result_size], excluded
 
 
@@ -86,8 +94,7 @@ def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches
     return sums
 
 
-def _report_unseen_labels(training_labels: LabelMap, all_labels: LabelMap, excluded_rows: int, total_rows: int) -> None:
-    example = all_labels.classes[len(training_labels.classes)]
+def _report_unseen_labels(training_labels: LabelMap, example: Label, excluded_rows: int, total_rows: int) -> None:
     known = training_labels.label_preview
     problem = f"{excluded_rows:,} of {total_rows:,} rows have a label, such as {example!r}, that is not one of {known}."
     if excluded_rows == total_rows:

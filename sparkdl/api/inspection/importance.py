@@ -18,12 +18,12 @@ from sparkdl._text import format_table
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import map_features_to_input_slices
-from sparkdl.api.inspection.evaluate import Batches, sum_over_data_shards
+from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
 from sparkdl.config import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import get_metric_direction
-from sparkdl.train.metrics import LogLoss, MeanSquaredError, find_metric_for_loss
+from sparkdl.train.metrics import find_metric_for_loss
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -93,12 +93,24 @@ def permutation_importance(
 
     Values are shuffled within batches of up to 1,024 rows, which are in hash order and therefore unrelated.
     """
+    examples = scorer._task.make_examples(data, scorer.data.evaluation_spec)
+    return _measure_importance(scorer, examples, metric, repeats, rows, seed, workers)
+
+
+def _measure_importance(
+    scorer: Scorer,
+    examples: Any,
+    metric: Metric | str | Mapping[str, Any] | None,
+    repeats: int,
+    rows: int,
+    seed: int,
+    workers: int,
+) -> Importance:
     if repeats < 1 or rows < 1:
         raise ConfigError(f"importance requires repeats >= 1 and rows >= 1; got repeats={repeats}, rows={rows}.")
     columns = map_features_to_input_slices(scorer.data, "importance")
     model = scorer.model
-    if (metric := metric or find_metric_for_loss(model.loss)) is None:
-        metric = MeanSquaredError() if model.loss.target == "values" and not model.loss.from_logits else LogLoss()
+    metric = metric or find_metric_for_loss(model.loss) or scorer._task.primary_metric
     metrics = MetricSet(model.loss, (convert_argument_to_config(Metric, metric, "metric"),), model.out_shape)
     (metric,) = metrics.metrics
     sign = get_metric_direction(metric.name)
@@ -106,7 +118,7 @@ def permutation_importance(
     reducer = functools.partial(
         _sum_metrics_with_shuffled_features, metrics, tuple(columns.values()), repeats, rows, seed
     )
-    sums = sum_over_data_shards(scorer, data, reducer, size, workers)[0].reshape(-1, metrics.accumulator_size)
+    sums = _sum_over_examples(scorer, examples, reducer, size, workers)[0].reshape(-1, metrics.accumulator_size)
     if not sums[0].any():
         raise DataError("importance requires rows with a positive weight; all rows have weight 0.")
     score, *shuffled_scores = (metrics.results(acc)[metric.name] for acc in sums)

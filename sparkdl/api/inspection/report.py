@@ -15,7 +15,7 @@ import pyarrow as pa
 from sparkdl.api._filesystem import resolve_output_filesystem
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.error_analysis import analyze_errors, sample_rows
-from sparkdl.api.inspection.importance import permutation_importance
+from sparkdl.api.inspection.importance import _measure_importance
 from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
@@ -82,7 +82,7 @@ def _compute_feature_importance(scorer: Scorer, table: pa.Table) -> dict[str, An
     if rows < 1 or table.num_rows < 2 or lone_text:
         return None
     try:
-        importance = permutation_importance(scorer, table, None, repeats, rows, 0, 1)
+        importance = _measure_importance(scorer, table, None, repeats, rows, 0, 1)
     except (ConfigError, ValueError) as e:
         log.info("skipping feature importance: %s", e)
         return None

@@ -5,22 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from typing import cast
 
 from sparkdl.api.sources import Detect, _open_source, create_backend, expand_vector_features_in_spec
 from sparkdl.api.training._request import FitRequest
 from sparkdl.api.training._workers import Cluster, describe_cluster
 from sparkdl.api.training.defaults._large_batch import choose_defaults_version
 from sparkdl.api.training.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
-from sparkdl.api.training.settings import FitSettings, resolve_loss
-from sparkdl.api.training.targets import resolve_multilabel_target
+from sparkdl.api.training.settings import FitSettings
+from sparkdl.api.training.targets import _make_training_examples, resolve_multilabel_target
 from sparkdl.api.training.text import adapt_spec_to_text_columns
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.fields import OverridableDefaultFloat
+from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
 from sparkdl.strategies import LBFGS
+from sparkdl.tasks._registry import find_named_task
 from sparkdl.train import FitSpec
 
 
@@ -78,7 +81,7 @@ def read_data(request: FitRequest, teacher: DataInfo | None = None) -> Iterator[
 def _adapt_to_columns(request: FitRequest) -> tuple[DataSpec, FitSettings]:
     """Choose the target type and the loss for the label column, and apply the network's preprocessing defaults."""
     settings = request.settings
-    spec, loss = resolve_multilabel_target(request.data, request.spec, resolve_loss(request.spec, settings.loss))
+    spec, loss = resolve_multilabel_target(request.data, request.spec, cast("Loss | None", settings.loss))
     settings = replace(settings, loss=loss)
     if settings.hyperparameter_preset is not None:
         spec = expand_vector_features_in_spec(request.data, spec)
@@ -99,8 +102,7 @@ def _read(request: FitRequest, teacher: DataInfo | None, cleanup: ExitStack) -> 
         is_new = start.known is None and teacher is None
         spec = replace(spec, defaults_version=choose_defaults_version(spec.defaults_version, request.strategy, is_new))
     source = _open_source(
-        request.data,
-        request.valid,
+        *_make_training_examples(request.data, request.valid, spec),
         spec,
         info=teacher or start.known,
         labels=teacher.labels if teacher else start.merge_class_labels(request.classes),
@@ -120,6 +122,7 @@ def _flatten_request(request: FitRequest, spec: DataSpec, settings: FitSettings)
     return {
         **flatten_settings(data=spec, strategy=request.strategy, **settings.components_by_config_section),
         "data.classes": request.classes,
+        **({"data.task": task.name} if (task := find_named_task(spec)) else {}),
         "model.freeze": request.freeze or None,
         "training.scale_lr": settings.scale_lr,
     }

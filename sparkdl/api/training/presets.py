@@ -16,7 +16,9 @@ from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.info import TargetScale
 from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.nn.zoo import tabular
-from sparkdl.train import Metric, default_metrics
+from sparkdl.tasks import Task
+from sparkdl.tasks._registry import find_implied_task
+from sparkdl.train import Metric
 
 __all__ = [
     "RECIPES",
@@ -74,25 +76,27 @@ class TabularModelPreset:
         """Add the default loss, optimizer, schedule, batch size, epochs and early stopping where the user set none."""
         return tabular_defaults.fill_components(info, components)
 
-    def choose_monitored_metric(self, loss: Loss | None, *, version: int = 2) -> str:
+    def choose_monitored_metric(self, loss: Loss | None, *, version: int = 2, task: Task | None = None) -> str:
         """Return the name of the validation metric that selects the best epoch or trial.
 
         The tabular network is an ensemble, so a metric of its averaged prediction is preferred, such as "val_log_loss".
         The fallback is "val_loss", which rises as soon as single members overfit. The fallback applies if the loss has
-        class weights or no matching metric.
+        class weights or no matching metric. `task` defaults to the one that the loss implies.
         """
-        return tabular_defaults.choose_monitored_metric(loss, version)
+        loss = loss or SoftmaxCrossEntropy()
+        return tabular_defaults.choose_monitored_metric(task or find_implied_task(loss), loss, version)
 
     def choose_metrics(
-        self, requested: Sequence[Metric], user_loss: Loss | None, *, version: int = 2
+        self, requested: Sequence[Metric], user_loss: Loss | None, *, version: int = 2, task: Task | None = None
     ) -> Sequence[Metric]:
         """Return the requested or default metrics, plus the one that early stopping monitors.
 
         `requested` holds the metrics that the user asked for, and `version` is the version of the defaults.
         """
         loss = user_loss or SoftmaxCrossEntropy()
-        monitored = tabular_defaults.find_metric_matching_loss(unwrap_loss(loss), version)
-        metrics = tuple(requested) or default_metrics(loss)
+        task = task or find_implied_task(loss)
+        monitored = tabular_defaults.find_metric_matching_loss(task, unwrap_loss(loss), version)
+        metrics = tuple(requested) or task.choose_metrics(loss)
         return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
 
 

@@ -162,7 +162,7 @@ class StartingPoint:
     def _get_target_scaling(self) -> dict[str, Any]:
         """Return the `DataSpec` fields that reproduce the stored model's target scaling."""
         assert self.known is not None
-        if self.known.labels is not None:
+        if self.known.classes:
             return {}
         scale = self.known.target_scale or find_legacy_target_scale(self.saved_network_config or {})
         if scale is None:
@@ -171,7 +171,7 @@ class StartingPoint:
 
     def merge_class_labels(self, classes: Sequence[Any] | None) -> LabelMap | None:
         """Return the saved model's class labels followed by new ones in `classes`, or None if both are empty."""
-        old = () if self.known is None or self.known.labels is None else self.known.labels.classes
+        old = () if self.known is None else self.known.classes
         new = [label for label in classes or () if label not in old]
         return LabelMap((*old, *new), grows=classes is None) if old or new else None
 
@@ -401,9 +401,8 @@ def _describe_data_changes(old: DataInfo | None, new: DataInfo) -> list[str]:
 
 def _measure_vocabulary_growth(old: DataInfo | None, new: DataInfo) -> VocabularyGrowth:
     """Find the class and vocabulary sizes that have increased since the weights were trained."""
-    classes, values = (0, 0), frozenset[tuple[int, int]]()
-    if old is not None and old.labels is not None and new.labels is not None:
-        classes = len(old.labels.classes), len(new.labels.classes)
+    classes = (len(old.classes), len(new.classes)) if old is not None and old.classes else (0, 0)
+    values = frozenset[tuple[int, int]]()
     if old is not None and isinstance(old.shape, Inputs) and isinstance(new.shape, Inputs):
         pairs = zip(old.shape.parts, new.shape.parts, strict=True)
         values = frozenset((a.size, b.size) for a, b in pairs if b.size > a.size)

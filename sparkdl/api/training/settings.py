@@ -26,20 +26,17 @@ from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import (
-    MSE,
     Graph,
     Layer,
     Loss,
     Model,
     Sequential,
     TableEmbedding,
-    adapt_to_target_scale,
-    has_affine_output,
 )
-from sparkdl.nn.losses.standardized import count_required_outputs, supports_standardized_targets
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
-from sparkdl.train import Callback, FitSpec, Metric, MetricSet, Training, default_metrics
+from sparkdl.tasks._registry import attach_task, choose_loss, choose_task, get_task
+from sparkdl.train import Callback, FitSpec, Metric, MetricSet, Training
 
 __all__ = [
     "UNNAMED",
@@ -143,7 +140,7 @@ class FitSettings:
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
     def adapt_data_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
-        """Return a copy of a `DataSpec` with the loss's target type, the training dtype and the network's defaults.
+        """Return a copy of a `DataSpec` with the task's settings, the training dtype and the network's defaults.
 
         Args:
             spec: The user's specification.
@@ -152,14 +149,14 @@ class FitSettings:
         Raises:
             ConfigError: If no label column is named.
         """
-        loss = self.resolved_components.loss
-        target, unlabelled = loss.target if loss else "classes", getattr(loss, "ignore_index", None)
-        spec = replace(spec, target=target, dtype=self.training.dtype, unlabelled=unlabelled)
-        spec = (
-            spec
-            if self.hyperparameter_preset is None
-            else self.hyperparameter_preset.apply_preprocessing_defaults(spec, has_validation_set)
+        loss = self.resolved_components.loss or choose_task(spec, None).default_loss
+        task = choose_task(spec, loss)
+        spec = replace(
+            spec, target=loss.target, dtype=self.training.dtype, unlabelled=getattr(loss, "ignore_index", None)
         )
+        spec = task.adapt_spec(attach_task(spec, task), has_validation_set)
+        if self.hyperparameter_preset is not None:
+            spec = self.hyperparameter_preset.apply_preprocessing_defaults(spec, has_validation_set)
         if spec.label is None:
             raise ConfigError("Training needs targets: name their column in DataSpec.label (data.label).")
         return spec
@@ -185,7 +182,7 @@ class FitSettings:
             )
             chosen = self._apply_defaults(chosen)
             metrics = self.hyperparameter_preset.choose_metrics(
-                metrics, chosen.loss, version=info.spec.defaults_version
+                metrics, chosen.loss, version=info.spec.defaults_version, task=get_task(info, chosen.loss)
             )
         elif list_finetuned_encoders(info):
             chosen = self._apply_defaults(
@@ -276,8 +273,8 @@ def resolve_callbacks(value: object) -> tuple[Callback, ...]:
 
 
 def resolve_loss(spec: DataSpec, loss: Any) -> Loss | None:
-    """Resolve the loss argument. If it is None, return MSE for regression and None for classification."""
-    return resolve_component("loss", loss) or (MSE() if spec.target == "values" else None)
+    """Resolve the loss argument. If it is None, return the task's default, or None for classification."""
+    return choose_loss(spec, resolve_component("loss", loss))
 
 
 def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo) -> tuple[Model, MetricSet, DataInfo]:
@@ -286,23 +283,16 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
     Raises:
         ConfigError: If the network, loss or metrics do not fit the data.
     """
-    outputs = len(info.labels.classes) if info.labels is not None else count_required_outputs(loss, info.target_shape)
+    task = get_task(info, loss)
     try:
-        loss = loss if info.labels is None else loss.with_resolved_class_weights(info.labels.classes, info.class_counts)
-        built = _build_network(net, info, outputs)
+        built = _build_network(net, info, task.count_outputs(loss, info))
         check_network_supports_columns(built, info)
-        if info.target_scale is not None and supports_standardized_targets(loss) and has_affine_output(built):
-            loss = adapt_to_target_scale(loss, *info.target_scale)
-        else:
-            info = replace(info, target_scale=None)
+        loss, info = task.adapt_loss(loss, built, info)
         model = Model(built, loss, info.shape)
-        classes = None if info.labels is None else outputs
-        loss.check_shapes(model.out_shape, classes, None if info.labels is not None else info.target_shape)
-        return model, MetricSet(loss, tuple(metrics) or default_metrics(loss), model.out_shape), info
+        task._check_output_shape(loss, model.out_shape, info)
+        return model, MetricSet(loss, tuple(metrics) or task.choose_metrics(loss), model.out_shape), info
     except ValueError as e:
-        labels = (
-            "" if info.labels is None else f" The {len(info.labels.classes)} classes are {info.labels.label_preview}."
-        )
+        labels = f" The {len(info.classes)} classes are {info.labels.label_preview}." if info.labels else ""
         raise ConfigError(f"The model does not fit the data, whose samples have shape {info.shape}: {e}{labels}") from e
 
 

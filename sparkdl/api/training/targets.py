@@ -1,4 +1,4 @@
-"""Choose the loss and collect the class names ("tags") for multi-label and multi-target training."""
+"""Reading the label column ahead of a fit, to find tags and choose the loss."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.files import find_format, open_file_dataset
 from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
-from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import BinaryCrossEntropy, Loss
+from sparkdl.errors import DataError
+from sparkdl.nn import Loss
+from sparkdl.tasks._registry import check_loss_suits_labels, choose_loss, choose_task
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -26,14 +27,14 @@ MAX_TAGS = 2000  # that are collected automatically; each takes one byte per row
 
 
 def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataSpec, Loss | None]:
-    """Detect a multi-label target, collect its class names ("tags"), and choose the default loss for it.
+    """Detect a multi-label target, collect its class names ("tags"), and choose the task's default loss.
 
     Raises:
         ConfigError: If the loss does not support several labels per row.
         DataError: If a tag column has no tags or too many.
     """
-    multilabel = loss is None or (loss.target == "values" and loss.from_logits)
-    if multilabel and isinstance(spec.label, str) and not spec.tags:
+    loss = choose_loss(spec, loss)
+    if choose_task(spec, loss)._collects_tags(loss) and isinstance(spec.label, str) and not spec.tags:
         if is_spark_frame(data):
             values = _collect_multilabel_classes_on_spark(data, spec.label)
         else:
@@ -42,14 +43,15 @@ def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> t
             )
         if values is not None:
             spec = replace(spec, tags=_build_multilabel_vocabulary(spec.label, values))
-    if not spec.tags and len(spec.label_columns) < 2:
-        return spec, loss
-    if loss is not None and not multilabel and (spec.tags or loss.target == "classes"):
-        raise ConfigError(
-            f'{type(loss).__name__} cannot predict several labels per row. Use the loss "binary_cross_entropy" for '
-            'tags and 0/1 columns, or "mse" for several numeric columns.'
-        )
-    return spec, loss or BinaryCrossEntropy()
+    loss = choose_loss(spec, loss)
+    check_loss_suits_labels(spec, loss)
+    return spec, loss
+
+
+def _make_training_examples(data: Any, valid: Any, spec: DataSpec) -> tuple[Any, Any]:
+    """Let the task turn the training rows and any validation rows into examples."""
+    task = choose_task(spec, None)
+    return task.make_examples(data, spec), None if valid is None else task.make_examples(valid, spec)
 
 
 def _build_multilabel_vocabulary(name: str, values: set[str]) -> tuple[str, ...]:

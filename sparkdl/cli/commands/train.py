@@ -17,6 +17,7 @@ from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config, load
+from sparkdl.tasks._registry import choose_task
 from sparkdl.train import INTERRUPTED
 
 CONFIG_KEYS = {"data": "data.train", "test": "data.test", "label": "data.label", "output": "output.model"}
@@ -71,7 +72,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     check_output_paths(draft.output)
     inferred = infer_config(args, spark, draft.data)
     config = load(None, args.set, args.allow_code, defaults=inferred.to_dict())
-    task = "classification" if config.loss.target == "classes" or config.loss.from_logits else "regression"
     spec = config.data.spec
-    print(f"task: {task} of {spec.label!r} from {len(spec.features)} feature column(s)", flush=True)
+    task = choose_task(spec, config.get_user_specified_section("loss"))
+    print(f"task: {task._family} of {spec.label!r} from {len(spec.features)} feature column(s)", flush=True)
     return config

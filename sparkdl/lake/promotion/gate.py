@@ -14,9 +14,7 @@ from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums, compute_metric_sums_for_models
-from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
-from sparkdl.train.metrics import LogLoss, MeanSquaredError
 
 __all__ = ["MetricComparison", "PromotionVerdict", "apply_promotion_rules", "evaluate_candidate"]
 
@@ -98,7 +96,7 @@ def evaluate_candidate(
         ConfigError: If the metric does not suit the models.
     """
     models = [challenger] if champion is None else [challenger, champion]
-    metric = config.metric or _choose_default_metric(challenger)
+    metric = config.metric or challenger._scorer._task.primary_metric
     (scores, *rest), compute_metric = compute_metric_sums_for_models(
         models, metric, [holdout] if older is None else [holdout, older], config.slices
     )
@@ -182,11 +180,6 @@ def _fails_subgroup_threshold(subgroup_score: MetricComparison, threshold: float
 def _format_metric_improvement(gain: float) -> str:
     """Format a gain as "0.01 better" or "0.01 worse"."""
     return f"{abs(gain):.2g} {'better' if gain > 0 else 'worse'}" if gain else "no difference"
-
-
-def _choose_default_metric(model: TrainedModel) -> Metric:
-    values = model.model.loss.target == "values" and not model.model.loss.from_logits
-    return MeanSquaredError() if values else LogLoss()
 
 
 def _compute_metric_per_model(sums: Array, compute_metric: MetricFunction) -> MetricComparison | None:

@@ -25,7 +25,7 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.data import DataSpec, LabelMap
+from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import ValidatedLabeledRows
@@ -34,6 +34,7 @@ from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spark.session import get_default_parallelism
 from sparkdl.errors import ConfigError
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
+from sparkdl.tasks import Task
 from sparkdl.train import Metric, MetricSet
 
 __all__ = ["BUCKETS", "GroupedMetricSums", "check_models_comparable", "compute_metric_sums_for_models"]
@@ -41,9 +42,6 @@ __all__ = ["BUCKETS", "GroupedMetricSums", "check_models_comparable", "compute_m
 BUCKETS = 100  # hash buckets that the bootstrap resamples
 MAX_SLICE_VALUES = 1000  # distinct values allowed in a slice column
 TABLE = "__table"  # column with the index of the dataset that a row came from
-UNKNOWN_CLASS_LOGIT = -1e9  # logit of a class that a model does not know
-
-
 RESULT_SCHEMA = "dataset long, sums binary, slices string, unknown long"
 
 
@@ -92,6 +90,7 @@ def compute_metric_sums_for_models(
         DataError: If the rows do not match the models' columns.
     """
     evaluator = _MultiModelEvaluator.from_models(models, metric, slices)
+    tables = [evaluator.task.make_examples(table, evaluator.specs[0]) for table in tables]
     if isinstance(tables[0], DataFrame):
         totals = _evaluate_on_spark(evaluator, tables)
     else:
@@ -122,7 +121,8 @@ class _MultiModelEvaluator:
     models: tuple[Scorer, ...]
     metric_sets: tuple[MetricSet, ...]
     specs: tuple[DataSpec, ...]
-    labels: LabelMap | None
+    task: Task
+    targets: DataInfo
     slices: tuple[str, ...]
 
     @classmethod
@@ -133,18 +133,13 @@ class _MultiModelEvaluator:
                 f"models that predict {primary.label!r} and {others.pop()!r} cannot be compared. Use the same "
                 "data.label for both, or a new registry.name."
             )
-        if any(m.data.spec.tags != primary.tags for m in models):
-            raise ConfigError(
-                "multi-label models with different tags cannot be compared. Set data.tags to the production model's "
-                "labels, or use a new registry.name."
-            )
+        task = models[0]._scorer._task
+        targets = task._merge_targets([m.data for m in models])
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
         specs = tuple(replace(m.data.evaluation_spec, **shared_columns) for m in models)
-        classes = tuple(dict.fromkeys(label for m in models for label in m.classes))
         metric_sets = []
         for m in models:
-            shape = m.model.out_shape
-            shape = (*shape[:-1], len(classes)) if classes and shape[-1] > 1 else shape
+            shape = m._scorer._task._align_outputs(np.empty((0, *m.model.out_shape)), m.data, targets).shape[1:]
             try:
                 metric_sets.append(MetricSet(m.model.loss, (metric,), shape))
             except ValueError as e:
@@ -155,7 +150,7 @@ class _MultiModelEvaluator:
                 "Use a different registry.name for the new model."
             )
         scorers = tuple(Scorer(m.model, m.params, m.data) for m in models)
-        return cls(scorers, tuple(metric_sets), specs, LabelMap(classes) if classes else None, tuple(slices))
+        return cls(scorers, tuple(metric_sets), specs, task, targets, tuple(slices))
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -184,10 +179,12 @@ class _MultiModelEvaluator:
         keep = usable[first.usable]
         y, w, bucket = first.rows.y[keep], first.rows.w, assign_shards(first.h[keep], BUCKETS)
         w = np.ones(len(y)) if w is None else w[keep]
-        y = y.astype(self.specs[0].dtype) if self.labels is None else self.labels.encode(y, unknown=-1)
+        y, has_label = self.task._encode_targets(y, self.targets)
         x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
-        z = [self._compute_model_outputs(scorer, rows) for scorer, rows in zip(self.models, x, strict=True)]
-        has_label = np.ones(len(y), bool) if self.labels is None else y >= 0
+        z = [
+            scorer._task._align_outputs(scorer.forward(rows), scorer.data, self.targets)
+            for scorer, rows in zip(self.models, x, strict=True)
+        ]
         z, y, w, bucket = [part[has_label] for part in z], y[has_label], w[has_label], bucket[has_label]
         slices: dict[tuple[str, str], Array] = {}
         for name in self.slices:
@@ -229,19 +226,6 @@ class _MultiModelEvaluator:
                     acc[model, i], outputs[model][rows], y[rows], weights, known=(0.0, float(weights.sum()))
                 )
         return acc
-
-    def _compute_model_outputs(self, scorer: Scorer, x: Array) -> Array:
-        """Run one model's forward pass and return outputs (N, ..., K).
-
-        K counts the classes of all compared models. Classes that this model does not know get probability 0.
-        """
-        z = scorer.forward(x)
-        own = scorer.data.labels
-        if self.labels is None or own is None or own.classes == self.labels.classes or z.shape[-1] == 1:
-            return z
-        wide = np.full((*z.shape[:-1], len(self.labels.classes)), UNKNOWN_CLASS_LOGIT, z.dtype)
-        wide[..., [self.labels.classes.index(label) for label in own.classes]] = z
-        return wide
 
 
 def _evaluate_on_spark(evaluator: _MultiModelEvaluator, tables: Sequence[DataFrame]) -> list[GroupedMetricSums]:

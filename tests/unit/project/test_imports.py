@@ -20,7 +20,7 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 # The sparkdl packages that each package may import, besides itself and SHARED.
 CORE = {"ops", "nn", "optim", "comm", "data", "storage", "train", "pretrained"}
-RUNTIME = {*CORE, "simulate", "backends", "distributed", "strategies", "samplers", "config"}
+RUNTIME = {*CORE, "simulate", "backends", "distributed", "strategies", "samplers", "config", "tasks"}
 MAY_IMPORT: dict[str, set[str]] = {
     "_compat": set(),
     "_text": set(),
@@ -46,6 +46,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "simulate": {"comm"},
     "samplers": set(),
     "train": {"nn", "ops", "optim", "data", "storage"},
+    "tasks": {"nn", "data", "train"},
     "backends": {"comm", "data", "storage"},
     "distributed": {*CORE, "backends"},
     "strategies": {*CORE, "simulate", "backends", "distributed"},
@@ -83,7 +84,20 @@ SHARED = {
 LIBRARIES = {
     "numpy": set(MAY_IMPORT) - {"errors", "fields", "resources"},
     "typing_extensions": set(MAY_IMPORT),
-    "pyarrow": {"tuning", "versions", "storage", "data", "backends", "api", "cli", "ml", "lake", "tracking", "planner"},
+    "pyarrow": {
+        "tasks",
+        "tuning",
+        "versions",
+        "storage",
+        "data",
+        "backends",
+        "api",
+        "cli",
+        "ml",
+        "lake",
+        "tracking",
+        "planner",
+    },
     "safetensors": {"pretrained", "storage"},
     "threadpoolctl": {"compiled", "doctor"},
     "tqdm": {"train"},

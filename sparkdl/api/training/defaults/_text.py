@@ -11,6 +11,7 @@ from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.fields import OverridableDefaultInt
 from sparkdl.optim import Adam, Cosine
 from sparkdl.optim.rule import Rule
+from sparkdl.tasks._registry import get_task
 
 BAGS = "*_bag/E"  # the tables of all embedding bags
 BAG_LR = 0.01
@@ -62,4 +63,4 @@ def fill_components(components: FitComponents, info: DataInfo, lr: float) -> Fit
 
 def _compute_lr_factor_from_class_count(info: DataInfo) -> float:
     """Return a learning rate multiplier that grows with the class count, up to 1. Regression counts as 2 classes."""
-    return math.sqrt(min(1.0, (2 if info.labels is None else len(info.labels.classes)) / MANY_CLASSES))
+    return math.sqrt(min(1.0, (get_task(info)._count_classes(info) or 2) / MANY_CLASSES))

@@ -9,10 +9,12 @@ from typing import Any, NamedTuple
 from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.data import DataInfo, DataSpec, Number
 from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
-from sparkdl.nn import MSE, Loss, MemberMean, SoftmaxCrossEntropy
+from sparkdl.nn import Loss, MemberMean, SoftmaxCrossEntropy
 from sparkdl.optim import AdamW, Cosine, WarmUp
+from sparkdl.tasks import Task
+from sparkdl.tasks._registry import MULTILABEL, REGRESSION, get_task
 from sparkdl.train import EarlyStopping, Metric, Training
-from sparkdl.train.metrics import LogLoss, MeanSquaredError, find_metric_for_loss
+from sparkdl.train.metrics import LogLoss, find_metric_for_loss
 
 __all__ = ["MANY_COLUMNS", "Hyperparameters", "select_hyperparameters"]
 
@@ -51,8 +53,9 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
 
     The high learning rate and Adam's low beta2 follow arXiv:2407.04491.
     """
-    rows, wide = info.train_rows + info.valid_rows, len(info.spec.features) > MANY_COLUMNS
-    classes = 0 if info.labels is None else len(info.labels.classes)
+    rows = info.train_rows + info.valid_rows
+    wide = len(info.spec.features) > MANY_COLUMNS
+    classes = get_task(info)._count_classes(info)
     if info.spec.defaults_version == 1:
         return _select_legacy_hyperparameters(rows, wide, classes)
     scale = min(1.0, MANY_ROWS / rows)  # beyond MANY_ROWS, the number of updates grows with the rows
@@ -114,7 +117,9 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
         preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
     )
     patience = max(8, round(preset.patience_share * training.epochs))
-    stopping = EarlyStopping(choose_monitored_metric(loss, info.spec.defaults_version), patience=patience)
+    stopping = EarlyStopping(
+        choose_monitored_metric(get_task(info, loss), loss, info.spec.defaults_version), patience=patience
+    )
     keep_callbacks = not info.valid_rows or any(isinstance(c, EarlyStopping) for c in components.callbacks)
     return FitComponents(
         MemberMean(loss),
@@ -125,19 +130,19 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     )
 
 
-def choose_monitored_metric(loss: Loss | None, defaults_version: int) -> str:
-    metric = find_metric_matching_loss(loss or SoftmaxCrossEntropy(), defaults_version)
+def choose_monitored_metric(task: Task, loss: Loss, defaults_version: int) -> str:
+    metric = find_metric_matching_loss(task, loss, defaults_version)
     return "val_loss" if metric is None or getattr(loss, "class_weights", None) is not None else f"val_{metric.name}"
 
 
-def find_metric_matching_loss(loss: Loss, defaults_version: int) -> Metric | None:
+def find_metric_matching_loss(task: Task, loss: Loss, defaults_version: int) -> Metric | None:
     """Return the metric that computes the training loss from final predictions, or None if there is none.
 
-    Version 1 of the preset's defaults returns log loss or MSE instead of None.
+    Version 1 of the preset's defaults returns log loss or MSE instead of None, and MSE for binary cross-entropy.
     """
-    metric = find_metric_for_loss(loss)
-    if type(loss) in (SoftmaxCrossEntropy, MSE) or (defaults_version == 1 and metric in (None, LogLoss())):
-        return LogLoss() if loss.target == "classes" else MeanSquaredError()
+    metric = task.primary_metric if type(loss) is type(task.default_loss) else find_metric_for_loss(loss)
+    if defaults_version == 1 and metric in (None, LogLoss()):
+        return (REGRESSION if task is MULTILABEL else task).primary_metric
     return metric
 
 

@@ -1,0 +1,63 @@
+"""Summaries of a model's errors on a sample of rows, for the report."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array, Label
+
+MAX_CLASSES = 40  # a larger confusion matrix is unreadable
+MAX_CLASS_NAME = 60  # characters
+CONFIDENCE_BINS = 10
+MAX_MISTAKES = 24
+MAX_POINTS = 400  # in the predicted-versus-actual plot
+
+
+class ErrorAnalysis(NamedTuple):
+    """The data of the report's charts, the indices of the worst rows, and what was predicted for each of them."""
+
+    summary: dict[str, Any]
+    worst: Array
+    mistakes: list[dict[str, Any]]
+
+
+def analyze_residuals(predicted: Array, actual: Array) -> ErrorAnalysis:
+    """Find sample points (actual, predicted), quantiles of the absolute error and the largest errors of N values."""
+    errors = np.abs(predicted - actual)
+    step = max(1, len(actual) // MAX_POINTS)
+    points = np.stack([actual[::step], predicted[::step]], axis=1)[:MAX_POINTS]
+    quantiles = np.quantile(errors, (0.5, 0.9, 0.99))
+    summary = {"points": np.round(points, 5).tolist(), "off": [float(f"{value:.4g}") for value in quantiles]}
+    worst = np.argsort(-errors)[:MAX_MISTAKES]
+    mistakes = [{"actual": float(actual[i]), "predicted": float(predicted[i])} for i in worst]
+    return ErrorAnalysis(summary, worst, mistakes)
+
+
+def analyze_confusion(p: Array, actual: Array, classes: Sequence[Label]) -> ErrorAnalysis:
+    """Analyze probabilities p (N, K) against class indices (N,). Rows with a negative index are left out."""
+    is_known = actual >= 0
+    summary = _summarize_classes(p[is_known], actual[is_known], [str(name)[:MAX_CLASS_NAME] for name in classes])
+    confidence = np.where(is_known & (p.argmax(axis=1) != actual), p.max(axis=1), -1.0)
+    worst = np.argsort(-confidence, kind="stable")[: min(MAX_MISTAKES, int((confidence >= 0).sum()))]
+    mistakes = [
+        {"actual": str(classes[actual[i]]), "predicted": str(classes[p[i].argmax()]), "sure": float(confidence[i])}
+        for i in worst
+    ]
+    return ErrorAnalysis(summary, worst, mistakes)
+
+
+def _summarize_classes(p: Array, actual: Array, names: list[str]) -> dict[str, Any]:
+    """Compute accuracy, the confusion matrix (rows are true classes) and accuracy by confidence bin."""
+    predicted = p.argmax(axis=1)
+    confidence = p.max(axis=1)
+    summary: dict[str, Any] = {"accuracy": float((predicted == actual).mean()) if len(p) else 0.0}
+    if len(names) <= MAX_CLASSES:
+        counts = np.bincount(actual * len(names) + predicted, minlength=len(names) ** 2)
+        summary |= {"classes": names, "confusion": counts.reshape(len(names), -1).tolist()}
+    level = np.clip((confidence * CONFIDENCE_BINS).astype(np.int64), 0, CONFIDENCE_BINS - 1)
+    rows, right, total = (np.bincount(level, w, CONFIDENCE_BINS) for w in (None, predicted == actual, confidence))
+    levels = [(total[i] / rows[i], right[i] / rows[i], int(rows[i])) for i in np.flatnonzero(rows)]
+    return summary | {"calibration": [(round(float(a), 4), round(float(b), 4), n) for a, b, n in levels]}

@@ -1,0 +1,213 @@
+"""The contract between a task and the code that trains, scores, tunes, retrains and reports."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, ClassVar
+
+import numpy as np
+
+from sparkdl._typing import Array, Label, Shape
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.errors import ConfigError
+from sparkdl.nn import Layer, Loss, Reduce, adapt_to_target_scale, has_affine_output
+from sparkdl.nn.losses.standardized import count_required_outputs, supports_standardized_targets
+from sparkdl.tasks._analysis import ErrorAnalysis, analyze_residuals
+from sparkdl.tasks._decoders import Decoder
+from sparkdl.train import Metric, default_metrics
+
+
+class Task(ABC):
+    """Base class for tasks, which decide what a label means.
+
+    A subclass sets `name`, `default_loss` and `primary_metric`, implements `create_decoder` and `predict_baseline`,
+    and is passed to `register_task`. The other methods have defaults for real-valued targets. A task has no state:
+    whatever it learns from the data belongs in the `DataSpec` or the loss, which are saved with the model.
+
+    Attributes:
+        name: The value of `DataSpec.task` that selects the task. Saved models store it.
+        default_loss: The loss of a fit that names none. Its `target` says whether labels are classes or values.
+        primary_metric: The metric for the promotion gate and feature importance. With the default loss, the "tabular"
+            network also stops early on it.
+        is_classification: Whether the task belongs to `NeuralNetworkClassifier` instead of `NeuralNetworkRegressor`.
+    """
+
+    name: ClassVar[str]
+    default_loss: ClassVar[Loss]
+    primary_metric: ClassVar[Metric]
+    is_classification: ClassVar[bool] = False
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}()"
+
+    def accepts_loss(self, loss: Loss) -> bool:
+        """Check whether a loss can train this task.
+
+        Args:
+            loss: The user's loss.
+
+        Returns:
+            By default, whether the loss takes the same kind of target as `default_loss`.
+        """
+        return loss.target == self.default_loss.target
+
+    def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
+        """Check the label columns and choose the validation split, before any row is read.
+
+        Args:
+            spec: The user's specification.
+            has_validation_set: Whether the user passed separate validation data.
+
+        Returns:
+            The specification to read with. By default it is unchanged, so rows are held out at random by `key`.
+
+        Raises:
+            ConfigError: If the specification does not suit the task.
+        """
+        return spec
+
+    def make_examples(self, data: Any, spec: DataSpec) -> Any:
+        """Turn labelled rows into examples, for training, validation, evaluation and the promotion gate.
+
+        Args:
+            data: A Spark or pandas DataFrame, a pyarrow Table or a path.
+            spec: The columns that the examples must have.
+
+        Returns:
+            The examples, on Spark if and only if `data` is. By default each row is one example.
+        """
+        return data
+
+    def count_outputs(self, loss: Loss, data: DataInfo) -> int:
+        """Count the outputs that a network builder is asked for.
+
+        Args:
+            loss: The training loss.
+            data: Description of the training data.
+
+        Returns:
+            By default, the number of target values in one row.
+        """
+        return count_required_outputs(loss, data.target_shape)
+
+    def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
+        """Fit the encoding of the targets, which the loss applies and inverts.
+
+        Args:
+            loss: The user's loss or the default.
+            net: The network to train.
+            data: Description of the training data, with the statistics of the targets.
+
+        Returns:
+            The loss to train with, and the description to save. By default, targets are standardized where the loss
+                and the output layer allow it.
+
+        Raises:
+            ValueError: If an option of the loss does not suit the data.
+        """
+        if data.target_scale is not None and supports_standardized_targets(loss) and has_affine_output(net):
+            return adapt_to_target_scale(loss, *data.target_scale), data
+        return loss, replace(data, target_scale=None)
+
+    def choose_metrics(self, loss: Loss) -> tuple[Metric, ...]:
+        """Choose the metrics of a fit that names none.
+
+        Args:
+            loss: The training loss.
+
+        Returns:
+            The metrics to report beside the loss.
+        """
+        return default_metrics(loss)
+
+    def calibrate(self, loss: Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> Loss:
+        """Correct the predictions of a trained network on the validation rows.
+
+        Args:
+            loss: The trained model's loss, which converts network outputs to predictions.
+            valid_rows: Number of validation rows, at least 1.
+            measure: Computes a metric on the validation rows, on the workers. It gives None if they have no weight.
+
+        Returns:
+            The loss to save with the model. By default it is unchanged.
+        """
+        return loss
+
+    @abstractmethod
+    def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
+        """Create the object that turns a model's predictions into output columns.
+
+        Args:
+            loss: The model's loss.
+            data: Description of the training data.
+            shape: Shape of one row's prediction.
+
+        Returns:
+            The decoder of this model.
+        """
+
+    @abstractmethod
+    def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
+        """Compute the trivial prediction that uses no features, which a useful model must beat.
+
+        Args:
+            loss: The model's loss.
+            data: Description of the training data.
+            y: Targets of N rows: class indices (N,) or values (N, ...).
+            w: Sample weights (N,).
+
+        Returns:
+            One flat prediction for all rows, such as the class frequencies.
+        """
+
+    # The remaining hooks differ only among the built-in tasks, and are not part of the extension API.
+
+    @property
+    def _family(self) -> str:
+        return "classification" if self.is_classification else "regression"
+
+    def _collects_tags(self, loss: Loss | None) -> bool:
+        """Return whether a label column of string lists is read as tags, given the user's loss."""
+        return False
+
+    def _count_classes(self, data: DataInfo) -> int:
+        """Count the classes by which the default hyperparameters are chosen, or return 0 for regression."""
+        return len(data.classes)
+
+    def _check_output_shape(self, loss: Loss, out_shape: Shape, data: DataInfo) -> None:
+        """Raise ValueError unless a network with this output shape can predict the targets."""
+        loss.check_shapes(out_shape, None, data.target_shape)
+
+    def _describe_declared_targets(self, classes: Sequence[Label], rows: int, is_synthetic: bool) -> dict[str, Any]:
+        """Return the target fields of `DataInfo` that follow from `data.classes`, or {} if rows must be read."""
+        return {"target_shape": (len(classes),)} if is_synthetic else {}
+
+    def _encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
+        """Convert stored labels to the targets of the loss. Return them and a mask (N,) of those that `data` knows."""
+        return y.astype(data.spec.dtype), np.ones(len(y), bool)
+
+    def _merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
+        """Describe the targets on which models with these training data are compared. The first gives the rest."""
+        if any(data.spec.tags != datasets[0].spec.tags for data in datasets):
+            raise ConfigError(
+                "multi-label models with different tags cannot be compared. Set data.tags to the production model's "
+                "labels, or use a new registry.name."
+            )
+        return datasets[0]
+
+    def _align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
+        """Rearrange a model's outputs (N, ...) for the targets from `_merge_targets`."""
+        return z
+
+    def _build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:
+        """Build layers that reduce the outputs (members, ...) of an ensemble to the outputs of its mean prediction."""
+        return (Reduce("mean", (0,)),)
+
+    def _analyze_errors(self, predicted: Array, y: Array, data: DataInfo) -> ErrorAnalysis | None:
+        """Compare predictions with stored labels for the report. Return None if there is nothing to show."""
+        if math.prod(y.shape[1:]) != 1 or math.prod(predicted.shape[1:]) != 1:
+            return None
+        return analyze_residuals(predicted.reshape(-1).astype(np.float64), y.reshape(-1).astype(np.float64))

@@ -1,0 +1,87 @@
+"""Quantile regression: several quantiles of one target, calibrated on the validation rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.data import DataInfo
+from sparkdl.nn import Loss, MemberMean, unwrap_loss
+from sparkdl.nn.losses.regression import Quantile
+from sparkdl.tasks._base import Task
+from sparkdl.tasks._decoders import Decoder, ValueDecoder
+from sparkdl.train import Metric
+from sparkdl.train.metrics import Pinball
+
+MIN_TAIL_ROWS = 10  # with fewer validation rows expected beyond a quantile, its shift would be mostly noise
+EDGES = 1e-8 * np.sinh(np.linspace(-40, 40, 8001))  # in standard deviations; neighbors differ by 1 %
+
+
+class QuantileRegression(Task):
+    """Predicts the quantiles that the `Quantile` loss lists."""
+
+    name = "quantile"
+    default_loss = Quantile()
+    primary_metric = Pinball()
+
+    def accepts_loss(self, loss: Loss) -> bool:
+        return isinstance(unwrap_loss(loss), Quantile)
+
+    def calibrate(self, loss: Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> Loss:
+        # A network fits its training rows better than new rows, so its outer quantiles tend to be too narrow. As in
+        # conformalized quantile regression (Romano et al. 2019), quantile q is shifted by the q-quantile of its
+        # validation residuals.
+        inner = _unwrap_quantile_loss(loss)
+        if not inner.calibrate:
+            return loss
+        is_reliable = [valid_rows * min(q, 1 - q) >= MIN_TAIL_ROWS for q in inner.levels]
+        shifts = np.where(is_reliable, measure(_ResidualQuantiles(inner)) or 0.0, 0.0)
+        shifted = replace(inner, offsets=(shifts + (inner.offsets or 0.0)).tolist())
+        return MemberMean(shifted) if isinstance(loss, MemberMean) else shifted
+
+    def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
+        return ValueDecoder(shape, targets=_unwrap_quantile_loss(loss).levels)
+
+    def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
+        return compute_weighted_quantiles(y.reshape(-1), w, _unwrap_quantile_loss(loss).levels)
+
+
+def compute_weighted_quantiles(values: Array, w: Array, levels: Sequence[float]) -> Array:
+    """For each level q, find the smallest of N values at which their cumulative weight reaches the share q."""
+    order = np.argsort(values)
+    cumulative = w[order].cumsum()
+    return np.asarray(values[order][np.searchsorted(cumulative, np.multiply(levels, cumulative[-1]))])
+
+
+def _unwrap_quantile_loss(loss: Loss) -> Quantile:
+    inner = unwrap_loss(loss)
+    assert isinstance(inner, Quantile)
+    return inner
+
+
+@dataclass(frozen=True)
+class _ResidualQuantiles(Metric):
+    """Estimates quantiles of the residual `y - prediction` from histograms that are summed over the workers."""
+
+    target = "values"
+
+    loss: Quantile
+
+    @property
+    def name(self) -> str:
+        return "shifts"
+
+    def accumulator_size(self, out_shape: Shape) -> int:
+        return len(self.loss.levels) * len(EDGES)
+
+    def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        bins = np.searchsorted(EDGES[:-1], (y.reshape(-1, 1) - pred) / self.loss.std)
+        np.add.at(acc, (bins + len(EDGES) * np.arange(pred.shape[1])).ravel(), np.repeat(w, pred.shape[1]))
+
+    def result(self, acc: Array) -> list[Any]:
+        pairs = zip(self.loss.levels, acc.reshape(-1, len(EDGES)).cumsum(axis=1), strict=True)
+        return [self.loss.std * float(EDGES[np.searchsorted(counts, q * counts[-1])]) for q, counts in pairs]

@@ -1,0 +1,128 @@
+"""The registered tasks, and the rules that select one for a fit or a trained model."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TypeVar
+
+from sparkdl._text import format_suggestion
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.spec import TARGETS
+from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.nn import Loss
+from sparkdl.tasks._base import Task
+from sparkdl.tasks._classification import Classification
+from sparkdl.tasks._multilabel import MultiLabel
+from sparkdl.tasks._quantile import QuantileRegression
+from sparkdl.tasks._regression import Regression
+
+CLASSIFICATION = Classification()
+MULTILABEL = MultiLabel()
+REGRESSION = Regression()
+# The first of these that accepts a model's loss is its task, so saved models need no name for them.
+IMPLIED_BY_LOSS = (CLASSIFICATION, MULTILABEL, QuantileRegression(), REGRESSION)
+TASKS: dict[str, Task] = {task.name: task for task in IMPLIED_BY_LOSS}
+
+_TaskType = TypeVar("_TaskType", bound=type[Task])
+
+
+def register_task(cls: _TaskType) -> _TaskType:
+    """Make a task available under its name, to `DataSpec.task`, `data.task` and `sparkdl.load`.
+
+    Use it as a class decorator. Executors need no registration. Registering a name again replaces the earlier task,
+    as when a notebook cell runs twice.
+
+    Args:
+        cls: A subclass of `Task` that is constructed without arguments.
+
+    Returns:
+        The class, unchanged.
+
+    Raises:
+        TypeError: If the class is not a complete task.
+        ConfigError: If its name is that of a built-in task.
+    """
+    if not (isinstance(cls, type) and issubclass(cls, Task)):
+        raise InvalidTypeError(f"register_task takes a subclass of Task; got {cls!r}. Pass the class itself.")
+    if missing := [name for name in ("name", "default_loss", "primary_metric") if not hasattr(cls, name)]:
+        raise InvalidTypeError(f"{cls.__name__} is not a complete task. Set its class attributes {', '.join(missing)}.")
+    if TASKS.get(cls.name) in IMPLIED_BY_LOSS:
+        raise ConfigError(f"{cls.name!r} is the name of a built-in task. Give {cls.__name__} another name.")
+    TASKS[cls.name] = cls()
+    return cls
+
+
+def find_named_task(spec: DataSpec) -> Task | None:
+    """Return the task that `spec` names. Return None for "classification" and "regression", which a loss overrules."""
+    if isinstance(spec.task, Task):
+        return spec.task
+    if spec.task in TARGETS:
+        return None
+    if spec.task not in TASKS:
+        hint = format_suggestion(str(spec.task), TASKS, noun="tasks")
+        raise ConfigError(
+            f"data.task must name a registered task; got {spec.task!r}. {hint} For a custom task, first import the "
+            "module that registers it."
+        )
+    return TASKS[spec.task]
+
+
+def find_implied_task(loss: Loss) -> Task:
+    """Return the built-in task that a loss implies."""
+    return next((task for task in IMPLIED_BY_LOSS if task.accepts_loss(loss)), REGRESSION)
+
+
+def choose_task(spec: DataSpec, loss: Loss | None) -> Task:
+    """Choose the task of a new fit. `loss` is None if the user named none.
+
+    Raises:
+        ConfigError: If the task is unknown or does not accept the loss.
+    """
+    if (task := find_named_task(spec)) is not None:
+        if loss is not None and not task.accepts_loss(loss):
+            raise ConfigError(
+                f"The task {task.name!r} cannot be trained with {type(loss).__name__}. Omit the loss to use "
+                f"{type(task.default_loss).__name__}, or omit data.task."
+            )
+        return task
+    if loss is not None:
+        return find_implied_task(loss)
+    if spec.target == "values":
+        return REGRESSION
+    return MULTILABEL if spec.tags or len(spec.label_columns) > 1 else CLASSIFICATION
+
+
+def choose_loss(spec: DataSpec, loss: Loss | None) -> Loss | None:
+    """Return the user's loss, or else the task's. For classification return None, since the network may choose it."""
+    task = choose_task(spec, loss)
+    return loss if loss is not None or task is CLASSIFICATION else task.default_loss
+
+
+def check_loss_suits_labels(spec: DataSpec, loss: Loss | None) -> None:
+    """Raise ConfigError if `spec` has tags or several label columns, and the loss predicts only one class or value."""
+    task = choose_task(spec, loss)
+    has_unsuitable_tags = bool(spec.tags) and not task._collects_tags(loss)
+    if has_unsuitable_tags or (len(spec.label_columns) > 1 and task.default_loss.target == "classes"):
+        raise ConfigError(
+            f'{type(loss).__name__} cannot predict several labels per row. Use the loss "binary_cross_entropy" for '
+            'tags and 0/1 columns, or "mse" for several numeric columns.'
+        )
+
+
+def attach_task(spec: DataSpec, task: Task) -> DataSpec:
+    """Return `spec` with the task object in place of its name, so that the task travels to the executors."""
+    return replace(spec, task=None if task in IMPLIED_BY_LOSS else task)
+
+
+def get_task(data: DataInfo, loss: Loss | None = None) -> Task:
+    """Return the task of a model, or of a fit whose data has been read."""
+    if (task := find_named_task(data.spec)) is not None:
+        return task
+    if data.labels is not None:
+        return CLASSIFICATION
+    if loss is None:
+        return MULTILABEL if data.spec.tags else REGRESSION
+    task = find_implied_task(loss)
+    if task is CLASSIFICATION:  # a model that was assembled by hand, without class labels
+        return MULTILABEL if loss.from_logits else REGRESSION
+    return task

@@ -1,0 +1,30 @@
+"""Regression: each row has one or several real-valued targets."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.data import DataInfo
+from sparkdl.nn import MAE, MSE, Loss, unwrap_loss
+from sparkdl.tasks._base import Task
+from sparkdl.tasks._decoders import Decoder, ValueDecoder, name_targets
+from sparkdl.tasks._quantile import compute_weighted_quantiles
+from sparkdl.train.metrics import MeanSquaredError
+
+
+class Regression(Task):
+    """Predicts a number, a vector or an array."""
+
+    name = "regression"
+    default_loss = MSE()
+    primary_metric = MeanSquaredError()
+
+    def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
+        return ValueDecoder(shape, targets=name_targets(data.spec, shape))
+
+    def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
+        y = y.reshape(len(y), -1)
+        if isinstance(unwrap_loss(loss), MAE):
+            return np.concatenate([compute_weighted_quantiles(column, w, (0.5,)) for column in y.T])
+        return np.asarray(np.average(y, axis=0, weights=w))

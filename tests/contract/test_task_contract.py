@@ -1,0 +1,308 @@
+"""Every registered task, and one from outside the package, through training, storage, scoring and retraining."""
+
+from __future__ import annotations
+
+import ast
+import json
+import pickle
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+import pytest
+
+import sparkdl
+from sparkdl import DataSpec, nn
+from sparkdl.config import from_dict
+from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.lake import retrain
+from sparkdl.lake.registry.store import Registry
+from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
+from sparkdl.tasks import Task, register_task
+from sparkdl.tasks._registry import TASKS, get_task
+from sparkdl.train.callbacks.monitor import get_metric_direction
+from sparkdl.tuning import search
+from tests.support import rating_task
+from tests.support.lakes import TABLES, Tables, run_night
+
+# A label for each task from a signal around 0, and the prediction column that belongs to a model's predictions.
+LABELS = {
+    "classification": lambda s: np.array(["low", "mid", "high"])[np.digitize(s, (-0.5, 0.5))],
+    "multilabel": lambda s: [["big"] * int(abs(v) > 0.7) + ["up"] * int(v > 0) for v in s],
+    "quantile": lambda s: 50 + 10 * s,
+    "regression": lambda s: 50 + 10 * s,
+    "rating": lambda s: np.rint(3 + s).clip(1, 5).astype(np.int64),
+}
+COLUMNS = {
+    "classification": lambda y: [("high", "low", "mid")[i] for i in y.argmax(axis=1)],
+    "multilabel": lambda y: [["big"] * int(p[0] > 0.5) + ["up"] * int(p[1] > 0.5) for p in y],
+    "quantile": lambda y: y.tolist(),
+    "regression": lambda y: y[:, 0].tolist(),
+    "rating": lambda y: [min(max(round(float(v)), 1), 5) for v in y[:, 0]],
+}
+OPTIONS = {"optimizer": {"name": "adam", "lr": 0.03}, "workers": 1}
+
+
+def make_rows(name, count=300, seed=0):
+    x, z, noise = np.random.default_rng(seed).normal(size=(3, count))
+    return pa.table({"x": x, "z": z, "y": LABELS[name](x + 0.3 * z + 0.2 * noise)})
+
+
+def make_spec(name):
+    return DataSpec(["x", "z"], "y", task=name, valid_fraction=0.25)
+
+
+def build_network(shape, outputs):
+    return nn.Sequential((nn.Dense(16), nn.ReLU(), nn.Dense(outputs)))
+
+
+def train(name, epochs=6, **options):
+    return sparkdl.fit(
+        make_rows(name), build_network, make_spec(name), training={"epochs": epochs}, **OPTIONS, **options
+    )
+
+
+@pytest.fixture(scope="module", params=list(TASKS))
+def name(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def model(name):
+    return train(name)
+
+
+def test_a_fit_uses_the_loss_and_metrics_of_its_task(name, model):
+    task = TASKS[name]
+    assert get_task(model.data, model.model.loss) is task
+    assert type(nn.unwrap_loss(model.model.loss)) is type(task.default_loss)
+    assert model.metrics == task.choose_metrics(task.default_loss)
+
+
+def test_the_default_network_monitors_the_primary_metric(name):
+    fitted = sparkdl.fit(make_rows(name), "tabular", make_spec(name), training={"epochs": 1}, workers=1)
+    assert f"val_{TASKS[name].primary_metric.name}" in fitted.history[-1]
+
+
+def test_the_model_beats_the_baseline(name, model):
+    task = TASKS[name]
+    rows = model._scorer.convert_labelled_batch_to_arrays(make_rows(name, seed=1).to_batches()[0]).rows
+    y = task._encode_targets(rows.y, model.data)[0]
+    predicted = model.predict(make_rows(name, seed=1))
+    baseline = task.predict_baseline(model.model.loss, model.data, y, np.ones(len(y)))
+    assert baseline.shape == predicted.shape[1:]
+    truth = np.eye(len(model.classes))[y] if model.classes else y.reshape(len(y), -1)
+    assert np.mean((predicted - truth) ** 2) < 0.7 * np.mean((baseline - truth) ** 2)
+
+
+@pytest.mark.parametrize(
+    ("task", "loss", "y", "expected"),
+    [
+        ("classification", nn.SoftmaxCrossEntropy(), [0, 0, 2, 1], [2 / 8, 5 / 8, 1 / 8]),
+        ("multilabel", nn.BinaryCrossEntropy(), [[1, 0], [1, 0], [0, 0], [1, 1]], [7 / 8, 5 / 8]),
+        ("regression", nn.MSE(), [1.0, 2.0, 3.0, 10.0], [7.0]),
+        ("regression", nn.MAE(), [1.0, 2.0, 3.0, 10.0], [10.0]),
+        ("quantile", nn.Quantile((0.1, 0.3, 0.9)), [1.0, 2.0, 3.0, 10.0], [1.0, 3.0, 10.0]),
+    ],
+)
+def test_baselines_are_weighted_frequencies_means_and_quantiles(task, loss, y, expected):
+    data = train("classification", epochs=1).data
+    assert TASKS[task].predict_baseline(loss, data, np.array(y), np.array([1.0, 1, 1, 5])).tolist() == expected
+
+
+def test_a_saved_model_keeps_its_task(name, model, tmp_path):
+    model.save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    rows = make_rows(name, 20, seed=1).to_batches()[0]
+    assert get_task(loaded.data, loaded.model.loss) is TASKS[name]
+    assert loaded._scorer.score(rows) == model._scorer.score(rows)
+
+
+def test_a_resumed_fit_equals_an_uninterrupted_one(name, model, tmp_path):
+    train(name, epochs=2, checkpoints=tmp_path)
+    resumed = train(name, checkpoints=tmp_path)
+    assert resumed.updates == model.updates * 4 // 6
+    np.testing.assert_array_equal(resumed.params, model.params)
+    assert resumed.model.loss == model.model.loss
+
+
+def test_local_scoring_paths_agree(name, model):
+    rows = make_rows(name, 20, seed=1)
+    y = model.predict(rows)
+    np.testing.assert_allclose(model.predict(rows.to_pylist()[3]), y[3:4], rtol=1e-5)
+    assert model._scorer.score(rows.to_batches()[0]).field("prediction").to_pylist() == COLUMNS[name](y)
+    if name in ("regression", "quantile"):
+        with pytest.raises(DataError, match="predict_labels"):
+            model.predict_labels(rows)
+    else:
+        assert model.predict_labels(rows).tolist() == COLUMNS[name](y)
+
+
+def test_an_invalid_row_gets_a_missing_prediction(name, model):
+    rows = pa.record_batch({"x": [0.5, None], "z": [0.0, 0.0]})
+    scored = model.with_invalid_rows_allowed()._scorer.score(rows).field("prediction")
+    assert scored.is_valid().to_pylist() == [True, False]
+
+
+def test_scoring_needs_no_registry(name, model, monkeypatch):
+    rows = make_rows(name, 20, seed=1).to_batches()[0]
+    expected = model._scorer.score(rows)
+    sent = pickle.dumps((model.model, model.params, model.data))
+    monkeypatch.delitem(TASKS, name)
+    assert sparkdl.TrainedModel(*pickle.loads(sent))._scorer.score(rows) == expected
+
+
+def test_evaluation_and_the_report(name, model):
+    rows = make_rows(name, 100, seed=1)
+    assert {"loss", *(metric.name for metric in model.metrics)} <= model.evaluate(rows, workers=1).keys()
+    evaluation = model.report(rows).fits[0]["evaluation"]
+    assert evaluation["rows"] == 100
+    assert evaluation["importance"]["metric"] == TASKS[name].primary_metric.name
+    assert [column for column, _ in evaluation["importance"]["columns"]] == ["x", "z"]
+
+
+def test_tuning_keeps_the_task(name):
+    space = {"optimizer.lr": [0.03, 1e-6]}
+    result = search(
+        make_rows(name), build_network, make_spec(name), space, sampler="grid", slots=1, training={"epochs": 2}
+    )
+    assert get_task(result.model.data, result.model.model.loss) is TASKS[name]
+
+
+def make_retraining_config(name, folder):
+    sections = TABLES | {
+        "data": {"features": ["x", "z"], "label": "y", "task": name},
+        "model": {"name": "mlp", "hidden": [8]},
+        "evaluation": {"holdout": 1, "holdout_fraction": 0.0, "confidence": 0.05},
+    }
+    return from_dict(sections, folder=str(folder))
+
+
+def test_retraining_compares_versions_by_the_primary_metric(name, tmp_path):
+    config = make_retraining_config(name, tmp_path)
+    registry = Registry.at(config.registry.path, config.registry.name)
+    lake = Tables({day: make_rows(name, 100, seed=day) for day in (1, 2, 3)})
+    assert run_night(config, registry, lake, 2).decision == "promoted"
+    verdict = run_night(config, registry, lake, 3).record["evaluation"]
+    assert verdict["metric"] == TASKS[name].primary_metric.name
+    gain = get_metric_direction(verdict["metric"]) * (verdict["score"]["challenger"] - verdict["score"]["champion"])
+    assert verdict["gain"] == gain > 0
+
+
+def test_spark_scoring_paths_agree(name, model, spark):
+    rows = make_rows(name, 20, seed=1)
+    df = spark.createDataFrame(rows.select(["x", "z"]).to_pylist()).coalesce(1)
+    scored = model.transform(df, output_types="plain").withColumn("sql", model.predict_udf()("x", "z")).collect()
+    expected = COLUMNS[name](model.predict(rows))
+    for column in ("prediction", "sql"):
+        actual = [row[column] for row in scored]
+        if name in ("regression", "quantile"):
+            np.testing.assert_allclose(actual, expected, rtol=1e-5)
+        else:
+            assert actual == expected
+
+
+def test_a_custom_task_on_spark_in_an_estimator_and_in_retraining(spark, tmp_path):
+    rows = make_rows("rating")
+    df = spark.createDataFrame(rows.to_pylist())
+    params = {"featuresCol": ["x", "z"], "labelCol": "y", "data": {"task": "rating"}, "maxIter": 2, "network": "mlp"}
+    fitted = NeuralNetworkRegressor(**params).fit(df)
+    assert nn.unwrap_loss(fitted.trained.model.loss) == nn.Huber()
+    assert dict(fitted.transform(df).dtypes)["prediction"] == "bigint"
+    with pytest.raises(ConfigError, match="NeuralNetworkRegressor"):
+        NeuralNetworkClassifier(**params).fit(df)
+    pq.write_to_dataset(rows.append_column("day", pa.array([1, 2, 3] * 100)), tmp_path / "lake", partition_cols=["day"])
+    assert retrain(make_retraining_config("rating", tmp_path), "3", spark=spark).record["evaluation"]["metric"] == "mae"
+
+
+def test_the_custom_task_is_short_and_uses_only_public_names():
+    source = Path(rating_task.__file__).read_text()
+    assert len(source.splitlines()) < 80
+    for node in ast.walk(ast.parse(source)):
+        assert "._" not in f".{getattr(node, 'module', '')}.{getattr(node, 'attr', '')}"
+
+
+class DoubledRating(rating_task.Rating):
+    name = "doubled_rating"
+
+    def make_examples(self, data, spec):
+        return pa.concat_tables([data, data.set_column(0, "x", pc.add(data["x"], 1e-3))])
+
+
+def test_examples_are_made_once_wherever_labelled_rows_are_read(monkeypatch, tmp_path):
+    monkeypatch.setitem(TASKS, "doubled_rating", DoubledRating())
+    rows = make_rows("rating", 50)
+    spec = DataSpec(["x", "z"], "y", task="doubled_rating")
+    fitted = sparkdl.fit(rows, build_network, spec, valid=rows[:10], training={"epochs": 1}, workers=1)
+    assert (fitted.data.train_rows, fitted.data.valid_rows) == (100, 20)
+    tuned = search(rows, build_network, spec, {"optimizer.lr": [0.1]}, valid=rows[:10], sampler="grid", slots=1).model
+    assert (tuned.data.train_rows, tuned.data.valid_rows) == (100, 20)
+
+    calls = []
+    monkeypatch.setattr(DoubledRating, "make_examples", lambda self, data, spec: calls.append(len(data)) or data[:7])
+    assert fitted.report(rows).fits[0]["evaluation"]["rows"] == 7
+    assert fitted.evaluate(rows, workers=1)["mae"] == pytest.approx(fitted.importance(rows, workers=1).score)
+    assert calls == [50, 50, 50]
+    config = make_retraining_config("doubled_rating", tmp_path)
+    registry = Registry.at(config.registry.path, config.registry.name)
+    assert run_night(config, registry, Tables({1: rows, 2: rows}), 2).record["evaluation"]["score"]["rows"] == 7
+
+
+def test_a_model_of_an_unregistered_task_names_the_remedy(tmp_path, monkeypatch):
+    train("rating", epochs=1).save(tmp_path / "model")
+    monkeypatch.delitem(TASKS, "rating")
+    with pytest.raises(ModelFormatError, match=r"'rating'.*import the module"):
+        sparkdl.load(tmp_path / "model")
+
+
+@pytest.mark.parametrize("task", ["classification", "multilabel", "quantile", "regression"])
+def test_built_in_tasks_store_no_name(task):
+    assert "task" not in json.loads(json.dumps(train(task, epochs=1).data.to_json()))["spec"]
+
+
+def test_wrong_tasks_and_losses_are_rejected_before_reading(tmp_path):
+    def fit(loss=None, **spec):
+        sparkdl.fit(tmp_path / "absent", "mlp", replace(make_spec("rating"), **spec), loss=loss)
+
+    with pytest.raises(ConfigError, match="Did you mean 'regression'"):
+        fit(task="regresion")
+    with pytest.raises(ConfigError, match=r"'quantile'.*MSE"):
+        fit("mse", task="quantile")
+    with pytest.raises(ConfigError, match="one label column"):
+        fit(label=("a", "b"))
+    with pytest.raises(ConfigError, match=r"data\.task"):
+        fit(task=rating_task.Rating)
+
+
+def test_a_checkpoint_of_another_custom_task_is_rejected(tmp_path, monkeypatch):
+    monkeypatch.setitem(TASKS, "other", type("Other", (rating_task.Rating,), {"name": "other"})())
+    monkeypatch.setitem(LABELS, "other", LABELS["rating"])
+    train("rating", epochs=1, checkpoints=tmp_path)
+    with pytest.raises(ConfigError, match=r"data\.task"):
+        train("other", checkpoints=tmp_path)
+
+
+def test_registration_rejects_incomplete_tasks_and_built_in_names():
+    with pytest.raises(TypeError, match="default_loss, primary_metric"):
+        register_task(type("Bare", (Task,), {"name": "bare"}))
+    with pytest.raises(TypeError, match="subclass"):
+        register_task(rating_task.Rating())
+    with pytest.raises(ConfigError, match="built-in"):
+        register_task(type("Taken", (rating_task.Rating,), {"name": "regression"}))
+
+
+def test_quantiles_are_calibrated_with_virtual_workers():
+    rows = make_rows("quantile", 600)
+    fitted = sparkdl.fit(rows, build_network, make_spec("quantile"), training={"epochs": 1, "virtual_workers": 2})
+    assert all(fitted.model.loss.offsets)
+
+
+def test_only_tasks_branch_on_the_meaning_of_the_label():
+    package = Path(sparkdl.__file__).parent
+    folders = ("api", "cli", "dashboard", "lake", "ml", "planner", "tracking", "tuning")
+    patterns = ("loss.target ==", "spec.target ==", "labels is None", "labels is not None", ".from_logits")
+    paths = [path for folder in folders for path in (package / folder).rglob("*.py")]
+    assert [(path.name, text) for path in paths for text in patterns if text in path.read_text()] == []
