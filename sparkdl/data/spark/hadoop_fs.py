@@ -76,6 +76,7 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
         return open_filesystem(path)
     hadoop = HadoopFiles(spark)
     scheme = hadoop.scheme(path)
+    # Ctrl-C in a terminal also terminates the JVM, and the final checkpoint must still be written.
     if scheme == "file":
         return LocalFiles()
     if scheme not in OBJECT_SCHEMES or not is_remote(path):

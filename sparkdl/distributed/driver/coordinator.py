@@ -1,4 +1,7 @@
-"""The server on the Spark driver that workers connect to, to report progress and receive instructions."""
+"""The server on the Spark driver that workers connect to, to report progress and receive instructions.
+
+Ranks also exchange their addresses here, because a barrier stage's `allGather` takes a second per call.
+"""
 
 from __future__ import annotations
 
