@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 __all__ = [
@@ -70,3 +72,12 @@ class Interrupted(KeyboardInterrupt):
     def __init__(self, message: str, result: Any = None) -> None:
         super().__init__(message)
         self.result = result
+
+
+@contextmanager
+def _require_package(package: str, feature: str, error: type[SparkdlError] = MissingDependencyError) -> Iterator[None]:
+    """Turn an ImportError in the block into an `error` that names the distribution to install."""
+    try:
+        yield
+    except ImportError as e:
+        raise error(f"{feature} requires {package} on every host that runs it ({e}). Run pip install {package}") from e

@@ -61,7 +61,7 @@ def _get_sparkdl_version() -> str:
     if "fit" not in dir(package):
         raise ImportError(
             f"{package.__file__} belongs to a different package that is also named sparkdl; "
-            "uninstall it and install sparkdl-train"
+            "uninstall it and install sparkdl-train from a clone or a git URL"
         )
     return str(package.__version__)
 

@@ -17,7 +17,7 @@ import numpy as np
 from safetensors import SafetensorError, deserialize
 
 from sparkdl._typing import Array
-from sparkdl.errors import ConfigError, MissingDependencyError
+from sparkdl.errors import ConfigError, _require_package
 
 __all__ = ["WEIGHTS", "ModelSource", "import_optional_module"]
 
@@ -29,13 +29,8 @@ FLOAT_TYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}
 
 def import_optional_module(module: str) -> Any:
     """Import a module of the `pretrained` extra, or raise an error that says how to install it."""
-    try:
+    with _require_package("Pillow" if module.startswith("PIL") else module.partition(".")[0], "A pretrained encoder"):
         return importlib.import_module(module)
-    except ImportError as e:
-        raise MissingDependencyError(
-            f"Pretrained encoders need the module {module}. Run pip install 'sparkdl-train[pretrained]' on the driver "
-            "and on the executors."
-        ) from e
 
 
 class ModelSource:

@@ -55,7 +55,7 @@ class ArrowFiles:
         return sys.maxsize
 
     def create(self, path: str, data: bytes) -> bool:
-        warn_unsafe_locks(self._store, "For an object store, install 'sparkdl-train[cloud]'")
+        warn_unsafe_locks(self._store, "For an object store, run pip install obstore")
         if self.exists(path):
             return False
         self.write_bytes(path, data)

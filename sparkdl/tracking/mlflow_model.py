@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
 from sparkdl.credentials import redact_text
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, _require_package
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel, build_signature, enable_csv_requests
 
 if TYPE_CHECKING:
@@ -55,10 +55,8 @@ def create_client(uri: str | None, config_key: str, registered_model_name: str |
     Raises:
         ConfigError: If MLflow is not installed, or the URI or name is invalid.
     """
-    try:
+    with _require_package("mlflow-skinny", config_key, ConfigError):
         import mlflow
-    except ImportError as e:
-        raise ConfigError(f"{config_key} needs the package mlflow: pip install 'sparkdl-train[mlflow]'.") from e
     tracking_uri = uri
     if uri is not None and uri.startswith(UNITY_CATALOG):
         tracking_uri = "databricks" + uri.removeprefix(UNITY_CATALOG)

@@ -12,7 +12,7 @@ from typing import Any
 
 from sparkdl.api import TrainedModel
 from sparkdl.credentials import redact
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, _require_package
 from sparkdl.tracking.trackers import Tracker
 from sparkdl.train.callbacks.base import Logs
 from sparkdl.train.state import TrainState
@@ -49,12 +49,8 @@ class TensorBoard(Tracker):
         Args:
             run: The current training state.
         """
-        try:
+        with _require_package("tensorboardX", "tracking.tensorboard", ConfigError):
             import tensorboardX  # noqa: F401
-        except ImportError as e:
-            raise ConfigError(
-                "tracking.tensorboard needs the package tensorboardX: pip install 'sparkdl-train[tensorboard]'."
-            ) from e
         try:
             os.makedirs(self.folder, exist_ok=True)
         except OSError as e:

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from sparkdl.data._tables.options import Revision, to_text_options
 from sparkdl.data._tables.scans import LakeFile, Scan, TableSource, split_by_size, to_datetime
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import ConfigError, DataError, _require_package
 
 MIN_VERSION = (1, 6, 6)
 MIN_VERSION_FOR_DELETION_VECTORS = (1, 7)  # earlier versions omit them from the file list, so deletes go unnoticed
@@ -22,12 +22,10 @@ PARTITIONS_PER_SCAN = 64  # bounds the depth of the predicate
 
 def import_deltalake() -> Any:
     """Import deltalake, raising ConfigError if it is missing or too old."""
-    fix = "Run pip install --upgrade deltalake on the driver and the executors."
-    try:
+    with _require_package("deltalake", "Using a Delta table without its Spark connector", ConfigError):
         import deltalake
-    except ImportError as e:
-        raise ConfigError(f"Delta tables require the deltalake package or Delta's Spark connector. {fix}") from e
     if _parse_package_version(deltalake) < MIN_VERSION:
+        fix = "Run pip install --upgrade deltalake on the driver and the executors."
         raise ConfigError(f"Delta tables require deltalake 1.6.6 or newer; got {deltalake.__version__}. {fix}")
     return deltalake
 

@@ -213,7 +213,7 @@ class HadoopFiles:
             if self.scheme(path) in S3_SCHEMES and not self._get_filesystem(path).hasPathCapability(
                 self._to_hadoop_path(path), CONDITIONAL
             ):
-                fix = "Upgrade S3A, install 'sparkdl-train[cloud]' (used with standard S3A settings)"
+                fix = "Upgrade S3A, run pip install obstore (used with standard S3A settings)"
                 warn_unsafe_locks(self._get_filesystem(path).getUri().toString(), fix)
             try:
                 builder = self._get_filesystem(path).createFile(self._to_hadoop_path(path)).overwrite(False).recursive()

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.errors import DataError, InvalidValueError, _require_package
 
 __all__ = ["decode_image", "spark_image_to_array"]
 
@@ -93,10 +93,8 @@ def _pillow_image_to_array(image: Any) -> Array:
 
 
 def _import_pillow() -> Any:
-    try:
+    with _require_package("Pillow", "Decoding images", DataError):
         import PIL
         import PIL.Image
         import PIL.ImageOps
-    except ImportError as e:
-        raise DataError("encoded images need Pillow: pip install 'sparkdl-train[image]'.") from e
     return PIL

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Shape
-from sparkdl.errors import MissingDependencyError
+from sparkdl.errors import _require_package
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import Arctan, Arctanh, Log, ReLU, Sigmoid, Softplus, Tanh
 from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
@@ -130,12 +130,10 @@ def to_shortest_decimal(value: float) -> float:
 @functools.cache
 def require_onnx_package() -> Any:
     """Import and return the `onnx` package, or raise ImportError with installation advice."""
-    try:
+    with _require_package("onnx", "Reading and writing ONNX"):
         import onnx
         import onnx.helper
         import onnx.numpy_helper
         import onnx.reference
         import onnx.shape_inference
-    except ImportError as e:
-        raise MissingDependencyError("Reading and writing ONNX needs onnx: pip install 'sparkdl-train[onnx]'.") from e
     return onnx

@@ -232,7 +232,7 @@ def test_missing_matplotlib_still_prints_the_table(
     assert main(["simulate", CONF, *FIXED_COMPUTE, "--workers=2", "--plot", "x.png"]) == 1
     said = capsys.readouterr()
     assert "workers  steps/s" in said.out
-    assert said.err == ("error: Plotting requires matplotlib: pip install 'sparkdl-train[plot]'.\n")
+    assert re.fullmatch(r"error: Plotting requires matplotlib .* pip install matplotlib\n", said.err)
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,7 @@ def test_plot_skips_non_numeric_values() -> None:
         History().plot()
 
 
-def test_plot_without_matplotlib_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plot_without_matplotlib_names_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    with pytest.raises(ImportError, match=r"sparkdl-train\[plot\]"):
+    with pytest.raises(ImportError, match=r"pip install matplotlib$"):
         two_epochs().plot()

@@ -102,7 +102,7 @@ def test_invalid_image_structs_are_rejected(changes: dict[str, Any]) -> None:
 def test_unconverted_struct_needs_no_pillow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "PIL", None)
     assert np.array_equal(spark_image_to_array(struct(COLOUR), 3, (6, 8), "crop"), COLOUR)
-    with pytest.raises(DataError, match="need Pillow"):
+    with pytest.raises(DataError, match=r"pip install Pillow$"):
         spark_image_to_array(struct(COLOUR), 1)
 
 

@@ -193,7 +193,7 @@ def test_missing_onnx_package_gives_install_advice(monkeypatch: pytest.MonkeyPat
     monkeypatch.setitem(sys.modules, "onnx", None)
     model = Model(Dense(1), MSE(), (1,))
     for act in (lambda: to_onnx(model, model.init(RNG)), lambda: from_onnx(b"")):
-        with pytest.raises(ImportError, match=r"pip install 'sparkdl-train\[onnx\]'"):
+        with pytest.raises(ImportError, match=r"pip install onnx$"):
             act()
     require_onnx_package.cache_clear()
 
