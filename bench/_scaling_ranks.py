@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
-from _paced import slow_down
+from _paced_gradients import slow_down
 
 from sparkdl import DataSpec, TrainedModel, Training, fit
 from sparkdl.backends import ProcessBackend

@@ -15,7 +15,7 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ[_name] = "1"
 
 import pyarrow as pa
-from _networks import DRIVER, Enter, can_throttle, throttled_hosts
+from _throttled_hosts import DRIVER, Enter, can_throttle, throttled_hosts
 from pyspark.sql import SparkSession
 from report import Row, arguments, report
 

@@ -21,7 +21,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from _cifar_sides import Run, ours, rival
+from _resnet_trainers import Run, ours, rival
 from report import DATA, Row, arguments, report
 
 GOAL = 1.0  # allowed difference in mean accuracy, in points

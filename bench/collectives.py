@@ -37,7 +37,7 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import numpy as np
-from _networks import CIDR, INTERFACE, throttled_hosts
+from _throttled_hosts import CIDR, INTERFACE, throttled_hosts
 from report import Row, arguments, report
 
 NBYTES = (1 << 10, 8 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20, 10**7, 32 << 20, 10**8)

@@ -17,8 +17,8 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 
 import numpy as np
 import pyarrow as pa
-from _networks import DRIVER, Enter, can_throttle, throttled_hosts
-from _stages import Observe, Pause, observed
+from _pipeline_probes import Observe, Pause, observed
+from _throttled_hosts import DRIVER, Enter, can_throttle, throttled_hosts
 from report import Row, arguments, report
 
 from sparkdl.api import fit

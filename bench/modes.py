@@ -56,6 +56,6 @@ def arguments() -> argparse.Namespace:
 
 if __name__ == "__main__":
     # Imported here because every worker process re-imports this file and does not need these modules.
-    from _mode_main import run
+    from _strategy_comparison import run
 
     sys.exit(run(arguments()))

@@ -34,7 +34,7 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
-from _shop import Lake, Truth
+from _retail_lake import Lake, Truth
 from pyspark.sql import SparkSession
 from report import DATA
 

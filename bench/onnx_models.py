@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import onnx
 import torch
-from _torch_nets import NETS
+from _onnx_torch_models import NETS
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 

@@ -32,8 +32,8 @@ import timeit
 from collections.abc import Callable
 
 import numpy as np
-from _nets import SUITE
-from _sides import Side
+from _framework_processes import Side
+from _paired_models import SUITE
 from report import Row, arguments, report
 from threadpoolctl import threadpool_info
 

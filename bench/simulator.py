@@ -30,8 +30,8 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 
 import numpy as np
 import pyarrow as pa
-from _networks import CIDR, DRIVER, Enter, can_throttle, throttled_hosts
-from _sleeper import Sleeper, laps_in
+from _sleeping_layer import Sleeper, laps_in
+from _throttled_hosts import CIDR, DRIVER, Enter, can_throttle, throttled_hosts
 from report import Row, arguments, report
 
 from sparkdl.api import fit

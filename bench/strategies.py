@@ -17,7 +17,7 @@ import sys
 import time
 from typing import Any
 
-from _networks import CIDR, DRIVER, INTERFACE, NET, Enter, can_throttle, throttled_hosts
+from _throttled_hosts import CIDR, DRIVER, INTERFACE, NET, Enter, can_throttle, throttled_hosts
 from report import DATA, Row, arguments, report
 
 import sparkdl

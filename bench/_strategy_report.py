@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from _mode_list import TOLERANCE
-from _mode_run import Result
+from _strategy_fits import Result
+from _strategy_settings import TOLERANCE
 
 __all__ = ["goals", "heading", "line"]
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-from _mode_list import Mode
-from _networks import DRIVER, Enter
-from _paced import Paced, paced, sent_bytes
+from _paced_gradients import Paced, paced, sent_bytes
+from _strategy_settings import Mode
+from _throttled_hosts import DRIVER, Enter
 
 from sparkdl.api import TrainedModel, fit
 from sparkdl.backends import ProcessBackend

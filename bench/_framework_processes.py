@@ -58,7 +58,7 @@ class Side:
 def _serve(pipe: Connection, kind: str, net: str, threads: int) -> None:
     import torch
     import torch._dynamo  # optimizers import this, which must not count as training memory
-    from _nets import SUITE
+    from _paired_models import SUITE
 
     torch.set_num_threads(threads)
     channel_sum(np.ones((2, 2), np.float32))  # loads what compiled kernels need, as torch's are loaded

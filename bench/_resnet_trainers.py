@@ -111,7 +111,7 @@ def rival(run: Run) -> tuple[float, float]:
 def _net(seed: int) -> Any:
     """Build PyTorch's ResNet-20 with sparkdl's initial weights, in the faster channels-last format."""
     import torch
-    from _nets import t_zoo_resnet20
+    from _paired_models import t_zoo_resnet20
 
     model = nn.Model(resnet20(SPEC.shape or (), 10), nn.SoftmaxCrossEntropy(), SPEC.shape or ())
     first, net = model.init(np.random.default_rng((seed, 0))), t_zoo_resnet20()

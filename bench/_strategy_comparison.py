@@ -13,11 +13,11 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
-from _mode_list import MODES, Mode
-from _mode_plot import plot
-from _mode_report import goals, heading, line
-from _mode_run import RATE, SLOWER, Bench, Result
-from _networks import can_throttle, throttled_hosts
+from _strategy_fits import RATE, SLOWER, Bench, Result
+from _strategy_plots import plot
+from _strategy_report import goals, heading, line
+from _strategy_settings import MODES, Mode
+from _throttled_hosts import can_throttle, throttled_hosts
 
 __all__ = ["run"]
 

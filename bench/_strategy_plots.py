@@ -6,7 +6,7 @@ import io
 from pathlib import Path
 from typing import Any
 
-from _mode_run import Result
+from _strategy_fits import Result
 
 __all__ = ["plot"]
 
