@@ -2,9 +2,9 @@
 
 python bench/estimators.py [--json FILE] [--data DIR] [--runs 3] [--master local[2]]
 
-Both sides get the same DataFrame, as many workers as the master has slots, and their defaults. The first fit of each
-starts Python workers and is not counted. Accuracy is that on the test rows. The data are looked for in DIR, by default
-$SPARKDL_DATA: tabular/adult-*.csv (UCI Adult). Needs xgboost: pip install -e .[bench].
+Both sides get the same DataFrame and their defaults. XGBoost uses every task slot, and sparkdl plans its worker count.
+The first fit of each starts Python workers and is not counted. Accuracy is that on the test rows. The data is
+tabular/adult-*.csv (UCI Adult) in DIR, by default $SPARKDL_DATA. Needs xgboost: pip install -e .[bench].
 """
 
 from __future__ import annotations

@@ -50,7 +50,6 @@ def format_config(data: Path) -> str:
         **{f"data.columns.{name}.kind": "category" for name in categories},
         "model.name": "tabular",
         "training.epochs": 1,
-        "training.batch_size": 1024,
         "training.metrics": ["auc"],
         "output.model": "model",
     }
