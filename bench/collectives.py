@@ -37,6 +37,7 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import numpy as np
+from _file_rendezvous import make_file_allgather
 from _throttled_hosts import CIDR, INTERFACE, throttled_hosts
 from report import Row, arguments, report
 
@@ -127,7 +128,7 @@ def _work(args: argparse.Namespace, place: Place) -> None:
 
     cidr = "127.0.0.0/8" if place.channel in LOOPBACK else CIDR
     options = TransportOptions(shared_memory=place.channel == "shm", cidr=cidr)
-    gather = _allgather_by_files(Path(place.folder), place.rank, place.size)
+    gather = make_file_allgather(Path(place.folder), place.rank, place.size)
     secret = bytes.fromhex(place.secret)
     with connect(place.rank, place.size, gather, secret, job_id="bench", options=options) as t, _gloo(place) as gloo:
         start = time.perf_counter()
@@ -215,27 +216,6 @@ def _work_mpi(args: argparse.Namespace, place: Place) -> None:
         laps = _time_rounds(sync, contestants, nbytes, args.seconds, throttled=False)
         if comm.rank == 0:
             print(json.dumps(Report(nbytes, "", 0.0, {"mpi": median(laps["mpi"])})), flush=True)
-
-
-def _allgather_by_files(folder: Path, rank: int, size: int) -> Callable[[str], list[str]]:
-    """The rendezvous: every rank writes its text to a file and reads the others'."""
-    turn = 0
-
-    def allgather(text: str) -> list[str]:
-        nonlocal turn
-        turn += 1
-        draft = folder / f"draft{rank}"
-        draft.write_text(text)
-        draft.rename(folder / f"{turn}.{rank}")
-        paths = [folder / f"{turn}.{peer}" for peer in range(size)]
-        deadline = time.monotonic() + 60
-        while not all(path.exists() for path in paths):
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"rank {rank}: not all ranks have come to the rendezvous")
-            time.sleep(0.01)
-        return [path.read_text() for path in paths]
-
-    return allgather
 
 
 # ---- comparisons

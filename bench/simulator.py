@@ -19,8 +19,6 @@ import os
 import secrets
 import sys
 import tempfile
-import time
-from collections.abc import Callable
 from pathlib import Path
 from statistics import harmonic_mean
 from typing import Any
@@ -30,6 +28,7 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 
 import numpy as np
 import pyarrow as pa
+from _file_rendezvous import make_file_allgather
 from _sleeping_layer import Sleeper, laps_in
 from _throttled_hosts import CIDR, DRIVER, Enter, can_throttle, throttled_hosts
 from report import Row, arguments, report
@@ -123,28 +122,11 @@ def measure(hosts: list[str], folder: Path) -> Path:
 def _measure(rank: int, hosts: tuple[str, ...], folder: Path, secret: bytes, path: Path) -> None:
     Enter(hosts)(rank)
     options = TransportOptions(shared_memory=False, cidr=CIDR)
-    with connect(rank, len(hosts), _by_files(folder, rank, len(hosts)), secret, job_id="links", options=options) as t:
+    allgather = make_file_allgather(folder, rank, len(hosts))
+    with connect(rank, len(hosts), allgather, secret, job_id="links", options=options) as t:
         link = measure_latency_and_bandwidth(t, [range(len(hosts))])
     if rank == 0:
         save_link_costs(path, link)
-
-
-def _by_files(folder: Path, rank: int, size: int) -> Callable[[str], list[str]]:
-    """The rendezvous: every rank writes its text to a file and reads the others'."""
-    turn = 0
-
-    def allgather(text: str) -> list[str]:
-        nonlocal turn
-        turn += 1
-        draft = folder / f"draft-{rank}"
-        draft.write_text(text)
-        draft.rename(folder / f"{size}-{turn}-{rank}")
-        paths = [folder / f"{size}-{turn}-{peer}" for peer in range(size)]
-        while not all(p.exists() for p in paths):
-            time.sleep(0.01)
-        return [p.read_text() for p in paths]
-
-    return allgather
 
 
 def compare_step_times(args: argparse.Namespace, processes: int, data: pa.Table, folder: Path) -> list[Row]:
