@@ -317,7 +317,8 @@ class TrainedModel:
 
             counts, rows = count_unseen_categories(data, scorer)
         else:
-            totals, rows = Counter[str](), 0
+            totals = Counter[str]()
+            rows = 0
             for scored in scorer.score_batches(convert_prediction_input(data, self.data)):
                 totals.update(scored.field("unseen").flatten().to_pylist())
                 rows += len(scored)
@@ -453,7 +454,8 @@ class TrainedModel:
 
     @property
     def _serializable_state(self) -> ModelState:
-        data, encoders = self.data.to_json(), encoders_to_tensors(self.data)
+        data = self.data.to_json()
+        encoders = encoders_to_tensors(self.data)
         return ModelState(self.model, self.params, data, self.metrics, self.history, encoders=encoders)
 
     def save_onnx(

@@ -244,7 +244,9 @@ def _detect_text_and_sparse_columns(
     table: FileDataset | pa.Table, names: Sequence[str], missing_markers: Sequence[str]
 ) -> dict[str, Kind]:
     """Find free text and wide sparse vectors among the named columns, from the first rows."""
-    schema, batches, remaining = table.schema, [], SAMPLE_ROWS
+    schema = table.schema
+    batches = []
+    remaining = SAMPLE_ROWS
     names = [
         name
         for name in names

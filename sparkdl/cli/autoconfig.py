@@ -99,11 +99,13 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
         DataError: If a named column is missing, or no column can be used as a feature.
     """
     sample, labels = _read_sample_rows_and_labels(spark, data)
-    label, spec = data.spec.label_name, data.spec
+    label = data.spec.label_name
+    spec = data.spec
     require_columns_exactly_once([*args.features, *args.exclude], sample.column_names)
     excluded = {*spec.label_columns, spec.weight, spec.valid_column, *args.exclude}
     names = [name for name in args.features or sample.column_names if name not in excluded]
-    features, skipped = {}, {}
+    features = {}
+    skipped = {}
     for name in names:
         column_type = _infer_column_type(name, sample[name], is_only_feature=len(names) == 1)
         if column_type is None:
@@ -137,7 +139,8 @@ def _read_sample_rows_and_labels(
     The first rows alone would misjudge the task when a file is sorted by its label.
     """
 
-    path, labels = data.train or "", data.spec.label_columns
+    path = data.train or ""
+    labels = data.spec.label_columns
     if spark is None:
         source = open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels)
         require_columns_exactly_once(labels, source.schema.names)

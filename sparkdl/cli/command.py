@@ -123,7 +123,8 @@ def parse_worker_counts(text: str) -> list[int]:
         for part in text.split(","):
             first, dots, rest = part.partition("..")
             last, colon, step = rest.partition(":")
-            size, end = int(first), int(last) if dots else int(first)
+            size = int(first)
+            end = int(last) if dots else int(first)
             if not 1 <= size <= end <= MAX_WORKERS or (colon and int(step) < 1):
                 raise ValueError
             while size <= end:
@@ -210,7 +211,8 @@ def _handle_interrupts_quietly() -> Iterator[None]:
     Python discards a KeyboardInterrupt raised in a finalizer, so the signal is sent again. Py4J logs an interrupted JVM
     call as a failure, so those log records are dropped.
     """
-    previous_hook, handlers = sys.unraisablehook, logging.getLogger().handlers[:]
+    previous_hook = sys.unraisablehook
+    handlers = logging.getLogger().handlers[:]
 
     def resend_swallowed_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
         if unraisable.exc_type is KeyboardInterrupt:

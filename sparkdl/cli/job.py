@@ -112,7 +112,8 @@ def train(
         ConfigError: If the output exists or cannot be written. This is checked before training.
         TrainingError: If training fails, or the model had to be saved to a fallback location.
     """
-    data, output = config.data, config.output
+    data = config.data
+    output = config.output
     check_output_paths(output, checkpoints=config.checkpoint.folder)
     rows, valid, test = open_splits(data, spark, weights=config.model.weights)
     checkpoints = config.checkpoint.folder
@@ -155,7 +156,8 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> Train
     Raises:
         TrainingError: If the model had to be saved to a fallback location.
     """
-    output, checkpoints = config.output, config.checkpoint.folder
+    output = config.output
+    checkpoints = config.checkpoint.folder
     metrics = {
         f"train.{name}": value for name, value in _get_last_epoch_metrics(model).items() if not name.startswith("val_")
     }
@@ -233,11 +235,13 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
     def open_split(path: str | None, like: Any = None) -> Any:
         if path is None or spark is None:
             return path and open_dataset(None, path, data.format, data.options)
-        path, columns = to_spark_url(path, spark), data.spec.required_columns
+        path = to_spark_url(path, spark)
+        columns = data.spec.required_columns
         return read_files(spark, path, data.format, data.options, spec=data.spec, info=info, like=like, columns=columns)
 
     train = open_split(data.train)
-    valid, test = open_split(data.valid, train), open_split(data.test, train)
+    valid = open_split(data.valid, train)
+    test = open_split(data.test, train)
     if isinstance(test, DataFrame):
         resolve_dataframe_storage(test, data.spec)  # report a missing test column before training
     return train, valid, test

@@ -195,9 +195,11 @@ def _create_dataframe_writer(
 
 
 def _convert_column_for_output(column: T.StructField, flatten: bool, escape_formulas: bool) -> Column:
-    value, data_type = quote_column(column.name), column.dataType
+    value = quote_column(column.name)
+    data_type = column.dataType
     if isinstance(data_type, VectorUDT):
-        value, data_type = F.when(value.isNotNull(), vector_to_array(value)), T.ArrayType(T.DoubleType())
+        value = F.when(value.isNotNull(), vector_to_array(value))
+        data_type = T.ArrayType(T.DoubleType())
     if flatten and isinstance(data_type, T.ArrayType | T.MapType | T.StructType):
         value = F.to_json(value)
     if escape_formulas and isinstance(data_type, T.StringType):

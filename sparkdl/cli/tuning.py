@@ -36,7 +36,8 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
     Raises:
         ConfigError: If the output exists and output.overwrite is false. This is checked before the first trial.
     """
-    data, model = config.data, config.model
+    data = config.data
+    model = config.model
     check_output_paths(config.output)
     rows, valid, test = open_splits(data, spark, weights=config.model.weights)
     search = run_search(

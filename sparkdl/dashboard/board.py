@@ -81,7 +81,8 @@ class DashboardRegistry:
         """
         with self._lock:
             statuses = tuple(fit.status for fit in self.fits.values())
-        key, now = (query.get("fit"), query.get("known"), statuses), time.monotonic()
+        key = (query.get("fit"), query.get("known"), statuses)
+        now = time.monotonic()
         if self._cached is None or self._cached[0] != key or now > self._cached[1] + CACHE_S:
             self._cached = key, now, json.dumps(self.build_page_data(query), allow_nan=False).encode()
         return self._cached[2]

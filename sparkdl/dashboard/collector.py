@@ -37,10 +37,13 @@ _numbers = itertools.count(1)
 
 def build_dashboard_data_from_history(name: str, history: History, fit_metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Build a training run's dashboard data from its per-epoch metrics alone, as for a model loaded from disk."""
-    collector, run = Collector(name), TrainState(np.zeros(0), history=history)
+    collector = Collector(name)
+    run = TrainState(np.zeros(0), history=history)
     last = history[-1] if len(history) else {}
-    run.epoch, run.step = last.get("epoch", 0), last.get("step", 0)
-    run.epochs, run.steps_per_epoch = run.epoch, run.step // max(run.epoch, 1)
+    run.epoch = last.get("epoch", 0)
+    run.step = last.get("step", 0)
+    run.epochs = run.epoch
+    run.steps_per_epoch = run.step // max(run.epoch, 1)
     collector.begin(run)
     collector.end(run)
     seconds = sum(record.get("seconds", 0.0) for record in history)
@@ -70,11 +73,15 @@ class Collector(Callback):
         self.number = next(_numbers)
         self.name = name
         self.status: Status = "preparing"
-        self._began, self._clock = time.time(), time.monotonic()
+        self._began = time.time()
+        self._clock = time.monotonic()
         self._ended: float | None = None
-        self._phase, self._reason = "", ""
+        self._phase = ""
+        self._reason = ""
         self._lock = threading.Lock()
-        self._updates, self._epochs, self._workers = StepMetricSeries(), EpochMetricSeries(), WorkerTimeline()
+        self._updates = StepMetricSeries()
+        self._epochs = EpochMetricSeries()
+        self._workers = WorkerTimeline()
         self._about: dict[str, Any] | None = None
         self._layers: dict[str, dict[str, float]] = {}
         self._kernels: list[dict[str, Any] | None] = []
@@ -118,13 +125,15 @@ class Collector(Callback):
             for record in run.history:
                 self._epochs.add(record)
             self._record_progress(run)
-        self.status, self._phase = "training", ""
+        self.status = "training"
+        self._phase = ""
 
     @_log_and_suppress_errors
     def step_end(self, run: TrainState, logs: Logs) -> None:
         epoch, rows, seconds = self._previous
         if epoch != run.epoch or run.epoch_rows < rows:
-            rows, seconds = 0, 0.0
+            rows = 0
+            seconds = 0.0
         self._previous = (run.epoch, run.epoch_rows, run.epoch_seconds)
         now = self._get_elapsed_seconds()
         with self._lock:
@@ -226,7 +235,8 @@ class Collector(Callback):
     def _estimate_remaining_seconds(self, seconds: float) -> float:
         """Estimate the remaining seconds from the average step time, or return NaN if unknown."""
         step, at = self._start
-        done, total = self._position["step"] - step, self._plan["epochs"] * self._plan["steps_per_epoch"]
+        done = self._position["step"] - step
+        total = self._plan["epochs"] * self._plan["steps_per_epoch"]
         if self.status != "training" or not done or not total:
             return float("nan")
         return (seconds - at) / done * max(0, total - self._position["step"])
@@ -236,5 +246,7 @@ class Collector(Callback):
             if self._run is not None:
                 self._sample_worker_usage(self._run)
             self._ended = time.monotonic()
-            self.status, self._reason, self._phase = status, redact_text(reason), ""
+            self.status = status
+            self._reason = redact_text(reason)
+            self._phase = ""
             self._run = None  # release the weights

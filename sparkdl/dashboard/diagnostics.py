@@ -11,7 +11,9 @@ __all__ = ["Diagnostic", "diagnose_performance"]
 MIN_WAIT_FRACTION = 0.1  # a straggler makes the others wait at least this fraction of the time
 MIN_SLOWDOWN = 1.2  # and is at least this many times slower than the median worker
 STARVED_CPU_RATIO = 0.75  # CPU use below this fraction of the median suggests a busy host
-MAX_COMMUNICATION, MAX_LOADING = 0.4, 0.4  # fractions of time that count as a bottleneck
+# fractions of time that count as a bottleneck
+MAX_COMMUNICATION = 0.4
+MAX_LOADING = 0.4
 
 
 class Diagnostic(NamedTuple):
@@ -54,7 +56,8 @@ def _find_straggler(
     worker_stats: Mapping[str, Any], busy_s: list[float], training_ranks: list[int], elapsed_s: float
 ) -> Iterator[Diagnostic]:
     """Yield a warning if one worker is slow enough to make the others wait."""
-    recent, slowest = worker_stats["recent"], max(training_ranks, key=busy_s.__getitem__)
+    recent = worker_stats["recent"]
+    slowest = max(training_ranks, key=busy_s.__getitem__)
     others = [rank for rank in training_ranks if rank != slowest]
     median_busy = statistics.median(busy_s[rank] for rank in others)
     waited = statistics.fmean(recent["waiting"][rank] for rank in others) / elapsed_s

@@ -29,8 +29,13 @@ class StepMetricSeries:
         self._reset_running_totals()
 
     def _reset_running_totals(self) -> None:
-        self._count, self._loss, self._norm, self._rows, self._seconds = 0, 0.0, 0.0, 0.0, 0.0
-        self._low, self._high = math.inf, -math.inf
+        self._count = 0
+        self._loss = 0.0
+        self._norm = 0.0
+        self._rows = 0.0
+        self._seconds = 0.0
+        self._low = math.inf
+        self._high = -math.inf
 
     def add(self, step: int, time: float, logs: Mapping[str, float], rows: float, seconds: float) -> None:
         """Record the metrics of one training step.

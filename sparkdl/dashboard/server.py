@@ -17,7 +17,8 @@ log = logging.getLogger(__name__)
 
 MAX_CONNECTIONS = 64  # beyond this the oldest is closed, so idle clients cannot block others
 MAX_REQUEST = 16_384  # bytes
-REQUEST_TIMEOUT_S, RESPONSE_TIMEOUT_S = 10.0, 60.0
+REQUEST_TIMEOUT_S = 10.0
+RESPONSE_TIMEOUT_S = 60.0
 CHUNK_BYTES = 1 << 16  # writing in chunks avoids buffering the whole response for each client
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 HEAD = (
@@ -49,7 +50,8 @@ class DashboardHttpServer:
     """
 
     def __init__(self, host: str, port: int, find: Find) -> None:
-        self.host, self.token = host, secrets.token_urlsafe(16)
+        self.host = host
+        self.token = secrets.token_urlsafe(16)
         self._find = find
         self._open: dict[asyncio.Task[None], None] = {}  # the oldest one first
         family = socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -47,7 +47,9 @@ class WorkerTimeline:
         if table is None or (table is self._table and now < self._recent[-1].time + MIN_INTERVAL_S):
             return
         if table is not self._table:
-            self._table, self._interval, self._warm_at = table, MIN_INTERVAL_S, np.inf
+            self._table = table
+            self._interval = MIN_INTERVAL_S
+            self._warm_at = np.inf
             self._timeline = self._recent = [_ResourceUsageSnapshot(table.began, np.zeros_like(table.spent))]
         snapshot = _ResourceUsageSnapshot(now, table.spent.copy())
         if table.spent[:, :CPU].any():
@@ -57,7 +59,8 @@ class WorkerTimeline:
         if now >= self._timeline[-1].time + self._interval:
             self._timeline = [*self._timeline, snapshot]
         if len(self._timeline) > self.capacity:
-            self._timeline, self._interval = self._timeline[::2], 2 * self._interval
+            self._timeline = self._timeline[::2]
+            self._interval = 2 * self._interval
 
     def to_json(self, now: float, began: float) -> dict[str, Any] | None:
         """Summarize how each rank spent its time as a dict, or return None if no worker has reported yet.
@@ -73,8 +76,10 @@ class WorkerTimeline:
         if table is None or not table.spent[:, :CPU].any():
             return None
         warm = [m for m in self._recent if self._warm_at <= m.time <= now - MIN_STEADY_S]
-        first, last = (warm or self._recent)[0], _ResourceUsageSnapshot(now, table.spent)
-        spent, elapsed = last.spent - first.spent, max(last.time - first.time, 1e-9)
+        first = (warm or self._recent)[0]
+        last = _ResourceUsageSnapshot(now, table.spent)
+        spent = last.spent - first.spent
+        elapsed = max(last.time - first.time, 1e-9)
         busy = [_encode_utilization_as_digits(after.spent - before.spent) for before, after in pairwise(self._timeline)]
         digits = np.stack(busy, axis=1) if busy else np.zeros((len(table.spent), 0), np.int64)
         return {
@@ -96,7 +101,8 @@ def split_time_by_activity(seconds_by_rank: Array) -> dict[str, list[float]]:
 
     Communication is the shortest time that any training rank was blocked on its peers. Any excess counts as waiting.
     """
-    exposed, trains = seconds_by_rank[:, EXPOSED], seconds_by_rank[:, : EXPOSED + 1].any(axis=1)
+    exposed = seconds_by_rank[:, EXPOSED]
+    trains = seconds_by_rank[:, : EXPOSED + 1].any(axis=1)
     communication = np.minimum(exposed, exposed[trains].min(initial=np.inf))
     columns = {
         "data": seconds_by_rank[:, DATA],

@@ -111,11 +111,10 @@ def retrain_range(
     config = config if isinstance(config, Config) else load(os.fspath(config))
     if config.lake is None:
         raise ConfigError("Retraining requires a [lake] section in the configuration. See docs/retraining.md.")
-    spark, kind = spark or SparkSession.builder.getOrCreate(), config.lake.type
-    start, end = (
-        parse_partition_value(_parse_partition_argument(first, config, "the first partition"), kind),
-        _parse_partition_argument(last, config, "the last partition"),
-    )
+    spark = spark or SparkSession.builder.getOrCreate()
+    kind = config.lake.type
+    start = parse_partition_value(_parse_partition_argument(first, config, "the first partition"), kind)
+    end = _parse_partition_argument(last, config, "the last partition")
     with watch_jobs(spark, "list the partitions"), LakeTable(config, spark) as lake:
         seen = lake.list_partitions(end)
     partitions = [value for value in seen.partition_values if parse_partition_value(value, kind) >= start]  # type: ignore[operator]

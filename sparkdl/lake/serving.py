@@ -52,7 +52,9 @@ class ServedModel:
     """
 
     def __init__(self, registry: Registry, int8: bool = False, tolerant: bool = False) -> None:
-        self.registry, self.int8, self.tolerant = registry, int8, tolerant
+        self.registry = registry
+        self.int8 = int8
+        self.tolerant = tolerant
         self._loaded: tuple[str, TrainedModel] | None = None
         self._about: Mapping[str, Any] = {}  # a recreated registry reuses version names
 

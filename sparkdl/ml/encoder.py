@@ -36,7 +36,8 @@ from sparkdl.train.step.allocator import USUAL, retain_freed_memory
 
 __all__ = ["PretrainedEncoder"]
 
-ENCODER_FILE, CHECKSUM_FILE = "encoder.safetensors", "checksum.json"
+ENCODER_FILE = "encoder.safetensors"
+CHECKSUM_FILE = "checksum.json"
 LOAD_PARAMS = ("encoder", "revision", "maxLength", "imageSize", "int8")
 INPUT_TYPES: dict[str, type[T.DataType]] = {"text": T.StringType, "image": T.BinaryType}
 
@@ -122,12 +123,15 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
 
         if not self.isDefined(self.inputCol):
             raise ConfigError("PretrainedEncoder needs a column to embed. Set inputCol.")
-        spark, source, output = dataset.sparkSession, self.getInputCol(), self.getOutputCol()
+        spark = dataset.sparkSession
+        source = self.getInputCol()
+        output = self.getOutputCol()
         columns = match_column_name_case(dataset.columns, [source, output], is_case_sensitive(spark))
         require_columns_exactly_once([source], columns)
         if output in columns:
             raise DataError(f"Output column {output!r} already exists. Drop it, or choose another outputCol.")
-        encoder, actual = self._load_encoder(), dataset.schema[columns.index(source)].dataType
+        encoder = self._load_encoder()
+        actual = dataset.schema[columns.index(source)].dataType
         if not isinstance(actual, expected := INPUT_TYPES[encoder.modality]):
             raise DataError(
                 f"The {encoder.modality} encoder {encoder.name!r} takes a {expected.typeName()} column, but {source!r} "
@@ -160,7 +164,8 @@ class _EncoderWriter(StageWriter):
 
 class _EncoderReader(StageReader[PretrainedEncoder]):
     def load(self, path: str | os.PathLike[str]) -> PretrainedEncoder:
-        stage, files = super().load(path), get_session_filesystem(os.fspath(path), self.sparkSession)
+        stage = super().load(path)
+        files = get_session_filesystem(os.fspath(path), self.sparkSession)
         try:
             data = files.read_bytes(posixpath.join(path, ENCODER_FILE))
             verify_checksum(data, json.loads(files.read_bytes(posixpath.join(path, CHECKSUM_FILE))))

@@ -84,7 +84,8 @@ def _serialize_param_value(name: str, value: Any) -> Any:
             return SCHEMA.dump(value, {**SECTIONS, "callbacks": Callback, "network": ModelConfig}[name])
     except NotSerializableError:
         return value
-    module, function = getattr(value, "__module__", None), getattr(value, "__qualname__", "")
+    module = getattr(value, "__module__", None)
+    function = getattr(value, "__qualname__", "")
     importable = module != "__main__" and getattr(sys.modules.get(module or ""), function, None) is value
     return {"function": f"{module}:{function}"} if importable else value
 
@@ -95,7 +96,8 @@ def _normalize_dict_param(
     """Validate a dict that sets some fields of a dataclass, and convert its values to plain data."""
     if isinstance(value, Training):
         # Compare types too: an explicit epochs=10 must override a preset, unlike the default OverridableDefaultInt(10).
-        defaults, items = SCHEMA.dump(TrainingConfig()), SCHEMA.dump(TrainingConfig(value)).items()
+        defaults = SCHEMA.dump(TrainingConfig())
+        items = SCHEMA.dump(TrainingConfig(value)).items()
         value = {k: v for k, v in items if v != defaults.get(k) or type(v) is not type(defaults[k])}
     if not isinstance(value, Mapping):
         raise location.build_value_error("a dict", value)

@@ -49,11 +49,9 @@ def _add_param_accessors(cls: C, prefix: str, make_accessor: Callable[[str], Any
         method = f"{prefix}{name[0].upper()}{name[1:]}"
         if not hasattr(cls, method):
             accessor = make_accessor(name)
-            accessor.__name__, accessor.__qualname__, accessor.__doc__ = (
-                method,
-                f"{cls.__name__}.{method}",
-                doc.format(name),
-            )
+            accessor.__name__ = method
+            accessor.__qualname__ = f"{cls.__name__}.{method}"
+            accessor.__doc__ = doc.format(name)
             setattr(cls, method, accessor)
     return cls
 

@@ -30,7 +30,10 @@ S = TypeVar("S", bound=Params)
 
 FORMAT_VERSION = 2  # version 2 added the indexByLabel param
 SEARCH_RESULTS = ("trials", "bestSettings")  # attributes of a search model that are stored in the metadata
-TRAINED, INITIAL, SUMMARY = "model", "initialModel", "summary"  # two subfolders and a metadata key
+# two subfolders and a metadata key
+TRAINED = "model"
+INITIAL = "initialModel"
+SUMMARY = "summary"
 
 
 class StageWriter(MLWriter):
@@ -47,7 +50,8 @@ class StageWriter(MLWriter):
             ConfigError: If the path exists and `overwrite()` was not called, or a param cannot be serialized.
         """
         path = os.fspath(path)
-        files, contents = get_session_filesystem(path, self.sparkSession), self.serialize_to_files()
+        files = get_session_filesystem(path, self.sparkSession)
+        contents = self.serialize_to_files()
         Location(files, path).require_replaceable()
         try:
             publish_folder(files, path, contents, self.shouldOverwrite)
@@ -58,8 +62,10 @@ class StageWriter(MLWriter):
 
     def serialize_to_files(self) -> dict[str, bytes]:
         """Serialize the stage and its nested stages to a dict from relative path to bytes."""
-        stage, contents = self._stage, dict[str, bytes]()
-        trained, summary = getattr(stage, "trained", None), getattr(stage, "summary", None)
+        stage = self._stage
+        contents = dict[str, bytes]()
+        trained = getattr(stage, "trained", None)
+        summary = getattr(stage, "summary", None)
         values, initial = self._serialize_params(trained is not None)
         for folder, model in ((TRAINED, trained), (INITIAL, initial)):
             if model is not None:
@@ -81,7 +87,8 @@ class StageWriter(MLWriter):
 
         A param that cannot be serialized is an error for an estimator. A fitted model does not need it and drops it.
         """
-        values, initial = dict[str, Any](), None
+        values = dict[str, Any]()
+        initial = None
         for param, value in self._stage._paramMap.items():
             if param.name == INITIAL and not isinstance(value, str):
                 initial = getattr(value, "trained", value)
@@ -112,7 +119,8 @@ class StageReader(MLReader[Any], Generic[S]):
         Raises:
             ModelFormatError: If the folder holds another class of stage, is corrupt or has a newer format.
         """
-        path, context = os.fspath(path), _get_session_or_context(self.sparkSession)
+        path = os.fspath(path)
+        context = _get_session_or_context(self.sparkSession)
         metadata = DefaultParamsReader.loadMetadata(path, context)
         version = check_format_version(metadata, FORMAT_VERSION, path)
         name = f"{self._cls.__module__}.{self._cls.__name__}"

@@ -128,7 +128,8 @@ class NeuralNetworkSearch(_SearchParams, StagePersistenceMixin, Estimator["Neura
         return new
 
     def _fit(self, dataset: DataFrame) -> NeuralNetworkSearchModel:
-        estimator, started = self.estimator, time.monotonic()
+        estimator = self.estimator
+        started = time.monotonic()
         if estimator is None or not self.isSet("space"):
             raise ConfigError("NeuralNetworkSearch requires both estimator and space. Pass them to the constructor.")
         options: dict[str, Any] = {param.name: value for param, value in self.extractParamMap().items()}
@@ -163,7 +164,9 @@ class NeuralNetworkSearchModel(_SearchParams, StagePersistenceMixin, Model):
         self, bestModel: Model | None = None, trials: Sequence[Mapping[str, Any]] = (), bestSettings: str = ""
     ) -> None:
         super().__init__()
-        self.bestModel, self.trials, self.bestSettings = bestModel, list(trials), str(bestSettings)
+        self.bestModel = bestModel
+        self.trials = list(trials)
+        self.bestSettings = str(bestSettings)
 
     def copy(self, extra: dict[Param[Any], Any] | None = None) -> Self:
         """Return a copy of this pipeline stage and its best model.

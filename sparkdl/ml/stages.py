@@ -55,7 +55,8 @@ class NetworkEstimator(NetworkParams, FitParams, StagePersistenceMixin):
         """Return an empty Spark ML model of the matching class, and the default loss (None for classification)."""
 
     def _fit(self, dataset: DataFrame) -> Any:
-        stopwatch, dataset = Stopwatch(), match_column_case_to_params(self, dataset)
+        stopwatch = Stopwatch()
+        dataset = match_column_case_to_params(self, dataset)
         with self.prepare_fit(dataset) as arguments:
             trained = fit(dataset, **arguments | {"callbacks": [stopwatch, *arguments["callbacks"]]})
         stopwatch.start_phase("")
@@ -86,7 +87,8 @@ class NetworkEstimator(NetworkParams, FitParams, StagePersistenceMixin):
             A Spark ML model with this estimator's uid and params.
         """
         model = self.create_model_and_default_loss()[0]
-        model.trained, model.summary = trained, TrainingSummary(trained.history, seconds, trained.stop_reason)
+        model.trained = trained
+        model.summary = TrainingSummary(trained.history, seconds, trained.stop_reason)
         return self._copyValues(model._resetUid(self.uid))
 
 
@@ -166,7 +168,8 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
         """Return the output column names and, for classifiers, the decision thresholds, as set by the params."""
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        outputs, values = self._get_output_columns(), get_param_values(self)
+        outputs = self._get_output_columns()
+        values = get_param_values(self)
         if "attributionsCol" in values:
             explainer = Explainer.create(self._create_scorer(outputs), target=values.get("attributionTarget"))
             outputs = replace(outputs, attributions=values["attributionsCol"], explainer=explainer)
@@ -177,8 +180,10 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
 
     def _map_training_columns_to_current_names(self) -> dict[str, str]:
         """Map column names from training to the names in the current params."""
-        info, values = self.trained.data, get_param_values(self)
-        trained, current = info.scoring_spec.required_columns, list_feature_columns(self)
+        info = self.trained.data
+        values = get_param_values(self)
+        trained = info.scoring_spec.required_columns
+        current = list_feature_columns(self)
         if len(current) != len(trained):
             raise ConfigError(f"featuresCol must name one column for each of {list(trained)}; got {current}.")
         # Columns that kept their name are matched by name, and the others in order.

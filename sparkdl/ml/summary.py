@@ -51,13 +51,15 @@ class Stopwatch(Callback):
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}
-        self._phase, self._phase_start = "preparing", time.monotonic()
+        self._phase = "preparing"
+        self._phase_start = time.monotonic()
 
     def start_phase(self, name: str) -> None:
         """Record the duration of the current phase of the fit, and start timing the phase `name`."""
         now = time.monotonic()
         self.seconds[self._phase] = self.seconds.get(self._phase, 0.0) + now - self._phase_start
-        self._phase, self._phase_start = name, now
+        self._phase = name
+        self._phase_start = now
 
     def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         """Start timing the "training" phase once the first optimizer step has finished."""

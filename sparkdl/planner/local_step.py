@@ -32,9 +32,14 @@ __all__ = [
 ]
 
 MAX_STEP_S = 2.0  # stop increasing the batch size once a step takes this long
-ROUNDS, ROUNDS_S = 3, 8.0  # sweeps over all batch sizes, and their time budget
+# sweeps over all batch sizes, and their time budget
+ROUNDS = 3
+ROUNDS_S = 8.0
 TINY_LR = 1e-9  # small enough to leave the weights unchanged
-STEPS, MIN_TOTAL_S, MAX_TOTAL_S = 7, 0.2, 2.0  # steps to time, and the minimum and maximum time to spend
+# steps to time, and the minimum and maximum time to spend
+STEPS = 7
+MIN_TOTAL_S = 0.2
+MAX_TOTAL_S = 2.0
 VECTORS = 2  # weights and gradients, in addition to the optimizer state
 
 
@@ -76,11 +81,15 @@ def measure_step_time(task: FitSpec, batch_size: int) -> StepTime:
     info = replace(task.info, train_counts=(count,), valid_counts=(0,))
     inert = replace(cast(Any, task.optimizer), lr=TINY_LR)  # random targets must not drive the weights to infinity
     task = replace(task, optimizer=inert, training=replace(training, on_nonfinite="skip"), info=info)
-    layout, rng = task.model.layout, np.random.default_rng(0)
+    layout = task.model.layout
+    rng = np.random.default_rng(0)
     run = TrainState(task.model.init(rng, np.dtype(training.dtype)), schedule_state=task.schedule.init())
     run.opt_state = task.optimizer.init(run.params[: layout.num_trainable])
-    sums, profile, laps = StepVector.empty(layout, run.params.dtype), Profile(), list[tuple[float, float]]()
-    start, worker = time.perf_counter(), ShardWorker(task, _SyntheticShardReader(task, rng))
+    sums = StepVector.empty(layout, run.params.dtype)
+    profile = Profile()
+    laps = list[tuple[float, float]]()
+    start = time.perf_counter()
+    worker = ShardWorker(task, _SyntheticShardReader(task, rng))
     try:
         while _needs_more_timing_samples(len(laps), time.perf_counter() - start):
             worker.rows.get_minibatch_indices(len(laps), 0)  # keep the per-epoch shuffle out of the timing
@@ -107,13 +116,18 @@ def measure_step_time(task: FitSpec, batch_size: int) -> StepTime:
 
 def measure_step_time_by_layer(task: FitSpec, batch_size: int) -> StepTime:
     """Time a training step one layer at a time, for a `Sequential` model that does not fit in memory."""
-    model, rng, dtype = task.model, np.random.default_rng(0), np.dtype(task.training.dtype)
-    ctx, seconds, update_s = Ctx(train=True, rng=rng), dict[str, float](), 0.0
+    model = task.model
+    rng = np.random.default_rng(0)
+    dtype = np.dtype(task.training.dtype)
+    ctx = Ctx(train=True, rng=rng)
+    seconds = dict[str, float]()
+    update_s = 0.0
     assert isinstance(model.net, Sequential)
     for name, layer, in_shape in model.net.children(model.in_shape):
         layout = Layout(layer.declare_params(in_shape))
         params = layout.init(rng, dtype)
-        trainable, state = params[: layout.num_trainable], task.optimizer.init(params[: layout.num_trainable])
+        trainable = params[: layout.num_trainable]
+        state = task.optimizer.init(params[: layout.num_trainable])
         x = rng.integers(0, 2, (batch_size, *in_shape)).astype(dtype)
         for _ in range(2):  # the first pass is a warm-up
             began = time.perf_counter()
@@ -138,11 +152,13 @@ def measure_step_time_by_batch_size(
     Background load can slow a machine for seconds, so the sizes are measured in interleaved rounds and the median is
     used.
     """
-    largest, sizes = task.training.batch_size, [1]
+    largest = task.training.batch_size
+    sizes = [1]
     while sizes[-1] < largest:
         sizes.append(min(2 * sizes[-1], largest))
     measure(task, 1)  # keep most kernel compilation out of the time budget
-    timings, started = dict[int, list[StepTime]](), time.perf_counter()
+    timings = dict[int, list[StepTime]]()
+    started = time.perf_counter()
     for _ in range(ROUNDS):
         for rows in sizes:
             step = measure(task, rows)
@@ -165,7 +181,8 @@ def interpolate_step_times(measured: Mapping[int, StepTime]) -> Callable[[int], 
     Outliers are capped, so that the time never falls with the batch size and grows at most in proportion.
     """
     sizes = sorted(measured)
-    times, largest = [measured[size] for size in sizes], sizes[-1]
+    times = [measured[size] for size in sizes]
+    largest = sizes[-1]
     for i in range(1, len(sizes)):
         times[i] = times[i].capped_at(times[i - 1].gradient_s * sizes[i] / sizes[i - 1])
     for i in reversed(range(len(sizes) - 1)):
@@ -202,7 +219,8 @@ class _SyntheticShardReader(ShardReader):
     """A source of random training batches for benchmarks. Features are 0 or 1, so they are also valid token ids."""
 
     def __init__(self, task: FitSpec, rng: np.random.Generator) -> None:
-        rows, model = task.info.train_rows, task.model
+        rows = task.info.train_rows
+        model = task.model
         empty_piece = ShardFileInfo("", 0, 0, 0)
         super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)

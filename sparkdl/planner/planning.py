@@ -116,7 +116,8 @@ class TrainingPlan:
     @property
     def recommendation_reason(self) -> str:
         """A short explanation of why this worker count is recommended, with its predicted epoch time."""
-        recommended_s, min_workers = self.epoch_s(self.mode, self.workers), self.rows[self.mode][0].workers
+        recommended_s = self.epoch_s(self.mode, self.workers)
+        min_workers = self.rows[self.mode][0].workers
         first = f"An epoch takes {_format_duration(recommended_s)} on {self.workers} worker{'s' * (self.workers > 1)}"
         if min_workers > 1:
             first += ", each of which holds a part of the model"
@@ -258,7 +259,8 @@ def plan(
     planned = None if config.simulate.compute_s else _plan_as_fit(fit, config, data, max(sizes))
     if planned is not None and not workers:
         sizes = sorted({*sizes, planned.workers})
-    memory_bytes, rows = _get_worker_memory_limit(conditions, config.strategy), dict[str, list[ScalingEstimate]]()
+    memory_bytes = _get_worker_memory_limit(conditions, config.strategy)
+    rows = dict[str, list[ScalingEstimate]]()
     strategies = _supported_strategies(config.strategy, task)
     if estimate_worker_bytes(task, task.model.layout.size) <= memory_bytes:
         for name, mode in strategies.items():
@@ -324,10 +326,8 @@ def _explain_memory_shortage(
     task: FitSpec, memory_bytes: float, slots: int | None, splits: Sequence[PipelineSplitEstimate]
 ) -> str:
     """Build the error message for a model that no strategy can fit into the workers' memory."""
-    needed, available = (
-        estimate_worker_bytes(task, task.model.layout.size) - BASE_BYTES,
-        max(0, memory_bytes - BASE_BYTES),
-    )
+    needed = estimate_worker_bytes(task, task.model.layout.size) - BASE_BYTES
+    available = max(0, memory_bytes - BASE_BYTES)
     fix = "No pipeline split fits either. Give each task more memory, or raise strategy.memory_gb if it is set."
     if splits:
         fix = f'Use strategy.name = "model_parallel" on {splits[0].row.workers} workers; the cluster has {slots} slots.'
@@ -358,10 +358,8 @@ def _choose_worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -
 
     Counts above the batch size or `training.virtual_workers` are dropped.
     """
-    largest, useful = (
-        max(DEFAULT_MAX_WORKERS, slots),
-        min(task.training.batch_size, task.training.virtual_workers or math.inf),
-    )
+    largest = max(DEFAULT_MAX_WORKERS, slots)
+    useful = min(task.training.batch_size, task.training.virtual_workers or math.inf)
     sizes = {1, *(requested or [slots, *(1 << k for k in range(largest.bit_length()))])}
     return sorted(size for size in sizes if size <= useful)
 

@@ -28,10 +28,8 @@ def plot(estimates: Sequence[ScalingEstimate], path: str | None = None) -> Figur
     fig, (left, right) = create_subplots(1, 2, figsize=(10, 4.4))
     for name, marker in zip(dict.fromkeys(row.name for row in estimates), MARKERS * len(estimates), strict=False):
         series = sorted((row for row in estimates if row.name == name), key=lambda row: row.workers)
-        sizes, style = (
-            [row.workers for row in series],
-            {"marker": marker, "ms": 4.5, "lw": 1.8, "label": escape_label(name)},
-        )
+        sizes = [row.workers for row in series]
+        style = {"marker": marker, "ms": 4.5, "lw": 1.8, "label": escape_label(name)}
         left.plot(sizes, [row.samples_per_s for row in series], **style)
         right.plot(sizes, [100 * row.efficiency for row in series], **style)
         ideal = [row.samples_per_s / row.efficiency for row in series]

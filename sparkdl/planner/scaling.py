@@ -72,11 +72,9 @@ def simulate_scaling(name: str, config: Config, workers: Sequence[int]) -> Itera
         DataError: If the data cannot be read.
     """
     task = build_benchmark_fit_spec(config)
-    conditions, rows, errors = (
-        build_cluster_profile_from_config(config, task),
-        list[ScalingEstimate](),
-        dict[int, ConfigError](),
-    )
+    conditions = build_cluster_profile_from_config(config, task)
+    rows = list[ScalingEstimate]()
+    errors = dict[int, ConfigError]()
     for size in workers:
         try:
             rows += simulate_worker_counts(conditions, name, config, task, [size])
@@ -127,7 +125,8 @@ def format_scaling_table(rows: Sequence[ScalingEstimate]) -> str:
 def _simulate_worker_count(
     conditions: ClusterProfile, label: str, config: Config, task: FitSpec, workers: int
 ) -> ScalingEstimate:
-    settings, training = config.simulate, task.training
+    settings = config.simulate
+    training = task.training
     batch = training.batch_size * training.accumulate
     worker_rows = float(settings.rows or batch / workers)
     mode = _build_simulated_strategy(conditions, config.strategy, workers)
@@ -147,7 +146,8 @@ def _simulate_worker_count(
         mode = parallel.build_simulation(task, workers, worker_rows, step.layers)
     seconds = _estimate_compute_time_per_update(step, passes)
     report = _run_simulation(conditions, config, mode, task, workers, worker_rows, seconds)
-    alone_rows, alone_s = worker_rows, seconds
+    alone_rows = worker_rows
+    alone_s = seconds
     if not settings.compute_s:
         alone_rows = float(settings.rows or batch)
         alone_s = _estimate_compute_time_per_update(
@@ -196,7 +196,8 @@ def _run_simulation(
     worker_rows: float,
     compute_s: float,
 ) -> SimulationReport:
-    settings, layout = config.simulate, task.model.layout
+    settings = config.simulate
+    layout = task.model.layout
     itemsize = np.dtype(task.training.dtype).itemsize
     links = conditions.links
     within = None if links.within is None else links.within.link_cost_model

@@ -56,7 +56,8 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
         TrainingError: If tasks cannot run or cannot reach each other.
         ConfigError: If the model cannot be benchmarked, or one of its layers does not fit a task's memory.
     """
-    context, backend = spark.sparkContext, SparkBackend(spark)
+    context = spark.sparkContext
+    backend = SparkBackend(spark)
     slots = wait_for_slots(backend, config.training.workers)
     tasks = (slots.tasks or 0) - count_running_tasks(context)
     if slots.dynamic:  # executors start with the first job
@@ -102,7 +103,8 @@ def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[
 
     Raise ConfigError if even the largest layer does not fit.
     """
-    size, net = task.model.layout.size, task.model.net
+    size = task.model.layout.size
+    net = task.model.net
     if memory_bytes is None or estimate_worker_bytes(task, size) <= memory_bytes:
         return measure_step_time
     children = list(net.children(task.model.in_shape)) if isinstance(net, Sequential) else []
@@ -130,7 +132,8 @@ def _derive_network_speeds(config: Config, probes: Sequence[NetworkProbeResult])
     assumed = config.simulate.link
     if not probes:
         return MeasuredNetworkSpeeds(assumed)
-    between, within = probes[0].between, probes[0].within
+    between = probes[0].between
+    within = probes[0].within
     return MeasuredNetworkSpeeds(
         assumed if between is None else _to_network_speed_config(between),
         None if within is None else _to_network_speed_config(within),

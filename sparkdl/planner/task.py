@@ -102,10 +102,13 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
 
 def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
     """Derive the dataset's input shape and classes from the configuration, or return None if data must be read."""
-    data, training = config.data, config.training.settings
-    shape, classes = spec.shape, data.classes
+    data = config.data
+    training = config.training.settings
+    shape = spec.shape
+    classes = data.classes
     if data.synthetic is not None:
-        shape, classes = shape or SYNTHETIC_SHAPE, classes or tuple(range(SYNTHETIC_CLASSES))
+        shape = shape or SYNTHETIC_SHAPE
+        classes = classes or tuple(range(SYNTHETIC_CLASSES))
     if shape is None or classes is None:
         return None
     rows = max(data.synthetic or 0, training.batch_size * training.accumulate * (training.steps_per_epoch or 1))

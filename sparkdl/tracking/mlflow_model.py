@@ -152,7 +152,9 @@ def package_model(model: TrainedModel, folder: Path, run_id: str | None = None, 
     from mlflow import pyfunc
     from mlflow.models import Model
 
-    files, code, packaged = folder / "files", folder / "code", folder / "model"
+    files = folder / "files"
+    code = folder / "code"
+    packaged = folder / "model"
     files.mkdir(parents=True)
     modules = _list_custom_modules(model)
     manifest = json.dumps({"format_version": FORMAT_VERSION, "modules": modules}).encode()

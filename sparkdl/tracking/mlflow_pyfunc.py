@@ -53,7 +53,8 @@ class MlflowModel:
         Raises:
             DataError: If a column is missing or a row is invalid.
         """
-        model, zone = self.model, find_task_time_zone()
+        model = self.model
+        zone = find_task_time_zone()
         if zone is not None and len(rows) and (zoned := list_columns_with_time_zone(model.data)):
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
         if not model.classes or (params or {}).get(PROBABILITY):

@@ -68,7 +68,9 @@ class MlflowRun(Tracker):
         Args:
             run: The current training state.
         """
-        self._client, self.run_id, self._pending = create_client(self.uri, "tracking.mlflow", self.register), None, []
+        self._client = create_client(self.uri, "tracking.mlflow", self.register)
+        self.run_id = None
+        self._pending = []
         self._last_logged = time.monotonic()
         if not run.step:
             self._connect_and_start_run(run)
@@ -221,7 +223,8 @@ class MlflowRun(Tracker):
 
     def _flush_and_end_run(self, status: str, tag: str, reason: str | None) -> None:
         """Send the remaining metrics and set the run's final status."""
-        background, self._background = self._background, None
+        background = self._background
+        self._background = None
         if background is None:
             return
         background.submit(partial(self._send_pending_metrics, []))

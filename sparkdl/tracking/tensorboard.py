@@ -55,7 +55,9 @@ class TensorBoard(Tracker):
             os.makedirs(self.folder, exist_ok=True)
         except OSError as e:
             raise ConfigError(f"TensorBoard's folder cannot be written: {e}") from e
-        self.path, self._writer, self._last_written = None, None, 0.0
+        self.path = None
+        self._writer = None
+        self._last_written = 0.0
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
         """Write the step's metrics, at most once per `interval_s`.
@@ -148,7 +150,8 @@ class TensorBoard(Tracker):
 
 def _create_run_folder(parent: str) -> str:
     """Create a subfolder named after the current time, adding a number if that name is taken."""
-    name, number = datetime.now().astimezone().strftime("%Y-%m-%d %H.%M.%S"), 1
+    name = datetime.now().astimezone().strftime("%Y-%m-%d %H.%M.%S")
+    number = 1
     while True:
         path = os.path.join(os.path.abspath(parent), name if number == 1 else f"{name} {number}")
         try:

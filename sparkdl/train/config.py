@@ -22,7 +22,8 @@ from sparkdl.train.step.distillation import Teacher
 
 __all__ = ["FitSpec", "Training", "parse_listen_address"]
 
-LOOPBACK, MAX_PORT = "127.0.0.1", 65535
+LOOPBACK = "127.0.0.1"
+MAX_PORT = 65535
 
 
 def parse_listen_address(setting: bool | int | str) -> tuple[str, int] | None:
@@ -140,7 +141,8 @@ class FitSpec:
                 "training.mixup does not support tabular features, because category indices cannot be interpolated. "
                 "Remove mixup."
             )
-        steps, max_steps = self.training.steps_per_epoch, -(-self._num_minibatches // self.training.accumulate)
+        steps = self.training.steps_per_epoch
+        max_steps = -(-self._num_minibatches // self.training.accumulate)
         if steps is not None and steps > max_steps:
             raise ConfigError(
                 f"training.steps_per_epoch must be at most {max_steps} for {self.info.train_rows:,} rows with "
@@ -185,7 +187,8 @@ class FitSpec:
         Args:
             index: Position of the step in the epoch, counted from 0.
         """
-        plan, k = self.batch_plan, self.training.accumulate
+        plan = self.batch_plan
+        k = self.training.accumulate
         ends = (min(i * k, plan.steps) * plan.batch_size for i in (index, index + 1))
         start, stop = (min(end, plan.rows) for end in ends)
         return stop - start

@@ -60,17 +60,16 @@ class TrainingLoop:
         self.checkpoints = checkpoints
         self.profile = Profile("driver") if task.training.profile else None
         self._last_step_updates = 1
-        run.epochs, run.steps_per_epoch = task.training.epochs, task.steps_per_epoch
+        run.epochs = task.training.epochs
+        run.steps_per_epoch = task.steps_per_epoch
         run.figures = self._list_history_columns()
         run.marks = (
             None if task.sparse_embeddings is None else DirtyRowTracker(task.model.layout, task.sparse_embeddings)
         )
         run.ema_decay = task.training.ema_decay
         prepare_average(run.opt_state, run.params, run.step, run.ema_decay, task.sparse_embeddings is not None)
-        watched, metrics = (
-            task.schedule.monitored_metric,
-            self._list_metric_names(),
-        )  # excludes times, which differ by worker
+        watched = task.schedule.monitored_metric
+        metrics = self._list_metric_names()  # excludes times, which differ by worker
         if watched is not None and watched not in metrics:
             raise ConfigError(f"schedule.monitor must name a metric; got {watched!r}. Available: {', '.join(metrics)}.")
 
@@ -175,7 +174,9 @@ class TrainingLoop:
     def _run_epoch(self, steps: StepRunner) -> None:
         run = self.run
         if run.step_in_epoch == 0:
-            run.epoch_metrics, run.epoch_rows, run.epoch_seconds = self.task.metrics.create_accumulator(), 0, 0.0
+            run.epoch_metrics = self.task.metrics.create_accumulator()
+            run.epoch_rows = 0
+            run.epoch_seconds = 0.0
         while run.step_in_epoch < self.task.steps_per_epoch:
             if not self._run_step(steps) or run.stop_reason is not None:
                 break
@@ -184,7 +185,8 @@ class TrainingLoop:
 
     def _run_step(self, steps: StepRunner) -> bool:
         """Run one update. Return False if it failed after a stop request, e.g. because Ctrl-C ended the JVM."""
-        run, started = self.run, time.perf_counter()
+        run = self.run
+        started = time.perf_counter()
         try:
             step = steps.step(run.epoch, run.step_in_epoch)
         except Exception as e:
@@ -219,7 +221,8 @@ class TrainingLoop:
         }
 
     def _validate_and_finish_epoch(self, steps: StepRunner) -> None:
-        run, task = self.run, self.task
+        run = self.run
+        task = self.task
         record: dict[str, Any] = {"epoch": run.epoch + 1, "step": run.step}
         record |= task.metrics.results(steps.reduce_metric_sums(run.epoch_metrics))
         last = run.epoch + 1 == task.training.epochs
@@ -231,7 +234,8 @@ class TrainingLoop:
         record["seconds"] = run.epoch_seconds
         record["samples_per_s"] = run.epoch_rows / max(run.epoch_seconds, 1e-9)
         record |= steps.collect_epoch_metrics()
-        run.epoch, run.step_in_epoch = run.epoch + 1, 0
+        run.epoch = run.epoch + 1
+        run.step_in_epoch = 0
         task.schedule.observe(run.schedule_state, record)
         self.record_finished_epoch(record)
         self.save_checkpoint_if_due()

@@ -115,7 +115,8 @@ def apply_update(
     if sums.sample_weight_sum > 0:
         known_norm = None
         if mean is None and own.norm is norm:  # saves a pass over the gradient
-            mean, known_norm = sums.gradient, divide_and_compute_norm(sums.gradient, sums.sample_weight_sum)
+            mean = sums.gradient
+            known_norm = divide_and_compute_norm(sums.gradient, sums.sample_weight_sum)
         mean = sums.average_gradient_in_place() if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm, current_norm=known_norm)
         accepted = check_finite_or_record_skip(task, run, sums.loss, grad_norm)

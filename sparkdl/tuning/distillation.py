@@ -88,7 +88,8 @@ def distill(
         DataError: If the data does not have the teacher's columns.
     """
     backend = resolve_renamed_argument(distill, settings, "backend", backend)
-    info, loss = teacher.data, teacher.model.loss
+    info = teacher.data
+    loss = teacher.model.loss
     training = replace(convert_argument_to_config(Training, training, "training") or Training(), dtype=info.spec.dtype)
     settings = {"loss": unwrap_loss(loss)} | settings
     fit_settings = FitSettings(net, training=training, **settings)
@@ -103,7 +104,8 @@ def distill(
     with read_data(request, info) as dataset:
         plan = plan_training(request, dataset, Teacher(teacher.model, teacher.params, temperature, soft))
         task = dataset.regroup(plan.placement, plan.task)
-        shards, executor = dataset.shards, dataset.backend
+        shards = dataset.shards
+        executor = dataset.backend
         check_training_memory(task, plan.strategy, shards, executor, callbacks=plan.callbacks)
         task, run, _ = dataset.start.initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)

@@ -26,7 +26,9 @@ from sparkdl.tuning.trial_job import StateFiles
 __all__ = ["TrialJournal", "TrialRecord", "rank_trials_by_best_record", "read_search_settings"]
 
 FORMAT_VERSION = 1
-SEARCH, STATES, BEST = "search.json", "states", "best"
+SEARCH = "search.json"
+STATES = "states"
+BEST = "best"
 
 
 @dataclass(frozen=True)
@@ -90,7 +92,9 @@ class TrialJournal:
     """
 
     def __init__(self, files: Files, folder: str, about: Mapping[str, Any]) -> None:
-        self._files, self._folder, self._settings = files, folder, redact(about)
+        self._files = files
+        self._folder = folder
+        self._settings = redact(about)
         self._best_files: dict[tuple[int, float], Mapping[str, bytes]] = {}
         self.records = self._read_records()
 
@@ -124,7 +128,8 @@ class TrialJournal:
 
         If `search_finished` is true, the search has finished and all checkpoints are deleted too.
         """
-        folder, names = posixpath.join(self._folder, BEST), {_format_trial_folder_name(trial.key) for trial in best}
+        folder = posixpath.join(self._folder, BEST)
+        names = {_format_trial_folder_name(trial.key) for trial in best}
         self._best_files = {
             key: files for key, files in self._best_files.items() if _format_trial_folder_name(key) in names
         }

@@ -56,11 +56,17 @@ class TrialScheduler:
         on_trial: Callable[[TrialRecord], None] | None = None,
         alive: Callable[[], bool] = lambda: True,
     ) -> None:
-        self.journal, self.slots, self.best = journal, slots, best
+        self.journal = journal
+        self.slots = slots
+        self.best = best
         self.stop_reason: str | None = None
         self.signal: int | None = None
-        self._monitor, self._sign = monitor, get_metric_direction(monitor, mode)
-        self._next, self._run, self._files, self._on_trial = next_trial, run, files, on_trial
+        self._monitor = monitor
+        self._sign = get_metric_direction(monitor, mode)
+        self._next = next_trial
+        self._run = run
+        self._files = files
+        self._on_trial = on_trial
         self._alive = alive
         self._running: list[Trial] = []
         self._finished = [self._to_sampler_result(record) for record in journal.records]

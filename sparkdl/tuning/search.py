@@ -340,7 +340,9 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
 
 def _create_trial_executor(trial_factory: TrialFactory, backend: Backend, stack: ExitStack) -> TrialExecutor:
     """Create the executor that runs trials on Spark tasks, processes or threads."""
-    tune, shard_cache, free = trial_factory.tune, trial_factory.shard_cache, trial_factory.free
+    tune = trial_factory.tune
+    shard_cache = trial_factory.shard_cache
+    free = trial_factory.free
     tasks = available_cpus() if free.tasks is None else free.tasks
     count = tune.slots or max(1, tasks // tune.workers)
     if isinstance(backend, BaseSparkBackend) and tune.workers == 1:

@@ -55,12 +55,14 @@ class ShardCache:
         self.workers = workers
         self._valid = valid
         self._options: dict[str, Any] = {"workers": workers, "master": master}
-        self._classes, self._start = classes, start or StartingPoint({})
+        self._classes = classes
+        self._start = start or StartingPoint({})
         self._options["refine"] = partial(
             adapt_spec_to_text_columns, should_detect=detect_text and self._start.is_from_scratch
         )
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
-        self._stack, self._lock = ExitStack(), threading.Lock()
+        self._stack = ExitStack()
+        self._lock = threading.Lock()
 
     def get_or_materialize(
         self, spec: DataSpec, placement: Callable[[int], Placement], copy_index: int = 0

@@ -45,7 +45,9 @@ class ThreadTrialExecutor:
     """
 
     def __init__(self, shard_cache: ShardCache, count: int, copies: bool = False) -> None:
-        self.count, self._shard_cache, self._stopped = count, shard_cache, threading.Event()
+        self.count = count
+        self._shard_cache = shard_cache
+        self._stopped = threading.Event()
         self._copies: queue.SimpleQueue[int] = queue.SimpleQueue()
         for i in range(count):
             self._copies.put(i if copies else 0)
@@ -79,9 +81,12 @@ class ProcessTrialExecutor:
     """Runs trials in a pool of single-core local processes that last for the whole search."""
 
     def __init__(self, shard_cache: ShardCache, count: int) -> None:
-        self.count, self._shard_cache, self._stopped = count, shard_cache, False
+        self.count = count
+        self._shard_cache = shard_cache
+        self._stopped = False
         self._idle: queue.SimpleQueue[_TrialProcess | None] = queue.SimpleQueue()
-        self._lock, self._workers = threading.Lock(), list[_TrialProcess]()
+        self._lock = threading.Lock()
+        self._workers = list[_TrialProcess]()
         for _ in range(count):
             self._idle.put(None)
 

@@ -41,17 +41,24 @@ class SparkTrialExecutor:
     """
 
     def __init__(self, shard_cache: ShardCache, backend: BaseSparkBackend, count: int) -> None:
-        self.count, self._shard_cache, self._backend = count, shard_cache, backend
-        self._lock, self._sending, self._stack = threading.Lock(), threading.Lock(), ExitStack()
+        self.count = count
+        self._shard_cache = shard_cache
+        self._backend = backend
+        self._lock = threading.Lock()
+        self._sending = threading.Lock()
+        self._stack = ExitStack()
         self._parts: dict[str, BroadcastChunks] = {}
-        self._running, self._stopped = set[JobTracker](), False
+        self._running = set[JobTracker]()
+        self._stopped = False
 
     def run_trial(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial as a Spark job, and cancel the job if it hangs."""
         _, shards = self._shard_cache.get_or_materialize(spec, job.shard_placement)
         assert isinstance(shards, SparkShards)
         parts = self._broadcast_shard(shards)
-        jobs, limit, timed_out = self._backend.create_job_tracker(), 2 * job.timeout_s + GRACE_S, threading.Event()
+        jobs = self._backend.create_job_tracker()
+        limit = 2 * job.timeout_s + GRACE_S
+        timed_out = threading.Event()
 
         def cancel_on_timeout() -> None:
             timed_out.set()
@@ -138,7 +145,8 @@ def copy_shard_to_local_disk(handle: ShardHandle, broadcast_chunks: Sequence[Any
 
     Missing files are written from `broadcast_chunks`, which hold their contents.
     """
-    start, pieces = 0, list[ShardFileInfo]()
+    start = 0
+    pieces = list[ShardFileInfo]()
     for piece in (handle.train, handle.valid):
         count = -(-piece.bytes // PART_BYTES)
         if broadcast_chunks and piece.path:

@@ -170,7 +170,8 @@ class _TrialTimeoutCallback(Callback):
     """Callback that raises TrainingError once a time limit has passed."""
 
     def __init__(self, seconds: float) -> None:
-        self.seconds, self.started = seconds, time.monotonic()
+        self.seconds = seconds
+        self.started = time.monotonic()
 
     def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         if time.monotonic() - self.started > self.seconds:

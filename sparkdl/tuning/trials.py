@@ -96,7 +96,8 @@ class TrialFactory:
         """The base configuration's value for each searched hyperparameter that it defines."""
         if self.baseline_fit_spec is None:
             return {}
-        objects, baseline = _collect_config_sections(self.settings, self.baseline_fit_spec), dict[str, Any]()
+        objects = _collect_config_sections(self.settings, self.baseline_fit_spec)
+        baseline = dict[str, Any]()
         for key in self.tune.space.distributions:
             section, _, name = key.partition(".")
             with suppress(KeyError, NotSerializableError):  # the key is unset, or the class is custom
@@ -111,8 +112,10 @@ class TrialFactory:
 
     def build_training_job(self, trial: Trial, state: StateFiles | None) -> tuple[DataSpec, TrialJob]:
         """Return a trial's preprocessing settings and its training job, which resumes from the checkpoint `state`."""
-        trial_settings, tune = self.settings.with_overrides(trial.values), self.tune
-        settings, strategy = trial_settings.to_fit_settings(), self._choose_strategy(trial_settings)
+        trial_settings = self.settings.with_overrides(trial.values)
+        tune = self.tune
+        settings = trial_settings.to_fit_settings()
+        strategy = self._choose_strategy(trial_settings)
         readers = len(self._choose_data_placement(trial_settings)(tune.workers).rank_by_partition)
         task, callbacks = settings.build_fit_spec(
             self.get_data_info(trial_settings), readers, is_warm_start=self.start.weights is not None
@@ -145,7 +148,8 @@ class TrialFactory:
 
     def build_search_problem(self) -> SearchProblem:
         """Build the sampler's input: the search space, the seed and a description of the base network."""
-        seed, layers = self.settings.training.settings.seed, tuple[Mapping[str, Any], ...]()
+        seed = self.settings.training.settings.seed
+        layers = tuple[Mapping[str, Any], ...]()
         if self.baseline_fit_spec is None:
             return SearchProblem(self.tune.space, seed, as_given=False)
         net = self.baseline_fit_spec.model.net
@@ -159,7 +163,8 @@ class TrialFactory:
 
     def to_config_sections(self, values: Values) -> dict[str, Any]:
         """Return a trial's hyperparameters grouped by configuration section, such as {"optimizer": {"lr": 0.1}}."""
-        trial_settings, tables = self.settings.with_overrides(values), dict[str, dict[str, Any]]()
+        trial_settings = self.settings.with_overrides(values)
+        tables = dict[str, dict[str, Any]]()
         for key, value in {**self.baseline_hyperparameters, **values}.items():
             section, _, name = key.partition(".")
             tables.setdefault(section, {})[name] = value

@@ -40,7 +40,8 @@ def embed(scorer: Scorer, data: Any, column: str, output_types: str) -> DataFram
 
 def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
     """Return the pretrained encoder of a text or image column, including any fine-tuning of its weights."""
-    encoders, model = scorer.data.encoders, scorer.model
+    encoders = scorer.data.encoders
+    model = scorer.model
     if not encoders:
         raise ConfigError("This model has no column with a pretrained encoder. For row embeddings, call embed instead.")
     if column is None and len(encoders) == 1:

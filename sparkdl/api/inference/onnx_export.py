@@ -37,7 +37,8 @@ ELEMENT_TYPES = {"float32": FLOAT, "int64": INT64, "float64": DOUBLE}
 
 def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str = "auto") -> Any:
     """Build the `onnx.ModelProto` for `TrainedModel.save_onnx`."""
-    writer, dtypes = GraphWriter(), _choose_input_dtypes(data, input_dtype)
+    writer = GraphWriter()
+    dtypes = _choose_input_dtypes(data, input_dtype)
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
             name = feature.column.name
@@ -96,7 +97,8 @@ def _emit_preprocess(
     writer: GraphWriter, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape
 ) -> ExportedTensor:
     """Add the ONNX inputs and feature scaling nodes of a model whose features are all numeric."""
-    dtype, column_shape = "float64" if "float64" in dtypes.values() else "float32", shape if len(dtypes) == 1 else (1,)
+    dtype = "float64" if "float64" in dtypes.values() else "float32"
+    column_shape = shape if len(dtypes) == 1 else (1,)
     columns = [
         _emit_cast(writer, writer.add_input(name, column_shape, ELEMENT_TYPES[input_dtype]), input_dtype, dtype)
         for name, input_dtype in dtypes.items()

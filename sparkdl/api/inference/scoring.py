@@ -155,7 +155,8 @@ class Scorer:
 
         With `split=True`, a large input batch may give several smaller results. Otherwise it gives exactly one.
         """
-        schema, pending = self.arrow_schema, []
+        schema = self.arrow_schema
+        pending = []
         for x, valid, ends_batch in self._preprocess_in_chunks(batches):
             columns = {} if schema.names == ["unseen"] else self._compute_output_columns(x, valid, schema)
             if self.outputs.explainer is not None:
@@ -210,7 +211,8 @@ class Scorer:
                 f"This model requires the named columns {', '.join(names)}; got an array. Pass a pandas DataFrame, a "
                 "pyarrow Table or a dict."
             )
-        x, step = _reshape_samples(x, self.data.shape), self.max_rows_per_chunk
+        x = _reshape_samples(x, self.data.shape)
+        step = self.max_rows_per_chunk
         starts = range(0, max(len(x), 1), step)
         return np.concatenate([function(self.data.preprocess(x[start : start + step])) for start in starts])
 
@@ -222,7 +224,8 @@ class Scorer:
         self._check_top_k(k)
         y = expand_binary_probabilities(y) if self.classes else y
         order = np.argsort(-y, axis=1, kind="stable")[:, :k]
-        labels, probabilities = np.array(self.output_labels, object)[order], np.take_along_axis(y, order, axis=1)
+        labels = np.array(self.output_labels, object)[order]
+        probabilities = np.take_along_axis(y, order, axis=1)
         labels[np.isnan(probabilities)] = None
         return labels, probabilities
 
@@ -270,7 +273,9 @@ class Scorer:
         Each item holds the network inputs of the chunk's valid rows, the mask of valid rows, and whether the chunk is
         the last of its batch.
         """
-        unseen, rows, step = Counter[str](), 0, self.max_rows_per_chunk
+        unseen = Counter[str]()
+        rows = 0
+        step = self.max_rows_per_chunk
         for batch in batches:
             packing = self.data.match_training_column_types(
                 resolve_column_storage(self.data.scoring_spec, batch.schema)

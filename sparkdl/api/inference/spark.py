@@ -127,7 +127,8 @@ def create_scoring_udf(
     `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns.
     """
     model, params = fuse_for_inference(scorer.model, scorer.params)
-    broadcast, outputs = broadcast_cached(spark, Scorer(model, params, scorer.data)), scorer.outputs
+    broadcast = broadcast_cached(spark, Scorer(model, params, scorer.data))
+    outputs = scorer.outputs
     split = _enable_batch_splitting_for_large_outputs(spark, scorer)
 
     def score_argument_batches(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
@@ -175,7 +176,8 @@ def _plan_udf_arguments(
     if not has_arrow_udf():
         categorical = {part.name for part in getattr(info.shape, "parts", ()) if part.size}
         for name, source in sources.items():
-            column, dtype = quote_column(source), df.schema[source].dataType.simpleString()
+            column = quote_column(source)
+            dtype = df.schema[source].dataType.simpleString()
             if dtype == "timestamp":
                 zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
                 as_text[name] = F.unix_micros(column).cast("string"), [pa.int64(), pa.timestamp("us", zone)]

@@ -31,7 +31,8 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
             raise ConfigError(f"predict_udf outputs must be among {', '.join(map(repr, available))}; got {name!r}.")
     selected: dict[str, Any] = {name: name if name in wanted else "" for name in available}
     scorer = replace(scorer, outputs=OutputColumns(**selected))
-    names, case_sensitive = scorer.data.scoring_spec.required_columns, is_case_sensitive(spark)
+    names = scorer.data.scoring_spec.required_columns
+    case_sensitive = is_case_sensitive(spark)
     zoned = [] if has_arrow_udf() else list_columns_with_time_zone(scorer.data)
     zone = str(spark.conf.get("spark.sql.session.timeZone"))
 

@@ -71,10 +71,8 @@ class Explainer:
         permutations: int = PERMUTATIONS,
     ) -> Explainer:
         """Build an explainer from the arguments of `TrainedModel.explain`. Raise ConfigError if one is invalid."""
-        features, values = (
-            map_features_to_input_slices(scorer.data, "Attribution"),
-            {} if baseline is None else dict(baseline),
-        )
+        features = map_features_to_input_slices(scorer.data, "Attribution")
+        values = {} if baseline is None else dict(baseline)
         if permutations < 1 or len(features) > MAX_FEATURES:
             raise ConfigError(
                 f"Attribution needs permutations >= 1 and at most {MAX_FEATURES:,} features; got {permutations} "
@@ -100,10 +98,12 @@ class Explainer:
             An array (N, F + 1). The last column is the prediction for the baseline row.
         """
         count = len(self.features)
-        step, result = max(1, scorer.max_rows_per_chunk // (count + 1)), np.zeros((len(x), count + 1))
+        step = max(1, scorer.max_rows_per_chunk // (count + 1))
+        result = np.zeros((len(x), count + 1))
         widths = [at.stop - at.start for at in self.features.values()]
         for start in range(0, len(x), step):
-            rows, sums = x[start : start + step], result[start : start + step]
+            rows = x[start : start + step]
+            sums = result[start : start + step]
             output = scorer.predict_preprocessed(rows).argmax(axis=1) if self.output is None else self.output
             for rank in self.ranks:
                 from_row = np.repeat(rank, widths) < np.arange(count + 1)[:, None]  # (F + 1, width)

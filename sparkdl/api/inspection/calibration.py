@@ -138,7 +138,8 @@ class Calibration:
             ImportError: If matplotlib is not installed.
         """
         fig, (left, right) = create_subplots(1, 2, figsize=(9, 4))
-        levels, table = self.curve(), self.compute_threshold_metrics(np.linspace(0, 1, 101).tolist())
+        levels = self.curve()
+        table = self.compute_threshold_metrics(np.linspace(0, 1, 101).tolist())
         left.plot([0, 1], [0, 1], color="tab:gray", lw=1, ls="--")
         left.plot([level.predicted for level in levels], [level.observed for level in levels], marker="o")
         left.set(xlabel=f"predicted probability of {escape_label(self.label)}", ylabel="observed frequency")

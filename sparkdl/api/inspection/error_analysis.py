@@ -20,8 +20,12 @@ from sparkdl.versions import to_arrow
 
 __all__ = ["analyze_errors", "sample_rows"]
 
-MAX_ROWS, MAX_BYTES = 20_000, 128 << 20  # size of the sample, counting network inputs and outputs
-MAX_COLUMNS, MAX_TEXT = 30, 60  # columns and characters per value in the worst predictions
+# size of the sample, counting network inputs and outputs
+MAX_ROWS = 20_000
+MAX_BYTES = 128 << 20
+# columns and characters per value in the worst predictions
+MAX_COLUMNS = 30
+MAX_TEXT = 60
 THUMBNAIL_PIXELS = 96
 
 
@@ -56,9 +60,12 @@ def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
 
 def _reservoir_sample_rows(batches: Iterator[pa.RecordBatch], limit: int) -> Iterator[pa.RecordBatch]:
     """Sample up to `limit` rows uniformly, keeping about twice that number in memory."""
-    rng, kept, keys = np.random.default_rng(0), list[pa.RecordBatch](), np.empty(0)
+    rng = np.random.default_rng(0)
+    kept = list[pa.RecordBatch]()
+    keys = np.empty(0)
     for batch in batches:
-        kept, keys = [*kept, batch], np.append(keys, rng.random(batch.num_rows))
+        kept = [*kept, batch]
+        keys = np.append(keys, rng.random(batch.num_rows))
         if len(keys) > 2 * limit:
             kept, keys = _keep_rows_with_smallest_keys(kept, keys, limit)
     yield from _keep_rows_with_smallest_keys(kept, keys, limit)[0] if len(keys) > limit else kept

@@ -107,7 +107,8 @@ def _evaluate_data_shard(
 ) -> PartialResult:
     """Evaluate one data shard. Return its metric sums and its counts of rows, unseen labels and unseen categories."""
     scorer, reducer = broadcast.value
-    reader, counts = ShardReader(shard, scorer.data), np.zeros(2 + len(scorer.categorical_input_slices))
+    reader = ShardReader(shard, scorer.data)
+    counts = np.zeros(2 + len(scorer.categorical_input_slices))
 
     def read_batches() -> Batches:
         for x, y, w in reader.iter_training_batches(

@@ -141,10 +141,13 @@ def _sum_metrics_with_shuffled_features(
 
     The sums for the unchanged rows come first, followed by those for each shuffle of each feature.
     """
-    acc, seen = np.zeros((1 + len(columns) * repeats, metrics.accumulator_size)), 0
+    acc = np.zeros((1 + len(columns) * repeats, metrics.accumulator_size))
+    seen = 0
     quota = math.ceil(rows / len(scorer.data.train_counts))
     for x, y, w in batches:
-        x, y, w = x[: quota - seen], y[: quota - seen], None if w is None else w[: quota - seen]
+        x = x[: quota - seen]
+        y = y[: quota - seen]
+        w = None if w is None else w[: quota - seen]
         metrics.update(acc[0], scorer.model.predict_raw(scorer.params, x), y, w)
         rng = np.random.default_rng((seed, shard, seen))
         for i, (at, _) in enumerate(itertools.product(columns, range(repeats))):

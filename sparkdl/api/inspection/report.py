@@ -76,7 +76,8 @@ def build_report(scorer: Scorer, history: History, record: Mapping[str, Any] | N
 
 def _compute_feature_importance(scorer: Scorer, table: pa.Table) -> dict[str, Any] | None:
     """Compute permutation feature importance, or return None for non-tabular inputs such as images."""
-    columns, repeats = max(len(scorer.data.spec.features), math.prod(scorer.data.shape)), 3
+    columns = max(len(scorer.data.spec.features), math.prod(scorer.data.shape))
+    repeats = 3
     rows = min(table.num_rows, IMPORTANCE_ROW_BUDGET // (columns * repeats))
     lone_text = scorer.data.max_batch_rows and len(scorer.data.spec.features) == 1  # slow, and nothing to compare
     if rows < 1 or table.num_rows < 2 or lone_text:

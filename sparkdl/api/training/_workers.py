@@ -128,10 +128,12 @@ def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> Worke
         ConfigError: If no worker count of the strategy gives batch normalization enough rows.
     """
     if cluster.is_explicit:
-        workers, reason = cluster.most, "as training.workers says"
+        workers = cluster.most
+        reason = "as training.workers says"
     elif cluster.is_fixed:
         cause = "training.scale_lr" if cluster.scales_lr else type(cluster.strategy).__name__
-        workers, reason = cluster.most, f"{cause} uses every task slot that it can"
+        workers = cluster.most
+        reason = f"{cause} uses every task slot that it can"
     else:
         workers, reason = _choose_paying_count(cluster, task, workload)
     choice = WorkerChoice(cluster.strategy, workers, reason)

@@ -96,7 +96,9 @@ def estimate_start_s(workers: int, exchange: Exchange) -> float:
 
 def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> Workload:
     """Count the work of a fit whose parameters are not frozen yet. `shard_bytes` is 0 if the data was not read."""
-    model, training, info = task.model, task.training, task.info
+    model = task.model
+    training = task.training
+    info = task.info
     layers = list(_iter_layers(model.net, model.in_shape))
     columns = len(model.in_shape.parts) if isinstance(model.in_shape, Inputs) else 0
     row_bytes = shard_bytes / (info.train_rows + info.valid_rows)

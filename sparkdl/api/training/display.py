@@ -26,7 +26,8 @@ class FitProgressDisplay:
     """
 
     def __init__(self, callbacks: Sequence[Callback], training: Training | None, name: str) -> None:
-        self.collector, self._progress = Collector(name), Progress.find_or_create(callbacks)
+        self.collector = Collector(name)
+        self._progress = Progress.find_or_create(callbacks)
         self._setting = (training or Training()).dashboard
         own = () if self._progress in callbacks else (self._progress,)
         self.callbacks: Sequence[Callback] = (*callbacks, *own, self.collector)

@@ -44,7 +44,8 @@ def list_frozen_encoder_param_globs(net: Layer, in_shape: Shape) -> list[str]:
     """
     patterns = []
     for prefix, (_, layer, shape) in find_encoders(net, in_shape).items():
-        specs, inside = layer.declare_params(shape), f"{glob.escape(prefix)}*"
+        specs = layer.declare_params(shape)
+        inside = f"{glob.escape(prefix)}*"
         if any("/lora_" in name for name in specs):
             patterns += [inside, f"!{inside}/lora_?"]
         elif not all(spec.trainable for spec in specs.values()):  # a worker's few rows would give poor statistics
@@ -57,7 +58,8 @@ def copy_pretrained_encoder_weights(model: Model, params: Array, encoders: Seque
 
     The encoders must be listed in network order, and the model must not be frozen yet.
     """
-    prefixes, views = find_encoders(model.net, model.in_shape), model.layout.view_by_name(params)
+    prefixes = find_encoders(model.net, model.in_shape)
+    views = model.layout.view_by_name(params)
     if encoders and len(prefixes) != len(encoders):
         raise ConfigError(
             f"The network must have one encoder per fine-tuned column. {len(encoders)} columns are fine-tuned, but the "
@@ -76,7 +78,8 @@ def fit_output_layer(
 
     The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054).
     """
-    model, head = task.model, find_linear_head(task.model.net)
+    model = task.model
+    head = find_linear_head(task.model.net)
     views = model.layout.view_by_name(run.params)
     if not encoders or len(model.out_shape) != 1 or not {f"{head}W", f"{head}b"} <= views.keys():
         return
@@ -92,13 +95,12 @@ def _compute_output_layer_inputs(
 ) -> list[tuple[Array, ...]]:
     """Compute the output layer's inputs for a sample of one shard's rows, with their targets and sample weights."""
     model, params, info = broadcast.value
-    stride, offset = math.ceil(info.train_rows / PROBE_ROWS), info.get_shard_start_row(shard.part)
+    stride = math.ceil(info.train_rows / PROBE_ROWS)
+    offset = info.get_shard_start_row(shard.part)
     batches = list[tuple[Array, ...]]()
     with closing(ShardReader(shard, info)) as reader:
-        index, step = (
-            np.arange(-offset % stride, info.train_counts[shard.part], stride),
-            model.choose_inference_batch_size(np.float64),
-        )
+        index = np.arange(-offset % stride, info.train_counts[shard.part], stride)
+        step = model.choose_inference_batch_size(np.float64)
         for start in range(0, len(index), step):
             x, y, w = reader.read_training_batch(index[start : start + step])
             batches.append((model.predict_raw(params, x), y, np.ones(len(y), params.dtype) if w is None else w))

@@ -273,12 +273,15 @@ def train_on_shards(
         task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
         if not run.step:
             finetune.fit_output_layer(task, run, pretrained, shards, backend)
-    first_step, loop, training = run.step, TrainingLoop(task, run, callbacks, checkpoints), task.training
+    first_step = run.step
+    loop = TrainingLoop(task, run, callbacks, checkpoints)
+    training = task.training
     batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
     shares_cores = len(shards.handles) > 1
     serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
     with single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext():
         strategy.train(loop, shards, backend)
     model, params = nn.unfreeze(task.model, run.params)
-    metrics, updates = task.metrics.metrics, run.step - first_step
+    metrics = task.metrics.metrics
+    updates = run.step - first_step
     return TrainedModel(model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates)

@@ -18,7 +18,10 @@ Objective = Callable[[Array], tuple[float, Array]]  # flat parameters -> value a
 
 PENALTIES = (5.0, 1.0, 0.2, 0.05)  # L2 strengths, relative to the summed loss on features of unit length
 HOLDOUT_STRIDE = 5  # every fifth row is used to choose the penalty
-ITERATIONS, HISTORY, LINE_EVALUATIONS, TOLERANCE = 50, 8, 12, 1e-4
+ITERATIONS = 50
+HISTORY = 8
+LINE_EVALUATIONS = 12
+TOLERANCE = 1e-4
 
 
 def fit_linear_probe(loss: Loss, x: Array, y: Array, sample_weight: Array, num_outputs: int) -> tuple[Array, Array]:
@@ -28,9 +31,12 @@ def fit_linear_probe(loss: Loss, x: Array, y: Array, sample_weight: Array, num_o
     """
     mean, std = x.mean(axis=0), x.std(axis=0)
     scale = np.maximum(std, max(float(std.mean()), 1e-3)) * math.sqrt(x.shape[1])  # does not amplify rare features
-    x, sample_weight = (x - mean) / scale, sample_weight / (sample_weight.mean() or 1.0)
+    x = (x - mean) / scale
+    sample_weight = sample_weight / (sample_weight.mean() or 1.0)
     held = np.arange(len(x)) % HOLDOUT_STRIDE == HOLDOUT_STRIDE - 1
-    best, best_loss, best_penalty = np.zeros((x.shape[1] + 1) * num_outputs, x.dtype), math.inf, PENALTIES[0]
+    best = np.zeros((x.shape[1] + 1) * num_outputs, x.dtype)
+    best_loss = math.inf
+    best_penalty = PENALTIES[0]
     for penalty in PENALTIES if held.any() else ():
         candidate = _minimize_with_lbfgs(
             partial(_compute_loss_and_gradient, loss, x[~held], y[~held], sample_weight[~held], penalty), best
@@ -61,7 +67,8 @@ def _compute_loss_and_gradient(
 def _minimize_with_lbfgs(objective: Objective, params: Array) -> Array:
     """Run L-BFGS from the initial `params` until the objective stops decreasing, and return the final parameters."""
     s, y = np.zeros((2, HISTORY, params.size), params.dtype)
-    history, (value, gradient) = CurvatureHistory(s, y, np.zeros(HISTORY)), objective(params)
+    history = CurvatureHistory(s, y, np.zeros(HISTORY))
+    (value, gradient) = objective(params)
     gradients = dict[float, Array]()  # by step size
 
     def evaluate_step_size(step: float) -> LineSearchTrial:
@@ -76,6 +83,8 @@ def _minimize_with_lbfgs(objective: Objective, params: Array) -> Array:
         if not value - point.value > TOLERANCE * abs(value):
             break
         history.append(point.step * direction, gradients[point.step] - gradient)
-        params, value, gradient = params + point.step * direction, point.value, gradients[point.step]
+        params = params + point.step * direction
+        value = point.value
+        gradient = gradients[point.step]
         gradients.clear()
     return params

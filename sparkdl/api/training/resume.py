@@ -152,7 +152,8 @@ class StartingPoint:
                     "weights.safetensors file instead of its folder."
                 )
         kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **self._get_target_scaling())
-        kept, known = inherit_preprocessing_defaults(kept, self.known.spec), self.known.preprocess
+        kept = inherit_preprocessing_defaults(kept, self.known.spec)
+        known = self.known.preprocess
         return (
             replace(kept, columns=known.resolve_fine_tuning_encodings(spec), numbers=None)
             if isinstance(known, TableEncoder)
@@ -196,7 +197,9 @@ class StartingPoint:
             ConfigError: If the checkpoint belongs to a different run, or a pattern matches no parameter.
             ModelFormatError: If the stored weights do not fit the network.
         """
-        net, info, dtype = flatten_settings(model=task.model.net), task.info, np.dtype(task.training.dtype)
+        net = flatten_settings(model=task.model.net)
+        info = task.info
+        dtype = np.dtype(task.training.dtype)
         # A default and an equal explicit value look alike in `settings`, but only the default grows with the data.
         batches = {"training.batch_size": int(task.training.batch_size)}
         if self.checkpoint is not None:
@@ -296,7 +299,8 @@ def find_starting_point(
     if saved is not None and saved.data is None:
         log.info("%s contains only weights; classes and scaling are taken from the new data", saved.path)
     settings = {**settings, "model.weights": None if saved is None else f"weights {saved.crc32:08x}"}
-    checkpoint, same = None, True
+    checkpoint = None
+    same = True
     if plan is not None and plan.resume != "never":
         checkpoint = read_latest_checkpoint(backend.files(plan.folder), plan.folder)
         if plan.resume != "auto":
@@ -331,7 +335,8 @@ def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainSt
         )
     elif len(run.history) and task.schedule.monitored_metric is None:  # version 0.1.0 recorded only each epoch's rate
         record = run.history[-1]
-        step, old_rate = record["step"] - (0 if checkpoint.is_legacy else 1), record["lr"]
+        step = record["step"] - (0 if checkpoint.is_legacy else 1)
+        old_rate = record["lr"]
     else:
         return
     new_rate = learning_rate_at(task, step, run.schedule_state)

@@ -175,7 +175,9 @@ class FitSettings:
         Raises:
             ConfigError: If the network, loss or metrics do not fit the data.
         """
-        chosen, net, metrics = self.resolved_components, self.net, cast(Sequence[Metric], self.metrics)
+        chosen = self.resolved_components
+        net = self.net
+        metrics = cast(Sequence[Metric], self.metrics)
         if self.hyperparameter_preset is not None:
             chosen, net = choose_default_hyperparameters_and_network(
                 self.hyperparameter_preset, info, chosen, saved_network_config

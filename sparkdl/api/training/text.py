@@ -27,7 +27,8 @@ __all__ = [
     "replace_input_layer_with_column_encoders",
 ]
 
-BAG_DIM, BAG_DROPOUT = 64, 0.6
+BAG_DIM = 64
+BAG_DROPOUT = 0.6
 FROZEN_DROPOUT = 0.3
 
 

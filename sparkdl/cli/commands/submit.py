@@ -42,7 +42,8 @@ SHIPPED_CONFIG = "sparkdl-config.toml"
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Split the arguments of `sparkdl submit` into its own options, those of spark-submit, and the command."""
     parser = create_parser(__doc__, prog="sparkdl submit")
-    parser.usage, parser.allow_abbrev = "%(prog)s [OPTIONS] COMMAND [ARGS ...]", False
+    parser.usage = "%(prog)s [OPTIONS] COMMAND [ARGS ...]"
+    parser.allow_abbrev = False
     parser.add_argument("--master", metavar="URL", help="Spark master, such as yarn or spark://host:7077")
     parser.add_argument("--deploy-mode", choices=("client", "cluster"), help="where the driver runs")
     parser.add_argument("--environment", metavar="ARCHIVE", help="Python environment from venv-pack or conda-pack")
@@ -61,7 +62,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         parser.error(
             f"expected a command to submit; got {name!r}. {format_suggestion(name, SPARK_COMMANDS, noun='commands')}"
         )
-    args.passthrough, args.command = passthrough, list(argv[start:])
+    args.passthrough = passthrough
+    args.command = list(argv[start:])
     args.job = importlib.import_module(f"sparkdl.cli.commands.{name}").parse_args(argv[start + 1 :])
     if args.job.master is not None:
         parser.error(f"--master must come before {name!r}")
@@ -70,7 +72,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Write the files to ship to a temporary folder, run spark-submit and return its exit code."""
-    staging, keep = Path(tempfile.mkdtemp(prefix="sparkdl-submit-")), False
+    staging = Path(tempfile.mkdtemp(prefix="sparkdl-submit-"))
+    keep = False
     try:
         command = build_command(args, staging)
         if args.dry_run or args.verbose:
@@ -84,7 +87,9 @@ def run(args: argparse.Namespace) -> int:
 
 def build_command(args: argparse.Namespace, staging_dir: Path) -> list[str]:
     """Validate the job, write the files to ship into `staging_dir`, and return the spark-submit command line."""
-    properties, command, cluster_mode = _read_spark_properties(args), list(args.command), _is_cluster_mode(args)
+    properties = _read_spark_properties(args)
+    command = list(args.command)
+    cluster_mode = _is_cluster_mode(args)
     config = getattr(args.job, "conf", None)
     if config and not args.job.allow_code:  # custom code may be importable only on the cluster
         load(config, args.job.set)
@@ -173,7 +178,8 @@ def _reject_relative_paths(job_args: argparse.Namespace) -> None:
 
 def _zip_package(staging_dir: Path) -> Path:
     """Write the running sparkdl package to an importable archive and return its path."""
-    package, target = Path(sparkdl.__file__).parent, staging_dir / "sparkdl.zip"
+    package = Path(sparkdl.__file__).parent
+    target = staging_dir / "sparkdl.zip"
     if package.parent.is_file():  # already imported from an archive
         return shutil.copyfile(package.parent, target)
     with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:

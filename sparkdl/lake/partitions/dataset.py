@@ -64,7 +64,9 @@ class LakeTable:
     def __init__(self, config: Config, spark: SparkSession) -> None:
         if config.lake is None:
             raise ConfigError("Retraining requires a [lake] section that says where the data is.")
-        self._config, self._lake, spec = config, config.lake, config.data.spec
+        self._config = config
+        self._lake = config.lake
+        spec = config.data.spec
         self._columns = tuple(dict.fromkeys((*spec.required_columns, *config.evaluation.slices, config.lake.partition)))
         for name in config.checks.ranges:
             if name not in self._columns:
@@ -84,7 +86,8 @@ class LakeTable:
     def reconcile_compacted_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> Manifest:
         if manifest.kind != trained_manifest.kind:
             return trained_manifest
-        current, rewritten = {p.value: p for p in manifest.partitions}, {*manifest.diff(trained_manifest).changed}
+        current = {p.value: p for p in manifest.partitions}
+        rewritten = {*manifest.diff(trained_manifest).changed}
         before = {
             p.value: p.fingerprint
             for p in trained_manifest.partitions
@@ -182,12 +185,11 @@ class LakeTable:
         others = sorted({*complete, *window.replay, *window.older} - {*window.fresh})
         if is_text:  # one read, so that all partitions get the same inferred types
             df = self._source.read(manifest, [*window.fresh, *others])
-            fresh, rest = (
-                df.where(self._build_partition_filter(window.fresh)),
-                df.where(self._build_partition_filter(others)),
-            )
+            fresh = df.where(self._build_partition_filter(window.fresh))
+            rest = df.where(self._build_partition_filter(others))
         else:
-            fresh, rest = self._source.read(manifest, window.fresh), self._read_partitions(manifest, others)
+            fresh = self._source.read(manifest, window.fresh)
+            rest = self._read_partitions(manifest, others)
         require_columns_exactly_once(self._columns, fresh.columns)
         sampled = self._build_replay_sample_filter(rest, manifest) | (
             self._build_partition_filter(window.older) & self._build_holdout_filter(rest)

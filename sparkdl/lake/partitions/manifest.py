@@ -134,7 +134,8 @@ class Manifest:
         Partitions that were deleted from the lake stay listed, because the model was trained on them. Their `gone` flag
         is set.
         """
-        wanted, rows = {*values}, {(p.value, p.digest): p.rows for p in self.partitions}
+        wanted = {*values}
+        rows = {(p.value, p.digest): p.rows for p in self.partitions}
         selected = (p for p in newer.partitions if p.value in wanted)
         added = {p.value: p._replace(rows=rows.get(p[:2]) if p.rows is None else p.rows) for p in selected}
         if missing := wanted - added.keys():

@@ -89,19 +89,19 @@ def plan_training_window(
         fresh = [*_take_last(fresh, config.first)]
     if not fresh:
         raise DataError(_build_no_training_data_message(manifest, parent_manifest, held_out))
-    trained, now = {*known}, {*fresh}
+    trained = {*known}
+    now = {*fresh}
     old = [value for value in manifest.partition_values if value in trained and value not in now]
     again = _take_last(old, config.lookback)
     rest = tuple(value for value in old if value not in again)
-    replay, older = rest if config.replay else (), _sample_evenly(rest) if evaluation.holdout_fraction else ()
+    replay = rest if config.replay else ()
+    older = _sample_evenly(rest) if evaluation.holdout_fraction else ()
     train = tuple(sorted((*fresh, *again), key=manifest.to_sort_key))
     late = tuple(
         v for v in fresh if v in changes.new and known and manifest.to_sort_key(v) < manifest.to_sort_key(known[-1])
     )
-    holdout, used = (
-        held_out or tuple(fresh),
-        {*train, *replay, *known, *(() if production_manifest is None else production_manifest.partition_values)},
-    )
+    holdout = held_out or tuple(fresh)
+    used = {*train, *replay, *known, *(() if production_manifest is None else production_manifest.partition_values)}
     overlap = tuple(v for v in holdout if v in used)
     if overlap == holdout and not evaluation.holdout_fraction:
         raise DataError(

@@ -135,7 +135,9 @@ def apply_promotion_rules(
     Return a copy of `verdict` that lists any reasons for rejection. `gains` holds the candidate's improvement in the
     metric for each bootstrap resample.
     """
-    sign, score, reasons = get_metric_direction(verdict.metric), verdict.score, []
+    sign = get_metric_direction(verdict.metric)
+    score = verdict.score
+    reasons = []
     if not math.isfinite(score.challenger):
         return replace(verdict, reasons=(f"its {verdict.metric} is {score.challenger}",))
     if score.champion is not None and score.rows < MIN_ROWS:

@@ -164,7 +164,8 @@ class _MultiModelEvaluator:
     def evaluate_batches(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> GroupedMetricSums:
         """Run all compared models on Arrow record batches, and return the running sums of their metric."""
         totals = self.create_zero_metric_sums()
-        step, start = min(scorer.max_rows_per_chunk for scorer in self.models), 0
+        step = min(scorer.max_rows_per_chunk for scorer in self.models)
+        start = 0
         for batch in batches:
             for at in range(0, batch.num_rows, step):
                 totals = totals.plus(self._evaluate_chunk(batch.slice(at, step), start + at))
@@ -175,9 +176,12 @@ class _MultiModelEvaluator:
         encoded = self._encode_rows(chunk, start)
         if not encoded:
             return self.create_zero_metric_sums()
-        first, usable = encoded[0], np.logical_and.reduce([rows.usable for rows in encoded])
+        first = encoded[0]
+        usable = np.logical_and.reduce([rows.usable for rows in encoded])
         keep = usable[first.usable]
-        y, w, bucket = first.rows.y[keep], first.rows.w, assign_shards(first.h[keep], BUCKETS)
+        y = first.rows.y[keep]
+        w = first.rows.w
+        bucket = assign_shards(first.h[keep], BUCKETS)
         w = np.ones(len(y)) if w is None else w[keep]
         y, has_label = self.task._encode_targets(y, self.targets)
         x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
@@ -185,7 +189,10 @@ class _MultiModelEvaluator:
             scorer._task._align_outputs(scorer.forward(rows), scorer.data, self.targets)
             for scorer, rows in zip(self.models, x, strict=True)
         ]
-        z, y, w, bucket = [part[has_label] for part in z], y[has_label], w[has_label], bucket[has_label]
+        z = [part[has_label] for part in z]
+        y = y[has_label]
+        w = w[has_label]
+        bucket = bucket[has_label]
         slices: dict[tuple[str, str], Array] = {}
         for name in self.slices:
             values = chunk.column(name).filter(pa.array(usable)).filter(pa.array(has_label)).dictionary_encode("encode")
@@ -258,7 +265,8 @@ def _evaluate_partition(
     broadcast: BroadcastRef[_MultiModelEvaluator], column_groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Evaluate one Spark partition, and yield one row of serialized sums per dataset."""
-    evaluator, totals = broadcast.value, dict[int, GroupedMetricSums]()
+    evaluator = broadcast.value
+    totals = dict[int, GroupedMetricSums]()
     for raw_batch in batches:
         batch = split_arrays_into_columns(raw_batch, (*evaluator.columns, TABLE), column_groups)
         numbers = batch.column(TABLE)

@@ -16,8 +16,10 @@ from sparkdl.tracking.mlflow_model import create_client, ensure_experiment, ensu
 
 __all__ = ["sync_champion_alias"]
 
-ALIAS, EXPERIMENT = "champion", "sparkdl"
-VERSION_TAG, DIGEST_TAG = "sparkdl_version", "sparkdl_sha256"
+ALIAS = "champion"
+EXPERIMENT = "sparkdl"
+VERSION_TAG = "sparkdl_version"
+DIGEST_TAG = "sparkdl_sha256"
 
 
 def sync_champion_alias(registry: Registry, uri: str) -> str | None:
@@ -34,7 +36,8 @@ def sync_champion_alias(registry: Registry, uri: str) -> str | None:
         ConfigError: If MLflow is not installed or the URI is invalid.
         mlflow.MlflowException: If MLflow rejects a request.
     """
-    client, version = create_client(uri, "registry.mlflow", registry.name), registry.get_production_version()
+    client = create_client(uri, "registry.mlflow", registry.name)
+    version = registry.get_production_version()
     if version is None:
         return None
     # A recreated registry reuses version numbers, so match by content. model.json includes the weights' checksum.
@@ -50,7 +53,8 @@ def sync_champion_alias(registry: Registry, uri: str) -> str | None:
 
 def _find_model_version_by_tags(client: Any, name: str, tags: dict[str, str]) -> str | None:
     """Return the number of a ready MLflow model version that has all `tags`, or None."""
-    quoted, token = f'"{name}"' if "'" in name else f"'{name}'", None
+    quoted = f'"{name}"' if "'" in name else f"'{name}'"
+    token = None
     while True:
         page = client.search_model_versions(f"name = {quoted}", page_token=token)
         for hit in page:

@@ -26,7 +26,8 @@ log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 1
 READERS = 8  # concurrent reads, to hide an object store's latency
-FOLDER, CACHE = "nights", "nights.json"
+FOLDER = "nights"
+CACHE = "nights.json"
 DAMAGED = (FileNotFoundError, NotARegularFileError, ValueError)
 
 RunRecord = dict[str, Any]

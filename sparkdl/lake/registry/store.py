@@ -98,7 +98,8 @@ class Registry:
     """
 
     def __init__(self, files: Files, path: str, name: str) -> None:
-        self.files, self.name = files, name
+        self.files = files
+        self.name = name
         self.root = posixpath.join(path, name)
 
     @classmethod

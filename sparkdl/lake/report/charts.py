@@ -14,7 +14,12 @@ from sparkdl.lake.validation.distribution import HistogramComparison
 __all__ = ["ChartPoint", "draw_bar_chart", "draw_drift_histograms", "draw_line_chart"]
 
 
-STEP, HEIGHT, LEFT, BOTTOM, TOP = 14, 150, 24, 20, 10  # pixels; the left margin fits half a date label
+# pixels; the left margin fits half a date label
+STEP = 14
+HEIGHT = 150
+LEFT = 24
+BOTTOM = 20
+TOP = 10
 AXIS_WIDTH = 52  # width of the y-axis labels, which are right of the latest run
 DATE_SPACING = 70  # minimum pixels between date labels
 LINES = 4  # approximate number of grid lines
@@ -102,7 +107,8 @@ def _run_index_to_pixel(run: int) -> int:
     return LEFT + STEP * run + STEP // 2
 
 
-BEFORE, NOW = "0.75", "tab:blue"
+BEFORE = "0.75"
+NOW = "tab:blue"
 MAX_LABEL_LENGTH = 14  # longer bucket names are truncated
 
 

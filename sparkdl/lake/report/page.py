@@ -70,14 +70,16 @@ def _build_metric_chart_series(records: Sequence[RunRecord], metric: str) -> lis
         evaluation = record.get("evaluation") or {}
         if evaluation.get("metric") != metric:
             continue
-        score, version = evaluation["score"], record.get("version", "")
+        score = evaluation["score"]
+        version = record.get("version", "")
         if isinstance(score["champion"], int | float):
             old.append(
                 ChartPoint(i, score["champion"], "old", f"{record['as_of']}: {score['champion']:.4g}, production")
             )
         if isinstance(score["challenger"], int | float):
             kind = "new" if record["decision"] == "promoted" else "kept"
-            text, ends = f"{record['as_of']}: {score['challenger']:.4g}, {version}", None
+            text = f"{record['as_of']}: {score['challenger']:.4g}, {version}"
+            ends = None
             if evaluation["interval"]:  # the interval is of the difference between the two
                 ends = tuple(score["champion"] + get_metric_direction(metric) * gain for gain in evaluation["interval"])
             new.append(ChartPoint(i, score["challenger"], kind, text, ends))

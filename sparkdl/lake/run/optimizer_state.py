@@ -37,7 +37,8 @@ class OptimizerState(Callback):
     """
 
     def __init__(self, before: StateArrays | None = None) -> None:
-        self._before, self._final = before, dict[str, Array]()
+        self._before = before
+        self._final = dict[str, Array]()
         self._layout: Layout | None = None
 
     def set_layout(self, task: FitSpec) -> None:
@@ -94,7 +95,8 @@ def _copy_saved_optimizer_state(layout: Layout, state_vector: Array, saved_state
     If a parameter has grown since the state was saved, only its leading entries are filled.
     """
     for segment in layout.trainable_segments:
-        old, new = saved_state.get(segment.name), _view_parameter_state(state_vector, segment)
+        old = saved_state.get(segment.name)
+        new = _view_parameter_state(state_vector, segment)
         if old is not None and old.ndim == new.ndim and np.all(np.less_equal(old.shape, new.shape)):
             new[tuple(map(slice, old.shape))] = old
 

@@ -18,12 +18,14 @@ class PhaseTimer:
     def __init__(self) -> None:
         self.progress = Progress()
         self._seconds: dict[str, float] = {}
-        self._name, self._start_time = "", 0.0
+        self._name = ""
+        self._start_time = 0.0
 
     def begin(self, name: str, text: str = "") -> None:
         """End the current phase and start the phase `name`, displaying `text` if given."""
         self.end()
-        self._name, self._start_time = name, time.monotonic()
+        self._name = name
+        self._start_time = time.monotonic()
         if text:
             self.progress.start_phase(text)
 

@@ -38,7 +38,8 @@ __all__ = ["DataCheckResults", "RetrainResult", "RetrainRun", "RetrainingDataSou
 
 log = logging.getLogger(__name__)
 
-MANIFEST, STATISTICS = "manifest.json", "statistics.json"
+MANIFEST = "manifest.json"
+STATISTICS = "statistics.json"
 FINAL = ("promoted", "kept")
 NOT_RECORDED = ("config", "published")  # version metadata that the run record omits
 
@@ -114,7 +115,8 @@ class RetrainResult:
         return str(self.record["decision"])
 
     def __repr__(self) -> str:
-        as_of, reason = self.record["as_of"], self.record["reason"]
+        as_of = self.record["as_of"]
+        reason = self.record["reason"]
         if self.repeated:
             other = self.serving not in (None, self.record["version"])
             now = f" Version {self.serving} is now in production." if other else ""
@@ -135,8 +137,12 @@ class RetrainRun:
         force: bool,
         from_scratch: bool,
     ) -> None:
-        self.config, self.registry, self.lake, self.as_of = config, registry, lake, as_of
-        self.force, self.from_scratch = force, from_scratch
+        self.config = config
+        self.registry = registry
+        self.lake = lake
+        self.as_of = as_of
+        self.force = force
+        self.from_scratch = from_scratch
         self.record: RunRecord = {"as_of": as_of, "began": _format_current_utc_time()}
         self.phases = PhaseTimer()
         self._settings = redact(to_dict(config))  # also registers the secrets, so that error messages mask them
@@ -196,7 +202,8 @@ class RetrainRun:
 
         Raise DataError if the production version has a later data cutoff (`as_of`) than this run.
         """
-        now, start = self._parse_partition_value(self.as_of), champion
+        now = self._parse_partition_value(self.as_of)
+        start = champion
         if champion is not None and self._parse_partition_value(champion.about["as_of"]) > now:
             raise DataError(
                 f"The production version {champion.name} is as of {champion.about['as_of']}, later than {self.as_of}, "
@@ -219,7 +226,8 @@ class RetrainRun:
         Return the partition listing to store with the new model, the selected partitions, their rows and the check
         results.
         """
-        config, before = self.config, self._read_version_json(parent_version, MANIFEST)
+        config = self.config
+        before = self._read_version_json(parent_version, MANIFEST)
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
         seen = self.lake.list_partitions(self.as_of)
         known = None if before is None else self.lake.reconcile_compacted_partitions(seen, Manifest.from_json(before))
@@ -297,13 +305,15 @@ class RetrainRun:
 
     def _promote_if_passed_and_record_run(self, version: Version) -> RetrainResult:
         """Promote a model version to production if it passed evaluation, and store the outcome in the run history."""
-        about, current = version.about, self.registry.get_production_version()
+        about = version.about
+        current = self.registry.get_production_version()
         current_name = None if current is None else current.name
         reasons = about["evaluation"]["reasons"]
         was_promoted = any(promotion.version == version.name for promotion in self.registry.promotions())
         if current_name == version.name or (not reasons and not was_promoted and self._promote_to_production(version)):
             replacement = f", replacing {about['replaces']}" if about["replaces"] else ""
-            decision, reason = "promoted", f"version {version.name} was promoted{replacement}. {about['told']}."
+            decision = "promoted"
+            reason = f"version {version.name} was promoted{replacement}. {about['told']}."
         else:
             since = "after it" if was_promoted else "during this run"
             why = "; ".join(reasons) or f"version {current_name} was promoted {since}"
@@ -312,7 +322,8 @@ class RetrainRun:
                 if current_name is None
                 else f"Version {current_name} stays in production."
             )
-            decision, reason = "kept", f"version {version.name} was not promoted: {why}. {stays} {about['told']}."
+            decision = "kept"
+            reason = f"version {version.name} was not promoted: {why}. {stays} {about['told']}."
         record = {key: value for key, value in about.items() if key not in NOT_RECORDED}
         record["evaluation"] = {k: v for k, v in about["evaluation"].items() if k != "slices"}
         record["seconds"] = {**about["seconds"], **self.phases.seconds}
@@ -329,7 +340,8 @@ class RetrainRun:
         """Store a failed retraining run's error message and timings in the registry's run history."""
         decision = "stopped" if isinstance(error, DataError) else "failed"
         decision = "interrupted" if isinstance(error, KeyboardInterrupt) else decision
-        reason, seconds = redact_text(str(error)) or type(error).__name__, self.phases.seconds
+        reason = redact_text(str(error)) or type(error).__name__
+        seconds = self.phases.seconds
         try:
             outcome = {"seconds": seconds, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
             save_run_record(self.registry, self.record | outcome)

@@ -102,7 +102,8 @@ def train_candidate(
 
 def _architecture_changed(config: Config, parent_version: Version) -> bool:
     """Return whether the configured network or features differ from those of `parent_version`."""
-    before, now = parent_version.about["config"], stringify_non_finite(to_dict(config))
+    before = parent_version.about["config"]
+    now = stringify_non_finite(to_dict(config))
     return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or (
         before["model"] != now["model"]
     )
@@ -123,7 +124,8 @@ def _prepare_checkpoint_folder(
         sort_keys=True,
         default=str,
     )
-    folder, digest = posixpath.join(registry.root, WORK), f"{zlib.crc32(identity.encode()):08x}"
+    folder = posixpath.join(registry.root, WORK)
+    digest = f"{zlib.crc32(identity.encode()):08x}"
     for name in list_folder(registry.files, folder):
         if name != digest:
             registry.files.delete(posixpath.join(folder, name))

@@ -75,7 +75,8 @@ def group_by_partition(
     Raises:
         DataError: If a value is not of `lake.type`.
     """
-    last, groups = parse_partition_value(until, lake.type), dict[str, list[LakeFile]]()
+    last = parse_partition_value(until, lake.type)
+    groups = dict[str, list[LakeFile]]()
     first = None if lake.since is None else parse_partition_value(lake.since, lake.type, "lake.since")
     values_by_text = {}
     for text, file in files:

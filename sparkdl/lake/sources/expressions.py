@@ -59,9 +59,11 @@ def build_partition_filter(name: str, values: Collection[str], kind: PartitionTy
     if kind == "string":
         return F.trim(quote_column(name)).isin(*values)
     # One SQL expression instead of `isin`, which calls the JVM once per value.
-    column, listed = f"`{name.replace('`', '``')}`", ", ".join(_format_sql_literal(value, kind) for value in values)
+    column = f"`{name.replace('`', '``')}`"
+    listed = ", ".join(_format_sql_literal(value, kind) for value in values)
     if kind == "timestamp":  # compare wall-clock times, which is what the manifest holds
-        column, listed = f"CAST({column} AS TIMESTAMP_NTZ)", listed.replace("TIMESTAMP", "TIMESTAMP_NTZ")
+        column = f"CAST({column} AS TIMESTAMP_NTZ)"
+        listed = listed.replace("TIMESTAMP", "TIMESTAMP_NTZ")
     return F.expr(f"{column} IN ({listed})")
 
 
@@ -72,9 +74,11 @@ def _format_sql_literal(value: str, partition_type: PartitionType) -> str:
 
 def content_hash(df: DataFrame, names: Iterable[str]) -> Column:
     """Hash the named columns to 64 bits. Widening a numeric type, or adding a column of nulls, keeps the hash."""
-    types, parts = {field.name: field.dataType for field in df.schema}, []
+    types = {field.name: field.dataType for field in df.schema}
+    parts = []
     for name in names:
-        column, data_type = quote_column(name), types.get(name)
+        column = quote_column(name)
+        data_type = types.get(name)
         if data_type is None:
             continue
         parts.append(F.when(column.isNotNull(), F.lit(name)))  # xxhash64 skips nulls

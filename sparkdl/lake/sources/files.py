@@ -52,13 +52,12 @@ class FileSource:
         info: DataInfo | None = None,
     ) -> None:
         assert lake.path is not None
-        self._spark, self._lake, self._root, self._wanted = (
-            spark,
-            lake,
-            to_spark_url(lake.path, spark).rstrip("/"),
-            wanted,
-        )
-        self._spec, self.info = spec, info
+        self._spark = spark
+        self._lake = lake
+        self._root = to_spark_url(lake.path, spark).rstrip("/")
+        self._wanted = wanted
+        self._spec = spec
+        self.info = info
         if lake.format not in FORMAT_NAMES:  # read_files checks the options of text formats
             check_file_options(spark, lake.format, lake.options)
         self.is_text = lake.format in FORMAT_NAMES
@@ -73,7 +72,8 @@ class FileSource:
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None
-        groups, digests = self._group_by_partition(manifest.until), {p.value: p.digest for p in manifest.partitions}
+        groups = self._group_by_partition(manifest.until)
+        digests = {p.value: p.digest for p in manifest.partitions}
         for value in values:
             if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
                 raise DataError(
@@ -96,13 +96,15 @@ class FileSource:
         The result is empty unless the files are local Parquet files without reader options. Options may filter out
         files, and each remote footer would cost the driver a request.
         """
-        spark, lake = self._spark, self._lake
+        spark = self._spark
+        lake = self._lake
         if lake.format != "parquet" or lake.options or is_connect_session(spark):
             return {}
         if HadoopFiles(spark).scheme(self._root) != "file":
             return {}
         assert manifest.until is not None
-        root, groups = Path(to_local_path(self._root)), self._group_by_partition(manifest.until)
+        root = Path(to_local_path(self._root))
+        groups = self._group_by_partition(manifest.until)
         try:
             return {value: sum(pq.read_metadata(root / f.name).num_rows for f in groups[value]) for value in values}
         except (OSError, pa.ArrowException):  # for example, encrypted footers that only Spark can read
@@ -119,7 +121,8 @@ class FileSource:
         return self._listed
 
     def _group_by_partition(self, until: str) -> dict[str, list[LakeFile]]:
-        name, files = self._lake.partition, self._list_files()
+        name = self._lake.partition
+        files = self._list_files()
         for folders, file in files:
             if name not in folders:
                 raise DataError(
@@ -146,17 +149,16 @@ class FileSource:
         return df.withColumn(name, cast_partition_column(quote_column(name), df.schema[name].dataType, self._lake.type))
 
     def _read_csv_or_json(self, paths: Sequence[str]) -> DataFrame:
-        options, name = (
-            {"ignoreMissingFiles": False, **self._lake.options, "basePath": self._root},
-            self._lake.partition,
-        )
+        options = {"ignoreMissingFiles": False, **self._lake.options, "basePath": self._root}
+        name = self._lake.partition
         text = [name] if name in self._list_files()[0][0] else []
         return read_files(
             self._spark, paths, self._lake.format, options, spec=self._spec, info=self.info, text_columns=text
         )
 
     def _read_binary_format_files(self, paths: Sequence[str]) -> DataFrame:
-        options, name = {"mergeSchema": True, **STRICT, **self._lake.options}, self._lake.partition
+        options = {"mergeSchema": True, **STRICT, **self._lake.options}
+        name = self._lake.partition
         reader = self._spark.read.format(self._lake.format).options(**options)
         kinds = infer_partition_types([folders for folders, _ in self._list_files()], (name,))
         folders = [StructField(n, from_arrow_type(k)) for n, k in kinds.items()]

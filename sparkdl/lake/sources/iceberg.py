@@ -64,7 +64,8 @@ def _find_partition_field(spec: Any, schema: Any, lake: LakeConfig) -> tuple[int
     Return (field position, time unit), or None if the column is absent. The unit is "" for a non-time field.
     """
     for position, field in enumerate(spec.fields):
-        transform, source = str(field.transform), schema.find_column_name(field.source_id)
+        transform = str(field.transform)
+        source = schema.find_column_name(field.source_id)
         if transform in TIME_TRANSFORMS and lake.partition in (source, field.name):
             return position, transform
         if transform == "identity" and lake.partition == source:

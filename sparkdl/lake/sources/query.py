@@ -70,12 +70,15 @@ class QuerySource:
     """
 
     def __init__(self, spark: SparkSession, lake: LakeConfig, base: LakeSource | None = None) -> None:
-        self._spark, self._lake, self._base = spark, lake, base
+        self._spark = spark
+        self._lake = lake
+        self._base = base
         self._cache: tuple[Manifest, DataFrame] | None = None
 
     def list_partitions(self, until: str) -> Manifest:
         """List the partitions whose value, such as a date, is at most `until`, with their row counts and hashes."""
-        lake, last = self._lake, normalize_partition_value(until, self._lake.type, "as_of")
+        lake = self._lake
+        last = normalize_partition_value(until, self._lake.type, "as_of")
         version = self._base.get_latest_version() if isinstance(self._base, SnapshotSource) else None
         seen = Manifest("table" if lake.sql is None else "sql", lake.type, (), lake.since, last, version)
         self.close()
@@ -128,7 +131,8 @@ class QuerySource:
 
         Rows with a null or invalid partition value are kept, so that they can be reported.
         """
-        lake, sql = self._lake, self._lake.sql
+        lake = self._lake
+        sql = self._lake.sql
         assert manifest.until is not None
         bounds = {"start": manifest.since or FIRST[lake.type], "end": manifest.until}
         try:

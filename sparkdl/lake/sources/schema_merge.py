@@ -47,7 +47,8 @@ def group_by_schema(files: Sequence[str], infer: Inference) -> list[SchemaGroup]
     except SPARK_ERRORS as e:
         if MERGE_ERROR not in str(e) or len(files) < 2:
             raise DataError(summarize_error(e)) from e
-    middle, groups = len(files) // 2, dict[str, SchemaGroup]()
+    middle = len(files) // 2
+    groups = dict[str, SchemaGroup]()
     for group in (*group_by_schema(files[:middle], infer), *group_by_schema(files[middle:], infer)):
         same = groups.get(group.schema.json(), SchemaGroup((), group.schema))
         groups[group.schema.json()] = SchemaGroup(same.files + group.files, group.schema)

@@ -55,12 +55,15 @@ class SnapshotSource:
     """
 
     def __init__(self, spark: SparkSession, lake: LakeConfig, open_at: Callable[[str | None], Snapshot]) -> None:
-        self._spark, self._lake, self._open = spark, lake, open_at
+        self._spark = spark
+        self._lake = lake
+        self._open = open_at
         self._name = str(redact(lake.path or lake.table))
         self._snapshots: dict[str, Snapshot] = {}
 
     def list_partitions(self, until: str) -> Manifest:
-        lake, snapshot = self._lake, self._get_snapshot(None)
+        lake = self._lake
+        snapshot = self._get_snapshot(None)
         if not snapshot.partitioned:
             raise DataError(
                 f"{self._name} is not partitioned by {lake.partition}, or not all of its files are. Correct "
@@ -74,7 +77,8 @@ class SnapshotSource:
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None
-        snapshot, digests = self._get_snapshot(manifest.version), {p.value: p.digest for p in manifest.partitions}
+        snapshot = self._get_snapshot(manifest.version)
+        digests = {p.value: p.digest for p in manifest.partitions}
         groups = group_by_partition(self._lake, manifest.until, snapshot.files)
         for value in values:
             if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
@@ -88,7 +92,8 @@ class SnapshotSource:
 
     def read_all(self, manifest: Manifest) -> DataFrame:
         assert manifest.until is not None
-        lake, snapshot = self._lake, self._get_snapshot(manifest.version)
+        lake = self._lake
+        snapshot = self._get_snapshot(manifest.version)
         files = [file for _, file in snapshot.files]
         # Spark cannot push filters into these scans, so prune here. SQL compares timestamps in its own time zone.
         if snapshot.partitioned and not pa.types.is_timestamp(snapshot.schema.field(lake.partition).type):

@@ -155,7 +155,8 @@ def _measure_column_quality(
     """Measure a column's missing values, out-of-range numbers and unseen categories."""
     total = max(1.0, current.total_row_count)
     if reference is not None:
-        previous_share, share = reference.missing / max(1.0, reference.total_row_count), current.missing / total
+        previous_share = reference.missing / max(1.0, reference.total_row_count)
+        share = current.missing / total
         yield _DataQualityMeasurement(
             share - previous_share,
             config.nulls,

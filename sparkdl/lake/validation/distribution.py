@@ -116,7 +116,9 @@ def choose_bucket_edges(x: Array) -> tuple[float, ...]:
     values, counts = np.unique(x[np.isfinite(x)], return_counts=True)
     if len(values) <= BUCKETS:
         return tuple(values[:-1].tolist())
-    edges, filled, target = [], 0, counts.sum() / BUCKETS
+    edges = []
+    filled = 0
+    target = counts.sum() / BUCKETS
     for value, count, following in zip(values, counts, counts[1:], strict=False):
         filled += count
         if filled >= target or following >= target:

@@ -64,7 +64,8 @@ class DataProfile:
 
     def __init__(self, kinds: ColumnNamesByType) -> None:
         self.kinds = kinds
-        self.rows, self.missing = Counter[str](), Counter[str]()
+        self.rows = Counter[str]()
+        self.missing = Counter[str]()
         self.sample = RowSample(len(kinds.numbers))
         self.low, self.high = (np.full(len(kinds.numbers), np.nan) for _ in range(2))
         self.counts = {name: ValueCounts() for name in kinds.categories}
@@ -76,7 +77,8 @@ class DataProfile:
         and a null flag for each remaining column.
         """
         values = batch.columns
-        numbers, categories = values[2:][: len(self.kinds.numbers)], values[2 + len(self.kinds.numbers) :]
+        numbers = values[2:][: len(self.kinds.numbers)]
+        categories = values[2 + len(self.kinds.numbers) :]
         for value, count in zip(
             *(part.to_pylist() for part in values[PARTITION].value_counts().flatten()), strict=True
         ):
@@ -87,7 +89,8 @@ class DataProfile:
             x[np.isinf(x[:, j]), j] = np.nan
             self.missing[name] += int(np.isnan(x[:, j]).sum())
         if len(x):
-            self.low, self.high = np.fmin(self.low, np.fmin.reduce(x)), np.fmax(self.high, np.fmax.reduce(x))
+            self.low = np.fmin(self.low, np.fmin.reduce(x))
+            self.high = np.fmax(self.high, np.fmax.reduce(x))
         self.sample.add(values[HASH].to_numpy().view(np.uint64), x)
         for name, column in zip((*self.kinds.categories, *self.kinds.others), categories, strict=True):
             if name in self.counts:
@@ -102,7 +105,8 @@ class DataProfile:
         self.rows += other.rows
         self.missing += other.missing
         self.sample.merge(other.sample)
-        self.low, self.high = np.fmin(self.low, other.low), np.fmax(self.high, other.high)
+        self.low = np.fmin(self.low, other.low)
+        self.high = np.fmax(self.high, other.high)
         for name, counts in other.counts.items():
             self.counts[name].merge(counts)
 
@@ -121,8 +125,10 @@ class DataProfile:
     @classmethod
     def from_json(cls, kinds: ColumnNamesByType, text: str) -> DataProfile:
         """Restore column statistics from the output of `to_json`."""
-        data, new = json.loads(text), cls(kinds)
-        new.rows, new.missing = Counter(data["rows"]), Counter(data["missing"])
+        data = json.loads(text)
+        new = cls(kinds)
+        new.rows = Counter(data["rows"])
+        new.missing = Counter(data["missing"])
         new.sample = RowSample.from_json(data["sample"])
         new.low, new.high = (np.array(values, np.float64) for values in data["extremes"])
         new.counts = {name: ValueCounts.from_json(counts) for name, counts in data["counts"].items()}
@@ -138,17 +144,21 @@ class DataProfile:
 
         At least one row is counted if the column's minimum or maximum is out of range.
         """
-        j, total = self.kinds.numbers.index(name), max(1, self.rows.total())
+        j = self.kinds.numbers.index(name)
+        total = max(1, self.rows.total())
         x = self.sample.feature_matrix[:, j]
         share = float(np.mean((x < low) | (x > high))) if len(x) else 0.0
         return max(share, 1 / total) if self.low[j] < low or self.high[j] > high else 0.0
 
     def build_histograms(self, before: Mapping[str, ColumnHistogram]) -> dict[str, ColumnHistogram]:
         """Build a histogram for each column. If `before` has an earlier histogram of it, reuse the bucket edges."""
-        total, histograms = self.rows.total(), dict[str, ColumnHistogram]()
+        total = self.rows.total()
+        histograms = dict[str, ColumnHistogram]()
         for j, name in enumerate(self.kinds.numbers):
             x = self.sample.feature_matrix[:, j]
-            x, old, present = x[np.isfinite(x)], before.get(name), total - self.missing[name]
+            x = x[np.isfinite(x)]
+            old = before.get(name)
+            present = total - self.missing[name]
             edges = old.edges if isinstance(old, NumericHistogram) else choose_bucket_edges(x)
             counts = np.bincount(np.searchsorted(edges, x), minlength=len(edges) + 1) * (present / max(1, len(x)))
             low, high = (None if np.isnan(v[j]) else float(v[j]) for v in (self.low, self.high))
@@ -221,7 +231,8 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnN
     )
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
-        kind, declared = types[name].partition("(")[0], spec.columns.get(name) or detected.get(name)
+        kind = types[name].partition("(")[0]
+        declared = spec.columns.get(name) or detected.get(name)
         scalar = kind in ("tinyint", "smallint", "int", "bigint", "float", "double", "decimal", "boolean", "string")
         scalar &= declared is None or declared._drift_group != "others"
         categorical = kind in ("string", "boolean") if declared is None else declared._drift_group == "categories"
@@ -233,7 +244,8 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnN
 
 def profile_rows(df: DataFrame, partition: str, kinds: ColumnNamesByType, missing: Iterable[str]) -> DataProfile:
     """Compute a DataFrame's column statistics in one Spark job. `missing` lists the strings to treat as null."""
-    texts, empty = {name for name, kind in df.dtypes if kind == "string"}, list(missing)
+    texts = {name for name, kind in df.dtypes if kind == "string"}
+    empty = list(missing)
 
     def trim_and_nullify_missing(name: str) -> Column:
         text = F.trim(quote_column(name))

@@ -447,7 +447,8 @@ class HistoryFile(Callback):
             run: The current training state.
             logs: The epoch's metrics by name.
         """
-        history, path = run.history, os.fspath(self.path)
+        history = run.history
+        path = os.fspath(self.path)
         if path.endswith(".csv"):
             text = history.to_csv()
         else:

@@ -94,7 +94,8 @@ class BestEpochTracker:
         """
         if math.isnan(value) or (self.value is not None and self.sign * (value - self.value) <= min_delta):
             return False
-        self.value, self.epoch = value, run.epoch
+        self.value = value
+        self.epoch = run.epoch
         if keep_weights:
             self.params = run.copy_model_params()
         return True
@@ -111,5 +112,6 @@ class BestEpochTracker:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the best value, epoch and weights from a checkpoint."""
-        self.value, self.epoch = state.get("value"), state.get("epoch", 0)
+        self.value = state.get("value")
+        self.epoch = state.get("epoch", 0)
         self.params = state.get("params")

@@ -37,7 +37,9 @@ class ThrottledWriter:
     """
 
     def __init__(self, stream: TextIO | None = None, interval_s: float = 10.0, rare: bool = False) -> None:
-        self.stream, self.interval_s, self.rare = stream, interval_s, rare
+        self.stream = stream
+        self.interval_s = interval_s
+        self.rare = rare
         self.first: Callable[[], str] | None = None
         self.reset_stream_and_timer()
 
@@ -65,7 +67,8 @@ class ThrottledWriter:
 
     def write_pending_header(self) -> None:
         """Write the line that precedes all progress output, such as the dashboard URL, unless already written."""
-        first, self.first = self.first, None
+        first = self.first
+        self.first = None
         if first is not None and (line := first()):
             self._write_and_flush(line)
 
@@ -73,7 +76,8 @@ class ThrottledWriter:
         with suppress(OSError):  # the pipe's reader may be gone, e.g. a JVM ended by Ctrl-C
             self.out.write(line + "\n")
             self.out.flush()
-        self._last, self.count = time.monotonic(), self.count + 1
+        self._last = time.monotonic()
+        self.count = self.count + 1
 
 
 def is_interactive() -> bool:
@@ -281,7 +285,8 @@ class _PeriodicStatusRefresher:
     """Calls `refresh` every second from a background thread, and `clear` when closed."""
 
     def __init__(self, refresh: Callable[[], object], clear: Callable[[], object] = lambda: None) -> None:
-        self._refresh, self._clear = refresh, clear
+        self._refresh = refresh
+        self._clear = clear
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._refresh_until_closed, name="sparkdl-status", daemon=True)
         self._thread.start()

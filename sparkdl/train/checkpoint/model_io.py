@@ -101,7 +101,8 @@ def save_model(files: Files, path: str, state: ModelState, overwrite: bool = Fal
     except OSError as e:
         if e.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        size, room = sum(map(len, contents.values())) / 1e3, files.room(path) / 1e3
+        size = sum(map(len, contents.values())) / 1e3
+        room = files.room(path) / 1e3
         raise TrainingError(
             f"Not enough disk space: the model needs {size:,.0f} kB, but {path} has {room:,.0f} kB free. "
             "Existing files are unchanged. Free some space or choose another folder."
@@ -110,7 +111,8 @@ def save_model(files: Files, path: str, state: ModelState, overwrite: bool = Fal
 
 def serialize_model_files(state: ModelState) -> dict[str, bytes]:
     """Serialize a model to a mapping from file name to contents, in the order in which to write the files."""
-    model, params = state.model, state.params
+    model = state.model
+    params = state.params
     assert params.shape == (model.layout.size,), (params.shape, model.layout.size)
     weights = to_safetensors(model.layout.view_by_name(params) | export_int8_tensors(model))
     history = (state.history.to_json() + "\n").encode()
@@ -175,7 +177,8 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     in_shape = Inputs.from_json(record["inputs"]) if record.get("inputs") else tuple(record["in_shape"])
     # The first release wrote neither key, and stored custom classes under bare names that may now be built in.
     legacy = "history" not in record and "inputs" not in record
-    net, loss = decode_layer(record["net"], layers, legacy=legacy), decode_loss(record["loss"], losses, legacy=legacy)
+    net = decode_layer(record["net"], layers, legacy=legacy)
+    loss = decode_loss(record["loss"], losses, legacy=legacy)
     model = Model(net, loss, in_shape)
     if record["dtype"] not in ("float32", "float64"):
         raise InvalidValueError(f'dtype must be "float32" or "float64"; got {record["dtype"]!r}')
@@ -193,7 +196,8 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
     copy_tensors_into(params, path, tensors, model.layout)
     metrics = tuple(decode_metric(m) for m in record["metrics"])
-    epochs, encoders = History.from_json(history.decode()), read_pretrained_encoders(files, path, record)
+    epochs = History.from_json(history.decode())
+    encoders = read_pretrained_encoders(files, path, record)
     return ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
 
 

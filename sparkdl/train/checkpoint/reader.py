@@ -31,8 +31,11 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-FULL_FORMAT, FORMAT_VERSION = 1, 2  # only incremental checkpoints need version 2
-STATE, TENSORS = "state.json", "state.safetensors"
+# only incremental checkpoints need version 2
+FULL_FORMAT = 1
+FORMAT_VERSION = 2
+STATE = "state.json"
+TENSORS = "state.safetensors"
 REQUIRED_KEYS = ("run", "schedule", "strategy", "callbacks", "layout", "history")
 DAMAGED = (FileNotFoundError, NotARegularFileError, KeyError, TypeError, ValueError)  # raised by corrupt checkpoints
 

@@ -36,7 +36,8 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 2  # newest model format
-MODEL, WEIGHTS = "model.json", "weights.safetensors"
+MODEL = "model.json"
+WEIGHTS = "weights.safetensors"
 ENCODERS = "encoders.safetensors"
 
 
@@ -110,12 +111,17 @@ def read_weights(files: Files, path: str) -> SavedWeights:
     folder = path if standalone else find_complete_folder(files, path, (MODEL, WEIGHTS))
     name = path if standalone else posixpath.join(folder, WEIGHTS)
     try:
-        raw, data, net, encoders = files.read_bytes(name), None, None, None
+        raw = files.read_bytes(name)
+        data = None
+        net = None
+        encoders = None
         if not standalone and files.exists(posixpath.join(folder, MODEL)):
             record = read_checksummed_json(files, posixpath.join(folder, MODEL))
             check_format_version(record, FORMAT_VERSION, f"The model in {path}")
             verify_checksum(raw, record["weights"])
-            data, net, encoders = record["data"], record["net"], read_pretrained_encoders(files, folder, record)
+            data = record["data"]
+            net = record["net"]
+            encoders = read_pretrained_encoders(files, folder, record)
         tensors = from_safetensors(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
             raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")

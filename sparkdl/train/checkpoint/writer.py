@@ -144,7 +144,8 @@ class CheckpointManager:
 
     def _write_full_or_incremental(self, name: str, run: TrainState) -> None:
         """Write an incremental checkpoint if that is possible and cheaper, otherwise a full one."""
-        arrays, state = _collect_tensors(run), self._build_json_state(run)
+        arrays = _collect_tensors(run)
+        state = self._build_json_state(run)
         increment = self._build_incremental_checkpoint(name, run, arrays)
         if increment is not None:
             try:
@@ -164,7 +165,8 @@ class CheckpointManager:
     def _build_incremental_checkpoint(
         self, name: str, run: TrainState, arrays: Mapping[str, Array]
     ) -> CheckpointDelta | None:
-        rows, base = run.changed_rows(), self._last_full
+        rows = run.changed_rows()
+        base = self._last_full
         if rows is None or base is None or not self._retention.is_valid_base(name, base.name):
             return None
         return base.build_delta(arrays, rows)
@@ -222,7 +224,8 @@ class CheckpointManager:
         checkpoint = checkpoint or self.latest()
         if checkpoint is None:
             return False
-        state, tensors = checkpoint.state, checkpoint.tensors
+        state = checkpoint.state
+        tensors = checkpoint.tensors
         check_parameter_shapes(checkpoint.path, state["layout"], self.layout)
         opt_state = select_and_strip_prefix("opt/", tensors)
         initial = without_average(run.opt_state)  # the training loop starts or drops the average of the weights

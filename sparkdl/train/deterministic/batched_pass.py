@@ -60,7 +60,9 @@ class BatchedForwardBackward:
 
     def __init__(self, model: Model, count: int, rows: int) -> None:
         assert isinstance(model.net, Sequential)
-        self.model, self.count, self._rows = model, count, rows
+        self.model = model
+        self.count = count
+        self._rows = rows
         self.named = list(model.net.fused_layers.named)
         self._batch_invariant: dict[int, bool] = {}  # by layer index
 
@@ -143,12 +145,12 @@ class _ForwardBackwardPass:
         held: Sequence[int],
         sums: Mapping[Subtree, Any],
     ) -> None:
-        self.batched_pass, self.parts, self.held = batched_pass, parts, held
-        self.count, self.p, self.dtype = (
-            batched_pass.count,
-            batched_pass.model.layout.view_by_layer(params),
-            params.dtype,
-        )
+        self.batched_pass = batched_pass
+        self.parts = parts
+        self.held = held
+        self.count = batched_pass.count
+        self.p = batched_pass.model.layout.view_by_layer(params)
+        self.dtype = params.dtype
         ends = np.cumsum([0, *(len(part.x) for part in parts)]).tolist()
         self.rows = [slice(*pair) for pair in pairwise(ends)]
         self.sums = {index << level: tree for (level, index), tree in sums.items()}  # by first virtual worker
@@ -164,7 +166,8 @@ class _ForwardBackwardPass:
     def _forward(self, x: Array) -> Array:
         for place, (name, _) in enumerate(self.batched_pass.named):
             layer = self.batched_pass.get_layer_with_pinned_conv_algorithm(place, x.shape[1:], self.dtype.str)
-            p, by_rows = self.p.get(name, {}), isinstance(layer, ROW_WISE_LAYERS)
+            p = self.p.get(name, {})
+            by_rows = isinstance(layer, ROW_WISE_LAYERS)
             with batch_invariant_matmul() if by_rows else nullcontext():
                 if isinstance(layer, EXACT) or (
                     by_rows and self.batched_pass.is_batch_invariant(place, layer, p, x, self.rows)
@@ -181,14 +184,17 @@ class _ForwardBackwardPass:
         return x
 
     def _backward(self, dy: Array) -> None:
-        named, like = self.batched_pass.named, next(iter(self.sums.values()))
+        named = self.batched_pass.named
+        like = next(iter(self.sums.values()))
         # Backpropagation stops at the first trainable layer, whose input gradient is not needed.
         first = next(
             (i for i, (name, _) in enumerate(named) if needs_gradient(Gradients(like.get(name, {})))), len(named)
         )
         for place in reversed(range(first, len(named))):
             name, layer = named[place]
-            p, cache, dx = self.p.get(name, {}), self.caches.pop(), place > first
+            p = self.p.get(name, {})
+            cache = self.caches.pop()
+            dx = place > first
             if isinstance(layer, ROW_WISE_LAYERS):
                 each = (
                     cache
@@ -209,7 +215,8 @@ class _ForwardBackwardPass:
 
     def _compute_input_gradient(self, name: str, layer: Layer, p: Any, cache: Any, dy: Array) -> Array:
         """Compute a layer's input gradient without its parameter gradients."""
-        none, ctx = _make_frozen_gradient_placeholders(p), self.parts[0].ctx.for_sublayer(name)
+        none = _make_frozen_gradient_placeholders(p)
+        ctx = self.parts[0].ctx.for_sublayer(name)
         if not isinstance(cache, _PerWorkerActivations):
             return run_backward(layer, p, cache, dy, none, ctx)
         parts = zip(cache, self.rows, strict=True)
@@ -222,7 +229,8 @@ class _ForwardBackwardPass:
         results: list[Array] = []
 
         def backpropagate_slice(slice_index: int, g: Any) -> None:
-            part, places = self.parts[slice_index], Gradients(g)
+            part = self.parts[slice_index]
+            places = Gradients(g)
             ctx = replace(part.ctx.for_sublayer(name), dx=dx)
             results.append(run_backward(layer, p, caches[slice_index], dy[self.rows[slice_index]], places, ctx))
             zero_untouched_gradients(places)
@@ -271,7 +279,8 @@ class _ForwardBackwardPass:
 
         `write_gradient(i, g)` must write the gradient of slice i into the buffers g.
         """
-        tree, at = TreeSum(self.count), {part.number: i for i, part in enumerate(self.parts)}
+        tree = TreeSum(self.count)
+        at = {part.number: i for i, part in enumerate(self.parts)}
         like = next(iter(output_buffers.values()))
         for number in self.held:
             g = output_buffers[number] if number in output_buffers else _allocate_gradient_buffers(like)
@@ -290,7 +299,9 @@ def _slice_saved_activations(cache: Any, rows: slice) -> Any:
 
 
 def _probe_batch_invariance(layer: Layer, p: Any, x: Array, row_slices: Sequence[slice]) -> bool:
-    rng, ctx, none = np.random.default_rng(0), Ctx(train=True), _make_frozen_gradient_placeholders(p)
+    rng = np.random.default_rng(0)
+    ctx = Ctx(train=True)
+    none = _make_frozen_gradient_placeholders(p)
     x = np.asarray(rng.standard_normal(x.shape), x.dtype)
     y, cache = layer.forward(p, x, ctx)
     dy = np.asarray(rng.standard_normal(y.shape), x.dtype)

@@ -56,7 +56,8 @@ class VirtualWorkers:
     """
 
     def __init__(self, shard: ShardWorker) -> None:
-        task, reader = shard.task, shard.reader
+        task = shard.task
+        reader = shard.reader
         if any(
             getattr(layer, "algorithm", "") == "tuned" for layer in _iter_layers(task.model.net, task.model.in_shape)
         ):
@@ -64,7 +65,9 @@ class VirtualWorkers:
                 'virtual_workers cannot be combined with a convolution that has algorithm = "tuned", because '
                 'timing-based selection is not deterministic. Use algorithm="auto".'
             )
-        self.count, self._task, self._threads = task.training.virtual_workers or 1, task, shard.threads
+        self.count = task.training.virtual_workers or 1
+        self._task = task
+        self._threads = shard.threads
         placement = Placement.from_rank_count(len(task.info.train_counts), ranges=self.count)
         ranges = reader.slice_by_hash_range(self.count)
         self._workers = [
@@ -112,7 +115,9 @@ class VirtualWorkers:
     ) -> PartialResult:
         """Compute the gradient sums of several consecutive minibatch slices (virtual workers) in one pass."""
         assert self._batched_pass is not None
-        begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].create_profile_if_due()
+        begun = time.perf_counter()
+        layout = self._task.model.layout
+        profile = workers[0].create_profile_if_due()
         held = [worker.share.number for worker in workers]
         length = StepVector.compute_buffer_length(layout)
         vecs = {subtree: np.empty(length, params.dtype) for subtree in find_locally_summable_subtrees(self.count, held)}

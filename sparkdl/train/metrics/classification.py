@@ -171,8 +171,10 @@ class RecallAtK(TrueClassRankMetric):
         if y.ndim == 1:
             TopKAccuracy(self.k).update(acc, z, pred, (y > 0.5 if pred.shape[1] == 1 else y).astype(np.int64), w)
             return
-        relevant, top = y > 0.5, np.argsort(-pred, axis=1, kind="stable")[:, : self.k]
-        hits, counts = np.take_along_axis(relevant & ~np.isnan(pred), top, axis=1).sum(axis=1), relevant.sum(axis=1)
+        relevant = y > 0.5
+        top = np.argsort(-pred, axis=1, kind="stable")[:, : self.k]
+        hits = np.take_along_axis(relevant & ~np.isnan(pred), top, axis=1).sum(axis=1)
+        counts = relevant.sum(axis=1)
         acc += w @ (hits / np.maximum(counts, 1)), w @ (counts > 0)
 
     def update_from_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
@@ -232,7 +234,8 @@ class _PerClassMetric(Metric):
         return 3 * classes
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        decision, classes = _predict_classes(pred), len(acc) // 3
+        decision = _predict_classes(pred)
+        classes = len(acc) // 3
         hits = decision == y
         acc[:classes] += np.bincount(y[hits], w[hits], classes)
         acc[classes : 2 * classes] += np.bincount(decision, w, classes)

@@ -219,7 +219,8 @@ class MetricSet:
                 offset = self.target_mean_for_r2.reshape(pred.shape[1:])
                 y_pred, y_true = pred - offset, y.reshape(pred.shape) - offset
             if column is not None:
-                y_pred, y_true = y_pred[:, [column]], y_true if self._quantile_levels else y_true[:, column]
+                y_pred = y_pred[:, [column]]
+                y_true = y_true if self._quantile_levels else y_true[:, column]
             if self._is_multilabel(metric):
                 labels = (y_true.reshape(-1) > 0.5).astype(np.int64)
                 label_weights = np.repeat(weights, math.prod(y_pred.shape[1:]))

@@ -83,7 +83,8 @@ class Profile:
 
     def format_report(self) -> UnquotedReprString:
         """Format the time per phase and the time per layer as two text tables."""
-        phases, layers = self._build_phase_timing_rows(), self._build_layer_timing_rows()
+        phases = self._build_phase_timing_rows()
+        layers = self._build_layer_timing_rows()
         parts = []
         if phases:
             parts.append(_format_table_with_header(("phase", "seconds", "share", "calls"), phases))
@@ -108,7 +109,8 @@ class Profile:
         """Yield the timing report's rows for the code sections nested in `parent`, depth first and slowest first."""
         inside = [p for p in spans if p[:-1] == parent]
         for path in sorted(inside, key=lambda p: -self.seconds[p]):
-            seconds, calls = self.seconds[path], self.calls[path]
+            seconds = self.seconds[path]
+            calls = self.calls[path]
             yield "  " * len(parent) + path[-1], f"{seconds:.3f}", _format_percent(seconds, total), f"{calls:,}"
             yield from self._build_nested_timing_rows(path, spans, total)
 

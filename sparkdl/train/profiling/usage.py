@@ -66,7 +66,8 @@ class ResourceUsageByRank:
 
     def record_usage(self, rank: int, usage: ResourceUsage) -> None:
         """Store a worker's latest totals of time, CPU, network and memory use."""
-        self.spent[rank], self.heard[rank] = usage, time.monotonic()
+        self.spent[rank] = usage
+        self.heard[rank] = time.monotonic()
 
     def record_numba_status(self, rank: int, status: KernelStatus) -> None:
         """Record whether a rank uses compiled kernels. Warn once for each cause that forces ranks to use NumPy."""
@@ -81,7 +82,8 @@ class ResourceUsageByRank:
         """
         now = time.monotonic()
         for rank, (place, usage) in shares.items():
-            self.places[rank], self.heard[rank] = place, now
+            self.places[rank] = place
+            self.heard[rank] = now
             exposed_s = max(0.0, seconds - usage.data_s - usage.compute_s)
             self.spent[rank] += usage._replace(exposed_s=exposed_s, memory_bytes=0.0)
             self.spent[rank, -1] = usage.memory_bytes

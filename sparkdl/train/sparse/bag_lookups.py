@@ -35,12 +35,11 @@ def find_used_embedding_rows(tables: SparseEmbeddings, samples: Iterable[Array])
 
 def remap_embedding_indices(tables: SparseEmbeddings, rows: Array, x: Array) -> Array:
     """Return a copy of x (N, width) with its embedding indices renumbered for tables reduced to the sorted `rows`."""
-    result, starts = x.copy(), np.searchsorted(rows, tables.table_row_boundaries)
+    result = x.copy()
+    starts = np.searchsorted(rows, tables.table_row_boundaries)
     for number, bags in _iter_lookup_indices(tables, x):
-        table, kept = (
-            tables.tables[number],
-            rows[starts[number] : starts[number + 1]] - tables.table_row_boundaries[number],
-        )
+        table = tables.tables[number]
+        kept = rows[starts[number] : starts[number + 1]] - tables.table_row_boundaries[number]
         if table.size > MAX_SCAN_RATIO * len(bags.indices):
             indices = np.searchsorted(kept, bags.indices)
         else:

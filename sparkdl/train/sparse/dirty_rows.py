@@ -107,9 +107,11 @@ class EmbeddingRowSelection:
             stop = start + math.prod(shape)
             if stop > len(full_vector):
                 return
-            count, at = 1, np.zeros(1, np.intp)
+            count = 1
+            at = np.zeros(1, np.intp)
             if name in self.firsts:
-                count, first = shape[0], self.firsts[name]
+                count = shape[0]
+                first = self.firsts[name]
                 at = self.rows[slice(*np.searchsorted(self.rows, (first, first + count)))] - first
             yield full_vector[start:stop].reshape(count, (stop - start) // count), at
             start = stop

@@ -151,7 +151,8 @@ class EmbeddingWorkingSet:
         Returns:
             The loss, learning rate and gradient norm of the step.
         """
-        params, slots = run.params, run.opt_state
+        params = run.params
+        slots = run.opt_state
         own = ParameterShard(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
         dense = sum(place.stop - place.start for place in self._non_embedding_slices)
         if dense > MAX_GATHERED and not sums.batch_norm_sums.size:
@@ -168,7 +169,8 @@ class EmbeddingWorkingSet:
             self.scatter_into_full_vector(run.params, params)
             for name in slots.keys() - {"t"}:
                 self.scatter_into_full_vector(run.opt_state[name], slots[name])
-            run.params, run.opt_state = params, slots
+            run.params = params
+            run.opt_state = slots
 
     def _run_optimizer_in_place(self, task: FitSpec, run: TrainState, mean_grad: Array, lr: float) -> None:
         """Run the optimizer on one parameter range at a time, so that only the selected embedding rows are copied."""

@@ -14,7 +14,9 @@ __all__ = ["USUAL", "release_freed_memory", "retain_freed_memory"]
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from glibc's malloc.h
 LARGEST_IN_HEAP = 32 << 20  # glibc's maximum; larger arrays are mapped separately and unmapped when freed
-TRAINING_TRIM_BYTES, USUAL = (1 << 31) - 1, 64 << 20  # trim thresholds in bytes, during and outside training
+# trim thresholds in bytes, during and outside training
+TRAINING_TRIM_BYTES = (1 << 31) - 1
+USUAL = 64 << 20
 
 
 def retain_freed_memory(max_bytes: int = TRAINING_TRIM_BYTES) -> None:

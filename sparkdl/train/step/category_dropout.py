@@ -26,13 +26,16 @@ class CategoryDropout:
     """
 
     def __init__(self, info: DataInfo, seed: int) -> None:
-        strength, encoder, rates = info.spec.category_dropout, info.preprocess, dict[int, float]()
+        strength = info.spec.category_dropout
+        encoder = info.preprocess
+        rates = dict[int, float]()
         if strength and isinstance(encoder, TableEncoder):
             for feature, (part, at) in zip(encoder.features, encoder.shape.iter_column_slices(), strict=True):
                 if feature._vocabulary is not None and part.size > FIRST:
                     rate = strength / (strength + info.train_rows / (part.size - FIRST))
                     rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, MIN_RATE), MAX_RATE))
-        self._seed, self._columns = seed, np.array(list(rates), np.intp)
+        self._seed = seed
+        self._columns = np.array(list(rates), np.intp)
         self._thresholds = np.array([int(rate * 2**64) for rate in rates.values()], np.uint64)
 
     def apply(self, x: Array, rows: Array, epoch: int) -> None:

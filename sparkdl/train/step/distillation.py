@@ -68,7 +68,8 @@ class Teacher:
         members = z.reshape(len(z), -1, z.shape[-1])
         row_weights = np.ones(len(z)) if sample_weights is None else sample_weights
         member_weights = (row_weights / members.shape[1])[:, None, None].astype(z.dtype)
-        p, teacher_probs = softmax(members / self.temperature), teacher_probs[:, None].astype(z.dtype)
+        p = softmax(members / self.temperature)
+        teacher_probs = teacher_probs[:, None].astype(z.dtype)
         tiny = np.finfo(z.dtype).tiny
         terms = teacher_probs * (np.log(np.maximum(teacher_probs, tiny)) - np.log(np.maximum(p, tiny)))
         return self.temperature**2 * float((member_weights * terms).sum()), (

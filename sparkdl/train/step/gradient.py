@@ -33,7 +33,9 @@ __all__ = ["DROPOUT", "RowAssignment", "ShardBatchSampler", "ShardWorker", "get_
 
 _Batch = tuple[Array, Array, Array | None, Objective | None]  # x, y, w and an optional replacement loss
 DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, shard)
-PROFILE_DELAY_S, PROFILE_INTERVAL_S = 1.0, 5.0  # when updates are profiled for the dashboard
+# when updates are profiled for the dashboard
+PROFILE_DELAY_S = 1.0
+PROFILE_INTERVAL_S = 5.0
 MAX_OPEN = 2 * max(4, available_cpus())  # enough for two fits with one shard per core
 _PRELOAD_BYTES = 24 << 20  # of float64 network inputs and targets, per worker
 
@@ -56,7 +58,8 @@ class ShardBatchSampler:
     """
 
     def __init__(self, task: FitSpec, part: int, among: slice = slice(None)) -> None:
-        self._task, self._epoch = task, -1
+        self._task = task
+        self._epoch = -1
         self.offset = task.info.get_shard_start_row(part)
         self.start, self.stop, _ = among.indices(task.info.train_counts[part])
         self._batches: Sequence[Array] = ()
@@ -79,7 +82,8 @@ class ShardBatchSampler:
 
     def draw_mixup_coefficients(self, index: Array, epoch: int) -> MixupCoefficients | None:
         """Draw an epoch's mixup coefficients for the given row indices. Return None if mixup is off."""
-        alpha, seed = self._task.training.mixup, self._task.training.seed
+        alpha = self._task.training.mixup
+        seed = self._task.training.seed
         return None if alpha is None else draw_mixup_coefficients(alpha, seed, epoch, self.offset + index)
 
 
@@ -165,13 +169,18 @@ class ShardWorker:
         Returns:
             The sums, which are zero if the update uses no rows of this shard.
         """
-        step_started, task, profile = time.perf_counter(), self.task, self.create_profile_if_due()
+        step_started = time.perf_counter()
+        task = self.task
+        profile = self.create_profile_if_due()
         model = task.model if working is None else working.reduced_model
         vec = out or StepVector.empty(model.layout, params.dtype)
         grad = vec.gradient_and_buffer_sums
         acc = task.metrics.create_accumulator()
         ctx = self.create_forward_context(epoch, step, profile)
-        loss, weight, rows, data_s = 0.0, 0.0, 0, 0.0 if working is None else self._prefetch_s
+        loss = 0.0
+        weight = 0.0
+        rows = 0
+        data_s = 0.0 if working is None else self._prefetch_s
         minibatches = self.rows.get_minibatch_indices(epoch, step)
         batches = self._load_passes(minibatches, epoch) if working is None else iter(self._prefetched)
         if not minibatches:
@@ -191,7 +200,9 @@ class ShardWorker:
                     )
                 with ctx.profile_span("metrics"):
                     task.metrics.update(acc, z, y, w, known=(sums.loss, sums.weight))
-                loss, weight, rows = loss + sums.loss, weight + sums.weight, rows + sums.rows
+                loss = loss + sums.loss
+                weight = weight + sums.weight
+                rows = rows + sums.rows
         vec.set_totals(loss, weight, rows)
         embedding_rows = None if working is None else working.rows
         return PartialResult(vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows)
@@ -250,7 +261,8 @@ class ShardWorker:
             params: Flat parameter vector.
             outputs: Replacement forward pass, for workers that hold only part of the model.
         """
-        metrics, model = self.task.metrics, self.task.model
+        metrics = self.task.metrics
+        model = self.task.model
         acc = metrics.create_accumulator()
         outputs = outputs or partial(self.threads.compute_model_outputs, model, params)
         with np.errstate(all="ignore"):
@@ -295,7 +307,8 @@ class ShardWorker:
 
     def _build_augmenter(self, row_indices: Array, epoch: int) -> Callable[[Array], Array] | None:
         """Return the function that augments these rows in this epoch, or None without augmentation."""
-        steps, seed = self.task.training.augment, self.task.training.seed
+        steps = self.task.training.augment
+        seed = self.task.training.seed
         if not steps:
             return None
         rows = self.rows.offset + row_indices

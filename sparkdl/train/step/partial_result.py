@@ -55,8 +55,10 @@ class PartialResult(NamedTuple):
         profile = self.profile or other.profile
         if self.profile is not None and other.profile is not None:
             self.profile.merge(other.profile)
-        data_s, work_s = self.data_s + other.data_s, self.work_s + other.work_s
-        usage, kernels = {**self.usage, **other.usage}, {**self.kernels, **other.kernels}
+        data_s = self.data_s + other.data_s
+        work_s = self.work_s + other.work_s
+        usage = {**self.usage, **other.usage}
+        kernels = {**self.kernels, **other.kernels}
         return self._replace(data_s=data_s, profile=profile, work_s=work_s, usage=usage, kernels=kernels)
 
     def finalize_sums(self) -> PartialResult:
@@ -78,7 +80,8 @@ class PartialResult(NamedTuple):
             number: Index of the data shard.
             make: Function that computes the shard's gradient or metric sums.
         """
-        began, cpu_s = time.perf_counter(), time.process_time()
+        began = time.perf_counter()
+        cpu_s = time.process_time()
         part = make()
         spent = ResourceUsage.measure_current_process(part.data_s, time.perf_counter() - began - part.data_s)
         usage = {number: (format_host_and_pid(), spent._replace(cpu_s=spent.cpu_s - cpu_s))}

@@ -30,7 +30,9 @@ T = TypeVar("T")
 U = TypeVar("U")
 LossFunction = Callable[[Array], tuple[float, float, Array]]  # outputs z -> loss, weight, dz
 THREADS_ENV_VAR = "OMP_NUM_THREADS"  # Spark sets it to spark.task.cpus in Python workers
-LEAST_ROWS, LEAST_WORK = 8, 3e7  # per thread; below about 0.5 ms of work, splitting is slower
+# per thread; below about 0.5 ms of work, splitting is slower
+LEAST_ROWS = 8
+LEAST_WORK = 3e7
 LEAST_REUSE = 2000  # operations per parameter; each thread reads all weights and writes a full gradient
 
 
@@ -111,7 +113,8 @@ class MinibatchThreadPool:
         In `cost_in_forward_passes`, a backward pass counts as two forward passes.
         """
         if model.net is not self._net:
-            self._net, self._work = model.net, model.net.estimate_cost(model.in_shape).work
+            self._net = model.net
+            self._work = model.net.estimate_cost(model.in_shape).work
         work = cost_in_forward_passes * num_rows * self._work
         min_work = max(LEAST_WORK * self.count, LEAST_REUSE * model.layout.num_trainable)
         if num_rows < LEAST_ROWS * self.count or work < min_work:
@@ -131,8 +134,13 @@ class _ThreadedForwardBackward:
     def __init__(
         self, model: Model, params: Array, grads: list[Array], first: bool, x: Array, ctx: Ctx, loss_fn: LossFunction
     ) -> None:
-        self.model, self.params, self.grads, self.first = model, params, grads, first
-        self.x, self.ctx, self.loss_fn = x, ctx, loss_fn
+        self.model = model
+        self.params = params
+        self.grads = grads
+        self.first = first
+        self.x = x
+        self.ctx = ctx
+        self.loss_fn = loss_fn
         self.rows = _split_evenly(len(x), len(grads))
         self.z = np.empty((len(x), *model.out_shape), params.dtype)
         self.dz = self.total = self.z
@@ -177,7 +185,9 @@ class _ThreadedForwardBackward:
         )
 
     def _run_thread_pass(self, thread_index: int) -> None:
-        model, rows, ctx = self.model, self.rows[thread_index], self.contexts[thread_index]
+        model = self.model
+        rows = self.rows[thread_index]
+        ctx = self.contexts[thread_index]
         try:
             self.z[rows], cache = model.forward(self.params, self.x[rows], ctx)
             self._wait_at_barrier(thread_index, self._compute_loss)

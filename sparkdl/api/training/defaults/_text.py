@@ -51,7 +51,8 @@ def needs_text_defaults(spec: DataSpec) -> bool:
 
 def fill_components(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
-    training, rows = components.training, info.train_rows
+    training = components.training
+    rows = info.train_rows
     if isinstance(training.batch_size, OverridableDefaultInt):
         training = replace(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), MAX_BATCH))
     if isinstance(training.epochs, OverridableDefaultInt):

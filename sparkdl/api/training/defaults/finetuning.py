@@ -15,9 +15,14 @@ from sparkdl.optim import AdamW, Polynomial, WarmUp
 
 __all__ = ["fill_finetuning_defaults"]
 
-EPOCHS, WARM_UP_FRACTION = 2, 0.1
-FULL_LR, FULL_LR_WIDTH = 5e-5, 384  # wider transformers get a proportionally lower rate
-LORA_LR, RESNET_LR, NEW_LAYER_LR = 5e-4, 5e-5, 1e-3
+EPOCHS = 2
+WARM_UP_FRACTION = 0.1
+# wider transformers get a proportionally lower rate
+FULL_LR = 5e-5
+FULL_LR_WIDTH = 384
+LORA_LR = 5e-4
+RESNET_LR = 5e-5
+NEW_LAYER_LR = 1e-3
 
 
 def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponents) -> FitComponents:
@@ -26,7 +31,8 @@ def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponen
     if not encoders:
         return components
     lrs = {f"{glob.escape(prefix)}*": _choose_finetuning_lr(child.layer) for prefix, child in encoders.items()}
-    base, training = min(lrs.values()), components.training
+    base = min(lrs.values())
+    training = components.training
     rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
     if isinstance(training.epochs, OverridableDefaultInt):
         training = replace(training, epochs=EPOCHS)

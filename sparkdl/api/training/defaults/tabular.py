@@ -18,8 +18,10 @@ from sparkdl.train.metrics import LogLoss, find_metric_for_loss
 
 __all__ = ["MANY_COLUMNS", "Hyperparameters", "select_hyperparameters"]
 
-FEW_ROWS, MANY_ROWS = 10_000, 100_000
-MANY_COLUMNS, MANY_CLASSES = 64, 10
+FEW_ROWS = 10_000
+MANY_ROWS = 100_000
+MANY_COLUMNS = 64
+MANY_CLASSES = 10
 NUMBERS = "table_embedding_*/numbers"
 CATEGORY_DEFAULTS = {"min_category_count": OverridableDefaultInt(10), "category_dropout": OverridableDefaultFloat(10.0)}
 MIN_LAST_BATCH = 0.25  # an epoch skips its last minibatch if that is a smaller share of the batch size
