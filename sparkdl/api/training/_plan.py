@@ -51,10 +51,11 @@ class FitPlan:
         task = self.task
         batch_size = task.training.batch_size * task.training.accumulate
         readers = len(self.placement.rank_by_partition)
+        worker_rows = round(batch_size / readers, 1)
         return (
             f"{task.info.train_rows:,} training and {task.info.valid_rows:,} validation rows "
             f"for {format_workers(readers)}; "
-            f"global batch {batch_size}, about {batch_size / readers:.4g} rows per worker; {task.steps_per_epoch} "
+            f"global batch {batch_size}, about {worker_rows:g} rows per worker; {task.steps_per_epoch} "
             f"updates per epoch, {task.training.epochs} epochs; {task.model.layout.num_trainable:,} parameters; "
             f"{type(task.optimizer).__name__} at rate {task.optimizer.lr:.3g}; workers: {self.reason}"
         )
