@@ -296,9 +296,8 @@ def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
     if isinstance(data, pa.Table):
         return data
     if (pandas := sys.modules.get("pandas")) is not None and isinstance(data, pandas.DataFrame):
-        if required_columns and {*required_columns} <= {
-            *data.columns
-        }:  # otherwise keep all, so that the error can list them
+        # If a column is missing, all are kept, so that the error can list them.
+        if required_columns and {*required_columns} <= {*data.columns}:
             data = data[[*dict.fromkeys(required_columns)]]
         try:
             return pa.Table.from_pandas(data, preserve_index=False)

@@ -66,7 +66,6 @@ class ProcessBackend(LocalBackend):
 
     @property
     def driver_host(self) -> str:
-        """The address at which the worker processes reach the driver."""
         return self._driver_host
 
     def slots(self) -> TaskSlots:
@@ -75,14 +74,7 @@ class ProcessBackend(LocalBackend):
 
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:
-        """Share `value` with the workers while the context is open. Large arrays become memory-mapped files.
-
-        Args:
-            value: The object that the workers need to read.
-
-        Returns:
-            A context manager that yields a reference. Workers read the object from its `value` attribute.
-        """
+        # Large arrays become memory-mapped files.
         if not isinstance(value, np.ndarray) or value.nbytes < IN_FILE_BYTES:
             with super().share(value) as held:
                 yield held
@@ -93,18 +85,6 @@ class ProcessBackend(LocalBackend):
             yield large
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
-        """Start one worker process per data shard, without waiting for the processes to finish.
-
-        Args:
-            shards: The training data, one shard per worker.
-            fn: Function that each worker runs. Its argument provides the rank and the data shard.
-
-        Returns:
-            An object with which to wait for the workers or cancel them.
-
-        Raises:
-            ConfigError: If this process may not open enough files and sockets for the workers.
-        """
         size = len(shards.handles)
         reserve_descriptors(f"The driver of {size} workers", RANK_DESCRIPTORS * size)
         members = (_ProcessRank(rank, size, handle, self._driver_host) for rank, handle in enumerate(shards.handles))

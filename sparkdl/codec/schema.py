@@ -368,9 +368,8 @@ def _deserialize_scalar(
 
     Integers become floats where a float is expected. Relative paths are resolved against the configuration's folder.
     """
-    if (
-        scalar_type is float and not abs(value) <= sys.float_info.max
-    ):  # NaN, infinity, or an integer too large for a float
+    # This rejects NaN, infinity, and an integer too large for a float.
+    if scalar_type is float and not abs(value) <= sys.float_info.max:
         raise location.build_value_error("a finite number", value)
     if (PATH in annotated_metadata and not value) or not all(
         value in m for m in annotated_metadata if isinstance(m, Interval)

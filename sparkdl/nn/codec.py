@@ -172,9 +172,8 @@ INITIALIZERS: dict[str, type[Any]] = _map_config_names_to_classes(
     initializers.Zeros,
 )
 
-PARTS: dict[str, type[Any]] = _map_config_names_to_classes(
-    Input, graph.Node
-)  # other dataclasses that appear in layer fields
+# Other dataclasses that appear in layer fields.
+PARTS: dict[str, type[Any]] = _map_config_names_to_classes(Input, graph.Node)
 BUILT_IN = {**LAYERS, **LOSSES, **INITIALIZERS, **PARTS}
 
 # The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.

@@ -94,9 +94,8 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     dW = np.zeros((win.kernel[0] * win.kernel[1], c, f), dy.dtype)
     for block, inputs in _iter_patches(x, dy.shape, win):
         part = dy[block]
-        padded_dy = np.zeros(
-            (*_compute_output_grid_shape(inputs, part.shape, win), f), dy.dtype
-        )  # 0 at the discarded outputs
+        # The discarded outputs get a zero gradient.
+        padded_dy = np.zeros((*_compute_output_grid_shape(inputs, part.shape, win), f), dy.dtype)
         padded_dy[:, : part.shape[1], : part.shape[2]] = part
         flat = padded_dy.reshape(-1, f)
         for rows, taps in zip(_iter_inputs_per_kernel_position(inputs, part.shape, win), dW, strict=True):

@@ -228,6 +228,5 @@ class _SyntheticShardReader(ShardReader):
         self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if task.info.classes else rng.random((rows, *shape))
 
     def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
-        """Return the features and targets of the given rows. `change` is an optional augmentation function."""
         x = self._x.take(index, axis=0)
         return x if change is None else change(x), self._y.take(index, axis=0), None

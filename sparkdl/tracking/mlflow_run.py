@@ -63,11 +63,6 @@ class MlflowRun(Tracker):
         self._last_logged = 0.0
 
     def begin(self, run: TrainState) -> None:
-        """Connect to MLflow and start a run. Raise ConfigError if MLflow is missing or unreachable.
-
-        Args:
-            run: The current training state.
-        """
         self._client = create_client(self.uri, "tracking.mlflow", self.register)
         self.run_id = None
         self._pending = []
@@ -76,61 +71,28 @@ class MlflowRun(Tracker):
             self._connect_and_start_run(run)
 
     def on_resume(self, run: TrainState) -> None:
-        """Continue the checkpoint's MLflow run, or start a new one if it was deleted.
-
-        Args:
-            run: The current training state.
-        """
+        # Continue the checkpoint's MLflow run, or start a new one if it was deleted.
         self._connect_and_start_run(run)
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
-        """Log the step's metrics, at most once per `interval_s`.
-
-        Args:
-            run: The current training state.
-            logs: The step's loss, lr, grad_norm and samples_per_s.
-        """
         if time.monotonic() - self._last_logged >= self.interval_s:
             self._queue_metrics({f"update_{name}": value for name, value in logs.items()}, run.step)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        """Log the epoch's numeric metrics, with the epoch number as the MLflow step.
-
-        Args:
-            run: The current training state.
-            logs: The epoch's metrics by name.
-        """
         self._queue_metrics({name: value for name, value in logs.items() if name != "epoch"}, run.epoch)
 
     def end(self, run: TrainState) -> None:
-        """End the MLflow run and tag it with the stop reason.
-
-        Args:
-            run: The current training state.
-        """
         self._flush_and_end_run(
             "KILLED" if run.stop_reason == INTERRUPTED else "FINISHED", "stop_reason", run.stop_reason
         )
 
     def on_failure(self, run: TrainState, error: BaseException) -> None:
-        """Mark the MLflow run as failed and tag it with the error.
-
-        Args:
-            run: The current training state.
-            error: The exception that ended training.
-        """
         self._flush_and_end_run("FAILED", "error", f"{type(error).__name__}: {error}")
 
     def state(self) -> dict[str, Any]:
-        """Return the run ID for storage in checkpoints."""
         return {"run_id": self.run_id}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore the run ID from a checkpoint.
-
-        Args:
-            state: The dict that this callback's `state` method returned for the checkpoint.
-        """
         self.run_id = state.get("run_id")
 
     def log_metrics(self, metrics: Mapping[str, Any]) -> None:
@@ -160,14 +122,7 @@ class MlflowRun(Tracker):
         return upload_model(self._client, self._require_run_id(), model, self.register)
 
     def log_final_results(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
-        """Log the final metrics and the trained model to MLflow.
-
-        A failure only logs a warning, because the job has already saved the model.
-
-        Args:
-            figures: Final metrics by name, such as `test.accuracy`.
-            model: The trained model to upload.
-        """
+        # A failure only logs a warning, because the job has already saved the model.
         try:
             self.log_metrics(figures)
             self.log_model(model)

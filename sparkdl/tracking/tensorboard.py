@@ -44,11 +44,6 @@ class TensorBoard(Tracker):
         self._last_written = 0.0
 
     def begin(self, run: TrainState) -> None:
-        """Create the log directory. Raise ConfigError if that fails or tensorboardX is not installed.
-
-        Args:
-            run: The current training state.
-        """
         with _require_package("tensorboardX", "tracking.tensorboard", ConfigError):
             import tensorboardX  # noqa: F401
         try:
@@ -60,64 +55,31 @@ class TensorBoard(Tracker):
         self._last_written = 0.0
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
-        """Write the step's metrics, at most once per `interval_s`.
-
-        Args:
-            run: The current training state.
-            logs: The step's loss, lr, grad_norm and samples_per_s.
-        """
         if time.monotonic() - self._last_written >= self.interval_s:
             self._write_scalars({f"update/{name}": value for name, value in logs.items()}, run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        """Write the epoch's numeric metrics.
-
-        Args:
-            run: The current training state.
-            logs: The epoch's metrics by name.
-        """
         metrics = {name: value for name, value in logs.items() if name not in ("epoch", "step")}
         self._write_scalars({_convert_metric_name_to_tag(name, metrics): value for name, value in metrics.items()}, run)
         self._writer.flush()
 
     def end(self, run: TrainState) -> None:
-        """Close the event file.
-
-        Args:
-            run: The current training state.
-        """
         if self._writer is not None:
             self._writer.close()
 
     def on_failure(self, run: TrainState, error: BaseException) -> None:
-        """Close the event file after a failed fit.
-
-        Args:
-            run: The current training state.
-            error: The exception that ended training.
-        """
         self.end(run)
 
     def state(self) -> dict[str, Any]:
-        """Return this training run's log subfolder, which checkpoints store so that a resumed run can reuse it."""
         return {"path": self.path}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore the fit's subfolder from a checkpoint, if it is inside `folder`.
-
-        Args:
-            state: The dict that this callback's `state` method returned for the checkpoint.
-        """
+        # Restore the fit's subfolder from a checkpoint, if it is inside `folder`.
         path = state.get("path")
         self.path = path if path and os.path.dirname(path) == os.path.abspath(self.folder) else None
 
     def log_final_results(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
-        """Write the final metrics as text, because they belong to no training step.
-
-        Args:
-            figures: Final metrics by name, such as `test.accuracy`.
-            model: The trained model, which this tracker does not store.
-        """
+        # The metrics are written as text, because they belong to no training step.
         if self.path is not None:
             rows = "\n".join(f"| {name} | {value:.6g} |" for name, value in figures.items() if _is_finite_number(value))
             with self._open_event_file(0) as writer:

@@ -198,9 +198,8 @@ class TrialSettings:
             return replace(self, model=_apply_model_overrides(self.model, keys, where))
         value = getattr(self, section)
         if section in UNNAMED and (value is None or isinstance(value, Mapping)) and not {"", "name"} & keys.keys():
-            apply_overrides(
-                section, UNNAMED[section], keys, where.source, python=where.python
-            )  # only validates the keys
+            # This call only validates the keys.
+            apply_overrides(section, UNNAMED[section], keys, where.source, python=where.python)
             new: Any = {**(value or {}), **keys}
             return replace(self, **{section: new})
         default_classes = {"loss": SoftmaxCrossEntropy, "optimizer": Adam, "schedule": ConstantRate}

@@ -121,10 +121,11 @@ class TrialJob:
         total = task.training.epochs
         until = min(total, max(run.epoch + 1, round(self.share * total)))
         stoppers = (_TrialTimeoutCallback(self.timeout_s), _StopAfterEpochs(until), *callbacks)
+        # Callbacks are stateful, so each trial gets copies.
         all_callbacks = [
             *copy.deepcopy([*self.callbacks, BestModel(self.monitor, self.mode)]),
             *stoppers,
-        ]  # copied because callbacks are stateful
+        ]
         model = train_on_shards(
             task, run, self.strategy, shards, backend, all_callbacks, saved if self.resumable else None
         )

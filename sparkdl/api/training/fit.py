@@ -267,9 +267,8 @@ def train_on_shards(
     """
     check_fit_compatibility(strategy, task)
     warn_of_dense_updates(strategy, task)
-    if pretrained := [
-        encoder for encoder in list_finetuned_encoders(task.info) if encoder.weights
-    ]:  # only in new models
+    # Only the encoders of a new model still hold their weights.
+    if pretrained := [encoder for encoder in list_finetuned_encoders(task.info) if encoder.weights]:
         task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
         if not run.step:
             finetune.fit_output_layer(task, run, pretrained, shards, backend)

@@ -41,9 +41,8 @@ def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskS
     per_executor = max(1, read_int_setting("executor.cores") // task_cpus)
     standalone = master.startswith(("spark://", "local-cluster"))
     limits = [read_int_setting("cores.max") // task_cpus] if standalone else []
-    if (
-        read_int_setting("executor.cores") or not standalone
-    ):  # by default, a standalone executor takes all cores of its host
+    # By default, a standalone executor takes all cores of its host.
+    if read_int_setting("executor.cores") or not standalone:
         limits.append(read_int_setting("dynamicAllocation.maxExecutors") * per_executor)
     limit = min((max(count, current_slots) for count in limits if count), default=None)
     executors = max(DEFAULT_EXECUTORS, *map(read_int_setting, INITIAL_EXECUTORS))

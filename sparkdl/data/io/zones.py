@@ -60,9 +60,8 @@ def to_naive_local_time(instants: pa.Array, zone: str) -> pa.Array:
         return pc.add(standard, pa.array(summer)).cast(pa.timestamp("us"))
     try:
         return pc.local_timestamp(instants.cast(pa.timestamp("us", zone)))
-    except (
-        pa.ArrowInvalid
-    ):  # the host lacks the zone, for example a legacy name; Python also searches the tzdata package
+    except pa.ArrowInvalid:
+        # The host lacks the zone, for example a legacy name; Python also searches the tzdata package.
         local = [t and t.astimezone(ZoneInfo(zone)).replace(tzinfo=None) for t in instants.to_pylist()]
         return pa.array(local, pa.timestamp("us"))
 

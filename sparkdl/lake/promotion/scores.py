@@ -240,9 +240,8 @@ def _evaluate_on_spark(evaluator: _MultiModelEvaluator, tables: Sequence[DataFra
     for df in tables:
         require_columns_exactly_once(evaluator.columns, df.columns)
         for spec, scorer in zip(evaluator.specs, evaluator.models, strict=True):
-            scorer.data.match_training_column_types(
-                resolve_dataframe_storage(df, spec)
-            )  # report mismatched columns before starting the job
+            # Report mismatched columns before starting the job.
+            scorer.data.match_training_column_types(resolve_dataframe_storage(df, spec))
     wanted = [quote_column(name) for name in evaluator.columns]
     numbered = (df.select(*wanted, F.lit(i).alias(TABLE)) for i, df in enumerate(tables))
     union = functools.reduce(lambda one, other: one.unionByName(other), numbered)

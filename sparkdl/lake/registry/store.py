@@ -254,9 +254,8 @@ class Registry:
             current = self.get_production_version()
             if (current and current.name) != expected:
                 return False
-            number = (
-                int(max(self._list_numbered_entries("serving"), default="0")) + 1
-            )  # counts partly written entries too
+            # Partly written entries count too.
+            number = int(max(self._list_numbered_entries("serving"), default="0")) + 1
             by = f"{lock.owner['user']} on {lock.owner['host'].partition(' ')[0]}"
             promotion = Promotion(version, _format_current_utc_time(), by, reason)
             record = encode_checksummed_json(

@@ -329,9 +329,8 @@ class RetrainRun:
         record["seconds"] = {**about["seconds"], **self.phases.seconds}
         record |= {"version": version.name, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
         delete_checkpoints(self.registry)
-        return RetrainResult(
-            record, save_run_record(self.registry, record)
-        )  # written last: it marks the run as complete
+        # The record is written last, because it marks the run as complete.
+        return RetrainResult(record, save_run_record(self.registry, record))
 
     def _promote_to_production(self, version: Version) -> bool:
         return self.registry.promote(version.name, version.about["replaces"], version.about["told"])

@@ -480,9 +480,8 @@ def _check_names_defined(names: Sequence[str], defined_names: Collection[str], e
 
 
 def _accumulate_node_grad(node_grads: Values, name: str, grad: Array) -> None:
-    node_grads[name] = (
-        node_grads[name] + grad if name in node_grads else grad
-    )  # not in place: part may be a view of another gradient
+    # Not in place, because grad may be a view of another gradient.
+    node_grads[name] = node_grads[name] + grad if name in node_grads else grad
 
 
 def _flatten_samples(y: Array) -> Array:

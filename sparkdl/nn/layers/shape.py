@@ -282,9 +282,8 @@ class Reduce(Layer):
         self.out_shape(x.shape[1:])
         if self.how in ("max", "min"):
             return getattr(x, self.how)(axis=self._batched_reduction_axes), x
-        return getattr(x, self.how)(axis=self._batched_reduction_axes), np.broadcast_to(
-            np.zeros((), x.dtype), x.shape
-        )  # the shape
+        # The cache holds only the shape of x.
+        return getattr(x, self.how)(axis=self._batched_reduction_axes), np.broadcast_to(np.zeros((), x.dtype), x.shape)
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Params, ctx: Ctx) -> Array:
         expanded = np.expand_dims(dy, self._batched_reduction_axes)

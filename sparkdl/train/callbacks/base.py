@@ -209,21 +209,10 @@ class EarlyStopping(Callback):
         self._waited = 0
 
     def begin(self, run: TrainState) -> None:
-        """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric.
-
-        Args:
-            run: The current training state.
-        """
         self._reset()
         self._monitor.check_metric_available(run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        """Compare the metric with its best value, and stop training if patience has run out.
-
-        Args:
-            run: The current training state.
-            logs: The epoch's metrics by name.
-        """
         value = self._monitor.read_metric_value(run, logs)
         if value is None:
             return
@@ -234,33 +223,17 @@ class EarlyStopping(Callback):
         self.on_resume(run)
 
     def on_resume(self, run: TrainState) -> None:
-        """Stop training if the metric has already gone `patience` epochs without improving.
-
-        Args:
-            run: The current training state.
-        """
         if self._waited >= self.patience:
             best = "none yet" if self._best.value is None else f"{self._best.value:.4g} in epoch {self._best.epoch}"
             run.stop(f"{self.monitor} has not improved for {self._waited} epochs (best: {best})")
 
     def end(self, run: TrainState) -> None:
-        """Restore the best weights if `restore_best` is set.
-
-        Args:
-            run: The current training state.
-        """
         self._best.restore_best_weights(run)
 
     def state(self) -> dict[str, Any]:
-        """Return the state to checkpoint: the best metric value, its epoch and weights, and the patience counter."""
         return {"monitor": self.monitor, "waited": self._waited, **self._best.state_dict()}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore the checkpointed state, unless it was recorded for a different metric.
-
-        Args:
-            state: The dict that this callback's `state` method returned for the checkpoint.
-        """
         if state.get("monitor", self.monitor) == self.monitor:
             self._waited = state["waited"]
             self._best.load_state_dict(state)
@@ -283,44 +256,22 @@ class BestModel(Callback):
         self._best = BestEpochTracker(self._monitor.sign)
 
     def begin(self, run: TrainState) -> None:
-        """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric.
-
-        Args:
-            run: The current training state.
-        """
         self._best = BestEpochTracker(self._monitor.sign)
         self._monitor.check_metric_available(run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        """Copy the weights if this epoch is the best so far.
-
-        Args:
-            run: The current training state.
-            logs: The epoch's metrics by name.
-        """
         value = self._monitor.read_metric_value(run, logs)
         if value is not None:
             self._best.record_if_best(value, run)
 
     def end(self, run: TrainState) -> None:
-        """Restore the best weights.
-
-        Args:
-            run: The current training state.
-        """
         self._best.restore_best_weights(run)
 
     def state(self) -> dict[str, Any]:
-        """Return the best metric value with its epoch and weights."""
         best = self._best.state_dict()
         return best and {"monitor": self.monitor, **best}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore the checkpointed state, unless it was recorded for a different metric.
-
-        Args:
-            state: The dict that this callback's `state` method returned for the checkpoint.
-        """
         if state.get("monitor", self.monitor) == self.monitor:
             self._best.load_state_dict(state)
 
@@ -343,30 +294,14 @@ class StopAtValue(Callback):
         self._monitor = MonitoredMetric(self.monitor, self.mode)
 
     def begin(self, run: TrainState) -> None:
-        """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric.
-
-        Args:
-            run: The current training state.
-        """
         self._monitor.check_metric_available(run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        """Stop training if the metric has reached the target value.
-
-        Args:
-            run: The current training state.
-            logs: The epoch's metrics by name.
-        """
         value = self._monitor.read_metric_value(run, logs)
         if value is not None and self._monitor.sign * (value - self.value) >= 0:
             run.stop(f"{self.monitor} {value:.4g} has reached {self.value:.4g}")
 
     def on_resume(self, run: TrainState) -> None:
-        """Stop training if the checkpoint's last epoch had already reached the target value.
-
-        Args:
-            run: The current training state.
-        """
         if run.step_in_epoch == 0 and len(run.history) and self.monitor in run.history[-1]:
             self.epoch_end(run, run.history[-1])
 
@@ -390,41 +325,19 @@ class TimeBudget(Callback):
         self._start = time.monotonic()
 
     def begin(self, run: TrainState) -> None:
-        """Start measuring the training time that counts against the time limit.
-
-        Args:
-            run: The current training state.
-        """
         self._start = time.monotonic()
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
-        """Stop the run when the time is used up.
-
-        Args:
-            run: The current training state.
-            logs: The step's loss, lr, grad_norm and samples_per_s.
-        """
         self.on_resume(run)
 
     def on_resume(self, run: TrainState) -> None:
-        """Stop training if the time budget is already used up.
-
-        Args:
-            run: The current training state.
-        """
         if time.monotonic() - self._start >= self.seconds:
             run.stop(f"the time budget of {self.seconds:g} s is used up")
 
     def state(self) -> dict[str, Any]:
-        """Return the elapsed training time in seconds."""
         return {"used": time.monotonic() - self._start}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Add the checkpoint's elapsed time to the timer.
-
-        Args:
-            state: The dict that this callback's `state` method returned for the checkpoint.
-        """
         self._start -= state["used"]
 
 
@@ -441,12 +354,7 @@ class HistoryFile(Callback):
     files: Files = field(default_factory=LocalFiles)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        """Rewrite the history file. A failed write is logged and does not stop training.
-
-        Args:
-            run: The current training state.
-            logs: The epoch's metrics by name.
-        """
+        # A failed write is logged and does not stop training.
         history = run.history
         path = os.fspath(self.path)
         if path.endswith(".csv"):

@@ -156,11 +156,6 @@ class Progress(Callback):
         self._depth -= 1
 
     def start_phase(self, name: str) -> None:
-        """Show the name and elapsed time of a preparation phase.
-
-        Args:
-            name: Text to show, such as "reading the data".
-        """
         self._close_progress_bars()
         if self.quiet or not self._in_main_thread:
             return
@@ -185,34 +180,18 @@ class Progress(Callback):
             self._lines.write_pending_header()
 
     def begin(self, run: TrainState) -> None:
-        """Start the timer for the estimate of the remaining time.
-
-        Args:
-            run: The current training state.
-        """
         if not self._depth:
             self._reset_output()
         self._started = time.monotonic()
         self._first_epoch = self._reported_epoch = run.epoch
 
     def on_resume(self, run: TrainState) -> None:
-        """Report the epoch and step at which training resumes.
-
-        Args:
-            run: The current training state.
-        """
         if not self.quiet and self._in_main_thread and run.epoch < run.epochs:
             self._close_progress_bars()
             within = f", after step {run.step_in_epoch}" if run.step_in_epoch else ""
             self._lines.write_if_due(f"resuming in epoch {run.epoch + 1}{within}")
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
-        """Advance the progress bar, or write a progress line if one is due.
-
-        Args:
-            run: The current training state.
-            logs: The step's loss, lr, grad_norm and samples_per_s.
-        """
         if self.quiet or not self._in_main_thread:
             return
         if self._status is not None:
@@ -229,12 +208,6 @@ class Progress(Callback):
             )
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        """Write the epoch's summary line, subject to the rate limit.
-
-        Args:
-            run: The current training state.
-            logs: The epoch's metrics by name.
-        """
         self._close_progress_bars()
         spaced = (
             not run.epochs
@@ -251,11 +224,6 @@ class Progress(Callback):
         self._lines.write(format_epoch_line(logs, run.epochs, left))
 
     def end(self, run: TrainState) -> None:
-        """Write the last epoch's line and the reason for an early stop, if any.
-
-        Args:
-            run: The current training state.
-        """
         self._close_progress_bars()
         if self.quiet or (self._lines.rare and not self._lines.count):
             return

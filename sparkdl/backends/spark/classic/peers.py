@@ -36,9 +36,8 @@ class ClassicTrainingJob(SparkTrainingJob):
         with suppress(*SPARK_ENDED):
             if stages := dict(self._jobs.iter_stage_infos()):
                 ranks = stages[max(stages)]
-                active, finished = (
-                    self._jobs.count_running_and_finished_tasks()
-                )  # includes earlier stages that recompute lost shuffle files
+                # The counts include earlier stages that recompute lost shuffle files.
+                active, finished = self._jobs.count_running_and_finished_tasks()
                 return min(self._size, active + ranks.numCompletedTasks()), finished
         return 0, 0
 

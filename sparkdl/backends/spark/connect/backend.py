@@ -75,9 +75,8 @@ class ConnectBackend(BaseSparkBackend):
         return parse_size(self._spark.conf.get("spark.driver.maxResultSize", "1g") or "1g") or None
 
     def broadcast_value(self, value: T) -> ConnectBroadcastValue[T]:
-        self._enclosed = [
-            shared for shared in self._enclosed if shared.inline_payload_size
-        ]  # a job may refer to all of them
+        # A job may refer to all enclosed values.
+        self._enclosed = [shared for shared in self._enclosed if shared.inline_payload_size]
         room = ENCLOSED_BYTES - sum(shared.inline_payload_size for shared in self._enclosed)
         reference = broadcast_via_connect(self._spark, value, room)
         self._enclosed.append(reference)
