@@ -9,7 +9,7 @@ from typing import Any
 
 from sparkdl._typing import Shape
 from sparkdl.api.training.defaults import tabular as tabular_defaults
-from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.config import ModelConfig
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec

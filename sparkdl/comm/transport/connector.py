@@ -37,7 +37,7 @@ from sparkdl.comm.transport.tcp import TcpChannel
 from sparkdl.comm.transport.tls import get_tls_factory
 from sparkdl.comm.transport.wake_event import WakeEvent
 
-__all__ = ["BackgroundConnector", "Connector"]
+__all__ = ["Connector"]
 
 log = logging.getLogger(__name__)
 

@@ -53,7 +53,6 @@ __all__ = [
     "FileDataset",
     "cast_batch_to_schema",
     "find_format",
-    "find_row_group_midpoint",
     "open_file_dataset",
     "read_parquet_batches",
     "read_path",

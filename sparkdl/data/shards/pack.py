@@ -45,7 +45,6 @@ __all__ = [
     "concat_batches",
     "encode_rows_and_group_by_shard",
     "features_to_array",
-    "group_rows_by_shard",
     "labeled_batch_to_arrays",
 ]
 

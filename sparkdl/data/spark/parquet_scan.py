@@ -34,9 +34,7 @@ from sparkdl.versions import to_arrow_schema
 
 __all__ = [
     "DirectReadError",
-    "ParquetRowRanges",
     "PyArrowParquetScan",
-    "count_rows_per_partition",
     "is_direct_read_error",
     "plan_pyarrow_parquet_read",
     "try_build_pyarrow_scan",

@@ -24,7 +24,7 @@ from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.warnings import find_suspicious_columns
 from sparkdl.errors import DataError, TrainingError
 
-__all__ = ["build_data_info", "update_shard_counts"]
+__all__ = ["build_data_info"]
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from sparkdl.api.training.defaults import _text as text_defaults
-from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.api.training.defaults.tabular import MIN_LAST_BATCH
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.data import DataInfo

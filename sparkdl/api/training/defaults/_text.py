@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.fields import OverridableDefaultInt

@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 from dataclasses import replace
 
-from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.data import DataInfo
 from sparkdl.fields import OverridableDefaultInt
 from sparkdl.nn import Layer

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from sparkdl.api.training.defaults import _text as text_defaults
-from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.text import (

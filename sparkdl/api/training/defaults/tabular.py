@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.data import DataInfo, DataSpec, Number
 from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
 from sparkdl.nn import Loss, MemberMean, SoftmaxCrossEntropy
