@@ -1,4 +1,4 @@
-"""Generates the reference pages for configuration keys, the Python API, deprecated names and error messages."""
+"""Generates the reference pages for configuration keys, the two API lists, deprecated names and error messages."""
 
 from __future__ import annotations
 
@@ -13,17 +13,14 @@ from pathlib import Path
 from typing import Any, get_type_hints
 
 from sparkdl import config, errors
-from sparkdl._compat import aliases, list_public_names
+from sparkdl._compat import aliases
 from sparkdl.codec import ClassRegistry
 from sparkdl.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
 from sparkdl.nn.zoo import ZOO
+from sparkdl.versions import tomllib
 
 PACKAGE = Path(errors.__file__).parent
-PUBLIC = (
-    "sparkdl",
-    "sparkdl.errors",
-    *sorted(".".join(path.parent.relative_to(PACKAGE.parent).parts) for path in PACKAGE.glob("[!_]*/**/__init__.py")),
-)
+API = tomllib.loads(Path(__file__).with_name("api.toml").read_text(encoding="utf-8"))
 SECTION = re.compile(r"(?m)^(Args|Attributes|Returns|Yields|Raises|Examples?|Notes?):\n((?:    .*\n|\n(?=    ))+)")
 EXCEPTIONS = {name: getattr(errors, name).exit_code for name in errors.__all__}
 LOGGED = {"warning", "error"}
@@ -59,29 +56,21 @@ def render_keys() -> Iterator[str]:
             yield from _render_choices(choice)
 
 
-def render_api() -> Iterator[str]:
-    """Generate the API page, with the signature and docstring of each object that a package exports."""
-    yield "# Python API"
-    documented: dict[object, str] = {}
-    for name in PUBLIC:
-        module = importlib.import_module(name)
-        if "__all__" not in vars(module):
-            continue
-        yield f"\n## {name}\n"
-        yield _render_docstring(module)
-        for public in list_public_names(module):
-            obj = getattr(module, public)
-            if not (inspect.isclass(obj) or inspect.isfunction(obj)):
-                continue
-            yield f"\n### {name}.{public}\n"
-            if obj in documented:
-                yield f"See `{documented[obj]}`."
-                continue
-            documented[obj] = f"{name}.{public}"
-            yield f"```python\n{public}{_format_signature(obj)}\n```\n"
-            yield _render_docstring(obj)
-            if inspect.isclass(obj):
-                yield from _render_methods(obj)
+def render_user_api() -> Iterator[str]:
+    """Generate the page of the user API."""
+    yield "# User API\n"
+    yield (
+        "The functions and classes that train, score and tune models. The [extension API](extensions.md) has the base "
+        "classes for new components. Names on neither page keep working, but are not meant for new programs."
+    )
+    yield from _render_autodoc(API["user"])
+
+
+def render_extension_api() -> Iterator[str]:
+    """Generate the page of the extension API."""
+    yield "# Extension API\n"
+    yield "The interfaces that new components implement and call. [Architecture](../../ARCHITECTURE.md) explains them."
+    yield from _render_autodoc(API["extension"])
 
 
 def render_deprecations() -> Iterator[str]:
@@ -113,6 +102,20 @@ def render_messages() -> Iterator[str]:
         if templates:
             yield f"\n## {folder.name}\n"
             yield from (f"- {_escape_markdown(text)} ({severity})" for text, severity in templates)
+
+
+def _render_autodoc(sections: Mapping[str, Mapping[str, list[str]]]) -> Iterator[str]:
+    """Render one autodoc directive for each name in one of the lists of api.toml."""
+    for title, modules in sections.items():
+        yield f"\n## {title}\n\n```{{eval-rst}}"
+        for module, names in modules.items():
+            for name in names:
+                obj = getattr(importlib.import_module(module), name)
+                if inspect.isclass(obj) or inspect.isfunction(obj):
+                    yield f".. auto{'class' if inspect.isclass(obj) else 'function'}:: {module}.{name}"
+                else:
+                    yield f".. py:data:: {module}.{name}"
+        yield "```"
 
 
 def _render_choices(choice: ClassRegistry) -> Iterator[str]:
@@ -148,37 +151,6 @@ def _format_default(cls: Any, path: tuple[str, ...]) -> str:
     if value is None or value in ((), {}) or (isinstance(value, Mapping) and not value):
         return ""
     return f"`{config.SCHEMA.dump(value)}`" if isinstance(value, bool | int | float | str | tuple) else f"`{value}`"
-
-
-def _render_methods(cls: type) -> Iterator[str]:
-    for name, member in vars(cls).items():
-        obj = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
-        if (
-            name.startswith("_")
-            or not inspect.isfunction(obj)
-            or (obj.__doc__ or "Deprecated").startswith("Deprecated")
-        ):
-            continue
-        yield f"\n`.{name}{'' if isinstance(member, property) else _format_signature(obj)}`\n"
-        yield _render_docstring(obj)
-
-
-def _format_signature(obj: Any) -> str:
-    """Format a parameter list without deprecated aliases, with one parameter per line if it is long."""
-    has_init = inspect.isclass(obj) and inspect.isfunction(obj.__init__)
-    try:
-        signature = inspect.signature(inspect.unwrap(obj.__init__ if has_init else obj))
-    except (TypeError, ValueError):
-        return "(...)"
-    parts = [_clean_parameter(str(p)) for name, p in signature.parameters.items() if name not in ("self", "cls")]
-    if len(", ".join(parts)) <= 100:
-        return f"({', '.join(parts)})"
-    return "(\n" + "".join(f"    {part},\n" for part in parts) + ")"
-
-
-def _clean_parameter(parameter: str) -> str:
-    """Remove the quotes around a parameter's annotation, and memory addresses from its default."""
-    return re.sub(r"<[^>]*>", "...", re.sub(r"""(: )(['"])(.*?)\2""", r"\1\3", parameter, count=1))
 
 
 def _render_docstring(obj: Any) -> str:
@@ -237,7 +209,8 @@ def _extract_template(node: ast.expr) -> str:
 
 PAGES = {
     "configuration": render_keys,
-    "python": render_api,
+    "python": render_user_api,
+    "extensions": render_extension_api,
     "deprecated": render_deprecations,
     "messages": render_messages,
 }
