@@ -155,7 +155,7 @@ def warn_of_waste(cluster: Cluster, task: FitSpec, workload: Workload, workers: 
         log.warning(
             "training.workers = %d wastes task slots: each worker gets %.3g rows per step. %s at least as fast, or "
             "raise training.batch_size.",
-            workers,
+            cluster.most,
             rows,
             fix,
         )
@@ -228,7 +228,7 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
         f"Batch normalization needs at least {_MIN_BATCH_NORM_ROWS} rows per worker unless it is synchronized, but "
         f"{choice.workers} workers would get {rows:.3g} each"
     )
-    fix = 'Raise training.batch_size, or use the "allreduce" strategy without training.microbatch_size.'
+    fix = 'Raise training.batch_size, or use the "allreduce" strategy with sync_batch_norm and no microbatch_size.'
     counts = (n for n in range(choice.workers, 0, -1) if 0 < cluster.count_readers(n) <= most_readers)
     fewer = next((n for n in counts if _accepts(strategy, task, n)), None)
     if fewer is None:

@@ -126,6 +126,15 @@ def test_explicit_workers_win_with_a_warning(caplog):
     assert "training.workers = 2 leaves task slots idle" in warnings(caplog)[1]
 
 
+def test_warnings_name_the_requested_count_and_a_remedy_that_works_with_default_microbatches(caplog):
+    training = {"batch_size": 512}
+    assert plan("batch_norm", 150_000, 128, workers=128, training=training).workers == 64
+    assert "sync_batch_norm" in warnings(caplog)[0]
+    assert "training.workers = 128 wastes" in warnings(caplog)[1]
+    synchronized = AllReduce(sync_batch_norm=True)
+    assert plan("batch_norm", 150_000, 128, workers=128, strategy=synchronized, training=training).workers == 128
+
+
 def test_small_explicit_batch_on_large_data_warns_of_idle_slots(caplog):
     planned = plan("table", 10**7, 256, training={"batch_size": 64})
     assert planned.task.training.batch_size == 64
