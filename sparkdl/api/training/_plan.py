@@ -51,7 +51,7 @@ class FitPlan:
         task = self.task
         batch_size = task.training.batch_size * task.training.accumulate
         readers = len(self.placement.rank_by_partition)
-        worker_rows = round(batch_size / readers, 1)
+        worker_rows = round(min(batch_size, task.info.train_rows) / readers, 1)
         return (
             f"{task.info.train_rows:,} training and {task.info.valid_rows:,} validation rows "
             f"for {format_workers(readers)}; "

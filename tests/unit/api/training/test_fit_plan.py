@@ -80,6 +80,11 @@ def test_small_table_trains_on_one_of_many_slots_and_says_why():
     assert "\n" not in str(planned)
 
 
+def test_plan_line_counts_only_the_rows_that_exist():
+    planned = plan("table", 120_000, 2, workers=2, training={"batch_size": 131_072})
+    assert "about 60000 rows per worker" in str(planned)
+
+
 def test_large_image_set_uses_every_slot_with_enough_rows_for_batch_norm():
     planned = plan("resnet", 10**6, 256)
     assert planned.workers == 256
