@@ -313,16 +313,6 @@ def check_fit_compatibility(strategy: Strategy, task: FitSpec) -> None:
     check_compatibility(
         strategy, task.training, optimizer=task.optimizer, net=task.model.net, distillation=distillation
     )
-    if task.sparse_embeddings is None:
-        return
-    # With "auto", a strategy falls back to dense updates because of its own options, but not because of the optimizer.
-    sparse = TrainingSetup(strategy, replace(task.training, embedding_updates="sparse"), task.optimizer)
-    conflicts = list(find_conflicts(sparse))
-    if [option for _, option in conflicts] == [_MUON]:
-        raise ConfigError(
-            f"{type(strategy).__name__} cannot combine sparse embedding updates with Muon, because "
-            f'{conflicts[0][0].reason}. Set the training option embedding_updates="dense", or use AdamW.'
-        )
 
 
 def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:
@@ -330,7 +320,7 @@ def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:
     if task.training.embedding_updates != "auto":
         return
     sparse = replace(task.training, embedding_updates="sparse")
-    violated = next(find_conflicts(TrainingSetup(strategy, sparse)), None)
+    violated = next(find_conflicts(TrainingSetup(strategy, sparse, task.optimizer)), None)
     if violated is None or replace(task, training=replace(sparse, virtual_workers=None)).sparse_embeddings is None:
         return
     cause = violated[1] if violated[1] is not SPARSE else violated[0].option

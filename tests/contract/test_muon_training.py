@@ -8,7 +8,6 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.errors import ConfigError
 from sparkdl.optim import Muon
 from sparkdl.strategies import AllReduce, ModelParallel, ParameterServer, TreeAggregate
 from sparkdl.train.sparse import working_set
@@ -49,9 +48,10 @@ def test_sparse_updates_leave_unused_rows_alone(monkeypatch):
     np.testing.assert_array_equal(fit().params, long.params)
 
 
-def test_servers_do_not_split_the_matrices_of_a_sparse_model():
-    with pytest.raises(ConfigError, match=r'Muon.*embedding_updates="dense"'):
-        fit(ParameterServer("bsp"), 2, updates="auto")
+def test_servers_fall_back_to_dense_updates(caplog):
+    model = fit(ParameterServer("bsp"), 2, updates="auto")
+    assert "ParameterServer with Muon updates every row" in caplog.text
+    np.testing.assert_array_equal(model.params, fit(ParameterServer("bsp"), 2, updates="dense").params)
 
 
 def test_resume_with_frozen_layer_is_bitwise_identical(tmp_path):
