@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Auto:
+class Auto(Strategy):
     """Choose allreduce or tree aggregation, and log the reason. Both give the same weights up to rounding.
 
     A step costs milliseconds with allreduce, and tenths of a second with tree aggregation, which runs a Spark job per
@@ -29,26 +29,9 @@ class Auto:
     """
 
     def placement(self, workers: int) -> Placement:
-        """Return the assignment of rows to workers: one shard each.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The data shard that each rank reads, if any.
-        """
         return Placement.from_rank_count(workers)
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
-        """Choose the strategy and the worker count for a cluster.
-
-        Args:
-            workers: Requested number of workers, or 0 for the default.
-            slots: Task slots of the cluster.
-
-        Returns:
-            The chosen strategy and the number of workers (0 lets the backend choose).
-        """
         obstacle = _find_reason_against_allreduce(workers, slots)
         if obstacle is not None:
             threads = slots.within == "process"  # no slowdown to warn of
@@ -59,24 +42,9 @@ class Auto:
         return strategy, workers
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
-        """Train by allreduce or by tree aggregation, whichever suits the backend's current capacity.
-
-        Args:
-            loop: The training loop, whose state is updated in place.
-            shards: The training data, one shard per worker.
-            backend: Runs the workers, as threads, processes or Spark tasks.
-        """
         self.plan(len(shards.handles), backend.slots())[0].train(loop, shards, backend)
 
     def simulated(self, workers: int) -> SimulatedStrategy:
-        """Return the simulator's model of allreduce on `workers` workers.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
         return AllReduce().simulated(workers)
 
 

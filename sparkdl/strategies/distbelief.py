@@ -47,14 +47,6 @@ class DistBelief(ModelParallel):
     damping: Damping = "staleness"
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create one rank's pipeline stage and connect it to the servers that store the stage's parameters.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         servers = ParameterServer(self.consistency, self.staleness, damping=self.damping, factors=False)
         division = self._partition_model(context.task, context.comm.size)
         steps: _ModelReplicaTrainer

@@ -41,26 +41,10 @@ class Hogwild(PeerStrategy):
     """
 
     def simulated(self, workers: int) -> SimulatedStrategy:
-        """Return the simulator's model of shared-memory training.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
         return SimulatedHogwild()
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
-        """Restore the latest shared-memory weights from the workers that survived a failure. Always succeeds.
-
-        Args:
-            run: The driver's training state, which is updated in place.
-            survivors: The step counters and arrays that the surviving workers sent to the driver.
-
-        Returns:
-            Whether the training state was restored.
-        """
+        # Any survivor has the latest shared-memory weights.
         survivors.restore_training_progress(run)
         run.params[...] = survivors.arrays[survivors.most_advanced_rank]["params"]
         for name in set(survivors.list_array_names()) - {"params"}:
@@ -68,14 +52,6 @@ class Hogwild(PeerStrategy):
         return True
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the Hogwild training step for the rank of `context`.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         return _HogwildTrainer(context)
 
 

@@ -59,7 +59,7 @@ class FallbackStrategy(Strategy, Protocol):
 
 @add_spare_property
 @dataclass(frozen=True)
-class PeerStrategy(ABC):
+class PeerStrategy(Strategy, ABC):
     """Base class of the strategies whose workers communicate directly. Subclasses define the training step.
 
     All workers run at the same time, on Spark as the tasks of one stage. A worker that crashes, hangs or loses its
@@ -96,15 +96,7 @@ class PeerStrategy(ABC):
         """
 
     @abstractmethod
-    def simulated(self, workers: int) -> SimulatedStrategy:
-        """Return the simulator's model of this strategy on `workers` workers.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
+    def simulated(self, workers: int) -> SimulatedStrategy: ...
 
     def check(self, task: FitSpec, workers: int) -> None:  # noqa: B027  # an optional hook
         """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it.
@@ -147,14 +139,6 @@ class PeerStrategy(ABC):
         return slots
 
     def placement(self, workers: int) -> Placement:
-        """Return the assignment of rows to workers. By default, every worker gets one shard.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The data shard that each rank reads, if any.
-        """
         return Placement.from_rank_count(workers)
 
     def create_fallback(self) -> FallbackStrategy:

@@ -22,6 +22,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
 from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies.allreduce.deterministic_steps import list_reduction_subtrees_by_rank
+from sparkdl.strategies.base import Strategy
 from sparkdl.train import (
     EmbeddingWorkingSet,
     FitSpec,
@@ -51,7 +52,7 @@ WARN_AFTER_S = 60.0  # total overhead that justifies a warning
 
 @add_spare_property
 @dataclass(frozen=True)
-class TreeAggregate:
+class TreeAggregate(Strategy):
     """Sum gradients with a tree of Spark tasks and update the weights on the driver.
 
     The result equals single-worker training up to rounding, for any number of workers. Spark retries failed tasks. A
@@ -69,47 +70,15 @@ class TreeAggregate:
         check_fields(self)
 
     def placement(self, workers: int) -> Placement:
-        """Give every worker one data shard. See `Strategy.placement`.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The data shard that each rank reads, if any.
-        """
         return Placement.from_rank_count(workers)
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[TreeAggregate, int]:
-        """Return this strategy and the worker count unchanged, because the tasks need not run concurrently.
-
-        Args:
-            workers: Requested number of workers, or 0 for the default.
-            slots: How many tasks the cluster can run concurrently.
-
-        Returns:
-            The strategy to train with and the number of workers (0 lets the backend choose).
-        """
         return self, workers
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        """Describe tree aggregation to the performance simulator. See `Strategy.simulated`.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
         return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
-        """Train with one backend job per step and per validation pass. See `Strategy.train`.
-
-        Args:
-            loop: The training loop, whose state is updated in place.
-            shards: The training data, one shard per worker.
-            backend: Runs the workers, as threads, processes or Spark tasks.
-        """
         with loop.manage_fit_lifecycle():
             self.continue_training(loop, shards, backend)
 

@@ -53,17 +53,7 @@ class PowerSGD(SummableCompressor):
         return ErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
-        """Choose the gradient matrices to compress, and initialize their low-rank factors Q randomly.
-
-        Args:
-            size: Number of elements in the vector.
-            dtype: float32 or float64.
-            segments: The position and shape of each tensor in the vector.
-
-        Returns:
-            A dict of two flat arrays. "matrices" holds each matrix's (start, rows, columns, rank), and "q" holds all
-                the transposed factors.
-        """
+        # Choose the gradient matrices to compress, and initialize their low-rank factors Q randomly.
         matrices = list(self._select_compressible_matrices(size, segments))
         # A fixed seed gives all ranks the same initial Q.
         q = np.random.default_rng(1905_13727).standard_normal(sum(m.rank * m.columns for m in matrices))

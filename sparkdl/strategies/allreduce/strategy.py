@@ -81,7 +81,6 @@ class AllReduce(PeerStrategy):
         check_compatibility(self)
 
     def describe_fallback_changes(self) -> list[str]:
-        """List the enabled options that affect the trained weights and that tree aggregation would ignore."""
         options = {"sync_batch_norm": self.sync_batch_norm, "compressor": self.compressor != Uncompressed()}
         options["shard_optimizer (and with it the dense updates of large embedding tables)"] = self.shard_optimizer
         return [name for name, enabled in options.items() if enabled]
@@ -93,31 +92,10 @@ class AllReduce(PeerStrategy):
         return workers
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
-        """Check that the algorithm suits the hosts and resolve the worker count. See `Strategy.plan`.
-
-        Args:
-            workers: Requested number of workers, or 0 for the default.
-            slots: How many tasks the cluster can run concurrently.
-
-        Returns:
-            The strategy to train with and the number of workers (0 lets the backend choose).
-
-        Raises:
-            ConfigError: If the cluster cannot run the requested algorithm or workers.
-        """
         check_algorithm_suits_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
     def check(self, task: FitSpec, workers: int) -> None:
-        """Reject incompatible options and warn about ineffective ones. See `PeerStrategy.check`.
-
-        Args:
-            task: The model, data description and hyperparameters of the fit.
-            workers: Total number of ranks.
-
-        Raises:
-            ConfigError: If the strategy does not support the training options or the optimizer.
-        """
         check_fit_compatibility(self, task)
         if self.shard_tables and task.sparse_embeddings is None:  # only a warning: table sizes depend on the data
             log.warning(
@@ -133,28 +111,11 @@ class AllReduce(PeerStrategy):
             log.warning("strategy.compressor: %s", warning)
 
     def get_state_partitioning(self, task: FitSpec, workers: int) -> StatePartitioning | None:
-        """Return each rank's embedding shard, or None if every rank holds the whole model.
-
-        Args:
-            task: The model, data description and hyperparameters of the fit.
-            workers: Total number of ranks.
-
-        Returns:
-            The parameters that each rank stores, if the model is split across ranks.
-        """
         if not self.shard_tables or task.sparse_embeddings is None:
             return None
         return RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, workers).build_state_partitioning()
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the object that computes, allreduces and applies the gradients on one rank.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         if context.task.training.virtual_workers is not None:
             return VirtualWorkerTrainer(context)
         if (
@@ -166,14 +127,6 @@ class AllReduce(PeerStrategy):
         return _AllReduceTrainer(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        """Describe allreduce to the performance simulator. A sharded optimizer is modeled as a ring allreduce.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
         if self.shard_optimizer:
             return simulate.SimulatedAllReduce("ring")
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB

@@ -81,28 +81,12 @@ class ModelAveraging(PeerStrategy):
         check_compatibility(self)
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
-        """Resolve the worker count. Averaging through the driver works with any number of task slots.
-
-        Args:
-            workers: Requested number of workers, or 0 for the default.
-            slots: How many tasks the cluster can run concurrently.
-
-        Returns:
-            The strategy to train with and the number of workers (0 lets the backend choose).
-        """
         if self.through == "driver":
             return self, workers
         check_algorithm_suits_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
-        """Train with local SGD, averaging the weights by allreduce or on the driver as `self.through` selects.
-
-        Args:
-            loop: The training loop, whose state is updated in place.
-            shards: The training data, one shard per worker.
-            backend: Runs the workers, as threads, processes or Spark tasks.
-        """
         if self.through == "peers":
             super().train(loop, shards, backend)
             return
@@ -112,25 +96,10 @@ class ModelAveraging(PeerStrategy):
             loop.fit(DriverAveragingTrainer(rounds, loop, shards, backend, task))
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the local SGD step implementation for one rank.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         return _AveragingTrainer(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        """Return the performance simulator's model of periodic averaging, without the synchronous warm-up.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
+        # The synchronous warm-up is not modeled.
         if self.through == "driver":
             return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, self.period, slots=True)
         averaged = self.optimizer_state == "average"

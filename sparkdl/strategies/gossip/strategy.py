@@ -98,28 +98,12 @@ class Gossip(PeerStrategy):
             raise ConfigError(f"strategy.topology is not a valid gossip graph for {workers} workers: {e}") from e
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        """Describe gossip to the performance simulator. See `Strategy.simulated`.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
         if self.asynchronous:
             return simulate.SimulatedAsyncGossip(BipartitePairing(self.seed), self.period)
         return simulate.SimulatedGossip(self.topology, self.period, self.compressor, self.listen)
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
-        """Keep the survivors' weights after a failure, and start the replacement worker from their mean.
-
-        Args:
-            run: The driver's training state, which is updated in place.
-            survivors: The step counters and arrays that the surviving workers sent to the driver.
-
-        Returns:
-            Whether the training state was restored.
-        """
+        # The survivors keep their weights, and the replacement worker starts from their mean.
         survivors.restore_training_progress(run)
         for name in survivors.list_array_names():
             run.strategy_state[f"{BY_RANK}{name}"] = survivors.stack_rank_arrays(name)
@@ -127,14 +111,6 @@ class Gossip(PeerStrategy):
         return True
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the synchronous or asynchronous gossip step implementation for one rank.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         return (
             AsyncGossipTrainer(self.period, BipartitePairing(self.seed), context)
             if self.asynchronous

@@ -61,23 +61,12 @@ class LBFGS(PeerStrategy):
     on_insufficient_slots: Literal["error", "run", "tree_aggregate"] = field(default="tree_aggregate", kw_only=True)
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
-        """Resolve the worker count. Tree aggregation works with any number of task slots. See `Strategy.plan`.
-
-        Args:
-            workers: Requested number of workers, or 0 for the default.
-            slots: How many tasks the cluster can run concurrently.
-
-        Returns:
-            The strategy to train with and the number of workers (0 lets the backend choose).
-        """
         return (self, workers) if self.through == "driver" else super().plan(workers, slots)
 
     def create_fallback(self) -> LBFGS:
-        """Return the same solver with gradients reduced through the driver."""
         return replace(self, through="driver")
 
     def describe_fallback_changes(self) -> list[str]:
-        """Return an empty list: no L-BFGS feature is lost by falling back from allreduce to tree aggregation."""
         return []
 
     def to_full_batch_spec(self, task: FitSpec) -> FitSpec:
@@ -94,13 +83,6 @@ class LBFGS(PeerStrategy):
         return replace(task, training=replace(training, embedding_updates="dense"))
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
-        """Iterate until the objective converges or the epochs run out. See `Strategy.train`.
-
-        Args:
-            loop: The training loop, whose state is updated in place.
-            shards: The training data, one shard per worker.
-            backend: Runs the workers, as threads, processes or Spark tasks.
-        """
         _check_model_is_deterministic(loop.task, loop.run.params)
         loop.task, loop.run.steps_per_epoch, loop.run.marks = self.to_full_batch_spec(loop.task), 1, None
         loop.callbacks.items["Convergence"] = _StopOnConvergence()
@@ -123,25 +105,9 @@ class LBFGS(PeerStrategy):
             loop.run_remaining_epochs(_DriverLbfgsTrainer(self, loop, shards, backend, task))
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the object that runs L-BFGS iterations on one rank, with gradients summed by allreduce.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         return _AllReduceLbfgsTrainer(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        """Describe the reduction of one gradient to the performance simulator. See `Strategy.simulated`.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
         return (
             TreeAggregate().simulated(workers) if self.through == "driver" else simulate.SimulatedAllReduce("auto", 0)
         )

@@ -94,15 +94,7 @@ class ModelParallel(PeerStrategy):
         return 1 if self.pipeline == "auto" else self.pipeline
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
-        """Choose the worker count. If the cluster size is unknown, the default is enough for one model replica.
-
-        Args:
-            workers: Requested number of workers, or 0 for the default.
-            slots: How many tasks the cluster can run concurrently.
-
-        Returns:
-            The strategy to train with and the number of workers (0 lets the backend choose).
-        """
+        # If the cluster size is unknown, the default is enough for one model replica.
         replica = self.num_stages * self.tensor
         if (
             slots.tasks is not None
@@ -119,14 +111,6 @@ class ModelParallel(PeerStrategy):
         return strategy, workers or (replica if strategy is self and self.pipeline != "auto" else 0)
 
     def max_workers_for_slots(self, slots: int) -> int:
-        """Round the number of Spark task slots down to a multiple of the workers that one model replica needs.
-
-        Args:
-            slots: How many tasks the cluster can run concurrently.
-
-        Returns:
-            The number of workers to start, or 0 if the cluster is too small.
-        """
         return slots - slots % (self.num_stages * self.tensor)
 
     def placement(self, workers: int) -> Placement:
@@ -159,25 +143,9 @@ class ModelParallel(PeerStrategy):
             log.info("stage %d: %s, %s parameters", number, layers, f"{stage.layout.size:,}")
 
     def get_state_partitioning(self, task: FitSpec, workers: int) -> StatePartitioning:
-        """Split the model into pipeline stages and tensor-parallel shards, and assign them to the ranks.
-
-        Args:
-            task: The model, data description and hyperparameters of the fit.
-            workers: Total number of ranks.
-
-        Returns:
-            The parameters that each rank stores, if the model is split across ranks.
-        """
         return self._partition_model(task, workers).build_state_partitioning()
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
-        """Train the partitioned model, first choosing the number of stages if `pipeline="auto"`.
-
-        Args:
-            loop: The training loop, whose state is updated in place.
-            shards: The training data, one shard per worker.
-            backend: Runs the workers, as threads, processes or Spark tasks.
-        """
         if self.pipeline != "auto":
             super().train(loop, shards, backend)
             return
@@ -229,26 +197,11 @@ class ModelParallel(PeerStrategy):
         return by_step_time[min(by_step_time)]
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the model-parallel step implementation for one rank.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         partitioning = self._partition_model(context.task, context.comm.size)
         return ModelParallelTrainer(partitioning, context, self.recompute, self.bucket_mb, self.compressor)
 
     def simulated(self, workers: int) -> SimulatedStrategy:
-        """Describe a balanced pipeline to the performance simulator. See `Strategy.simulated`.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
+        # The stages are assumed to be balanced.
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB
         return SimulatedPipeline(
             self.num_stages, self.microbatches, self.tensor, self.asynchronous, bucket_bytes, self.compressor

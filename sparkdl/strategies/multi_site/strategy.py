@@ -62,25 +62,10 @@ class MultiSite(PeerStrategy):
             ) from None
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Assign this rank to a data center (site) and connect it to the parameter servers there.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         return _MultiSiteTrainer(self, context, self._assign_sites(context.comm))
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        """Describe synchronous parameter servers to the simulator, which does not model cross-site links.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
+        # The simulator does not model links between sites.
         return ParameterServer("bsp").simulated(workers)
 
     def _assign_sites(self, comm: Transport) -> list[list[int]]:

@@ -90,7 +90,6 @@ class SynchronousShard(WeightShard):
         return True
 
     def get_cumulative_loss(self, clock: int) -> Array:
-        """Return the array [loss sum, weighted sample count], accumulated up to a recent step number (`clock`)."""
         ago = min(max(0, self.version - clock), len(self._losses) - 1)
         return self._losses[-1 - ago].copy()
 

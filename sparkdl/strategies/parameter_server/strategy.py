@@ -79,14 +79,6 @@ class ParameterServer(PeerStrategy):
         check_compatibility(self)
 
     def max_workers_for_slots(self, slots: int) -> int:
-        """Return the usable worker count, or 0 if dedicated servers would take every slot.
-
-        Args:
-            slots: How many tasks the cluster can run concurrently.
-
-        Returns:
-            The number of workers to start, or 0 if the cluster is too small.
-        """
         return slots if slots > self._num_dedicated_servers else 0
 
     def placement(self, workers: int) -> Placement:
@@ -142,14 +134,6 @@ class ParameterServer(PeerStrategy):
             )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        """Describe the parameter servers to the performance simulator. See `Strategy.simulated`.
-
-        Args:
-            workers: Total number of ranks.
-
-        Returns:
-            The communication pattern from which the simulator estimates step times.
-        """
         consistency = "bsp" if self.is_bulk_synchronous else self.consistency
         return simulate.SimulatedServers(
             consistency,
@@ -162,28 +146,12 @@ class ParameterServer(PeerStrategy):
         )
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
-        """Restore the shards of lost servers from their replicas. See `PeerStrategy.recover`.
-
-        Args:
-            run: The driver's training state, which is updated in place.
-            survivors: The step counters and arrays that the surviving workers sent to the driver.
-
-        Returns:
-            Whether the training state was restored.
-        """
+        # The shards of lost servers are restored from their replicas.
         return self.replicate and restore_from_surviving_shards(
             run, survivors, self.servers or survivors.size, self.is_bulk_synchronous
         )
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the bounded-staleness or asynchronous step implementation for one rank.
-
-        Args:
-            context: This rank's training state, data and connections to the other ranks.
-
-        Returns:
-            The object that runs this rank's training steps.
-        """
         settings = self.resolve_server_settings(context)
         return (AsyncParameterServerTrainer if settings.lead is None else BoundedStalenessTrainer)(settings, context)
 
