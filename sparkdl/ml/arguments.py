@@ -28,6 +28,7 @@ from sparkdl.ml.params import get_param_values, list_feature_columns
 from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
 from sparkdl.optim import Optimizer
 from sparkdl.strategies import LBFGS
+from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks._registry import CLASSIFICATION, choose_task, find_named_task
 
 __all__ = ["build_fit_arguments", "initial_model_as_path", "match_column_case_to_params"]
@@ -55,7 +56,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         name: build_param_object(name, v) if name in OBJECTS else v for name, v in get_param_values(params).items()
     }
     strategy = _choose_strategy(values)
-    full_batch = isinstance(strategy, LBFGS)
+    full_batch = get_traits(strategy).is_full_batch
     options = ({"epochs": LBFGS_ITERATIONS} if full_batch else {}) | dict(values.get("training", {}))
     options |= {key: values[p] for key, p in (("epochs", "maxIter"), ("batch_size", "batchSize")) if p in values}
     if "seed" not in options or params.isSet("seed"):
@@ -109,7 +110,7 @@ def _choose_strategy(param_values: Mapping[str, Any]) -> Any:
     """
     strategy = param_values.get("strategy")
     minibatch_params = [name for name in ("optimizer", "schedule", "batchSize") if name in param_values]
-    if strategy is not None and not isinstance(strategy, LBFGS):
+    if strategy is not None and not get_traits(strategy).is_full_batch:
         minibatch_params.append("strategy")
     if "solver" in param_values and minibatch_params:
         raise ConfigError(f'solver="l-bfgs" cannot be combined with {minibatch_params[0]}. Remove one of them.')
@@ -117,7 +118,7 @@ def _choose_strategy(param_values: Mapping[str, Any]) -> Any:
         strategy = strategy or LBFGS()
     if "tol" not in param_values:
         return strategy
-    if not isinstance(strategy, LBFGS):
+    if strategy is None or not get_traits(strategy).is_full_batch:
         raise ConfigError('tol requires solver="l-bfgs". For minibatch training, use callbacks=[EarlyStopping()].')
     return replace(strategy, tol=param_values["tol"])
 

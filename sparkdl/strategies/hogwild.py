@@ -21,6 +21,7 @@ from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.errors import ConfigError
 from sparkdl.simulate import SimulatedHogwild, SimulatedStrategy
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import PartialResult, StepStats, StepVector, TrainState, apply_update
 
@@ -39,6 +40,10 @@ class Hogwild(PeerStrategy):
     The history records `staleness`, the number of other updates between a worker's read and its write. See
     `PeerStrategy` for the arguments.
     """
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return super()._traits._replace(is_resizable=True, exchange="rare", state="shared")
 
     def simulated(self, workers: int) -> SimulatedStrategy:
         return SimulatedHogwild()

@@ -30,6 +30,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, check_fields
 from sparkdl.simulate import SimulatedStrategy
 from sparkdl.strategies._deprecated import add_spare_property
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
 from sparkdl.train import FitSpec, TrainingLoop, TrainState
@@ -95,10 +96,14 @@ class PeerStrategy(Strategy, ABC):
             The object that runs this rank's training steps.
         """
 
+    @property
+    def _traits(self) -> StrategyTraits:
+        return StrategyTraits(state="one_optimizer", check=self.check)
+
     @abstractmethod
     def simulated(self, workers: int) -> SimulatedStrategy: ...
 
-    def check(self, task: FitSpec, workers: int) -> None:  # noqa: B027  # an optional hook
+    def check(self, task: FitSpec, workers: int) -> None:  # an optional hook
         """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it.
 
         Args:

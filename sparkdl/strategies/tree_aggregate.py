@@ -21,6 +21,7 @@ from sparkdl.data import Placement, ShardHandle
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
 from sparkdl.strategies._deprecated import add_spare_property
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.allreduce.deterministic_steps import list_reduction_subtrees_by_rank
 from sparkdl.strategies.base import Strategy
 from sparkdl.train import (
@@ -74,6 +75,10 @@ class TreeAggregate(Strategy):
 
     def plan(self, workers: int, slots: TaskSlots) -> tuple[TreeAggregate, int]:
         return self, workers
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return StrategyTraits(is_resizable=True, suits_large_batches=True, exchange="driver")
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)

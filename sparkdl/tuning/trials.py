@@ -26,7 +26,8 @@ from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import from_safetensors
-from sparkdl.strategies import Auto, Strategy, TreeAggregate, build_shard_placement_function
+from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement_function
+from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks._registry import choose_task
 from sparkdl.train import FitSpec, History
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
@@ -193,7 +194,7 @@ class TrialFactory:
     def _protect_batch_norm(self, trial_settings: TrialSettings, task: FitSpec, strategy: Strategy) -> Strategy:
         """Synchronize batch normalization as `fit` does. Raise ConfigError where `fit` would use fewer workers."""
         workers = self.tune.workers
-        is_automatic = isinstance(trial_settings.strategy, Auto)
+        is_automatic = get_traits(trial_settings.strategy).is_automatic
         cluster = Cluster(strategy, is_automatic, task.training, self.free, workers, is_explicit=True)
         choice = choose_workers(cluster, task, measure_workload(task, self.frozen, 0))
         if choice.workers < workers:

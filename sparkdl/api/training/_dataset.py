@@ -22,7 +22,7 @@ from sparkdl.data.text.encoders import load_encoders
 from sparkdl.fields import OverridableDefaultFloat
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
-from sparkdl.strategies import LBFGS
+from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks._registry import find_named_task
 from sparkdl.train import FitSpec
 
@@ -135,7 +135,7 @@ def _adapt_to_text(
     monitors = [getattr(callback, "monitor", None) for callback in settings.callbacks]
     monitors.append(request.checkpoints and request.checkpoints.keep_best)
     monitors.append(getattr(settings.schedule, "monitored_metric", None))
-    allows_dropout = not isinstance(request.strategy, LBFGS)  # hashed n-grams need dropout
+    allows_dropout = not get_traits(request.strategy).is_full_batch  # hashed n-grams need dropout
     return adapt_spec_to_text_columns(
         spec,
         detect,

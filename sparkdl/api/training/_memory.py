@@ -22,7 +22,8 @@ from sparkdl.data import ShardHandle
 from sparkdl.nn import Model
 from sparkdl.nn._memory import MIN_CHECKED_BYTES, count_largest_activation, require_memory
 from sparkdl.resources import available_memory
-from sparkdl.strategies import LBFGS, AllReduce, Gossip, Hogwild, ModelAveraging, ModelParallel, PeerStrategy, Strategy
+from sparkdl.strategies import Strategy
+from sparkdl.strategies._traits import get_traits
 from sparkdl.train import BestModel, Callback, FitSpec
 
 ACTIVATION_COPIES = 3  # of the widest layer: its output, the next layer's, and a gradient
@@ -67,7 +68,8 @@ class _Footprint:
         vectors = sum(a.size == probe.size for a in self.task.optimizer.init(probe).values()) + bool(training.ema_decay)
         rows = min(training.batch_size, self.task.info.train_rows) / max(self.workers, training.virtual_workers or 0)
         rows = min(rows, training.microbatch_size or rows)
-        if isinstance(self.strategy, ModelParallel | LBFGS):  # they split a batch further
+        traits = get_traits(self.strategy)
+        if traits.is_full_batch or traits.state == "partitioned":  # they split a batch further
             rows = 1 / self.workers
         activations = ACTIVATION_COPIES * workers * rows * count_largest_activation(model.net, model.in_shape)
         return {
@@ -79,19 +81,18 @@ class _Footprint:
 
     def _count_copies(self, driver: bool, workers: int, threads: bool) -> tuple[float, float, float]:
         """Return the numbers of copies of the weights, the gradient and the optimizer state."""
-        strategy = self.strategy
+        state = get_traits(self.strategy).state
         share = workers / self.workers
-        shards_tables = self.task.sparse_embeddings is not None and getattr(strategy, "shard_tables", False)
-        if shards_tables or isinstance(strategy, ModelParallel):
+        shards_tables = self.task.sparse_embeddings is not None and getattr(self.strategy, "shard_tables", False)
+        if shards_tables or state == "partitioned":
             # The driver initializes the weights in memory, and then moves its state to files.
             return max(driver, share), share, share
         epochs = min(2, self.task.training.epochs)  # an epoch's copy is made while the previous one still exists
         best = epochs * driver * self.keeps_best
-        if not isinstance(strategy, PeerStrategy):
+        if state == "driver":
             return driver + best + (0 if threads else workers), workers, driver
-        is_replicated = isinstance(strategy, AllReduce | ModelAveraging | Gossip)
-        states = workers if is_replicated and not getattr(strategy, "shard_optimizer", False) else share
-        weights = share if isinstance(strategy, Hogwild) else workers
+        states = workers if state == "replicated" else share
+        weights = share if state == "shared" else workers
         # The initial optimizer state is all zeros, and takes no memory.
         return 2 * driver + best + weights, workers, epochs * driver + states
 
@@ -124,7 +125,7 @@ def check_training_memory(
         driver = pool in dict(own)
         # Shards outnumber the slots with tree aggregation, and a process runs one task at a time.
         limit = int(not driver) if pool.pid and not threads else slots.tasks or footprint.workers
-        workers = counts[pool] if threads and isinstance(strategy, PeerStrategy) else min(counts[pool], limit)
+        workers = counts[pool] if threads and get_traits(strategy).state != "driver" else min(counts[pool], limit)
         users = ["the driver"] * driver + [f"{workers} worker{'s' * (workers > 1)}"] * (workers > 0)
         require_memory(
             model,

@@ -16,7 +16,8 @@ from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.data import DataInfo, Placement
 from sparkdl.fields import OverridableDefaultInt
-from sparkdl.strategies import LBFGS, Strategy
+from sparkdl.strategies import Strategy
+from sparkdl.strategies._traits import get_traits
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import Callback, FitSpec, Training
 from sparkdl.train.step.distillation import Teacher
@@ -100,8 +101,7 @@ def plan_for_data(
         task, callbacks = build(len(placement.rank_by_partition))
     warn_of_waste(cluster, task, workload, workers, _name_batch_size_constraint(settings, info))
     _warn_of_empty_virtual_workers(task.training)
-    if isinstance(strategy, LBFGS):
-        task = strategy.to_full_batch_spec(task)
+    task = get_traits(strategy).adapt_task(task)
     return FitPlan(replace(task, teacher=teacher), callbacks, strategy, placement, reason)
 
 

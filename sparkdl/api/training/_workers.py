@@ -12,19 +12,8 @@ from sparkdl.api.training._workload import Exchange, Workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
-from sparkdl.strategies import (
-    AllReduce,
-    Auto,
-    Gossip,
-    Hogwild,
-    ModelAveraging,
-    ModelParallel,
-    ParameterServer,
-    PeerStrategy,
-    Strategy,
-    TreeAggregate,
-    build_shard_placement_function,
-)
+from sparkdl.strategies import AllReduce, Strategy, build_shard_placement_function
+from sparkdl.strategies._traits import get_traits
 from sparkdl.strategies.allreduce.strategy import _MIN_BATCH_NORM_ROWS
 from sparkdl.train import FitSpec, Training
 
@@ -36,9 +25,6 @@ UNUSABLE_ROWS = 3  # statistics of this many rows or fewer ruin a model
 AMPLE_ROWS = 16  # per worker, if the planner chooses the count and the rows of a worker interact
 MAX_SHARD_BYTES = 8 << 30  # the planner adds workers before it fills the disk of one executor
 LONG_FIT_S = 60.0  # idle slots are not worth a warning in shorter fits
-
-_PER_STEP_STRATEGIES = (AllReduce, TreeAggregate, ParameterServer)
-_LOCAL_STRATEGIES = (ModelAveraging, Gossip, Hogwild)  # their steps do not wait for all workers
 
 
 @dataclass(frozen=True)
@@ -66,20 +52,17 @@ class Cluster:
     @property
     def is_fixed(self) -> bool:
         """Whether the fit uses `most` workers, as requested or because the workers partition the model."""
-        if isinstance(self.strategy, AllReduce) and (self.strategy.shard_tables or self.strategy.shard_optimizer):
-            return True
-        return (
-            self.is_explicit or self.scales_lr or type(self.strategy) not in (*_PER_STEP_STRATEGIES, *_LOCAL_STRATEGIES)
-        )
+        return self.is_explicit or self.scales_lr or not get_traits(self.strategy).is_resizable
 
     @property
     def exchange(self) -> Exchange:
         """How the workers combine their gradients."""
         if self.slots.within == "process":
             return "threads"
-        if isinstance(self.strategy, TreeAggregate):
+        exchange = get_traits(self.strategy).exchange
+        if exchange == "driver":
             return "host" if self.slots.tasks is None else "driver"  # local processes need no Spark job
-        if isinstance(self.strategy, _LOCAL_STRATEGIES):
+        if exchange == "rare":
             return "rare"
         return "host" if self.slots.within == "host" else "network"
 
@@ -111,12 +94,13 @@ class WorkerChoice(NamedTuple):
 def describe_cluster(request: FitRequest, strategy: Strategy, workers: int, slots: TaskSlots) -> Cluster:
     """Describe the choices that remain after `Strategy.plan` has returned `strategy` and at most `workers`."""
     training = request.settings.training
-    is_automatic = isinstance(request.strategy, Auto)
+    is_automatic = get_traits(request.strategy).is_automatic
     most = min(workers, training.virtual_workers or workers)
     if request.workers and most < workers:
         log.warning("only %d of %d workers train, since training.virtual_workers = %d", most, workers, most)
-    if is_automatic and not request.workers and not request.settings.scale_lr and isinstance(strategy, AllReduce):
-        strategy = replace(strategy, min_workers=1)  # the user asked for no count, so losing executors ends no fit
+    make_elastic = get_traits(strategy).make_elastic
+    if is_automatic and not request.workers and not request.settings.scale_lr and make_elastic:
+        strategy = make_elastic()  # the user asked for no count, so losing executors ends no fit
     scales_lr = request.settings.scale_lr and training.virtual_workers is None
     return Cluster(strategy, is_automatic, training, slots, most, bool(request.workers), scales_lr)
 
@@ -203,7 +187,7 @@ def _can_synchronize(cluster: Cluster, task: FitSpec) -> bool:
     """Return whether the workers can share batch normalization statistics."""
     on_threads = cluster.is_automatic and cluster.slots.within == "process"  # `Auto` may switch to allreduce
     in_fixed_groups = task.training.virtual_workers or task.training.microbatch_size
-    return (on_threads or isinstance(cluster.strategy, AllReduce)) and not in_fixed_groups
+    return bool(on_threads or get_traits(cluster.strategy).synchronize_batch_norm) and not in_fixed_groups
 
 
 def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, workload: Workload) -> WorkerChoice:
@@ -219,9 +203,9 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
         return choice
     matches_one_worker = cluster.is_automatic and task.info.spec.defaults_version > 2
     if _can_synchronize(cluster, task) and (matches_one_worker or readers > most_readers):
-        allreduce = strategy if isinstance(strategy, AllReduce) else AllReduce()
+        synchronize = get_traits(strategy).synchronize_batch_norm
         reason = f"{choice.reason}; batch normalization is synchronized"
-        return WorkerChoice(replace(allreduce, sync_batch_norm=True), choice.workers, reason)
+        return WorkerChoice(synchronize() if synchronize else AllReduce(sync_batch_norm=True), choice.workers, reason)
     if readers <= most_readers:
         return choice
     problem = (
@@ -240,7 +224,7 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
 def _warn_of_small_groups(strategy: Strategy, task: FitSpec, batch_size: int, readers: int) -> None:
     """Warn if a setting other than the worker count leaves batch normalization few rows."""
     training = task.training
-    microbatches = strategy.microbatches if isinstance(strategy, ModelParallel) else 0
+    microbatches = get_traits(strategy).microbatches
     rows_by_key = {
         "training.batch_size": batch_size,
         "training.virtual_workers": batch_size / (training.virtual_workers or 1),
@@ -265,8 +249,7 @@ def _warn_of_few_rows(key: str, rows: float) -> None:
 
 def _accepts(strategy: Strategy, task: FitSpec, workers: int) -> bool:
     try:
-        if isinstance(strategy, PeerStrategy):
-            strategy.check(task, workers)
+        get_traits(strategy).check(task, workers)
     except ConfigError:
         return False
     return True

@@ -29,6 +29,7 @@ from sparkdl.distributed.reduce.sharded_optimizer import ShardedOptimizerStep
 from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.fields import NON_NEGATIVE
 from sparkdl.nn import CommunicationHooks
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.allreduce.deterministic_steps import VirtualWorkerTrainer
 from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
 from sparkdl.strategies.allreduce.sparse_steps import _create_embedding_trainer
@@ -125,6 +126,17 @@ class AllReduce(PeerStrategy):
         ):
             return _create_embedding_trainer(self.algorithm, self.sync_batch_norm, self.shard_tables, context)
         return _AllReduceTrainer(self, context)
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        is_sharded = self.shard_optimizer or self.shard_tables
+        return super()._traits._replace(
+            is_resizable=not is_sharded,
+            suits_large_batches=not (is_sharded or self.sync_batch_norm) and self.compressor == Uncompressed(),
+            state="one_optimizer" if self.shard_optimizer else "replicated",
+            make_elastic=lambda: replace(self, min_workers=1),
+            synchronize_batch_norm=lambda: replace(self, sync_batch_norm=True),
+        )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         if self.shard_optimizer:

@@ -29,6 +29,7 @@ from sparkdl.distributed.reduce.reduction import (
 )
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, OuterOptimizer
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.averaging.driver import DriverAveragingTrainer, LocalSgdConfig, get_outer_optimizer_state
 from sparkdl.strategies.averaging.rounds import AveragingRoundState, ChangedEmbeddingRowTracker
 from sparkdl.strategies.base import Strategy
@@ -97,6 +98,10 @@ class ModelAveraging(PeerStrategy):
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         return _AveragingTrainer(self, context)
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return super()._traits._replace(is_resizable=True, exchange="rare", state="replicated")
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         # The synchronous warm-up is not modeled.

@@ -33,6 +33,7 @@ from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import create_reducer, export_compressor_states, restore_compressor_states
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.gossip.asynchronous import AsyncGossipTrainer
 from sparkdl.strategies.peer import PeerStrategy
@@ -96,6 +97,10 @@ class Gossip(PeerStrategy):
             check_topology(self.topology, workers, steps, "column" if self.push_sum else "metropolis")
         except ValueError as e:
             raise ConfigError(f"strategy.topology is not a valid gossip graph for {workers} workers: {e}") from e
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return super()._traits._replace(is_resizable=True, exchange="rare", state="replicated")
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         if self.asynchronous:

@@ -19,6 +19,7 @@ from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NON_NEGATIVE
 from sparkdl.nn import Ctx
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.lbfgs.solver import Solver, allocate_curvature_history, compute_full_gradient
 from sparkdl.strategies.peer import PeerStrategy
@@ -106,6 +107,10 @@ class LBFGS(PeerStrategy):
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         return _AllReduceLbfgsTrainer(self, context)
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return super()._traits._replace(is_full_batch=True, adapt_task=self.to_full_batch_spec)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         return (

@@ -20,6 +20,7 @@ from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
 from sparkdl.simulate import SimulatedPipeline, SimulatedStrategy
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.model_parallel.choice import estimate_step_seconds, measure_available_memory
@@ -199,6 +200,10 @@ class ModelParallel(PeerStrategy):
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         partitioning = self._partition_model(context.task, context.comm.size)
         return ModelParallelTrainer(partitioning, context, self.recompute, self.bucket_mb, self.compressor)
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return super()._traits._replace(state="partitioned", microbatches=self.microbatches)
 
     def simulated(self, workers: int) -> SimulatedStrategy:
         # The stages are assumed to be balanced.

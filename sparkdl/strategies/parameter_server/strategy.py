@@ -12,6 +12,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.parameter_server.recovery import restore_from_surviving_shards
 from sparkdl.strategies.parameter_server.weights import Damping
@@ -132,6 +133,10 @@ class ParameterServer(PeerStrategy):
                 f"strategy.backup must be less than the {groups} {unit} that push gradients; got {self.backup}. It is "
                 "the number of slowest ones that an update does not wait for. Lower it or raise training.workers."
             )
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return super()._traits._replace(is_resizable=True)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         consistency = "bsp" if self.is_bulk_synchronous else self.consistency

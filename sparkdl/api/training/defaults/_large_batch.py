@@ -14,7 +14,6 @@ from typing import NamedTuple
 from sparkdl.api.training.defaults import _text as text_defaults
 from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.api.training.defaults.tabular import MIN_LAST_BATCH
-from sparkdl.comm.compress import Uncompressed
 from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.fields import OverridableDefaultInt
@@ -23,7 +22,8 @@ from sparkdl.nn import Model
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
 from sparkdl.optim.muon import _is_weight_name
 from sparkdl.optim.rule import Rule
-from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
+from sparkdl.strategies import Strategy
+from sparkdl.strategies._traits import get_traits
 
 VERSION = 3
 MANY_ROWS = 100_000
@@ -69,7 +69,7 @@ def choose_defaults_version(version: int, strategy: Strategy, is_new: bool) -> i
     """
     if is_new and not isinstance(version, OverridableDefaultInt):
         return version
-    newest = VERSION if _is_plain_data_parallel(strategy) else VERSION - 1
+    newest = VERSION if get_traits(strategy).suits_large_batches else VERSION - 1
     return newest if is_new else min(version, newest)
 
 
@@ -100,13 +100,6 @@ def scale_to_large_batches(
     return chosen._replace(
         optimizer=optimizer, schedule=chosen.schedule if recipe is FINE_TUNING else schedule, training=training
     )
-
-
-def _is_plain_data_parallel(strategy: Strategy) -> bool:
-    if isinstance(strategy, AllReduce):
-        is_sharded = strategy.shard_optimizer or strategy.shard_tables
-        return not is_sharded and not strategy.sync_batch_norm and strategy.compressor == Uncompressed()
-    return isinstance(strategy, Auto | TreeAggregate)
 
 
 def _select_recipe(info: DataInfo, is_preset: bool) -> Recipe:
