@@ -32,10 +32,10 @@ from sparkdl.train import (
     StepRunner,
     StepVector,
     TrainingLoop,
-    apply_update,
     get_cached_shard_worker,
 )
 from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_enabled
+from sparkdl.train.sparse._exchange import StepGradient
 
 __all__ = ["JobOverheadMonitor", "TreeAggregate", "choose_tree_depth", "evaluate_shard"]
 
@@ -146,21 +146,11 @@ class _TreeAggregateTrainer(StepRunner):
             with loop.time_phase("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
-            plus = (
-                PartialResult.add_in_place
-                if loop.task.sparse_embeddings is None
-                else functools.partial(_add_sparse_gradients, self.task)
-            )
+            plus = functools.partial(_add_gradients, self.task)
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
         loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.time_phase("update"):
-            working = _select_embedding_rows_of_gradient(loop.task, part)
-            if working is None:
-                sums = apply_update(loop.task, loop.run, StepVector.wrap_array(loop.task.model.layout, part.vec))
-            else:
-                sums = working.apply_optimizer_step(
-                    loop.task, loop.run, StepVector.wrap_array(working.layout, part.vec)
-                )
+            sums = _wrap_gradient(loop.task, part).apply(loop.task, loop.run)
         self.fixed_cost.record_step_time(
             time.perf_counter() - started, part.work_s, loop.task.total_steps - loop.run.step
         )
@@ -204,18 +194,18 @@ def _compute_gradient(
     )
 
 
-def _add_sparse_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResult) -> PartialResult:
-    """Add two workers' gradients, each of which covers only the embedding rows that its worker looked up."""
-    working = _select_embedding_rows_of_gradient(task.value, a)
-    assert working is not None
-    assert b.rows is not None
-    return working.union_with_rows([b.rows]).add_sparse_gradients(a, b)
+def _add_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResult) -> PartialResult:
+    """Add two workers' gradients. A sparse one covers only the embedding rows that its worker looked up."""
+    if a.rows is None or b.rows is None or (tables := task.value.sparse_embeddings) is None:
+        return a.add_in_place(b)
+    return EmbeddingWorkingSet(task.value.model, tables, a.rows).union_with_rows([b.rows]).add_sparse_gradients(a, b)
 
 
-def _select_embedding_rows_of_gradient(task: FitSpec, gradient: PartialResult) -> EmbeddingWorkingSet | None:
-    if task.sparse_embeddings is None or gradient.rows is None:
-        return None
-    return EmbeddingWorkingSet(task.model, task.sparse_embeddings, gradient.rows)
+def _wrap_gradient(task: FitSpec, part: PartialResult) -> StepGradient:
+    if task.sparse_embeddings is None or part.rows is None:
+        return StepGradient(StepVector.wrap_array(task.model.layout, part.vec))
+    working = EmbeddingWorkingSet(task.model, task.sparse_embeddings, part.rows)
+    return StepGradient(StepVector.wrap_array(working.layout, part.vec), working)
 
 
 def evaluate_shard(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: ShardHandle) -> PartialResult:

@@ -41,15 +41,10 @@ class RoundRobinEmbeddingSharding:
 
     def create_empty_row_selection(self, rank: int) -> EmbeddingWorkingSet:
         """Describe a rank's shard of the embedding tables as an `EmbeddingWorkingSet` with no rows selected."""
-        tables = SparseEmbeddings(
-            tuple(
-                t._replace(size=n)
-                for t, n in zip(self.tables.tables, self._count_rows_per_embedding(rank), strict=True)
-            )
-        )
-        return EmbeddingWorkingSet(
-            self.model.with_resized_embeddings(self._count_rows_per_parameter(rank)), tables, np.empty(0, np.int64)
-        )
+        sizes = zip(self.tables.tables, self._count_rows_per_embedding(rank), strict=True)
+        tables = SparseEmbeddings(tuple(table._replace(size=size) for table, size in sizes))
+        model = self.model.with_resized_embeddings(self._count_rows_per_parameter(rank))
+        return EmbeddingWorkingSet._without_rows(model, tables)
 
     def split_rows_by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
         """Group embedding row indices (n,) by the rank that stores each row.
@@ -63,7 +58,7 @@ class RoundRobinEmbeddingSharding:
 
     def get_dense_partition(self, rank: int) -> ModelPartition:
         """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
-        nothing = EmbeddingWorkingSet(self.model, self.tables, np.empty(0, np.int64))
+        nothing = EmbeddingWorkingSet._without_rows(self.model, self.tables)
         return ModelPartition(
             self.create_empty_row_selection(rank).layout, nothing.layout, self._get_parameter_slices(rank)
         )
@@ -83,12 +78,8 @@ class RoundRobinEmbeddingSharding:
         return numbers
 
     def _build_rank_partition(self, rank: int) -> ModelPartition:
-        layout = self.model.layout
-        return ModelPartition(
-            layout.with_resized_embeddings(self._count_rows_per_parameter(rank)),
-            layout,
-            self._get_parameter_slices(rank),
-        )
+        own = self.model.layout.with_resized_embeddings(self._count_rows_per_parameter(rank))
+        return ModelPartition(own, self.model.layout, self._get_parameter_slices(rank))
 
     def _get_parameter_slices(self, rank: int) -> dict[str, ParameterSlice]:
         """Map each sharded parameter to the slice that `rank` holds."""
@@ -174,11 +165,9 @@ def _write_rows(selection: EmbeddingWorkingSet, vec: Array, matrix: Array) -> No
 
 def _iter_row_blocks(selection: EmbeddingWorkingSet, vec: Array) -> Iterator[tuple[slice, slice, Array]]:
     """For each embedding parameter, yield its rows and columns in the matrix of `_read_rows`, and its view in `vec`."""
-    segments = {segment.name: segment for segment in selection.layout.segments}
-    starts = np.searchsorted(selection.rows, selection.tables.table_row_boundaries).tolist()
-    for table, (start, stop) in zip(selection.tables.tables, pairwise(starts), strict=True):
+    for table, (start, stop) in zip(selection.tables.tables, pairwise(selection._table_start_offsets), strict=True):
         column = 0
-        for segment in map(segments.__getitem__, table.names):
+        for segment in map(selection._parameter_ranges_by_name.__getitem__, table.names):
             width = math.prod(segment.shape[1:])
             view = vec[segment.start : segment.stop].reshape(stop - start, width)
             yield slice(start, stop), slice(column, column + width), view

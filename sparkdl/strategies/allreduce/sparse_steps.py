@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import math
 import time
-from abc import abstractmethod
-from collections.abc import Callable
 from dataclasses import replace
 
 import numpy as np
@@ -29,8 +27,9 @@ from sparkdl.strategies.allreduce.sharded_embeddings import (
     _read_rows,
     _write_rows,
 )
-from sparkdl.train import StepResult, StepVector
+from sparkdl.train import StepResult
 from sparkdl.train.read_ahead import read_ahead
+from sparkdl.train.sparse._exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
@@ -49,8 +48,8 @@ def _create_embedding_trainer(
     return ReplicatedEmbeddingTrainer(algorithm, sync_batch_norm, context)
 
 
-class _BaseEmbeddingTrainer(WorkerSteps):
-    """Base class of training steps with sparse embedding updates. Sets up allreduce and synchronized BatchNorm."""
+class _BaseEmbeddingTrainer(WorkerSteps, EmbeddingExchange):
+    """A synchronous training step with sparse embedding updates. Subclasses implement the exchange."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(context)
@@ -63,6 +62,25 @@ class _BaseEmbeddingTrainer(WorkerSteps):
     def close(self, error: BaseException | None = None) -> None:
         self.context.worker.exchange = CommunicationHooks()
 
+    def step(self, epoch: int, index: int) -> StepResult:
+        context = self.context
+        started = time.perf_counter()
+        read_s = read_ahead(context.worker, epoch, index)
+        part, own, pull_s = context.worker._compute_step_gradient(self, context.run.params, epoch, index)
+        own.sums.request_stop(context.stop_request is not None)
+        sent = time.perf_counter()
+        total = self.reduce_gradient(own)
+        exposed_s = pull_s + time.perf_counter() - sent
+        summary = total.apply(context.task, context.run)
+        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
+        context.stop_if_requested(total.sums.num_stop_requests)
+        assert total.working is not None
+        return StepResult(summary, part.metrics, part.profile, changed=self._record_update(total.working.rows))
+
+    def _record_update(self, rows: Array) -> Array | None:
+        """Note that a step has changed these rows of this rank's tables, and return its `StepResult.changed`."""
+        return rows
+
 
 class ReplicatedEmbeddingTrainer(_BaseEmbeddingTrainer):
     """Runs training steps in which every rank holds a full copy of the embedding tables.
@@ -70,26 +88,12 @@ class ReplicatedEmbeddingTrainer(_BaseEmbeddingTrainer):
     Only the embedding rows that some rank's minibatch looks up are allreduced and updated.
     """
 
-    def step(self, epoch: int, index: int) -> StepResult:
-        context, run, started = self.context, self.context.run, time.perf_counter()
-        read_s = read_ahead(context.worker, epoch, index)
-        own = context.worker.prefetch_minibatches(epoch, index)
-        assert own is not None
-        asked = time.perf_counter()
-        working = own.union_with_rows([np.concatenate(allgatherv(context.comm, own.rows))])
-        exposed_s = time.perf_counter() - asked
-        sums = StepVector.empty(working.layout, run.params.dtype)
-        part = context.worker.gradient(
-            context.worker.gather_used_parameters(working, run.params), epoch, index, sums, working
-        )
-        sums.request_stop(context.stop_request is not None)
-        sent = time.perf_counter()
-        self.allreduce(sums.values)
-        exposed_s += time.perf_counter() - sent
-        summary = working.apply_optimizer_step(context.task, run, sums)
-        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
-        context.stop_if_requested(sums.num_stop_requests)
-        return StepResult(summary, part.metrics, part.profile, changed=working.rows)
+    def pull_rows(self, needed: EmbeddingWorkingSet) -> tuple[EmbeddingWorkingSet, None]:
+        return needed.union_with_rows([np.concatenate(allgatherv(self.context.comm, needed.rows))]), None
+
+    def reduce_gradient(self, own: StepGradient) -> StepGradient:
+        self.allreduce(own.sums.values)
+        return own
 
     def changed_embedding_rows(self) -> EmbeddingRowSelection | None:
         return self.context.run.changed_rows()
@@ -99,6 +103,8 @@ class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
     """Base class of training steps in which each embedding row has one owner, which serves and updates it."""
 
     _held: EmbeddingWorkingSet  # describes this rank's parameter vector, and selects no rows
+    _lookup: ShardedEmbeddingLookup  # of the last `pull_rows`
+    _served: Array  # the parameters of `_lookup.held`
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
@@ -106,59 +112,31 @@ class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
         assert task.sparse_embeddings is not None
         self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, context.comm.size)
 
-    @abstractmethod
-    def _record_update(self, rows: Array) -> Array | None:
-        """Note that a step has changed these rows of this rank's tables, and return its `StepResult.changed`."""
+    def pull_rows(self, needed: EmbeddingWorkingSet) -> tuple[EmbeddingWorkingSet, Array]:
+        self._lookup = ShardedEmbeddingLookup(self.context.comm, self._shards, self._held, needed)
+        self._served = self._lookup.held.gather_from_full_vector(self.context.run.params)
+        return needed, self._lookup.fetch_batch_parameters(self._served)
 
-    def step(self, epoch: int, index: int) -> StepResult:
-        context, run, started = self.context, self.context.run, time.perf_counter()
-        read_s = read_ahead(context.worker, epoch, index)
-        needed_rows = context.worker.prefetch_minibatches(epoch, index)
-        assert needed_rows is not None
-        lookup_started = time.perf_counter()
-        lookup = self._create_embedding_lookup(needed_rows)
-        held = lookup.held.gather_from_full_vector(run.params)
-        params = lookup.fetch_batch_parameters(held)
-        exposed_s = time.perf_counter() - lookup_started
-        sums = StepVector.empty(needed_rows.layout, params.dtype)
-        part = context.worker.gradient(params, epoch, index, sums, needed_rows)
-        sums.request_stop(context.stop_request is not None)
-        sent = time.perf_counter()
-        total = lookup.reduce_gradients(sums, self.allreduce)
-        stop_requests = total.num_stop_requests
-        exposed_s += time.perf_counter() - sent
-        summary = lookup.held.apply_optimizer_step(
-            context.task, run, total, held, self._build_gradient_norm_function(lookup.held)
-        )
-        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
-        context.stop_if_requested(stop_requests)
-        return StepResult(summary, part.metrics, part.profile, changed=self._record_update(lookup.held.rows))
+    def reduce_gradient(self, own: StepGradient) -> StepGradient:
+        total = self._lookup.reduce_gradients(own.sums, self.allreduce)
+        return StepGradient(total, self._lookup.held, self._served, self._compute_global_norm)
 
     def evaluate(self, params: Array) -> Array:
         """Compute validation metrics. A rank that runs out of data keeps sending embedding rows to the others."""
-        worker, task = self.context.worker, self.context.task
-        assert task.sparse_embeddings is not None
+        worker = self.context.worker
+        model = self.context.task.model
 
         def predict_batch(x: Array) -> Array:
             self._count_active_ranks(1)
-            needed_rows = EmbeddingWorkingSet.from_samples(task.model, self._shards.tables, [x])
-            return worker.threads.compute_model_outputs(
-                needed_rows.reduced_model, self._fetch_params(needed_rows), needed_rows.remap_sample_indices(x)
-            )
+            needed, pulled = self.pull_rows(EmbeddingWorkingSet.from_samples(model, self._shards.tables, [x]))
+            return worker.threads.compute_model_outputs(needed.reduced_model, pulled, needed.remap_sample_indices(x))
 
         sums = worker.evaluate(params, predict_batch).metrics
-        nothing = EmbeddingWorkingSet(task.model, task.sparse_embeddings, np.empty(0, np.int64))
+        nothing = EmbeddingWorkingSet._without_rows(model, self._shards.tables)
         while self._count_active_ranks(0):
-            self._fetch_params(nothing)
+            self.pull_rows(nothing)
         self.allreduce(sums)
         return sums
-
-    def _fetch_params(self, needed_rows: EmbeddingWorkingSet) -> Array:
-        lookup = self._create_embedding_lookup(needed_rows)
-        return lookup.fetch_batch_parameters(lookup.held.gather_from_full_vector(self.context.run.params))
-
-    def _create_embedding_lookup(self, needed_rows: EmbeddingWorkingSet) -> ShardedEmbeddingLookup:
-        return ShardedEmbeddingLookup(self.context.comm, self._shards, self._held, needed_rows)
 
     def _count_active_ranks(self, is_active: int) -> int:
         """Count the ranks that still have validation rows."""
@@ -166,17 +144,14 @@ class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
         recursive_doubling_allreduce(self.context.comm, count)
         return int(count[0])
 
-    def _build_gradient_norm_function(self, local_rows: EmbeddingWorkingSet) -> Callable[[Array], float]:
-        """Build the global gradient norm function. Replicated parameters count on rank 0 only."""
-
-        def compute_global_norm(gradient: Array) -> float:
-            parts = [local_rows.gather_row_values(gradient, np.arange(len(local_rows.rows)))]
-            parts += [local_rows.copy_dense_entries(gradient)] if self.context.comm.rank == 0 else []
-            squares = np.array([math.fsum(norm(part) ** 2 for part in parts)])
-            recursive_doubling_allreduce(self.context.comm, squares)
-            return math.sqrt(squares[0])
-
-        return compute_global_norm
+    def _compute_global_norm(self, gradient: Array) -> float:
+        """Compute the norm of all ranks' gradients. Replicated parameters count on rank 0 only."""
+        held = self._lookup.held
+        parts = [held.gather_row_values(gradient, np.arange(len(held.rows)))]
+        parts += [held.copy_dense_entries(gradient)] if self.context.comm.rank == 0 else []
+        squares = np.array([math.fsum(norm(part) ** 2 for part in parts)])
+        recursive_doubling_allreduce(self.context.comm, squares)
+        return math.sqrt(squares[0])
 
 
 class ShardedEmbeddingTrainer(_RoutedEmbeddingTrainer):
@@ -198,7 +173,7 @@ class _OwnedRowsTrainer(_RoutedEmbeddingTrainer):
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
-        self._held = EmbeddingWorkingSet(context.task.model, self._shards.tables, np.empty(0, np.int64))
+        self._held = EmbeddingWorkingSet._without_rows(context.task.model, self._shards.tables)
         self._unreported = np.zeros(self._shards.tables.table_row_boundaries[-1], np.bool_)
 
     def parameters(self) -> Array:

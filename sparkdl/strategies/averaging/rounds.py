@@ -11,6 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
 from sparkdl.nn import Model
+from sparkdl.train.sparse._exchange import EmbeddingExchange
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
@@ -45,26 +46,19 @@ class AveragingRoundState(NamedTuple):
 
         Changes to the copy are written back when the context exits.
         """
-
-        def select_embedding_rows(state: Mapping[str, Array]) -> dict[str, Array]:
-            return {
-                name: slot if name == "t" else working.gather_from_full_vector(slot) for name, slot in state.items()
-            }
-
-        params, shared, trainable = (
+        part = AveragingRoundState(
             working.gather_from_full_vector(self.params),
             working.gather_from_full_vector(self.shared),
+            working._gather_state(self.outer),
+            working._gather_state(self.slots),
             working.layout.num_trainable,
-        )
-        part = AveragingRoundState(
-            params, shared, select_embedding_rows(self.outer), select_embedding_rows(self.slots), trainable
         )
         yield part
         for own, whole in zip(part.list_parameter_vectors(), self.list_parameter_vectors(), strict=True):
             working.scatter_into_full_vector(own, whole)
 
 
-class ChangedEmbeddingRowTracker:
+class ChangedEmbeddingRowTracker(EmbeddingExchange):
     """Tracks the embedding rows that this worker modified since the workers last averaged their weights.
 
     All other rows are equal on every worker, so averaging only the modified rows equals a full average. Any momentum on
@@ -72,8 +66,12 @@ class ChangedEmbeddingRowTracker:
     """
 
     def __init__(self, model: Model, tables: SparseEmbeddings, params: Array, shared: Array) -> None:
-        self._empty = EmbeddingWorkingSet(model, tables, np.empty(0, np.int64))
+        self._empty = EmbeddingWorkingSet._without_rows(model, tables)
         self._own = self._empty.union_with_rows([_find_differing_embedding_rows(model, tables, params, shared)])
+
+    def pull_rows(self, needed: EmbeddingWorkingSet) -> tuple[EmbeddingWorkingSet, None]:
+        self.add(needed)
+        return needed, None
 
     def add(self, working: EmbeddingWorkingSet) -> None:
         """Record the embedding rows that a training step modified."""

@@ -211,22 +211,10 @@ class _AveragingTrainer(WorkerSteps):
 
     def _step_locally(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         """Train on one minibatch without communication, updating embedding tables sparsely if enabled."""
-        context, run, sums = self.context, self.context.run, self._sums
-        working = None if self._changed is None else context.worker.prefetch_minibatches(epoch, index)
-        if self._changed is None or working is None:
-            part = context.worker.gradient(run.params, epoch, index, sums)
-            self._weight += sums.sample_weight_sum
-            summary = apply_update(context.task, run, sums)
-        else:
-            params, sums = (
-                working.gather_from_full_vector(run.params),
-                StepVector.empty(working.layout, run.params.dtype),
-            )
-            part = context.worker.gradient(params, epoch, index, sums, working)
-            self._weight += sums.sample_weight_sum
-            summary = working.apply_optimizer_step(context.task, run, sums, params)
-            self._changed.add(working)
-        return part, summary._replace(rows=context.task.count_rows_in_step(index))
+        task, run = self.context.task, self.context.run
+        part, own, _ = self.context.worker._compute_step_gradient(self._changed, run.params, epoch, index, self._sums)
+        self._weight += own.sums.sample_weight_sum
+        return part, own.apply(task, run)._replace(rows=task.count_rows_in_step(index))
 
     def _average_weights_if_due(self) -> tuple[float, float]:
         """Average the workers' weights if the step number is a multiple of the averaging period.
@@ -242,9 +230,8 @@ class _AveragingTrainer(WorkerSteps):
         if self._changed is not None:
             self._changed.clear()
             if self._strategy.optimizer_state == "reset" and not self._rounds_made:
-                self._merge_optimizer_state(
-                    self.context.run.opt_state, sample_fraction
-                )  # rows that synchronous updates have changed
+                # This also resets the rows that synchronous updates have changed.
+                self._merge_optimizer_state(self.context.run.opt_state, sample_fraction)
                 self.context.run.mark_rows_changed(None)
             self._rounds_made = True
         self._weight.fill(0)

@@ -50,9 +50,8 @@ class ParameterServerSession:
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
         self._settings, self._context, self._group = settings, context, group
-        self._slices = (RowWiseSharding if RowWiseSharding.is_applicable(settings, context) else ContiguousSharding)(
-            settings, context, group
-        )
+        sharding = RowWiseSharding if RowWiseSharding.is_applicable(settings, context) else ContiguousSharding
+        self._slices = sharding(settings, context, group)
         self.factors = self._slices.factors
         self._state_dtypes = (
             {} if settings.local else {name: slot.dtype for name, slot in context.run.opt_state.items()}
@@ -150,10 +149,8 @@ class ParameterServerSession:
         """
         params = self._context.run.params
         self.pull(params, clock, need, begins=False)
-        if self.embedding_sharding is not None:
-            self.embedding_sharding.fetch_embedding_rows(
-                self.embedding_sharding.whole.rows if rows is None else rows, params
-            )
+        if (tables := self.embedding_sharding) is not None:
+            tables.fetch_embedding_rows(tables.whole.rows if rows is None else rows, params)
         return params
 
     def optimizer_state(self, rows: Array | None = None) -> Mapping[str, Array]:

@@ -15,14 +15,14 @@ from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.slices import ServerSettings
-from sparkdl.strategies.parameter_server.tables import RowWiseSharding
-from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepStats, StepVector, apply_update
+from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepStats, StepVector
+from sparkdl.train.sparse._exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.update import check_finite_or_record_skip, learning_rate
 
 __all__ = ["GradientPusher"]
 
 
-class GradientPusher:
+class GradientPusher(EmbeddingExchange):
     """Computes a worker's gradients, or its weight change over several steps, and sends them to parameter servers.
 
     If several ranks act as one worker, their gradients are summed first. With sparse embedding updates, only the
@@ -38,14 +38,14 @@ class GradientPusher:
         *,
         gradient: Callable[..., PartialResult] | None = None,
     ) -> None:
-        self._gradient = gradient or context.worker.gradient
+        self._gradient = gradient
         self._layout = settings.layout or context.task.model.layout
         self.settings, self.context, self.node, self.group = settings, context, node, group
         self._sums = StepVector.empty(self._layout, context.run.params.dtype)
         self._factors = node.factors
         if self._factors is not None:
             context.worker.exchange = CommunicationHooks(outer=self._factors.try_store_factors)
-        self._working: EmbeddingWorkingSet | None = None  # the working set that `_sums` covers in a sparse step
+        self._working: EmbeddingWorkingSet | None = None  # the embedding rows of the next push
         self._fetched = np.empty(0, np.int64)  # embedding rows fetched since the last pull
         self.rows = self._fetched  # embedding rows of the last minibatch
         self._from = np.empty_like(context.run.params) if settings.local else np.empty(0)  # weights as they were pulled
@@ -68,21 +68,17 @@ class GradientPusher:
 
     def train_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         """Train on one minibatch, push to the servers if a push is due, and increment `run.step`."""
-        context, params, started = self.context, self.context.run.params, time.perf_counter()
-        self.exposed_s = 0.0
-        if self.node.embedding_sharding is not None:
-            self._working = self._fetch_embedding_rows(self.node.embedding_sharding, epoch, index)
-            self._sums, params = (
-                StepVector.empty(self._working.layout, params.dtype),
-                self._working.gather_from_full_vector(params),
-            )
+        context = self.context
+        started = time.perf_counter()
         if self._factors is not None:
             self._factors.start_collecting(self._sums.values)
-        part = self._gradient(params, epoch, index, self._sums, self._working)
-        wait_started = time.perf_counter()
-        self.group.sum_over_members(self._sums.values, everywhere=self.settings.local)
-        self.exposed_s += time.perf_counter() - wait_started
-        summary = self._apply_local_update() if self.settings.local else self._push_gradient()
+        exchange = None if self.node.embedding_sharding is None else self
+        part, own, self.exposed_s = context.worker._compute_step_gradient(
+            exchange, context.run.params, epoch, index, self._sums, self._gradient
+        )
+        self._working = own.working
+        total = self.reduce_gradient(own)
+        summary = self._apply_local_update(total) if self.settings.local else self._push_gradient(total.sums)
         self.made += 1
         if self.settings.local and self.made == self.settings.window:
             self.push_weight_delta()
@@ -97,11 +93,9 @@ class GradientPusher:
         layout = self._layout
         if self._working is not None and self.node.embedding_sharding is not None:
             self._working = self.node.embedding_sharding.nothing.union_with_rows([self._fetched])
-            now, before, layout = (
-                self._working.gather_from_full_vector(now),
-                self._working.gather_from_full_vector(before),
-                self._working.layout,
-            )
+            now = self._working.gather_from_full_vector(now)
+            before = self._working.gather_from_full_vector(before)
+            layout = self._working.layout
         change, n = now - before, layout.num_trainable
         if self.settings.quorum:
             change[:n] *= window.weight
@@ -109,44 +103,43 @@ class GradientPusher:
         self._push(change, window.weight, window.rows, window.loss)
         self.made = 0
 
-    def _fetch_embedding_rows(self, tables: RowWiseSharding, epoch: int, index: int) -> EmbeddingWorkingSet:
-        """Fetch the embedding rows that a minibatch needs, and return the model reduced to these rows."""
-        own = self.context.worker.prefetch_minibatches(epoch, index)
-        assert own is not None
-        wait_started = time.perf_counter()
-        working = own.union_with_rows(self.group.allgather_vectors(own.rows))
+    def pull_rows(self, needed: EmbeddingWorkingSet) -> tuple[EmbeddingWorkingSet, None]:
+        tables = self.node.embedding_sharding
+        assert tables is not None
+        working = needed.union_with_rows(self.group.allgather_vectors(needed.rows))
         into = [self.context.run.params, *([self._from] if self.settings.local else [])]
         tables.fetch_embedding_rows(np.setdiff1d(working.rows, self._fetched, assume_unique=True), *into)
-        self._fetched, self.rows = np.union1d(self._fetched, working.rows), working.rows
-        self.exposed_s += time.perf_counter() - wait_started
-        return working
+        self._fetched = np.union1d(self._fetched, working.rows)
+        self.rows = working.rows
+        return working, None
 
-    def _apply_local_update(self) -> StepStats:
+    def reduce_gradient(self, own: StepGradient) -> StepGradient:
+        started = time.perf_counter()
+        self.group.sum_over_members(own.sums.values, everywhere=self.settings.local)
+        self.exposed_s += time.perf_counter() - started
+        return own
+
+    def _apply_local_update(self, gradient: StepGradient) -> StepStats:
         """Apply an optimizer step to the local weights."""
-        task, run, before = self.context.task, self.context.run, self._window
-        working = self._working
-        summary = (
-            apply_update(task, run, self._sums)
-            if working is None
-            else working.apply_optimizer_step(task, run, self._sums)
-        )
+        before = self._window
+        summary = gradient.apply(self.context.task, self.context.run)
         loss, weight, rows = before.loss + summary.loss, before.weight + summary.weight, before.rows + summary.rows
         self._window = summary._replace(loss=loss, weight=weight, rows=rows)
         return summary
 
-    def _push_gradient(self) -> StepStats:
+    def _push_gradient(self, sums: StepVector) -> StepStats:
         """Send the gradient to the servers: as a sum in synchronous mode, otherwise as a clipped mean.
 
         A non-finite gradient is sent as zeros.
         """
-        task, run, sums = self.context.task, self.context.run, self._sums
+        task, run = self.context.task, self.context.run
         lr, grad_norm = learning_rate(task, run), 0.0
         loss, weight, rows = sums.loss, sums.sample_weight_sum, sums.num_rows
         if weight > 0 and self.group.leads:
             grad_norm = (
                 self._compute_gradient_norm(sums.gradient) / weight
                 if self.settings.quorum
-                else self._normalize_and_clip()
+                else self._normalize_and_clip(sums)
             )
             if not check_finite_or_record_skip(task, run, loss, grad_norm):
                 sums.gradient_and_buffer_sums.fill(0)
@@ -157,12 +150,12 @@ class GradientPusher:
         run.step += 1
         return StepStats(loss, weight, rows, lr, grad_norm)
 
-    def _normalize_and_clip(self) -> float:
+    def _normalize_and_clip(self, sums: StepVector) -> float:
         """Turn the summed gradient into a mean and clip it, in place. Return the norm before clipping."""
         clip, factors = self.context.task.training.clip, self._factors
         if factors is not None:
-            factors.scale(1 / self._sums.sample_weight_sum)
-        grad_norm = clip.apply(self._sums.average_gradient_in_place(), self._compute_gradient_norm)
+            factors.scale(1 / sums.sample_weight_sum)
+        grad_norm = clip.apply(sums.average_gradient_in_place(), self._compute_gradient_norm)
         if factors is not None and clip.norm is not None and clip.norm < grad_norm < math.inf:
             factors.scale(clip.norm / grad_norm)
         return grad_norm

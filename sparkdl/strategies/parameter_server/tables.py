@@ -6,6 +6,7 @@ This is the key-value interface of Li et al. 2014 (OSDI), section 3.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -43,10 +44,8 @@ class RowWiseSharding(ContiguousSharding):
         task = context.task
         assert task.sparse_embeddings is not None
         self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, settings.servers, divided=True)
-        self.whole = EmbeddingWorkingSet(
-            task.model, task.sparse_embeddings, np.arange(task.sparse_embeddings.table_row_boundaries[-1])
-        )
-        self.nothing = EmbeddingWorkingSet(task.model, task.sparse_embeddings, np.empty(0, np.int64))
+        self.nothing = EmbeddingWorkingSet._without_rows(task.model, task.sparse_embeddings)
+        self.whole = replace(self.nothing, rows=np.arange(task.sparse_embeddings.table_row_boundaries[-1]))
 
     @staticmethod
     def is_applicable(settings: ServerSettings, context: WorkerContext) -> bool:
@@ -231,13 +230,10 @@ class EmbeddingServerShard(ShardState):
             return
         working = self._held.union_with_rows([numbers])
         params = working.gather_from_full_vector(self.params)
-        slots = {
-            name: slot if name in WHOLE else working.gather_from_full_vector(slot) for name, slot in self.slots.items()
-        }
+        slots = working._gather_state(self.slots)
         self._update_of(params, slots, working.layout.trainable_segments)(mean, factor, step)
         working.scatter_into_full_vector(params, self.params)
-        for name in slots.keys() - set(WHOLE):
-            working.scatter_into_full_vector(slots[name], self.slots[name])
+        working._scatter_state(slots, self.slots)
 
 
 class EmbeddingServer(Server):
@@ -245,11 +241,8 @@ class EmbeddingServer(Server):
 
     def _handle_request(self, rank: int, request: Request) -> None:
         if request.kind == RequestKind.ROWS:
-            self._t.isend(
-                rank,
-                TAG,
-                self._embedding_shard.read_embedding_rows(self._receive_row_indices(rank, request), request.sequence),
-            )
+            numbers = self._receive_row_indices(rank, request)
+            self._t.isend(rank, TAG, self._embedding_shard.read_embedding_rows(numbers, request.sequence))
         else:
             super()._handle_request(rank, request)
 

@@ -8,7 +8,7 @@ applied lazily, only when a row is looked up.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
 from itertools import pairwise
@@ -61,6 +61,10 @@ class EmbeddingWorkingSet:
         return cls(
             whole, tables, find_used_embedding_rows(tables, samples) if has_bags else tables.find_used_rows(samples)
         )
+
+    @classmethod
+    def _without_rows(cls, whole: Model, tables: SparseEmbeddings) -> EmbeddingWorkingSet:
+        return cls(whole, tables, np.empty(0, np.int64))
 
     def union_with_rows(self, rows: Sequence[Array]) -> EmbeddingWorkingSet:
         """Return a copy of this selection of embedding rows, extended with the given rows.
@@ -131,6 +135,14 @@ class EmbeddingWorkingSet:
         for local, full, rows in self._iter_reduced_and_full_views(own, whole):
             full[... if rows is None else rows] = local
 
+    def _gather_state(self, state: Mapping[str, Array]) -> dict[str, Array]:
+        """Apply `gather_from_full_vector` to an optimizer state. Its step count "t" is shared instead."""
+        return {name: slot if name == "t" else self.gather_from_full_vector(slot) for name, slot in state.items()}
+
+    def _scatter_state(self, own: Mapping[str, Array], state: Mapping[str, Array]) -> None:
+        for name in state.keys() - {"t"}:
+            self.scatter_into_full_vector(own[name], state[name])
+
     def apply_optimizer_step(
         self,
         task: FitSpec,
@@ -160,15 +172,12 @@ class EmbeddingWorkingSet:
                 task, run, sums, own=replace(own, step=partial(self._run_optimizer_in_place, task, run))
             )
         run.params = self.gather_from_full_vector(params) if taken is None else taken
-        run.opt_state = {
-            name: slot if name == "t" else self.gather_from_full_vector(slot) for name, slot in slots.items()
-        }  # t is a count
+        run.opt_state = self._gather_state(slots)
         try:
             return apply_update(task, run, sums, own=own)
         finally:
             self.scatter_into_full_vector(run.params, params)
-            for name in slots.keys() - {"t"}:
-                self.scatter_into_full_vector(run.opt_state[name], slots[name])
+            self._scatter_state(run.opt_state, slots)
             run.params = params
             run.opt_state = slots
 
@@ -287,17 +296,11 @@ class EmbeddingWorkingSet:
             return partial_result
         own = EmbeddingWorkingSet(self.whole, self.tables, partial_result.rows)
         values = np.zeros(StepVector.compute_buffer_length(self.layout), partial_result.vec.dtype)
-        for target, source in zip(self.layout.segments, own.layout.segments, strict=True):
-            place = _view_parameter_range(values, target)
-            if target.name in self._embedding_rows_by_parameter:
-                place[
-                    np.searchsorted(
-                        self._embedding_rows_by_parameter[target.name], own._embedding_rows_by_parameter[target.name]
-                    )
-                ] = _view_parameter_range(partial_result.vec, source)
-            else:
-                place[...] = _view_parameter_range(partial_result.vec, source)
-        values[self.layout.size :] = partial_result.vec[own.layout.size :]
+        self.set_dense_entries(values, own.copy_dense_entries(partial_result.vec))
+        targets = self._iter_embedding_table_views(values, np.searchsorted(self.rows, own.rows))
+        sources = own._iter_embedding_table_views(partial_result.vec, own.rows[:0])
+        for (target, places), (source, _) in zip(targets, sources, strict=True):
+            target[places] = source
         return partial_result._replace(vec=values, rows=self.rows)
 
     @cached_property

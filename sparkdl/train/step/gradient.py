@@ -21,6 +21,7 @@ from sparkdl.nn.model import Objective
 from sparkdl.resources import available_cpus
 from sparkdl.train.config import FitSpec
 from sparkdl.train.profiling.profile import Profile
+from sparkdl.train.sparse._exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step import allocator
 from sparkdl.train.step.category_dropout import CategoryDropout
@@ -249,10 +250,31 @@ class ShardWorker:
             epoch: Epoch number, counted from 0.
             step: Position of the optimizer step in the epoch, counted from 0.
         """
-        working = self.prefetch_minibatches(epoch, step)
-        return self.gradient(
-            params if working is None else self.gather_used_parameters(working, params), epoch, step, working=working
-        )
+        return self._compute_step_gradient(EmbeddingExchange(), params, epoch, step)[0]
+
+    def _compute_step_gradient(
+        self,
+        exchange: EmbeddingExchange | None,
+        params: Array,
+        epoch: int,
+        index: int,
+        dense_sums: StepVector | None = None,
+        compute: Callable[..., PartialResult] | None = None,
+    ) -> tuple[PartialResult, StepGradient, float]:
+        """Return this shard's metrics and gradient for a step, and the seconds that it waited for embedding rows.
+
+        Without an exchange or sparse tables, the gradient is dense, in `dense_sums`. `compute` replaces `gradient`.
+        """
+        compute = compute or self.gradient
+        if exchange is None or (needed := self.prefetch_minibatches(epoch, index)) is None:
+            sums = dense_sums or StepVector.empty(self.task.model.layout, params.dtype)
+            return compute(params, epoch, index, sums, None), StepGradient(sums), 0.0
+        started = time.perf_counter()
+        working, pulled = exchange.pull_rows(needed)
+        pull_s = time.perf_counter() - started
+        params = self.gather_used_parameters(working, params) if pulled is None else pulled
+        sums = StepVector.empty(working.layout, params.dtype)
+        return compute(params, epoch, index, sums, working), StepGradient(sums, working, params), pull_s
 
     def evaluate(self, params: Array, outputs: Callable[[Array], Array] | None = None) -> PartialResult:
         """Compute the metric sums over this shard's validation rows.
