@@ -96,11 +96,9 @@ NOT_SEQUENTIAL = Option(
     "a network that is not a Sequential", lambda s: isinstance(s.net, Layer) and not isinstance(s.net, Sequential)
 )
 COMPRESSOR = Option("compressor", lambda s: s.strategy.compressor != Uncompressed())
-BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES = (
-    _make_boolean_option("bucket_mb"),
-    _make_boolean_option("shard_optimizer"),
-    _make_boolean_option("shard_tables"),
-)
+BUCKETS = _make_boolean_option("bucket_mb")
+SHARD_OPTIMIZER = _make_boolean_option("shard_optimizer")
+SHARD_TABLES = _make_boolean_option("shard_tables")
 
 _PER_WORKER = "the result depends on the number of workers"
 _WHOLE_VECTOR = "the parameters are exchanged as one dense vector"

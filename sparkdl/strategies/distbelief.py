@@ -65,7 +65,9 @@ class _ModelReplicaTrainer(WorkerSteps):
 
     def connect(self, partitioning: Partitioning, servers: ParameterServer) -> None:
         """Connect to the adjacent pipeline stages and to the parameter servers. All ranks must call this."""
-        context, grid, rank = self.context, partitioning.grid, self.context.comm.rank
+        context = self.context
+        grid = partitioning.grid
+        rank = self.context.comm.rank
         width = grid.pipeline * grid.tensor
         stage = partitioning.build_stage(*grid.get_coordinates(rank)[1:])
         self._replica = Subgroup(context.comm, range(rank - rank % width, rank - rank % width + width))

@@ -66,7 +66,8 @@ class _HogwildTrainer(AsyncWorkerTrainer):
     def __init__(self, context: WorkerContext) -> None:
         _check_workers_on_same_host(context.comm)
         super().__init__(context)
-        params, size = context.run.params, context.comm.size
+        params = context.run.params
+        size = context.comm.size
         self._reducer = create_reducer("auto", context)
         self._sums = StepVector.empty(context.task.model.layout, params.dtype)
         counts_offset = -(-params.nbytes // 64) * 64
@@ -88,7 +89,9 @@ class _HogwildTrainer(AsyncWorkerTrainer):
         self._reducer.allreduce(vec)
 
     def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
-        context, weights, started = self.context, self._weights, time.perf_counter()
+        context = self.context
+        weights = self._weights
+        started = time.perf_counter()
         updates_before = int(self._counts.sum())
         snapshot: Array = weights.copy()
         context.run.params[...] = snapshot

@@ -206,7 +206,8 @@ class PeerStrategy(Strategy, ABC):
             TrainingError: If a failure is permanent or `max_restarts` is exceeded.
             ConfigError: If the driver or a worker may not open enough files and sockets.
         """
-        restart, wanted = 0, len(shards.handles)
+        restart = 0
+        wanted = len(shards.handles)
         self.check(loop.task, wanted)
         if self.get_state_partitioning(loop.task, wanted) is not None:
             loop.run.move_to_disk()
@@ -249,7 +250,8 @@ class PeerStrategy(Strategy, ABC):
 
         The launch also ends cleanly after an epoch if more of the `requested_workers` can now get a slot.
         """
-        run, size = loop.run, len(shards.handles)
+        run = loop.run
+        size = len(shards.handles)
         reserve_descriptors(f"The driver of {size} workers", size, THREAD_DESCRIPTORS * size)
         group = ProcessGroupCredentials(uuid.uuid4().hex, attempt, secrets.token_bytes(32))
         if run.step_in_epoch == 0:

@@ -96,7 +96,8 @@ class TreeAggregate(Strategy):
             backend: Runs the workers, as threads, processes or Spark tasks.
         """
         task, run = loop.task, loop.run
-        parts, nbytes = len(shards.handles), StepVector.compute_buffer_length(task.model.layout) * run.params.itemsize
+        parts = len(shards.handles)
+        nbytes = StepVector.compute_buffer_length(task.model.layout) * run.params.itemsize
         if task.training.virtual_workers is not None:
             nbytes *= max(map(len, list_reduction_subtrees_by_rank(task.training.virtual_workers, parts)))
         depth = self.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
@@ -141,7 +142,8 @@ class _TreeAggregateTrainer(StepRunner):
     fixed_cost: JobOverheadMonitor = field(default_factory=JobOverheadMonitor)
 
     def step(self, epoch: int, index: int) -> StepResult:
-        loop, started = self.loop, time.perf_counter()
+        loop = self.loop
+        started = time.perf_counter()
         with loop.time_phase("job"), ExitStack() as stack:
             with loop.time_phase("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))

@@ -95,7 +95,8 @@ class PowerSGD(SummableCompressor):
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         count, message = split_leading_values(message, 1, np.int64)
         header, message = split_leading_values(message, int(count[0]), np.int64)
-        matrices, values = _parse_matrix_layouts(header), message.view(out.dtype)
+        matrices = _parse_matrix_layouts(header)
+        values = message.view(out.dtype)
         shapes = [(m.rank, m.rows) for m in matrices] + [(m.rank, m.columns) for m in matrices]
         gaps = _uncompressed_ranges(out.size, matrices)
         parts = list(_split_into_views(values, shapes + [(b - a,) for a, b in gaps]))

@@ -156,7 +156,8 @@ class _AllReduceTrainer(WorkerSteps):
 
     def __init__(self, strategy: AllReduce, context: WorkerContext) -> None:
         super().__init__(context)
-        task, dtype = context.task, context.run.params.dtype
+        task = context.task
+        dtype = context.run.params.dtype
         layout = task.model.layout
         self._reducer = create_reducer(strategy.algorithm, context)
         self._sums = StepVector.wrap_array(
@@ -186,7 +187,9 @@ class _AllReduceTrainer(WorkerSteps):
         self._reducer.allreduce(vec)
 
     def step(self, epoch: int, index: int) -> StepResult:
-        context, sums, started = self.context, self._sums, time.perf_counter()
+        context = self.context
+        sums = self._sums
+        started = time.perf_counter()
         read_s = read_ahead(context.worker, epoch, index)
         part = context.worker.gradient(context.run.params, epoch, index, sums)
         sums.request_stop(context.stop_request is not None)
@@ -214,7 +217,10 @@ class _AllReduceTrainer(WorkerSteps):
 
     def _reduce_and_apply_update(self) -> tuple[StepStats, float]:
         """Allreduce the gradients and run the optimizer. Return the step statistics and the communication time."""
-        context, sums, started, mean = self.context, self._sums, time.perf_counter(), None
+        context = self.context
+        sums = self._sums
+        started = time.perf_counter()
+        mean = None
         if self._sharded is not None:
             return self._sharded.apply(sums), time.perf_counter() - started
         if self._compressed is not None:
@@ -233,9 +239,11 @@ class _AllReduceTrainer(WorkerSteps):
         sent.result()
 
     def _rebuild_buckets(self, bucket_bytes: int) -> None:
-        segments, sums = self.context.task.model.layout.trainable_segments, self._sums
+        segments = self.context.task.model.layout.trainable_segments
+        sums = self._sums
         self._buckets = GradientBucketReducer.from_bucket_size(
             segments, sums.values, sums.buffers_and_totals, bucket_bytes, self._reductions
         )
-        worker, ready = self.context.worker, None if self._buckets is None else self._buckets.mark_gradients_ready
+        worker = self.context.worker
+        ready = None if self._buckets is None else self._buckets.mark_gradients_ready
         worker.exchange = replace(worker.exchange, ready=ready)

@@ -93,7 +93,9 @@ class ChangedEmbeddingRowTracker(EmbeddingExchange):
 
 def _find_differing_embedding_rows(model: Model, tables: SparseEmbeddings, a: Array, b: Array) -> Array:
     """Find the embedding rows in which two parameter vectors differ."""
-    ours, theirs, indices = model.layout.view_by_name(a), model.layout.view_by_name(b), []
+    ours = model.layout.view_by_name(a)
+    theirs = model.layout.view_by_name(b)
+    indices = []
     for table, first in zip(tables.tables, tables.table_row_boundaries, strict=False):
         differ = np.zeros(table.size, np.bool_)
         for name in table.names:

@@ -92,7 +92,8 @@ class ModelAveraging(PeerStrategy):
             super().train(loop, shards, backend)
             return
         with backend.share(loop.task) as task:
-            average_slots, timeout_s = self.optimizer_state == "average", self.network.operation_timeout_s
+            average_slots = self.optimizer_state == "average"
+            timeout_s = self.network.operation_timeout_s
             rounds = LocalSgdConfig(self.period, self.outer, self.start_step, average_slots, timeout_s)
             loop.fit(DriverAveragingTrainer(rounds, loop, shards, backend, task))
 
@@ -119,8 +120,10 @@ class _AveragingTrainer(WorkerSteps):
 
     def __init__(self, strategy: ModelAveraging, context: WorkerContext) -> None:
         super().__init__(context)
-        run, layout = context.run, context.task.model.layout
-        self._strategy, self._m = strategy, layout.num_trainable
+        run = context.run
+        layout = context.task.model.layout
+        self._strategy = strategy
+        self._m = layout.num_trainable
         self._reducer = create_reducer(strategy.algorithm, context)
         self._sums = StepVector.empty(layout, run.params.dtype)
         self._compressed: CompressedGradientReducer | None = None
@@ -133,7 +136,9 @@ class _AveragingTrainer(WorkerSteps):
         self._outer = get_outer_optimizer_state(strategy.outer, run, self._m)
         self._shared = run.strategy_state.setdefault("shared", run.params.copy())
         self._weight = np.zeros(1)
-        self._rounds, self._rounds_made, self._distance = 0, False, 0.0
+        self._rounds = 0
+        self._rounds_made = False
+        self._distance = 0.0
         if not context.restore_rank_state(self._get_local_state_arrays()) and strategy.elastic is None:
             self._shared[...] = run.params  # the number of ranks has changed: restart from the average
         self._changed: ChangedEmbeddingRowTracker | None = None
@@ -146,7 +151,9 @@ class _AveragingTrainer(WorkerSteps):
         self._reducer.allreduce(vec)
 
     def step(self, epoch: int, index: int) -> StepResult:
-        context, run, started = self.context, self.context.run, time.perf_counter()
+        context = self.context
+        run = self.context.run
+        started = time.perf_counter()
         changed: Array | None = None
         if run.step < self._strategy.start_step:
             part = context.worker.gradient(run.params, epoch, index, self._sums)
@@ -198,7 +205,9 @@ class _AveragingTrainer(WorkerSteps):
 
         Return the step's statistics, the number of ranks that request a stop, and the seconds spent communicating.
         """
-        context, sums, started = self.context, self._sums, time.perf_counter()
+        context = self.context
+        sums = self._sums
+        started = time.perf_counter()
         sums.request_stop(context.stop_request is not None)
         self.allreduce(sums.values)
         exposed_s = time.perf_counter() - started
@@ -277,7 +286,8 @@ class _AveragingTrainer(WorkerSteps):
             weights: The local and global parameters, and the state of the outer and local optimizers.
             sample_fraction: This rank's coefficient in the averages: its fraction of the round's total sample weight.
         """
-        strategy, m = self._strategy, weights.trainable
+        strategy = self._strategy
+        m = weights.trainable
         params, shared = weights.params, weights.shared
         delta = params - shared
         self._distance = float(np.linalg.norm(delta[:m]))

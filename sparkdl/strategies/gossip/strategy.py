@@ -132,7 +132,8 @@ class _GossipTrainer(WorkerSteps):
 
     def __init__(self, strategy: Gossip, context: WorkerContext) -> None:
         super().__init__(context)
-        run, layout = context.run, context.task.model.layout
+        run = context.run
+        layout = context.task.model.layout
         self._strategy = strategy
         self._meter = MeteredTransport(context.comm)
         self._reducer = create_reducer("auto", context)
@@ -150,7 +151,10 @@ class _GossipTrainer(WorkerSteps):
         self._reducer.allreduce(vec)
 
     def step(self, epoch: int, index: int) -> StepResult:
-        context, run, strategy, started = self.context, self.context.run, self._strategy, time.perf_counter()
+        context = self.context
+        run = self.context.run
+        strategy = self._strategy
+        started = time.perf_counter()
         part = context.worker.gradient(run.params, epoch, index, self._sums)
         due = (run.step + 1) % strategy.period == 0
         exposed_s = 0.0
@@ -198,7 +202,9 @@ class _GossipTrainer(WorkerSteps):
 
     def _average_with_neighbors(self) -> float:
         """Average this rank's weights with its neighbors in place, and return the elapsed seconds."""
-        strategy, run, started = self._strategy, self.context.run, time.perf_counter()
+        strategy = self._strategy
+        run = self.context.run
+        started = time.perf_counter()
         turn = run.step // strategy.period  # the same on all ranks, before an update as after it
         if strategy.push_sum:
             run.params *= float(self._weight[0])
@@ -206,7 +212,8 @@ class _GossipTrainer(WorkerSteps):
             run.params /= float(self._weight[0])
         elif self._memory:
             seed = self.context.task.training.seed
-            state, rate = self._memory, strategy.rate
+            state = self._memory
+            rate = strategy.rate
             compressed_gossip_average(
                 self._meter, strategy.topology, strategy.compressor, run.params, state, seed, turn, rate
             )

@@ -85,7 +85,9 @@ class LBFGS(PeerStrategy):
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         _check_model_is_deterministic(loop.task, loop.run.params)
-        loop.task, loop.run.steps_per_epoch, loop.run.marks = self.to_full_batch_spec(loop.task), 1, None
+        loop.task = self.to_full_batch_spec(loop.task)
+        loop.run.steps_per_epoch = 1
+        loop.run.marks = None
         loop.callbacks.items["Convergence"] = _StopOnConvergence()
         allocate_curvature_history(loop.run, self.history)
         if self.through == "peers":
@@ -120,7 +122,8 @@ class LBFGS(PeerStrategy):
 
 def _check_model_is_deterministic(task: FitSpec, params: Array) -> None:
     """Raise ConfigError if any layer, including a custom one, draws random numbers or keeps running statistics."""
-    model, rng = task.model, np.random.default_rng(0)
+    model = task.model
+    rng = np.random.default_rng(0)
     initial_state = rng.bit_generator.state
     with np.errstate(all="ignore"):
         model.forward(params, np.zeros((2, *model.in_shape), params.dtype), Ctx(train=True, rng=rng))
@@ -177,7 +180,10 @@ class _DriverLbfgsTrainer(StepRunner):
     def __init__(
         self, options: LBFGS, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
     ) -> None:
-        self._run, self._shards, self._backend, self._task = loop.run, shards, backend, task
+        self._run = loop.run
+        self._shards = shards
+        self._backend = backend
+        self._task = task
         nbytes = 8 * StepVector.compute_buffer_length(loop.task.model.layout)
         self._depth = choose_tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
         self._pace, self._validation_pace = (AdaptiveTimeout(options.network.operation_timeout_s) for _ in range(2))

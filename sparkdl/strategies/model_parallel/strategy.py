@@ -182,7 +182,8 @@ class ModelParallel(PeerStrategy):
         self._build_process_grid(workers)  # checks that `tensor` divides the workers
         least = 1 + (self.chunks > 1)
         most = Partitioning(task, ProcessGrid(1, least), chunks=self.chunks).max_stages
-        rows, by_step_time = task.training.batch_size * task.training.accumulate / workers, dict[float, ModelParallel]()
+        rows = task.training.batch_size * task.training.accumulate / workers
+        by_step_time = dict[float, ModelParallel]()
         for stages in range(least, min(most, workers) + 1):
             strategy = replace(self, pipeline=stages)
             if (
@@ -234,7 +235,8 @@ class ModelParallel(PeerStrategy):
     def _build_simulated_pipeline(
         self, partitioning: Partitioning, workers: int, rows_per_worker: float, layer_seconds: Mapping[str, float]
     ) -> SimulatedStrategy:
-        task, mode = partitioning.task, self.simulated(workers)
+        task = partitioning.task
+        mode = self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
         count = partitioning.microbatches_per_update
         loads = partitioning.sum_layer_times_by_stage(layer_seconds) if layer_seconds else ()
@@ -249,7 +251,8 @@ class ModelParallel(PeerStrategy):
 
     def _check_compressor(self, partitioning: Partitioning) -> None:
         """Reject gradient compression if no ranks exchange gradients, and warn if it would increase the traffic."""
-        grid, training = partitioning.grid, partitioning.task.training
+        grid = partitioning.grid
+        training = partitioning.task.training
         if self.compressor == Uncompressed():
             return
         if grid.data * grid.tensor == 1:

@@ -91,7 +91,8 @@ class _MultiSiteTrainer(WorkerSteps):
 
     def __init__(self, strategy: MultiSite, context: WorkerContext, sites: list[list[int]]) -> None:
         super().__init__(context)
-        rank, info = context.comm.rank, context.task.info
+        rank = context.comm.rank
+        info = context.task.info
         if context.own:  # resume with this site's optimizer state, which its first rank saved
             context.restore_rank_state(
                 _prefix_optimizer_state_keys(context.run.opt_state), next(s[0] for s in sites if rank in s)

@@ -49,7 +49,9 @@ class ParameterServerSession:
     """
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
-        self._settings, self._context, self._group = settings, context, group
+        self._settings = settings
+        self._context = context
+        self._group = group
         sharding = RowWiseSharding if RowWiseSharding.is_applicable(settings, context) else ContiguousSharding
         self._slices = sharding(settings, context, group)
         self.factors = self._slices.factors
@@ -67,7 +69,9 @@ class ParameterServerSession:
 
     def _connect(self) -> tuple[Transport, Transport | None, int]:
         """Return the client transport, the server transport (or None) and the first server's rank."""
-        comm, group, m = self._context.comm, self._group, self._settings.servers
+        comm = self._context.comm
+        group = self._group
+        m = self._settings.servers
         servers = range(comm.size, comm.size + m)
         size = comm.size + m
         endpoints = [GroupMembership(comm.rank, size, tuple(servers) if group.is_parameter_server_client else ())]
@@ -91,7 +95,9 @@ class ParameterServerSession:
 
     def _start_server(self, comm: Transport, first_server_rank: int) -> ServiceThread:
         """Start this rank's server."""
-        settings, rank, m = self._settings, self._context.comm.rank, self._settings.servers
+        settings = self._settings
+        rank = self._context.comm.rank
+        m = self._settings.servers
         self.shard = self._create_shard(self._slices.extract_server_shard(rank))
         if settings.replicate:
             before, after = (first_server_rank + (rank + shift) % m for shift in (-1, 1))
@@ -131,7 +137,8 @@ class ParameterServerSession:
 
         If several ranks act as one worker, the first fetches the weights and broadcasts them to the others.
         """
-        reply, pulled = np.empty(2, np.int64), self._slices.get_pull_buffer(params)
+        reply = np.empty(2, np.int64)
+        pulled = self._slices.get_pull_buffer(params)
         if self._group.is_parameter_server_client:
             reply[:] = self.client.pull(pulled, clock, need, begins=begins, stop_request=stop_request)
         self._group.broadcast(reply, pulled)
@@ -173,7 +180,8 @@ class ParameterServerSession:
 
     def collect_push_metrics(self) -> dict[str, Any]:
         """Gather the epoch's staleness, dropped pushes and traffic. All ranks must call this."""
-        comm, sent = self._context.comm, self.client.meter.sent_bytes + self._group.sent_bytes
+        comm = self._context.comm
+        sent = self.client.meter.sent_bytes + self._group.sent_bytes
         stats = PushStatistics()
         if self.shard is not None:
             stats, self.shard.figures = self.shard.figures, stats
@@ -224,7 +232,8 @@ class ParameterServerSession:
                 self._service.raise_if_failed()
 
     def _create_shard(self, state: ShardState) -> WeightShard:
-        settings, workers = self._settings, self._group.count
+        settings = self._settings
+        workers = self._group.count
         trace: Any = [] if settings.trace else None
         if settings.quorum:
             clip = Clip() if settings.local else self._context.task.training.clip

@@ -40,7 +40,10 @@ class GradientPusher(EmbeddingExchange):
     ) -> None:
         self._gradient = gradient
         self._layout = settings.layout or context.task.model.layout
-        self.settings, self.context, self.node, self.group = settings, context, node, group
+        self.settings = settings
+        self.context = context
+        self.node = node
+        self.group = group
         self._sums = StepVector.empty(self._layout, context.run.params.dtype)
         self._factors = node.factors
         if self._factors is not None:
@@ -89,14 +92,17 @@ class GradientPusher(EmbeddingExchange):
         """Push the weight change since the last pull, if any local step was taken."""
         if not self.settings.local or not self.made:
             return
-        now, before, window = self.context.run.params, self._from, self._window
+        now = self.context.run.params
+        before = self._from
+        window = self._window
         layout = self._layout
         if self._working is not None and self.node.embedding_sharding is not None:
             self._working = self.node.embedding_sharding.nothing.union_with_rows([self._fetched])
             now = self._working.gather_from_full_vector(now)
             before = self._working.gather_from_full_vector(before)
             layout = self._working.layout
-        change, n = now - before, layout.num_trainable
+        change = now - before
+        n = layout.num_trainable
         if self.settings.quorum:
             change[:n] *= window.weight
         change[n:] = now[n:] * window.rows
@@ -133,7 +139,8 @@ class GradientPusher(EmbeddingExchange):
         A non-finite gradient is sent as zeros.
         """
         task, run = self.context.task, self.context.run
-        lr, grad_norm = learning_rate(task, run), 0.0
+        lr = learning_rate(task, run)
+        grad_norm = 0.0
         loss, weight, rows = sums.loss, sums.sample_weight_sum, sums.num_rows
         if weight > 0 and self.group.leads:
             grad_norm = (
@@ -152,7 +159,8 @@ class GradientPusher(EmbeddingExchange):
 
     def _normalize_and_clip(self, sums: StepVector) -> float:
         """Turn the summed gradient into a mean and clip it, in place. Return the norm before clipping."""
-        clip, factors = self.context.task.training.clip, self._factors
+        clip = self.context.task.training.clip
+        factors = self._factors
         if factors is not None:
             factors.scale(1 / sums.sample_weight_sum)
         grad_norm = clip.apply(sums.average_gradient_in_place(), self._compute_gradient_norm)

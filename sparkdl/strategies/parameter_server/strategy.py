@@ -124,10 +124,8 @@ class ParameterServer(PeerStrategy):
             )
         if self.replicate and (self.servers or workers) < 2:
             raise ConfigError("strategy.replicate requires at least two servers; got 1. Raise strategy.servers.")
-        groups, unit = (
-            self._count_worker_groups(workers),
-            "workers" if self.group == 1 else f"groups of {self.group} workers",
-        )
+        groups = self._count_worker_groups(workers)
+        unit = "workers" if self.group == 1 else f"groups of {self.group} workers"
         if self.backup >= groups:
             raise ConfigError(
                 f"strategy.backup must be less than the {groups} {unit} that push gradients; got {self.backup}. It is "

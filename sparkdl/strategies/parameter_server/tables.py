@@ -39,8 +39,12 @@ class RowWiseSharding(ContiguousSharding):
     _client: EmbeddingClient
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
-        self._settings, self._context, self._group, self._base = settings, context, group, context.run.step
-        self.factors, self.memories = None, []
+        self._settings = settings
+        self._context = context
+        self._group = group
+        self._base = context.run.step
+        self.factors = None
+        self.memories = []
         task = context.task
         assert task.sparse_embeddings is not None
         self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, settings.servers, divided=True)
@@ -92,7 +96,8 @@ class RowWiseSharding(ContiguousSharding):
         return EmbeddingServer(clients, shard, Uncompressed(), neighbours, other_server_ranks)
 
     def extract_server_shard(self, k: int) -> ShardState:
-        run, part = self._context.run, self._shards.build_state_partitioning().parts[k]
+        run = self._context.run
+        part = self._shards.build_state_partitioning().parts[k]
         held = {} if self._settings.local else run.opt_state
         slots = {name: a.copy() if name in WHOLE else part.extract_from_full_vector(a) for name, a in held.items()}
         return EmbeddingServerShard(
@@ -110,7 +115,8 @@ class EmbeddingClient(ServerClient):
         self, transport: Transport, first: int, shards: RoundRobinEmbeddingSharding, whole: EmbeddingWorkingSet
     ) -> None:
         super().__init__(transport, first, shards.size)
-        self._shards, self._parts = shards, shards.build_state_partitioning().parts
+        self._shards = shards
+        self._parts = shards.build_state_partitioning().parts
         self._common = [shards.get_dense_partition(k) for k in range(shards.size)]
         self._whole = whole
 
@@ -125,10 +131,12 @@ class EmbeddingClient(ServerClient):
     ) -> None:
         assert working is not None
         self._sequence += 1
-        pending, common = [], working.copy_dense_entries(vec)
+        pending = []
+        common = working.copy_dense_entries(vec)
         pieces = zip(self._ranks, self._common, self._shards.split_rows_by_rank(working.rows), strict=True)
         for rank, part, (at, numbers) in pieces:
-            own, n = part.extract_from_full_vector(common), part.own.num_trainable
+            own = part.extract_from_full_vector(common)
+            n = part.own.num_trainable
             body = np.concatenate([own[:n], working.gather_row_values(vec, at)])
             rest = np.append(own[n:], np.array([weight, rows, loss], vec.dtype))
             header = Request(RequestKind.PUSH, self._sequence, clock, nbytes=numbers.nbytes)
@@ -188,7 +196,9 @@ class EmbeddingServerShard(ShardState):
         layout = held.whole.layout
         n = layout.num_trainable
         super().__init__(vec[:n], vec[n:], slots, update_of(vec[:n], slots, layout.trainable_segments))
-        self._held, self._vec, self._update_of = held, vec, update_of
+        self._held = held
+        self._vec = vec
+        self._update_of = update_of
         self.whole = held.union_with_rows([np.arange(held.tables.table_row_boundaries[-1])])
         self.common = held.layout.num_trainable  # number of dense entries in a push
 
@@ -250,7 +260,8 @@ class EmbeddingServer(Server):
         self._t.isend(rank, TAG, weights)
 
     def _receive_push(self, rank: int, request: Request) -> WorkerPush:
-        part, numbers = self._embedding_shard, self._receive_row_indices(rank, request)
+        part = self._embedding_shard
+        numbers = self._receive_row_indices(rank, request)
         length = part.common + part.whole.count_values_in_rows(numbers)
         self._t.recv(rank, TAG, vec := np.empty(length, part.params.dtype))
         return self._receive_push_buffers_and_totals(rank, request, vec, numbers)
@@ -262,7 +273,8 @@ class EmbeddingServer(Server):
 
     def _receive_row_indices(self, rank: int, request: Request) -> Array:
         """Receive and validate sorted row indices."""
-        t, size = self._t, int(self._embedding_shard.whole.tables.table_row_boundaries[-1])
+        t = self._t
+        size = int(self._embedding_shard.whole.tables.table_row_boundaries[-1])
         if not 0 <= request.nbytes <= 8 * size:
             raise CommError(
                 f"malformed request for embedding rows: rank {rank} announced an invalid row index size of "
