@@ -179,9 +179,8 @@ class PeerStrategy(Strategy, ABC):
             counts = range(slots.default or slots.tasks or 1, (capacity or MAX_DEFAULT_WORKERS) + 1)
             if default := next(filter(None, map(self.max_workers_for_slots, counts)), 0):
                 return replace(self, min_workers=self.min_workers or 1), default
-        usable = (
-            self.max_workers_for_slots(capacity or 0) or capacity or 0
-        )  # if this is too few, `placement` explains why
+        # If this is too few, `placement` explains why.
+        usable = self.max_workers_for_slots(capacity or 0) or capacity or 0
         if capacity is None or (workers or 1) <= capacity:
             return self, workers or usable
         if self.on_insufficient_slots == "run" and usable:

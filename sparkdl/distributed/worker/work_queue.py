@@ -74,10 +74,9 @@ def serve_minibatch_queue(t: Transport) -> None:
                 assigned += answer is WorkerCommand.TRAIN and not enough
                 t.isend(client, TAG, np.array([answer, assigned]))
                 del waiting[client]
-        present = [
-            *present[present.index(rank) + 1 :],
-            *present[: present.index(rank) + 1],
-        ]  # the one served comes last
+        # The rank just served comes last.
+        after = present.index(rank) + 1
+        present = [*present[after:], *present[:after]]
 
 
 class ServiceThread:

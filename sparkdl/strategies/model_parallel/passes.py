@@ -195,11 +195,12 @@ class MinibatchForwardBackward:
 
     def __init__(self, stage: PipelineStageRunner, grad: Array, epoch: int, step: int, recompute: bool) -> None:
         task = stage.context.task
-        self._stage, self._grad, self._recompute, self._at = stage, grad, recompute, (epoch, step)
-        self._saved, self._started = (
-            dict[tuple[int, int], _SavedForBackward](),
-            set[int](),
-        )  # chunks that have gradients
+        self._stage = stage
+        self._grad = grad
+        self._recompute = recompute
+        self._at = (epoch, step)
+        self._saved = dict[tuple[int, int], _SavedForBackward]()
+        self._started = set[int]()  # chunks that have gradients
         self.loss, self.weight, self.rows, self.metrics = 0.0, 0.0, 0, task.metrics.create_accumulator()
         self.profile, self.params = Profile() if task.training.profile else None, stage.context.run.params
         self._microbatches = stage.microbatches.list_microbatches(epoch, step)
@@ -277,9 +278,8 @@ class MinibatchForwardBackward:
         ctx = self._make_layer_context(work)
         with ctx.profile_span("compute"):
             if cache is None:
-                cache = stage.stage.forward(params, chunk, x, self._make_layer_context(work))[
-                    1
-                ]  # with the same random numbers
+                # Recompute the activations with the same random numbers.
+                cache = stage.stage.forward(params, chunk, x, self._make_layer_context(work))[1]
             dx = stage.stage.backward(params, chunk, cache, dz, self._grad, ctx, chunk not in self._started)
         self._started.add(chunk)
         if not stage.includes_first_layer(work):

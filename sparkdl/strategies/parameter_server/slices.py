@@ -135,9 +135,8 @@ class ContiguousSharding:
             return _build_additive_update(params)
 
         def apply_optimizer_step(grad: Array, lr_scale: float, step: int) -> None:
-            lr = learning_rate_at(
-                task, base + step, run.schedule_state
-            )  # the schedule state changes only between epochs
+            # The schedule state changes only between epochs.
+            lr = learning_rate_at(task, base + step, run.schedule_state)
             task.optimizer.step(params, grad, optimizer_state, lr * lr_scale, segments)
 
         return apply_optimizer_step
