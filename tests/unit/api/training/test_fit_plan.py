@@ -286,3 +286,22 @@ def test_microbatches_give_the_gradient_of_the_whole_minibatch(workers):
         return sparkdl.fit(VECTORS, "mlp", {"features": ["x"], "label": "y"}, training=training, workers=workers).params
 
     np.testing.assert_allclose(fit(microbatch_size=7), fit(), atol=1e-10)
+
+
+class Subclassed(AllReduce):
+    pass
+
+
+class Unrelated:
+    """Implements the `Strategy` protocol without inheriting anything."""
+
+    placement = TreeAggregate.placement
+    plan = TreeAggregate.plan
+    train = TreeAggregate.train
+    simulated = TreeAggregate.simulated
+
+
+@pytest.mark.parametrize("strategy", [Subclassed(), Unrelated()], ids=["subclass", "protocol"])
+def test_custom_strategy_gets_every_slot(strategy):
+    assert plan("mlp", 2_000, 16, strategy=AllReduce()).workers < 16
+    assert plan("mlp", 2_000, 16, strategy=strategy).workers == 16
