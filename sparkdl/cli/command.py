@@ -78,13 +78,13 @@ def add_config_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_allow_code_option(parser: argparse.ArgumentParser) -> None:
-    """Add the `--allow-code` option, which permits importing a module with custom networks, layers or losses."""
+    """Add the `--allow-code` option, which permits importing a module with custom networks, layers, losses or tasks."""
     parser.add_argument(
         "--allow-code",
         action="append",
         default=[],
         metavar="MODULE",
-        help="allow importing this module for custom networks, layers or losses",
+        help="allow importing this module for custom networks, layers, losses or tasks",
     )
 
 

@@ -6,6 +6,7 @@ import importlib
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from types import ModuleType
 from typing import Annotated, Any, get_type_hints
 
 from sparkdl._text import find_closest_choice
@@ -123,19 +124,23 @@ def import_allowed_function(text: str, where: ConfigLocation) -> Callable[..., A
             f"runs code of the module {module_name}, which you have not allowed. If you trust it, add "
             f'--allow-code {module_name} (in Python: allow_code=["{module_name}"]).'
         )
-    try:
-        module = importlib.import_module(module_name)
-    except Exception as e:  # importing user code can raise anything
-        raise where.error(
-            f"names the module {module_name}, which cannot be imported ({type(e).__name__}: {e}). "
-            "Put its folder on PYTHONPATH, or ship it with --py-files."
-        ) from e
+    module = _import_user_module(module_name, where)
     function = getattr(module, name, None)
     if not callable(function):
         closest = find_closest_choice(name, (n for n, f in vars(module).items() if callable(f)))
         hint = f" Did you mean {module_name}:{closest}?" if closest else ""
         raise where.error(f"was not found: the module {module_name} has no function {name}.{hint}")
     return function  # type: ignore[no-any-return]
+
+
+def _import_user_module(name: str, where: ConfigLocation) -> ModuleType:
+    try:
+        return importlib.import_module(name)
+    except Exception as e:  # importing user code can raise anything
+        raise where.error(
+            f"names the module {name}, which cannot be imported ({type(e).__name__}: {e}). "
+            "Put its folder on PYTHONPATH, or ship it with --py-files."
+        ) from e
 
 
 def _accepts_keyword(builder: Callable[..., Any], key: str) -> bool:

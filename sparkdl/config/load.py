@@ -7,7 +7,7 @@ import json
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from datetime import date, time
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
@@ -21,12 +21,14 @@ from sparkdl.codec import (
     split_annotated,
     split_union,
 )
-from sparkdl.config.choices import SCHEMA
+from sparkdl.config.choices import SCHEMA, _import_user_module
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
+from sparkdl.data.spec import TARGETS
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
+from sparkdl.tasks._registry import TASKS, choose_task
 from sparkdl.train import Training
 from sparkdl.versions import tomllib
 
@@ -55,7 +57,7 @@ def load(
         overrides: Assignments such as "optimizer.lr=0.1", "optimizer=adam" or "data.features=[x, y]". A value is parsed
             as TOML, or else taken as a string. Relative paths are resolved against the current directory. Selecting
             another class drops the file's keys that only the old class accepts.
-        allow_code: Modules that `model.function` may import. A configuration runs no other code.
+        allow_code: Modules that `model.function` or `data.task` may import. A configuration runs no other code.
         defaults: The sections to start from if `path` is None.
 
     Returns:
@@ -106,7 +108,7 @@ def from_dict(
         table: The sections by name.
         source: Prefix for error messages.
         folder: Base directory for relative paths.
-        allow_code: Modules that `model.function` may import.
+        allow_code: Modules that `model.function` or `data.task` may import.
 
     Returns:
         The configuration.
@@ -151,6 +153,13 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     where.check_nesting_depth(table)
     redact(table)  # registers the credentials, so that later error messages mask them too
     config = SCHEMA.build_dataclass(Config, table, where)
+    spec = config.data.spec
+    if spec.task not in TASKS:
+        for module in where.allow_code:  # one of them may register the task
+            _import_user_module(module, where.locate_child("data").locate_child("task"))
+    task = choose_task(spec, config.loss if "loss" in table else None)
+    if "loss" not in table and "task" in table["data"]:
+        config = replace(config, loss=task.default_loss)
     keys = (
         f"{section}.{key}" for section, keys in table.items() for key in (keys if isinstance(keys, Mapping) else ())
     )
@@ -169,7 +178,10 @@ def to_dict(config: Config) -> dict[str, Any]:
     Returns:
         Nested dicts with the structure of the TOML file.
     """
-    return SCHEMA.dump(config)  # type: ignore[no-any-return]
+    table: dict[str, Any] = SCHEMA.dump(config)
+    if config.data.spec.task in TARGETS:
+        del table["data"]["task"]  # the loss implies it
+    return table
 
 
 def load_network_speeds(path: str | Path) -> MeasuredNetworkSpeeds:

@@ -19,7 +19,7 @@ from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import Auto
-from sparkdl.tasks._registry import choose_loss, choose_task
+from sparkdl.tasks._registry import choose_task
 from sparkdl.train import FitSpec
 
 __all__ = ["build_benchmark_fit_spec"]
@@ -74,7 +74,7 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     spec = replace(spec, defaults_version=choose_defaults_version(spec.defaults_version, config.strategy, is_new=True))
     settings = FitSettings(
         config.model,
-        choose_loss(spec, loss),
+        loss,
         optimizer,
         schedule,
         section.settings,

@@ -194,9 +194,9 @@ def _copy_package_sources(package: Any, target: Path, with_data: bool) -> None:
 
 
 def _list_custom_modules(model: TrainedModel) -> list[str]:
-    """List the importable modules that define the model's custom layers and losses."""
+    """List the importable modules that define the model's custom layers, losses and task."""
     modules = set()
-    for cls in set(_find_nested_dataclasses((model.model.net, model.model.loss))):
+    for cls in {type(model._scorer._task), *_find_nested_dataclasses((model.model.net, model.model.loss))}:
         if cls.__module__ == "__main__" or not getattr(sys.modules.get(cls.__module__), "__file__", None):
             log.warning(
                 "The MLflow model does not include the class %s, because it is defined in a script or notebook. Move "

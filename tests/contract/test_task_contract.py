@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import pickle
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,16 +17,18 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
-from sparkdl.config import from_dict
+from sparkdl.config import from_dict, to_dict
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake import retrain
 from sparkdl.lake.registry.store import Registry
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
 from sparkdl.tasks import Task, register_task
-from sparkdl.tasks._registry import TASKS, get_task
+from sparkdl.tasks._registry import TASKS, choose_task, get_task
+from sparkdl.tracking.mlflow_model import _list_custom_modules
 from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.tuning import search
 from tests.support import rating_task
+from tests.support.commands import require_success
 from tests.support.lakes import TABLES, Tables, run_night
 
 # A label for each task from a signal around 0, and the prediction column that belongs to a model's predictions.
@@ -216,6 +219,35 @@ def test_a_custom_task_on_spark_in_an_estimator_and_in_retraining(spark, tmp_pat
         NeuralNetworkClassifier(**params).fit(df)
     pq.write_to_dataset(rows.append_column("day", pa.array([1, 2, 3] * 100)), tmp_path / "lake", partition_cols=["day"])
     assert retrain(make_retraining_config("rating", tmp_path), "3", spark=spark).record["evaluation"]["metric"] == "mae"
+
+
+def test_a_configuration_takes_its_loss_from_the_task(name):
+    config = from_dict({"data": {"train": "rows", "features": ["x"], "label": "y", "task": name}})
+    assert config.loss == TASKS[name].default_loss
+    restored = from_dict(to_dict(config))
+    assert choose_task(restored.data.spec, restored.loss) is TASKS[name]
+
+
+def test_a_configuration_imports_an_allowed_module_for_its_task(monkeypatch):
+    monkeypatch.delitem(TASKS, "rating")
+    monkeypatch.delitem(sys.modules, rating_task.__name__)
+    monkeypatch.setattr("tests.support.rating_task", rating_task, raising=False)
+    table = {"data": {"train": "rows", "features": ["x"], "label": "y", "task": "rating"}}
+    with pytest.raises(ConfigError, match=r"data\.task.*'rating'"):
+        from_dict(table)
+    assert from_dict(table, allow_code=[rating_task.__name__]).loss == nn.Huber()
+
+
+def test_a_named_task_replaces_the_one_that_the_command_line_infers(tmp_path):
+    pq.write_table(make_rows("quantile"), tmp_path / "rows.parquet")
+    settings = ("data.task=quantile", "training.backend=threads", "training.epochs=1")
+    options = [word for setting in settings for word in ("--set", setting)]
+    require_success("train", "--data", tmp_path / "rows.parquet", "--label", "y", "--output", tmp_path / "m", *options)
+    assert sparkdl.load(tmp_path / "m").targets == (0.1, 0.5, 0.9)
+
+
+def test_an_mlflow_model_ships_the_module_of_a_custom_task(name, model):
+    assert _list_custom_modules(model) == [rating_task.__name__] * (name == "rating")
 
 
 def test_the_custom_task_is_short_and_uses_only_public_names():

@@ -71,8 +71,11 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     spark = None if draft.training.backend else start_session("sparkdl train", args.master)
     check_output_paths(draft.output)
     inferred = infer_config(args, spark, draft.data)
-    config = load(None, args.set, args.allow_code, defaults=inferred.to_dict())
+    defaults = inferred.to_dict()
+    if any(override.partition("=")[0].strip() == "data.task" for override in args.set):
+        defaults.pop("loss", None)  # the task selects its own
+    config = load(None, args.set, args.allow_code, defaults=defaults)
     spec = config.data.spec
-    task = choose_task(spec, config.get_user_specified_section("loss"))
+    task = choose_task(spec, config.loss)
     print(f"task: {task._family} of {spec.label!r} from {len(spec.features)} feature column(s)", flush=True)
     return config

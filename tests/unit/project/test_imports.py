@@ -50,7 +50,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "backends": {"comm", "data", "storage"},
     "distributed": {*CORE, "backends"},
     "strategies": {*CORE, "simulate", "backends", "distributed"},
-    "config": {*CORE, "simulate", "samplers", "strategies"},
+    "config": {*CORE, "tasks", "simulate", "samplers", "strategies"},
     "dashboard": {"nn", "data", "storage", "train"},
     "api": {*RUNTIME, "dashboard"},
     "tracking": {*RUNTIME, "api"},
