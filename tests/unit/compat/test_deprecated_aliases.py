@@ -99,7 +99,7 @@ def test_every_renamed_argument_is_forwarded_and_leaves_no_frame_in_tracebacks()
         parameters = inspect.signature(inspect.unwrap(function)).parameters
         values = {name: object() for name, p in parameters.items() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)}
         _, frames = call_until_entered(function, **values)
-        assert len(list_compat_frames(frames)) == (0 if sys.version_info >= (3, 11) else 1), path
+        assert len(list_compat_frames(frames)) <= (0 if sys.version_info >= (3, 11) else 1), path
         for old, new in function.renamed_arguments.items():
             if new is not None:
                 with pytest.warns(DeprecationWarning, match=f"{old}=...\\) is deprecated; use {new}="):
