@@ -484,6 +484,12 @@ class TrainedModel:
         files.write_bytes(path, proto.SerializeToString())
         files.write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
 
+    def __getstate__(self) -> dict[str, Any]:
+        return _drop_caches(vars(self))
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        vars(self).update(_drop_caches(state))
+
     @cached_property
     def _row_encoder(self) -> RowEncoder:
         return RowEncoder(self.data)
@@ -502,6 +508,11 @@ class TrainedModel:
             A text table.
         """
         return summary(self.model, cost)
+
+
+def _drop_caches(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Remove the cached objects from a model's attributes, since their internals differ between releases."""
+    return {name: value for name, value in state.items() if name not in ("_row_encoder", "_scorer")}
 
 
 def load(

@@ -24,7 +24,6 @@ from sparkdl.codec import (
 from sparkdl.config.choices import SCHEMA, _import_user_module
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
-from sparkdl.data.spec import TARGETS
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
@@ -154,7 +153,7 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     redact(table)  # registers the credentials, so that later error messages mask them too
     config = SCHEMA.build_dataclass(Config, table, where)
     spec = config.data.spec
-    if spec.task not in TASKS:
+    if spec._task_name not in (None, *TASKS):
         for module in where.allow_code:  # one of them may register the task
             _import_user_module(module, where.locate_child("data").locate_child("task"))
     task = choose_task(spec, config.loss if "loss" in table else None)
@@ -179,7 +178,7 @@ def to_dict(config: Config) -> dict[str, Any]:
         Nested dicts with the structure of the TOML file.
     """
     table: dict[str, Any] = SCHEMA.dump(config)
-    if config.data.spec.task in TARGETS:
+    if config.data.spec._task_name is None:
         del table["data"]["task"]  # the loss implies it
     return table
 

@@ -10,7 +10,7 @@ from sparkdl._typing import Label, Shape
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
-from sparkdl.data.spec import TARGETS, DataSpec
+from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
@@ -203,7 +203,7 @@ def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     columns = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     numbers = None if spec.numbers is None else kind_to_json(spec.numbers)
     fields = asdict(replace(spec, columns={}, numbers=None))
-    fields["task"] = getattr(spec.task, "name", spec.task)
-    if spec.task in TARGETS:
+    fields["task"] = spec._task_name
+    if fields["task"] is None:
         del fields["task"]  # stored as "target"
     return fields | {"columns": columns, "numbers": numbers}

@@ -19,7 +19,7 @@ from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 __all__ = ["DataSpec"]
 
-TARGETS: dict[object, str] = {"classification": "classes", "regression": "values"}
+TARGETS = {"classification": "classes", "regression": "values"}
 _T = TypeVar("_T")
 
 
@@ -166,11 +166,17 @@ class DataSpec:
         task = self.task
         if not isinstance(getattr(task, "name", task), str | None) or isinstance(task, type):
             raise ConfigError(f'data.task must be the name of a task, such as "regression"; got {task!r}.')
-        if task in TARGETS and type(task) is not _InferredTaskName:
+        if isinstance(task, str) and task in TARGETS and type(task) is not _InferredTaskName:
             object.__setattr__(self, "target", TARGETS[task])
-        if task is None or task in TARGETS:
+        if self._task_name is None:
             inferred = "regression" if self.target == "values" else "classification"
             object.__setattr__(self, "task", _InferredTaskName(inferred))
+
+    @property
+    def _task_name(self) -> str | None:
+        """The name in `task`, or None for the two names that only set `target` and that a loss overrules."""
+        name = self.task if isinstance(self.task, str | None) else self.task.name
+        return None if name in TARGETS else name
 
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""

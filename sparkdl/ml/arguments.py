@@ -29,7 +29,8 @@ from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
 from sparkdl.optim import Optimizer
 from sparkdl.strategies import LBFGS
 from sparkdl.strategies._traits import get_traits
-from sparkdl.tasks._registry import CLASSIFICATION, choose_task, find_named_task
+from sparkdl.tasks import Classification
+from sparkdl.tasks._registry import choose_loss, choose_task
 
 __all__ = ["build_fit_arguments", "initial_model_as_path", "match_column_case_to_params"]
 
@@ -63,7 +64,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         options["seed"] = values["seed"] % SEED_MODULUS
     training = SCHEMA.build_dataclass(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
     spec, network = _choose_network(df, _build_data_spec(df, list_feature_columns(params), values), values, full_batch)
-    loss = _choose_loss(spec, values.get("loss"), default_loss)
+    loss = _choose_loss(spec, values.get("loss"), default_loss, "task" in values.get("data", {}))
     optimizer = values.get("optimizer")
     config = network if isinstance(network, ModelConfig) else ModelConfig()
     if "stepSize" in values and not full_batch:
@@ -75,7 +76,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         "net": network,
         "spec": spec,
         "classes": _list_declared_classes(df, spec.label, values)
-        if choose_task(spec, loss) is CLASSIFICATION
+        if isinstance(choose_task(spec, loss), Classification)
         else None,
         "loss": loss,
         "optimizer": optimizer,
@@ -123,21 +124,19 @@ def _choose_strategy(param_values: Mapping[str, Any]) -> Any:
     return replace(strategy, tol=param_values["tol"])
 
 
-def _choose_loss(spec: DataSpec, loss: Loss | None, default: Loss | None) -> Loss | None:
+def _choose_loss(spec: DataSpec, loss: Loss | None, default: Loss | None, names_task: bool) -> Loss | None:
     """Return the user's loss or the default. Raise ConfigError if the loss or the task is for the other estimator.
 
     `default` is None for the classifier and a regression loss for the regressor.
     """
-    if loss is None and find_named_task(spec) is None:
+    if loss is None and not names_task:
         return default
     task = choose_task(spec, loss)
-    loss = loss or task.default_loss
     if task.is_classification == (default is not None):
-        raise ConfigError(
-            f"{type(loss).__name__} is a {task._family} loss. Use "
-            f"NeuralNetwork{'Classifier' if task.is_classification else 'Regressor'}, or another loss."
-        )
-    return loss
+        cause = f"{type(loss).__name__} is a {task._family} loss" if loss else f"{task.name!r} is a {task._family} task"
+        estimator = "Classifier" if task.is_classification else "Regressor"
+        raise ConfigError(f"{cause}. Use NeuralNetwork{estimator}, or another {'loss' if loss else 'task'}.")
+    return choose_loss(spec, loss)
 
 
 def _list_declared_classes(df: DataFrame, label: object, param_values: Mapping[str, Any]) -> tuple[float, ...] | None:

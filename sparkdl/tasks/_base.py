@@ -23,13 +23,14 @@ from sparkdl.train import Metric, default_metrics
 class Task(ABC):
     """Base class for tasks, which decide what a label means.
 
-    A subclass sets `name`, `default_loss` and `primary_metric`, implements `create_decoder` and `predict_baseline`,
-    and is passed to `register_task`. The other methods have defaults for real-valued targets. A task has no state:
-    whatever it learns from the data belongs in the `DataSpec` or the loss, which are saved with the model.
+    A subclass sets `name`, `default_loss` and `primary_metric`, implements `create_decoder`, and is passed to
+    `register_task`. The other methods have defaults for real-valued targets; for class labels, subclass
+    `Classification`. A task has no state: whatever it learns from the data belongs in the `DataSpec` or the loss,
+    which are saved with the model.
 
     Attributes:
         name: The value of `DataSpec.task` that selects the task. Saved models store it.
-        default_loss: The loss of a fit that names none. Its `target` says whether labels are classes or values.
+        default_loss: The loss of a fit that names none.
         primary_metric: The metric for the promotion gate and feature importance. With the default loss, the "tabular"
             network also stops early on it.
         is_classification: Whether the task belongs to `NeuralNetworkClassifier` instead of `NeuralNetworkRegressor`.
@@ -149,7 +150,6 @@ class Task(ABC):
             The decoder of this model.
         """
 
-    @abstractmethod
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         """Compute the trivial prediction that uses no features, which a useful model must beat.
 
@@ -160,8 +160,9 @@ class Task(ABC):
             w: Sample weights (N,).
 
         Returns:
-            One flat prediction for all rows, such as the class frequencies.
+            One flat prediction for all rows. By default it is the weighted mean of the targets.
         """
+        return np.asarray(np.average(y.reshape(len(y), -1), axis=0, weights=w))
 
     # The remaining hooks differ only among the built-in tasks, and are not part of the extension API.
 

@@ -22,7 +22,10 @@ ABSENT_CLASS_LOGIT = -1e9  # has probability 0 after softmax but, unlike -inf, i
 
 
 class Classification(Task):
-    """Predicts one probability per class. The labels are numbers, strings or booleans."""
+    """Predicts one probability per class. The labels are numbers, strings or booleans.
+
+    A custom task with class labels subclasses this one, sets its own `name`, and overrides what differs.
+    """
 
     name = "classification"
     default_loss = SoftmaxCrossEntropy()
@@ -78,7 +81,10 @@ class Classification(Task):
 class ClassDecoder(Decoder):
     """Outputs the most probable class, the probabilities and Spark ML's raw predictions.
 
-    `has_numeric_target` marks a single sigmoid output that was trained on numbers. Its prediction is always a double.
+    Args:
+        shape: Shape of one row's prediction.
+        classes: The labels in the order of the probabilities.
+        has_numeric_target: Whether a single sigmoid output was trained on numbers. The prediction is then a double.
     """
 
     predicts_probabilities = True

@@ -36,9 +36,6 @@ class MultiLabel(Task):
             return ClassDecoder(shape, classes=(0, 1), has_numeric_target=True)
         return _SigmoidDecoder(shape, targets=targets, lists_tags=bool(data.spec.tags))
 
-    def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
-        return np.asarray(np.average(y.reshape(len(y), -1), axis=0, weights=w))
-
     def _collects_tags(self, loss: Loss | None) -> bool:
         return True
 

@@ -7,7 +7,6 @@ from typing import TypeVar
 
 from sparkdl._text import format_suggestion
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.spec import TARGETS
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import Loss
 from sparkdl.tasks._base import Task
@@ -15,6 +14,7 @@ from sparkdl.tasks._classification import Classification
 from sparkdl.tasks._multilabel import MultiLabel
 from sparkdl.tasks._quantile import QuantileRegression
 from sparkdl.tasks._regression import Regression
+from sparkdl.train import Metric
 
 CLASSIFICATION = Classification()
 MULTILABEL = MultiLabel()
@@ -44,8 +44,16 @@ def register_task(cls: _TaskType) -> _TaskType:
     """
     if not (isinstance(cls, type) and issubclass(cls, Task)):
         raise InvalidTypeError(f"register_task takes a subclass of Task; got {cls!r}. Pass the class itself.")
-    if missing := [name for name in ("name", "default_loss", "primary_metric") if not hasattr(cls, name)]:
-        raise InvalidTypeError(f"{cls.__name__} is not a complete task. Set its class attributes {', '.join(missing)}.")
+    for name, kind in (("name", str), ("default_loss", Loss), ("primary_metric", Metric)):
+        if not isinstance(value := getattr(cls, name, None), kind):
+            raise InvalidTypeError(
+                f"{cls.__name__}.{name} must be an instance of {kind.__name__}; got {value!r}. Set it on the class."
+            )
+    if (cls.default_loss.target == "classes") != issubclass(cls, Classification):
+        raise InvalidTypeError(
+            f"A task must subclass Classification if and only if its loss takes class labels; {cls.__name__} has "
+            f"{type(cls.default_loss).__name__}. Change its base class or its default_loss."
+        )
     if TASKS.get(cls.name) in IMPLIED_BY_LOSS:
         raise ConfigError(f"{cls.name!r} is the name of a built-in task. Give {cls.__name__} another name.")
     TASKS[cls.name] = cls()
@@ -56,15 +64,15 @@ def find_named_task(spec: DataSpec) -> Task | None:
     """Return the task that `spec` names. Return None for "classification" and "regression", which a loss overrules."""
     if isinstance(spec.task, Task):
         return spec.task
-    if spec.task in TARGETS:
+    if (name := spec._task_name) is None:
         return None
-    if spec.task not in TASKS:
-        hint = format_suggestion(str(spec.task), TASKS, noun="tasks")
+    if name not in TASKS:
+        hint = format_suggestion(name, TASKS, noun="tasks")
         raise ConfigError(
-            f"data.task must name a registered task; got {spec.task!r}. {hint} For a custom task, first import the "
+            f"data.task must name a registered task; got {name!r}. {hint} For a custom task, first import the "
             "module that registers it."
         )
-    return TASKS[spec.task]
+    return TASKS[name]
 
 
 def find_implied_task(loss: Loss) -> Task:
@@ -102,7 +110,7 @@ def check_loss_suits_labels(spec: DataSpec, loss: Loss | None) -> None:
     """Raise ConfigError if `spec` has tags or several label columns, and the loss predicts only one class or value."""
     task = choose_task(spec, loss)
     has_unsuitable_tags = bool(spec.tags) and not task._collects_tags(loss)
-    if has_unsuitable_tags or (len(spec.label_columns) > 1 and task.default_loss.target == "classes"):
+    if has_unsuitable_tags or (len(spec.label_columns) > 1 and isinstance(task, Classification)):
         raise ConfigError(
             f'{type(loss).__name__} cannot predict several labels per row. Use the loss "binary_cross_entropy" for '
             'tags and 0/1 columns, or "mse" for several numeric columns.'

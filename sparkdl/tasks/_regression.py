@@ -24,7 +24,6 @@ class Regression(Task):
         return ValueDecoder(shape, targets=name_targets(data.spec, shape))
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
-        y = y.reshape(len(y), -1)
-        if isinstance(unwrap_loss(loss), MAE):
-            return np.concatenate([compute_weighted_quantiles(column, w, (0.5,)) for column in y.T])
-        return np.asarray(np.average(y, axis=0, weights=w))
+        if not isinstance(unwrap_loss(loss), MAE):
+            return super().predict_baseline(loss, data, y, w)
+        return np.concatenate([compute_weighted_quantiles(column, w, (0.5,)) for column in y.reshape(len(y), -1).T])

@@ -27,7 +27,7 @@ from sparkdl.tasks._registry import TASKS, choose_task, get_task
 from sparkdl.tracking.mlflow_model import _list_custom_modules
 from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.tuning import search
-from tests.support import rating_task
+from tests.support import alerting_task, rating_task
 from tests.support.commands import require_success
 from tests.support.lakes import TABLES, Tables, run_night
 
@@ -46,6 +46,8 @@ COLUMNS = {
     "regression": lambda y: y[:, 0].tolist(),
     "rating": lambda y: [min(max(round(float(v)), 1), 5) for v in y[:, 0]],
 }
+LABELS["alerting"] = LABELS["classification"]
+COLUMNS["alerting"] = lambda y: ["high" if p[0] > 0.1 else ("high", "low", "mid")[p.argmax()] for p in y]
 OPTIONS = {"optimizer": {"name": "adam", "lr": 0.03}, "workers": 1}
 
 
@@ -217,6 +219,10 @@ def test_a_custom_task_on_spark_in_an_estimator_and_in_retraining(spark, tmp_pat
     assert dict(fitted.transform(df).dtypes)["prediction"] == "bigint"
     with pytest.raises(ConfigError, match="NeuralNetworkRegressor"):
         NeuralNetworkClassifier(**params).fit(df)
+    with pytest.raises(ConfigError, match="NeuralNetworkRegressor"):
+        NeuralNetworkClassifier(**params | {"data": {"task": "regression"}}).fit(df)
+    with pytest.raises(ConfigError, match="NeuralNetworkClassifier"):
+        NeuralNetworkRegressor(**params | {"data": {"task": "classification"}}).fit(df)
     pq.write_to_dataset(rows.append_column("day", pa.array([1, 2, 3] * 100)), tmp_path / "lake", partition_cols=["day"])
     assert retrain(make_retraining_config("rating", tmp_path), "3", spark=spark).record["evaluation"]["metric"] == "mae"
 
@@ -247,7 +253,9 @@ def test_a_named_task_replaces_the_one_that_the_command_line_infers(tmp_path):
 
 
 def test_an_mlflow_model_ships_the_module_of_a_custom_task(name, model):
-    assert _list_custom_modules(model) == [rating_task.__name__] * (name == "rating")
+    assert _list_custom_modules(model) == {"rating": [rating_task.__name__], "alerting": [alerting_task.__name__]}.get(
+        name, []
+    )
 
 
 def test_the_custom_task_is_short_and_uses_only_public_names():
@@ -318,12 +326,22 @@ def test_a_checkpoint_of_another_custom_task_is_rejected(tmp_path, monkeypatch):
 
 
 def test_registration_rejects_incomplete_tasks_and_built_in_names():
-    with pytest.raises(TypeError, match="default_loss, primary_metric"):
+    with pytest.raises(TypeError, match=r"Bare\.default_loss"):
         register_task(type("Bare", (Task,), {"name": "bare"}))
+    with pytest.raises(TypeError, match=r"primary_metric.*'mae'"):
+        register_task(type("Named", (rating_task.Rating,), {"primary_metric": "mae"}))
+    with pytest.raises(TypeError, match="subclass Classification"):
+        register_task(type("Classes", (rating_task.Rating,), {"default_loss": nn.SoftmaxCrossEntropy()}))
     with pytest.raises(TypeError, match="subclass"):
         register_task(rating_task.Rating())
     with pytest.raises(ConfigError, match="built-in"):
         register_task(type("Taken", (rating_task.Rating,), {"name": "regression"}))
+
+
+def test_an_unknown_decoder_column_is_named(monkeypatch):
+    monkeypatch.setattr(rating_task.StarDecoder, "get_column_types", lambda *_: {"lower": pa.float64()})
+    with pytest.raises(ConfigError, match="got lower"):
+        train("rating", epochs=1)._scorer.score(make_rows("rating").to_batches()[0])
 
 
 def test_quantiles_are_calibrated_with_virtual_workers():

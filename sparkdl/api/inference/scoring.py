@@ -38,6 +38,7 @@ log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 64 << 20  # network inputs and outputs that are processed at once
 BYTES_PER_OUTPUT = 32  # logit, probability and raw prediction, including their float64 copies
+DECODED_COLUMNS = ("prediction", "probability", "raw", "label")
 FEATURE_MAP = pa.map_(pa.string(), pa.float64())
 UNSEEN_WARNING_SHARE = 0.01
 
@@ -120,6 +121,11 @@ class Scorer:
     def arrow_schema(self) -> pa.Schema:
         """Arrow schema of the output columns, with fields named after the attributes of `OutputColumns`."""
         types = dict(self._decoder.get_column_types(self.outputs))
+        if not types.keys() <= {*DECODED_COLUMNS}:
+            raise ConfigError(
+                f"A decoder's columns must be among {', '.join(DECODED_COLUMNS)}; got {', '.join(types)}. Put several "
+                "values into one list column."
+            )
         if self.outputs.top_k:
             self._check_top_k(self.outputs.top_k)
             types["top_labels"] = pa.list_(LABEL_TYPES[type(self.output_labels[0])])

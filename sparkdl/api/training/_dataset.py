@@ -23,7 +23,6 @@ from sparkdl.fields import OverridableDefaultFloat
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
 from sparkdl.strategies._traits import get_traits
-from sparkdl.tasks._registry import find_named_task
 from sparkdl.train import FitSpec
 
 
@@ -122,7 +121,7 @@ def _flatten_request(request: FitRequest, spec: DataSpec, settings: FitSettings)
     return {
         **flatten_settings(data=spec, strategy=request.strategy, **settings.components_by_config_section),
         "data.classes": request.classes,
-        **({"data.task": task.name} if (task := find_named_task(spec)) else {}),
+        **({"data.task": spec._task_name} if spec._task_name else {}),
         "model.freeze": request.freeze or None,
         "training.scale_lr": settings.scale_lr,
     }

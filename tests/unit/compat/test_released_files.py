@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import pickle
 import shutil
+from datetime import datetime
 
 import numpy as np
 import pytest
@@ -35,6 +37,12 @@ def test_saved_model_predicts_the_same_before_and_after_resaving(release, case, 
 def test_saved_model_of_each_task_predicts_the_same(path):
     predictions = sparkdl.load(str(path)).predict(releases.make_mixed_rows(100).slice(0, 6))
     np.testing.assert_allclose(predictions, read_expected(path.parts[-3], f"tasks/{path.name}"), rtol=1e-4)
+
+
+def test_pickled_model_that_had_predicted_one_row_predicts_the_same():
+    # Version 0.2.0 pickled the model together with its prediction for this row.
+    model, expected = pickle.loads((GOLDEN / "aff6cf51/used_model.pickle").read_bytes())
+    np.testing.assert_allclose(model.predict({"x": 3.0, "c": "a", "t": datetime(2020, 1, 5)}), expected, rtol=1e-5)
 
 
 def test_load_accepts_custom_classes_by_kind():
