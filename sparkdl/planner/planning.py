@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from sparkdl._text import format_table
 from sparkdl.api.sources import create_backend
-from sparkdl.api.training._plan import FitPlan
+from sparkdl.api.training._plan import FitPlan, _drop_conflicting_defaults
 from sparkdl.api.training._workload import estimate_start_s
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config, load
@@ -36,7 +36,7 @@ from sparkdl.planner.task import _ConfiguredFit, _describe_fit
 from sparkdl.resources import BASE_BYTES, available_cpus
 from sparkdl.strategies import STRATEGIES, ModelParallel, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
-from sparkdl.train import FitSpec
+from sparkdl.train import FitSpec, Training
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -261,7 +261,7 @@ def plan(
         sizes = sorted({*sizes, planned.workers})
     memory_bytes = _get_worker_memory_limit(conditions, config.strategy)
     rows = dict[str, list[ScalingEstimate]]()
-    strategies = _supported_strategies(config.strategy, task)
+    strategies = _supported_strategies(config.strategy, task, config.training.settings)
     if estimate_worker_bytes(task, task.model.layout.size) <= memory_bytes:
         for name, mode in strategies.items():
             rows[name] = list(simulate_worker_counts(conditions, name, replace(config, strategy=mode), task, sizes))
@@ -337,7 +337,7 @@ def _explain_memory_shortage(
     )
 
 
-def _supported_strategies(configured: Strategy, task: FitSpec) -> dict[str, Strategy]:
+def _supported_strategies(configured: Strategy, task: FitSpec, given: Training) -> dict[str, Strategy]:
     """Return the data-parallel strategies that are compatible with the training options, by name.
 
     The strategy that the user configured keeps its settings. The others use their defaults.
@@ -346,7 +346,8 @@ def _supported_strategies(configured: Strategy, task: FitSpec) -> dict[str, Stra
     for name in MODES:
         strategy = configured if type(configured) is STRATEGIES[name] else STRATEGIES[name]()
         with suppress(ConfigError):
-            check_compatibility(strategy, task.training, optimizer=task.optimizer, net=task.model.net)
+            training = _drop_conflicting_defaults(task.training, given, strategy)
+            check_compatibility(strategy, training, optimizer=task.optimizer, net=task.model.net)
             strategies[name] = strategy
     return strategies
 

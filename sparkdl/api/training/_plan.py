@@ -92,8 +92,7 @@ def plan_for_data(
         is_warm_start=start.weights is not None,
     )
     task, callbacks = build(1)
-    if settings.training.microbatch_size is None and _rejects_microbatches(cluster.strategy):
-        task = replace(task, training=replace(task.training, microbatch_size=None))  # a default must not conflict
+    task = replace(task, training=_drop_conflicting_defaults(task.training, settings.training, cluster.strategy))
     workload = measure_workload(replace(task, teacher=teacher), freeze, shard_bytes)
     strategy, workers, reason = choose_workers(cluster, task, workload)
     placement = cluster.place(workers)
@@ -105,8 +104,13 @@ def plan_for_data(
     return FitPlan(replace(task, teacher=teacher), callbacks, strategy, placement, reason)
 
 
-def _rejects_microbatches(strategy: Strategy) -> bool:
-    return any(find_conflicts(TrainingSetup(strategy, Training(microbatch_size=1))))
+def _drop_conflicting_defaults(planned: Training, given: Training, strategy: Strategy) -> Training:
+    """Unset the training options that the user did not give and that the strategy rejects."""
+    for name in ("microbatch_size", "ema_decay"):
+        alone = TrainingSetup(strategy, Training(**{name: getattr(planned, name)}))
+        if getattr(given, name) is None and any(option.label == name for _, option in find_conflicts(alone) if option):
+            planned = replace(planned, **{name: None})  # type: ignore[arg-type]
+    return planned
 
 
 def _name_batch_size_constraint(settings: FitSettings, info: DataInfo) -> str | None:

@@ -32,6 +32,7 @@ BETA2 = 0.95
 TABLE_BATCH = 4096
 TABLE_LR = 0.04
 TABLE_DECAY = 0.3
+TABLE_EMA_DECAY = 0.98
 NETWORK_LR = 0.01
 EMBEDDINGS = "*/E"
 MAX_BAG_GROWTH = 8.0
@@ -93,6 +94,9 @@ def scale_to_large_batches(
         steps_per_epoch=full_steps if full_steps and 0 < rest < MIN_LAST_BATCH * batch_size else None,
         microbatch_size=given.training.microbatch_size or _choose_microbatch_size(model),
     )
+    if recipe is TABLES and batch_size <= TABLE_BATCH and not is_warm_start and training.ema_decay is None:
+        # Early stopping may keep an epoch whose weights are still noisy from the high rate.
+        training = replace(training, ema_decay=TABLE_EMA_DECAY)
     assert isinstance(chosen.optimizer, Rule)
     scale = recipe.scale_warm_start if is_warm_start else recipe.scale_optimizer
     optimizer = scale(chosen.optimizer, batch_size, model)

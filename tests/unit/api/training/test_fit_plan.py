@@ -99,6 +99,15 @@ def test_table_batch_size_grows_with_the_rows(rows, batch_size):
     task = plan("table", rows, 2).task
     assert task.training.batch_size == batch_size
     assert isinstance(task.optimizer, optim.Muon) == (rows > 100_000)
+    assert task.training.ema_decay == (0.98 if batch_size in (1024, 4096) else None)
+
+
+@pytest.mark.parametrize(
+    ("setting", "decay"),
+    [({"training": {"ema_decay": 0.0}}, 0.0), ({"strategy": "gossip", "spec": {"defaults_version": 3}}, None)],
+)
+def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, decay):
+    assert plan("table", 130_000, 2, **setting).task.training.ema_decay == decay
 
 
 @pytest.mark.parametrize(
@@ -268,7 +277,9 @@ def test_plan_command_agrees_with_fit(stored_version, few_rows_are_many, tmp_pat
     config = from_dict({"data": data, "model": model, "training": {"backend": "threads", "epochs": 1}})
     with caplog.at_level(logging.INFO):
         fit_from_config(config, data["train"], weights=model.get("weights"))
-    summary = sparkdl.plan(config, workers=[1]).fit_summary
+    result = sparkdl.plan(config, workers=[1])
+    assert "gossip" in str(result)  # although it rejects the default weight averaging
+    summary = result.fit_summary
     assert ("AdamW" if stored_version else "Muon") in summary
     assert summary in caplog.messages
 
