@@ -723,6 +723,12 @@ LOSSES = [
     ),
     LossCase("standardized", nn.Standardized(nn.MSE(), (1000.0,), (50.0,)), (1,), _values()),
     LossCase("standardized-huber", nn.Standardized(nn.Huber(0.5), (1.0, -2.0, 0.0), (3.0, 0.1, 1.0)), (3,), _values(3)),
+    LossCase(
+        "asinh",
+        nn.AsinhScaled(nn.Standardized(nn.MAE(), (0.5, 0.0), (2.0, 1.0)), (1.0, -2.0), (3.0, 0.1)),
+        (2,),
+        _values(2),
+    ),
     LossCase("standardized-members", nn.MemberMean(nn.Standardized(nn.MAE(), (5.0,), (2.0,))), (4, 1), _values()),
     LossCase("joint-weights", nn.Joint((nn.Hinge(), nn.MAE()), ((4,), (2,)), (0.5, 2.0)), (6,), _label_and_values),
 ]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._typing import Label, Shape
+from sparkdl._typing import Array, Label, Shape
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
@@ -59,6 +59,8 @@ class DataInfo:
     csv: Mapping[str, Any] = field(default_factory=dict)
     detected: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     vectors: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    # Targets (N, K) of some training rows, from which a task chooses their encoding. They are not saved.
+    _target_sample: Array | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     @property
     def classes(self) -> tuple[Label, ...]:
@@ -204,6 +206,7 @@ def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     numbers = None if spec.numbers is None else kind_to_json(spec.numbers)
     fields = asdict(replace(spec, columns={}, numbers=None))
     fields["task"] = spec._task_name
-    if fields["task"] is None:
-        del fields["task"]  # stored as "target"
+    for name in ("task", "target_center", "target_width"):
+        if fields[name] is None:
+            del fields[name]  # which keeps the model readable by releases without these keys
     return fields | {"columns": columns, "numbers": numbers}

@@ -88,6 +88,9 @@ class DataSpec:
             Applies to losses such as MSE, with an unbounded output layer and at most 100 targets.
         target_mean: Known mean of each target, instead of the training mean.
         target_std: Known standard deviation of each target. Required with `target_mean`.
+        target_center: Center of each target for `nn.AsinhScaled`. By default `fit` decides whether to use that
+            transform. With it, `target_mean` and `target_std` describe the transformed targets.
+        target_width: Width of the transform's linear range for each target. Required with `target_center`.
         unlabelled: Label value that marks rows to ignore.
         min_category_count: In categorical columns with over 100 distinct values, values with fewer training rows are
             treated as unseen. A column's own `min_count` or `size` takes precedence. The "tabular" model uses 10.
@@ -133,6 +136,8 @@ class DataSpec:
     standardize_target: bool = field(default=True, kw_only=True)
     target_mean: tuple[float, ...] | None = field(default=None, kw_only=True)
     target_std: tuple[float, ...] | None = field(default=None, kw_only=True)
+    target_center: tuple[float, ...] | None = field(default=None, kw_only=True)
+    target_width: tuple[float, ...] | None = field(default=None, kw_only=True)
     unlabelled: int | None = field(default=None, kw_only=True)
     min_category_count: int = field(default=OverridableDefaultInt(1), kw_only=True)
     category_dropout: float = field(default=OverridableDefaultFloat(0.0), kw_only=True)
@@ -180,7 +185,8 @@ class DataSpec:
 
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""
-        for name in ("features", "key", "text", "missing", "shape", "mean", "std", "target_mean", "target_std"):
+        scaling = ("mean", "std", "target_mean", "target_std", "target_center", "target_width")
+        for name in ("features", "key", "text", "missing", "shape", *scaling):
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, _to_tuple(value))
         columns: object = self.columns or {}
@@ -228,8 +234,20 @@ class DataSpec:
         if not math.isfinite(self.scale) or self.scale == 0.0:
             raise ConfigError(f"data.scale must be finite and nonzero; got {self.scale}. Use 1.0 for no scaling.")
 
-        _check_mean_and_std("", "channel", self.mean, self.std)
-        _check_mean_and_std("target_", "target", self.target_mean, self.target_std)
+        self._check_scaling("mean", "std", "channel")
+        self._check_scaling("target_mean", "target_std", "target")
+        self._check_scaling("target_center", "target_width", "target")
+
+    def _check_scaling(self, shift: str, scale: str, axis_name: str) -> None:
+        """Raise ConfigError unless the fields `shift` and `scale` are finite, equally long and valid."""
+        shifts = getattr(self, shift) or ()
+        scales = getattr(self, scale) or ()
+        if (getattr(self, shift) is None) != (getattr(self, scale) is None) or len(shifts) != len(scales):
+            raise ConfigError(
+                f"data.{shift} and data.{scale} need one value per {axis_name}; got {shifts} and {scales}."
+            )
+        if not all(map(math.isfinite, shifts + scales)) or min(scales, default=1.0) <= 0:
+            raise ConfigError(f"data.{shift} must be finite and data.{scale} positive; got {shifts}, {scales}.")
 
     def _check_option_conflicts(self) -> None:
         if self.standardize and self.mean is not None:
@@ -318,21 +336,6 @@ def _parse_numeric_column_encoding(value: object) -> Number | None:
         return value
     number: Number = Schema().convert_argument(Number, {"scale": value} if isinstance(value, str) else value, "numbers")
     return number
-
-
-def _check_mean_and_std(
-    key_prefix: str, axis_name: str, mean: tuple[float, ...] | None, std: tuple[float, ...] | None
-) -> None:
-    """Raise ConfigError unless `mean` and `std` are finite and of equal length, and `std` is positive."""
-    means, stds = mean or (), std or ()
-    if (mean is None) != (std is None) or len(means) != len(stds):
-        raise ConfigError(
-            f"data.{key_prefix}mean and data.{key_prefix}std need one value per {axis_name}; got {means} and {stds}."
-        )
-    if not all(map(math.isfinite, means + stds)) or min(stds, default=1.0) <= 0:
-        raise ConfigError(
-            f"data.{key_prefix}mean must be finite and data.{key_prefix}std positive; got {means}, {stds}."
-        )
 
 
 def _is_string_tuple(values: object) -> bool:

@@ -89,7 +89,13 @@ from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, S
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
 from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
-from sparkdl.nn.losses.standardized import Standardized, adapt_to_target_scale, has_affine_output, unwrap_loss
+from sparkdl.nn.losses.standardized import (
+    AsinhScaled,
+    Standardized,
+    adapt_to_target_scale,
+    has_affine_output,
+    unwrap_loss,
+)
 from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
 from sparkdl.nn.model import BatchLossTotals, Model
 from sparkdl.nn.summary import format_parameter_table, summary
@@ -113,6 +119,7 @@ __all__ = [
     "Arctan",
     "Arctanh",
     "Array",
+    "AsinhScaled",
     "AvgPool1D",
     "AvgPool2D",
     "AvgPool3D",

@@ -153,6 +153,7 @@ LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     regression.Quantile,
     regression.Tweedie,
     standardized.Standardized,
+    standardized.AsinhScaled,
     vector.CosineDistance,
     vector.KLDivergence,
 )

@@ -13,10 +13,11 @@ import numpy as np
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Loss, Reduce, adapt_to_target_scale, has_affine_output
+from sparkdl.nn import Layer, Loss, Reduce, has_affine_output
 from sparkdl.nn.losses.standardized import count_required_outputs, supports_standardized_targets
 from sparkdl.tasks._analysis import ErrorAnalysis, analyze_residuals
 from sparkdl.tasks._decoders import Decoder
+from sparkdl.tasks._scaling import scale_targets
 from sparkdl.train import Metric, default_metrics
 
 
@@ -110,7 +111,7 @@ class Task(ABC):
             ValueError: If an option of the loss does not suit the data.
         """
         if data.target_scale is not None and supports_standardized_targets(loss) and has_affine_output(net):
-            return adapt_to_target_scale(loss, *data.target_scale), data
+            return scale_targets(loss, data)
         return loss, replace(data, target_scale=None)
 
     def choose_metrics(self, loss: Loss) -> tuple[Metric, ...]:

@@ -10,8 +10,9 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo
-from sparkdl.nn import Loss, MemberMean, unwrap_loss
+from sparkdl.nn import AsinhScaled, Loss, MemberMean, unwrap_loss
 from sparkdl.nn.losses.regression import Quantile
+from sparkdl.nn.losses.standardized import _replace_innermost_loss
 from sparkdl.tasks._base import Task
 from sparkdl.tasks._decoders import Decoder, ValueDecoder
 from sparkdl.train import Metric
@@ -39,9 +40,9 @@ class QuantileRegression(Task):
         if not inner.calibrate:
             return loss
         is_reliable = [valid_rows * min(q, 1 - q) >= MIN_TAIL_ROWS for q in inner.levels]
-        shifts = np.where(is_reliable, measure(_ResidualQuantiles(inner)) or 0.0, 0.0)
+        shifts = np.where(is_reliable, measure(_ResidualQuantiles(inner, _find_transform(loss))) or 0.0, 0.0)
         shifted = replace(inner, offsets=(shifts + (inner.offsets or 0.0)).tolist())
-        return MemberMean(shifted) if isinstance(loss, MemberMean) else shifted
+        return _replace_innermost_loss(loss, shifted)
 
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         return ValueDecoder(shape, targets=_unwrap_quantile_loss(loss).levels)
@@ -57,6 +58,11 @@ def compute_weighted_quantiles(values: Array, w: Array, levels: Sequence[float])
     return np.asarray(values[order][np.searchsorted(cumulative, np.multiply(levels, cumulative[-1]))])
 
 
+def _find_transform(loss: Loss) -> AsinhScaled | None:
+    loss = loss.loss if isinstance(loss, MemberMean) else loss
+    return loss if isinstance(loss, AsinhScaled) else None
+
+
 def _unwrap_quantile_loss(loss: Loss) -> Quantile:
     inner = unwrap_loss(loss)
     assert isinstance(inner, Quantile)
@@ -70,6 +76,7 @@ class _ResidualQuantiles(Metric):
     target = "values"
 
     loss: Quantile
+    transform: AsinhScaled | None  # in whose units the shifts apply
 
     @property
     def name(self) -> str:
@@ -79,6 +86,9 @@ class _ResidualQuantiles(Metric):
         return len(self.loss.levels) * len(EDGES)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        if self.transform is not None:
+            y = self.transform._transform(y)
+            pred = self.transform._transform(pred)
         bins = np.searchsorted(EDGES[:-1], (y.reshape(-1, 1) - pred) / self.loss.std)
         np.add.at(acc, (bins + len(EDGES) * np.arange(pred.shape[1])).ravel(), np.repeat(w, pred.shape[1]))
 

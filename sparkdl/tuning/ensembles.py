@@ -13,6 +13,7 @@ from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
 from sparkdl.nn import (
     Affine,
+    AsinhScaled,
     Concat,
     Layer,
     Loss,
@@ -91,7 +92,9 @@ def _unwrap_ensemble_loss(loss: Loss) -> Loss:
 
 def _build_target_rescaling_layers(first_loss: Loss, member_loss: Loss) -> tuple[Layer, ...]:
     """Build layers that convert an ensemble member's standardized outputs to the first member's target scale."""
-    if isinstance(first_loss, TargetScalingLoss) and first_loss != member_loss:
+    if first_loss != member_loss and any(
+        isinstance(loss, TargetScalingLoss | AsinhScaled) for loss in (first_loss, member_loss)
+    ):
         raise ConfigError(
             f"Ensemble members must have equal loss settings; got {first_loss} and {member_loss}. Train them "
             "together, by fit_ensemble or in one search."

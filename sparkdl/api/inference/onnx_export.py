@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,7 @@ from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular._kinds.base import Feature
 from sparkdl.data.tabular._kinds.numeric import choose_float_dtype, is_lossy_in_float32
 from sparkdl.nn import (
+    AsinhScaled,
     BinaryCrossEntropy,
     Loss,
     MemberMean,
@@ -23,6 +25,7 @@ from sparkdl.nn import (
     unfreeze,
 )
 from sparkdl.nn.losses.regression import MAX_LOG_MEAN, LogLinkLoss, Quantile
+from sparkdl.nn.losses.standardized import MAX_ASINH
 from sparkdl.nn.onnx.common import ExportedTensor
 from sparkdl.nn.onnx.emit_tabular import emit_tabular_input
 from sparkdl.nn.onnx.write import emit_network
@@ -50,7 +53,8 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
     loss = model.loss.loss if isinstance(model.loss, MemberMean) else model.loss
     z = emit_network(writer, *fuse_for_inference(*unfreeze(model, params)), x)
     return writer.build_model_proto(
-        _emit_output_activation(writer, model.loss, z), DOUBLE if isinstance(loss, Standardized | Quantile) else FLOAT
+        _emit_output_activation(writer, model.loss, z),
+        DOUBLE if isinstance(loss, Standardized | Quantile | AsinhScaled) else FLOAT,
     )
 
 
@@ -164,6 +168,18 @@ def _emit_sort(writer: GraphWriter, x: ExportedTensor) -> ExportedTensor:
     )[0]
 
 
+def _emit_target_scaling(
+    writer: GraphWriter, y: ExportedTensor, scale: Sequence[float], shift: Sequence[float], name: str
+) -> ExportedTensor:
+    """Add the nodes of `y * scale + shift`, with one factor and one term per target."""
+    suffixes = (y.shape[at:] for at in range(len(y.shape), -1, -1))
+    target_shape = next(shape for shape in suffixes if math.prod(shape) == len(scale))  # skips the ensemble axis
+    for op, values in (("Mul", scale), ("Add", shift)):
+        constant = writer.add_weight(f"{name}/{op}", np.array(values).reshape(target_shape), keep_dtype=True)
+        y = writer.add_node(op, [y.name, constant], y.shape)
+    return y
+
+
 def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) -> ExportedTensor:
     """Add the ONNX nodes, such as softmax, that turn the network outputs `z` into predictions for this loss."""
     if isinstance(loss, MemberMean):
@@ -171,15 +187,18 @@ def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) 
         return writer.add_node("ReduceMean", [y.name, writer.add_int_constant(1)], y.shape[1:], keepdims=0)
     if isinstance(loss, Standardized):
         y = writer.add_node("Cast", [writer.restore_axis_order(z).name], z.shape, to=DOUBLE)
-        suffixes = (z.shape[at:] for at in range(len(z.shape), -1, -1))
-        target_shape = next(shape for shape in suffixes if math.prod(shape) == len(loss.std))  # skips the ensemble axis
-        for op, values in (("Mul", loss.std), ("Add", loss.mean)):
-            y = writer.add_node(
-                op,
-                [y.name, writer.add_weight(f"output/{op}", np.array(values).reshape(target_shape), keep_dtype=True)],
-                z.shape,
-            )
-        return y
+        return _emit_target_scaling(writer, y, loss.std, loss.mean, "output")
+    if isinstance(loss, AsinhScaled):
+        t = writer.restore_axis_order(_emit_output_activation(writer, loss.loss, z))
+        t = writer.add_node("Cast", [t.name], z.shape, to=DOUBLE)
+        bounds = [writer.add_weight(f"asinh/clip_{s}", np.array(s * MAX_ASINH), keep_dtype=True) for s in (-1, 1)]
+        t = writer.add_node("Clip", [t.name, *bounds], z.shape)
+        # onnxruntime has no Sinh for doubles.
+        powers = [
+            writer.add_node("Exp", [x.name], z.shape).name for x in (t, writer.add_node("Neg", [t.name], z.shape))
+        ]
+        doubled = writer.add_node("Sub", powers, z.shape)
+        return _emit_target_scaling(writer, doubled, [width / 2 for width in loss.width], loss.center, "asinh")
     if isinstance(loss, Quantile):
         y = _emit_sort(writer, writer.add_node("Cast", [writer.restore_axis_order(z).name], z.shape, to=DOUBLE))
         for op, constant in (("Mul", np.array(float(loss.std))), ("Add", np.add(loss.mean, loss.offsets or 0.0))):

@@ -168,7 +168,8 @@ class StartingPoint:
         scale = self.known.target_scale or find_legacy_target_scale(self.saved_network_config or {})
         if scale is None:
             return UNSCALED_TARGETS
-        return {"standardize_target": True, "target_mean": scale[0], "target_std": scale[1]}
+        transform = {name: getattr(self.known.spec, name) for name in ("target_center", "target_width")}
+        return {"standardize_target": True, "target_mean": scale[0], "target_std": scale[1], **transform}
 
     def merge_class_labels(self, classes: Sequence[Any] | None) -> LabelMap | None:
         """Return the saved model's class labels followed by new ones in `classes`, or None if both are empty."""

@@ -21,6 +21,7 @@ from sparkdl.data.stats.invalid_rows import (
     merge_invalid_row_counts,
 )
 from sparkdl.data.stats.moments import Moments
+from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.records import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
@@ -30,6 +31,8 @@ __all__ = ["MAX_LABELS", "DatasetStats", "StatisticsInputBatch", "describe_inval
 
 MAX_LABELS = MAX_CLASSES
 KEEPABLE = {"null", "null element", "NaN", "infinite"}
+MAX_SAMPLED_TARGETS = 16
+TARGET_SAMPLE_ROWS = 1024
 MAX_ENTRIES = 100  # wider targets are not standardized
 MAX_REASONS = 5  # problems shown in a message
 MAX_SIZES = 1000  # distinct sample shapes that are counted
@@ -63,6 +66,7 @@ class DatasetStats:
         moments: Moments of array features.
         table: Statistics of tabular features.
         target: Moments of regression targets.
+        target_sample: A sample of regression targets.
         split_extent: Lowest and highest hash of a group key, scaled to [0, 1]. These hashes decide the validation
             split.
     """
@@ -76,6 +80,7 @@ class DatasetStats:
         self.moments: Moments | None = None
         self.table: TableStats | None = None
         self.target: Moments | None = None
+        self.target_sample: RowSample | None = None
         self.split_extent = (1.0, 0.0)
 
     def add_invalid_rows(self, findings: InvalidRowCollector) -> None:
@@ -106,6 +111,8 @@ class DatasetStats:
             if values.shape[1] <= MAX_ENTRIES:
                 self.target = self.target or Moments(values.shape[1])
                 self.target.add(values[counted], sign=sign)
+            if values.shape[1] <= MAX_SAMPLED_TARGETS and sign > 0:
+                self._add_to_target_sample(h[counted], values[counted])
         if packing.features.kind == "table":
             self._add_tabular_stats(packing, StatisticsInputBatch(x[:, 0], y, w, h, categories), counted, sign)
         if spec.standardize:
@@ -113,6 +120,13 @@ class DatasetStats:
             train_features = to_numeric_array(packing.features, x[train_mask])
             self.moments = self.moments or Moments(train_features.shape[1])
             self.moments.add(train_features, weights, sign)
+
+    def _add_to_target_sample(self, h: Array, values: Array) -> None:
+        if self.target_sample is None:
+            self.target_sample = RowSample(values.shape[1])
+            self.target_sample.rows = TARGET_SAMPLE_ROWS
+        if values.shape[1] == self.target_sample.feature_matrix.shape[1]:  # differing shapes are reported later
+            self.target_sample.add(h, values)
 
     def _update_group_key_hash_range(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
@@ -152,6 +166,8 @@ class DatasetStats:
             self.target = other.target
         elif other.target is not None and other.target.columns == self.target.columns:
             self.target.merge(other.target)
+        if other.target_sample is not None:
+            self._add_to_target_sample(other.target_sample.row_hashes, other.target_sample.feature_matrix)
         if self.table is None:
             self.table = other.table
         elif other.table is not None:
@@ -170,6 +186,7 @@ class DatasetStats:
                 "labels": None if self.labels is None else sorted(self.labels.items()),
                 "moments": None if self.moments is None else self.moments.to_json(),
                 "target": None if self.target is None else self.target.to_json(),
+                "target_sample": None if self.target_sample is None else self.target_sample.to_json(),
                 "table": None if self.table is None else self.table.to_json(),
             }
         )
@@ -186,6 +203,7 @@ class DatasetStats:
         new.labels = None if data["labels"] is None else dict(data["labels"])
         new.moments = None if data["moments"] is None else Moments.from_json(data["moments"])
         new.target = None if data["target"] is None else Moments.from_json(data["target"])
+        new.target_sample = None if data["target_sample"] is None else RowSample.from_json(data["target_sample"])
         new.table = None if data["table"] is None else TableStats.from_json(data["table"])
         return new
 

@@ -90,6 +90,7 @@ def build_data_info(
         _compute_target_mean_and_std(spec, stats),
         None if labels is None else _count_rows_per_class(stats, labels),
         refused,
+        _target_sample=None if stats.target_sample is None else stats.target_sample.feature_matrix,
     )
 
 

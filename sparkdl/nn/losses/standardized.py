@@ -24,6 +24,7 @@ from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, apply_sample_weights
 from sparkdl.nn.losses.regression import Quantile, TargetScalingLoss
 
 __all__ = [
+    "AsinhScaled",
     "Standardized",
     "adapt_to_target_scale",
     "count_required_outputs",
@@ -31,6 +32,8 @@ __all__ = [
     "supports_standardized_targets",
     "unwrap_loss",
 ]
+
+MAX_ASINH = 80.0  # predictions are clipped to this magnitude before the transform is inverted
 
 
 @dataclass(frozen=True)
@@ -114,6 +117,73 @@ class Standardized(Loss):
         return np.array(self.mean).reshape(shape), np.array(self.std).reshape(shape)
 
 
+@dataclass(frozen=True)
+class AsinhScaled(Loss):
+    """Wraps a regression loss so that the network learns `asinh((y - center) / width)` instead of the target y.
+
+    The transform is linear near the center and logarithmic far from it, so one network resolves small and huge targets.
+    It is monotonic, so medians and quantiles are unchanged. Predictions are in the original units, and the loss is in
+    transformed units. `fit` adds this wrapper to `MAE` and `Quantile` if the targets span orders of magnitude.
+
+    Args:
+        loss: The loss of the transformed targets.
+        center: Center of each target.
+        width: Width of the linear range of each target.
+    """
+
+    target = "values"
+
+    loss: Loss
+    center: Sequence[float]
+    width: Sequence[float]
+
+    def __post_init__(self) -> None:
+        center = tuple(map(float, self.center))
+        width = tuple(map(float, self.width))
+        if len(center) != len(width) or not center or not all(map(math.isfinite, center + width)) or min(width) <= 0:
+            raise InvalidValueError(
+                f"AsinhScaled needs one finite center and one positive width per target; got {center} and {width}."
+            )
+        object.__setattr__(self, "center", center)
+        object.__setattr__(self, "width", width)
+        object.__setattr__(self, "unit", self.loss.unit)
+
+    def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
+        if len(y) != len(z):
+            raise InvalidValueError(f"AsinhScaled takes a target for each of the {len(z)} rows; got {len(y)}.")
+        return self.loss(z, self._transform(y), w)
+
+    def to_predictions(self, z: Array) -> Array:
+        t = self.loss.to_predictions(z).astype(np.float64).clip(-MAX_ASINH, MAX_ASINH)
+        return np.asarray(np.sinh(_flatten_rows(t)) * self.width + self.center).reshape(t.shape)
+
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+        try:
+            self.loss.check_shapes(out_shape, classes, target_shape)
+        except ValueError as e:
+            raise InvalidValueError(f"The network does not suit the loss inside AsinhScaled: {e}") from e
+        if len(self.width) not in (1, math.prod(out_shape)):
+            raise InvalidValueError(
+                f"AsinhScaled has {len(self.width)} targets, but the net gives {tuple(out_shape)} per row. "
+                "The network must have one output per target."
+            )
+
+    def _transform(self, y: Array) -> Array:
+        return np.asarray(np.arcsinh((_flatten_rows(y) - np.array(self.center)) / self.width)).reshape(y.shape)
+
+
+def _flatten_rows(x: Array) -> Array:
+    return x.reshape(len(x), math.prod(x.shape[1:]))
+
+
+def _replace_innermost_loss(loss: Loss, inner: Loss) -> Loss:
+    """Return `loss` with `inner` in place of what `unwrap_loss` returns."""
+    if isinstance(loss, MemberMean | Standardized | AsinhScaled):
+        return replace(loss, loss=_replace_innermost_loss(loss.loss, inner))
+    return inner
+
+
 def adapt_to_target_scale(loss: Loss, mean: Sequence[float], std: Sequence[float]) -> Loss:
     """Adapt a loss to the scale of its targets, usually by wrapping it in `Standardized`.
 
@@ -142,7 +212,7 @@ def count_required_outputs(loss: Loss, target_shape: Shape) -> int:
 
 
 def unwrap_loss(loss: Loss) -> Loss:
-    """Return a loss without its wrappers for ensembles (`MemberMean`) and target scaling (`Standardized`).
+    """Return a loss without its wrappers for ensembles (`MemberMean`) and target scaling.
 
     Args:
         loss: Any loss, with or without wrappers.
@@ -150,7 +220,7 @@ def unwrap_loss(loss: Loss) -> Loss:
     Returns:
         The innermost loss, such as `MSE`.
     """
-    while isinstance(loss, MemberMean | Standardized):
+    while isinstance(loss, MemberMean | Standardized | AsinhScaled):
         loss = loss.loss
     return loss
 

@@ -14,7 +14,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import BinaryCrossEntropy, Loss, Standardized, unwrap_loss
+from sparkdl.nn import AsinhScaled, BinaryCrossEntropy, Loss, Standardized, unwrap_loss
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
@@ -235,12 +235,12 @@ class MetricSet:
         R2 is shift-invariant, but its variance E[y^2] - E[y]^2 cancels for targets such as timestamps.
         """
         loss: object = self.loss
-        while loss is not None and not isinstance(loss, Standardized):
+        while loss is not None and not isinstance(loss, Standardized | AsinhScaled):
             loss = getattr(loss, "loss", None)
-        if not isinstance(loss, Standardized) or R2() not in self.metrics:
+        if not isinstance(loss, Standardized | AsinhScaled) or R2() not in self.metrics:
             return None
-        mean = np.array(loss.mean)
-        return mean if (np.abs(mean) > MAX_UNCENTERED_MEAN * np.array(loss.std)).any() else None
+        mean, std = np.array((loss.mean, loss.std) if isinstance(loss, Standardized) else (loss.center, loss.width))
+        return mean if (np.abs(mean) > MAX_UNCENTERED_MEAN * std).any() else None
 
     @cached_property
     def _needs_float64(self) -> bool:
