@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import posixpath
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from pyspark.ml.param import Params
@@ -21,6 +22,7 @@ from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
 from sparkdl.storage._location import Location
+from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import stringify_non_finite
 
@@ -49,7 +51,7 @@ class StageWriter(MLWriter):
         Raises:
             ConfigError: If the path exists and `overwrite()` was not called, or a param cannot be serialized.
         """
-        path = os.fspath(path)
+        path = _resolve_path(os.fspath(path), self.sparkSession)
         files = get_session_filesystem(path, self.sparkSession)
         contents = self.serialize_to_files()
         Location(files, path).require_replaceable()
@@ -119,7 +121,7 @@ class StageReader(MLReader[Any], Generic[S]):
         Raises:
             ModelFormatError: If the folder holds another class of stage, is corrupt or has a newer format.
         """
-        path = os.fspath(path)
+        path = _resolve_path(os.fspath(path), self.sparkSession)
         context = _get_session_or_context(self.sparkSession)
         metadata = DefaultParamsReader.loadMetadata(path, context)
         version = check_format_version(metadata, FORMAT_VERSION, path)
@@ -144,6 +146,20 @@ class StageReader(MLReader[Any], Generic[S]):
             if name in metadata:
                 setattr(stage, name, metadata[name])
         return stage  # type: ignore[no-any-return]
+
+
+def _resolve_path(path: str, spark: Any) -> str:
+    """Make a relative local path absolute, because the JVM keeps the working directory in which it was started.
+
+    The path is relative to Python's directory, unless it is inside a pipeline that Spark has written below the JVM's.
+    """
+    if os.path.isabs(path) or path.startswith("file:") or type(get_session_filesystem(path, spark)) is not LocalFiles:
+        return path
+    if not is_connect_session(spark):
+        jvm_folder = Path(spark._jvm.System.getProperty("user.dir"))
+        if any((jvm_folder / parent / "metadata" / "_SUCCESS").exists() for parent in Path(path).parents):
+            return str(jvm_folder / path)
+    return os.path.abspath(path)
 
 
 def _get_session_or_context(spark: Any) -> Any:

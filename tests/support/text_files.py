@@ -69,7 +69,7 @@ REJECTED = {
     "points.csv": (b"a;b\n1.234;1\n", "column 'a' is ambiguous: '1.234'.*option decimal"),
     "russian.csv": ("a,b\nМосква,1\n".encode("cp1251"), "line 2: the text is not valid UTF-8.*option encoding"),  # noqa: RUF001
     "mixed.csv": ("a,b\né,1\n".encode() + "é,2\n".encode("cp1252"), "line 3: the text is not valid UTF-8"),
-    "sheet.csv": (b"PK\x03\x04\x14\x00", "is a spreadsheet"),
+    "sheet.csv": (b"%PDF-1.7\n", "is a PDF document"),
     "empty.csv": (b"", "is empty"),
     "broken.jsonl": (b'{"a": 1}\n{"a": 2,}\n', r"broken\.jsonl, line 2: invalid JSON"),
     "columns.json": (FRAME.to_json().encode(), 'one per column.*orient="records"'),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -177,6 +178,21 @@ def test_a_search_is_a_stage_of_a_pipeline(income: DataFrame, tmp_path: Path) ->
         search.copy({search.space: {"optimizer.lrr": [1]}}).fit(income)
     with pytest.raises(ConfigError, match="requires both estimator and space"):
         NeuralNetworkSearch(estimator=estimator).fit(income)
+
+
+def test_relative_paths_survive_a_change_of_directory(
+    spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    jvm_folder = os.getcwd()
+    (tmp_path / "a" / "b").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "a" / "b")
+    estimator = NeuralNetworkClassifier(labelCol="y")
+    estimator.save("stage")
+    assert Path("stage/metadata").is_dir()
+    assert NeuralNetworkClassifier.load("stage").getLabelCol() == "y"
+    pipeline = os.path.relpath(tmp_path / "pipeline", jvm_folder)  # Spark resolves a pipeline's path in the JVM
+    Pipeline(stages=[estimator]).save(pipeline)
+    assert Pipeline.load(pipeline).getStages()[0].getLabelCol() == "y"
 
 
 def test_few_rows_on_several_workers(spark: SparkSession) -> None:

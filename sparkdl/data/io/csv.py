@@ -25,6 +25,7 @@ from sparkdl.errors import DataError
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_ROWS = 50  # examined to find the separator and the header
 MIN_ROWS_BELOW_UNITS = 5  # fewer do not show that a column is numeric
+MIN_COMPLETE_LINES = 0.8  # share of the lines in quoted fields above which they count as rows
 HEAD_FIELDS = 5000  # format detection reads fewer rows of wide files
 
 Row = tuple[list[str], int]  # the fields, and the byte offset of the row's end
@@ -32,6 +33,10 @@ Row = tuple[list[str], int]  # the fields, and the byte offset of the row's end
 
 class BackslashQuoteError(DataError):
     """CSV parsing failed, possibly because quotes are escaped with backslashes, as in files that Spark writes."""
+
+
+class _LiteralQuoteError(DataError):
+    """The lines of a tab-separated file are complete rows only if quotes are ordinary characters."""
 
 
 def detect_separator_and_header(
@@ -74,6 +79,8 @@ def detect_separator_and_header(
             "which is read as data. Remove that row."
         )
     names = _make_unique_column_names(fields if options.header else [""] * len(fields), expected_names, state.path)
+    has_quoted_header = options.header and options.quote.encode() in head[:end]
+    layout = replace(layout, may_be_unquoted=sep == "\t" and not has_quoted_header and not options.multiline)
     return replace(layout, sep=sep, names=names, skip_lines=count_lines(head[: end if options.header else start]))
 
 
@@ -160,6 +167,12 @@ class CsvParser:
     """Parses blocks of CSV lines into batches of string columns, with null for empty fields."""
 
     def __init__(self, layout: TextFileLayout, options: ReaderOptions, state: TextParserState) -> None:
+        if layout.is_unquoted:
+            options = replace(options, quote="")
+            state.warnings.add(
+                "has unpaired quotes, so all its quotes were read as ordinary characters. If they enclose fields, set "
+                "the option multiLine to true."
+            )
         self._layout, self._options, self._state = layout, options, state
         self._quote = options.quote.encode()
         s, q, e = (rf"\x{ord(char or chr(0)):02x}" for char in (layout.sep, options.quote, layout.escape))
@@ -210,14 +223,39 @@ class CsvParser:
         if pc.match_substring_regex(pa.array([block], pa.large_binary()), self._simple_block)[0].as_py():
             return self._quoted_field.sub(self._normalize_quoted_field, block) if self._layout.escape else block, b""
         end = records = 0
+        joined: list[re.Match[bytes]] = []  # the rows of several lines
         while match := self._record.match(block, end):
             if not records:  # the only row that can span several blocks
                 check_record_size(match.end(), self._state)
+            if count_lines(match[0]) > 1:
+                joined.append(match)
             end, records = match.end(), records + 1
         if end < len(block) and not self._open_record.match(block, end):
             raise self._build_quote_error(block, end, "a quoted field has text after its closing quote")
+        self._check_for_swallowed_rows(joined)
         self._state.multiline |= records != count_lines(block)
         return self._quoted_field.sub(self._normalize_quoted_field, block[:end]), block[end:]
+
+    def _check_for_swallowed_rows(self, records: Sequence[re.Match[bytes]]) -> None:
+        """Detect pairs of stray quotes, which are valid CSV but turn all rows between them into one field."""
+        text = b"".join(record[0] for record in records)
+        if self._options.multiline or not self._has_complete_lines(text):
+            return
+        if self._layout.may_be_unquoted:
+            raise _LiteralQuoteError(f"{self._state.path} has stray quotes.")
+        # Among two columns, two lines of ordinary text with a comma often look like rows.
+        if len(self._layout.names) > 2 or count_lines(text) > 2 * len(records):
+            line = self._state.line + count_lines(records[0].string[: records[0].start()])
+            self._state.warnings.add(
+                f"has a quoted field from line {line} on whose lines look like rows, but are read as one value. If the "
+                'quotes are ordinary characters, set the option quote to "". Otherwise set multiLine to true.'
+            )
+
+    def _has_complete_lines(self, text: bytes) -> bool:
+        """Return whether nearly every line has one field per column when quotes are ignored."""
+        separators = len(self._layout.names) - 1
+        complete = [line.count(self._layout.sep.encode()) == separators for line in text.splitlines() if line]
+        return separators > 0 and sum(complete) > MIN_COMPLETE_LINES * len(complete)
 
     def _normalize_quoted_field(self, field: re.Match[bytes]) -> bytes:
         """Rewrite a quoted field without padding and with doubled instead of escaped quotes."""
@@ -228,7 +266,11 @@ class CsvParser:
 
     def _build_quote_error(self, block: bytes, offset: int, problem: str) -> DataError:
         advice = 'Fix the line, or set the option quote to "" if quotes are ordinary characters in this file.'
-        return self._build_parse_error(block, offset, f"{problem}. {advice}")
+        error = self._build_parse_error(block, offset, f"{problem}. {advice}")
+        may_be_escaped = isinstance(error, BackslashQuoteError) and not self._layout.escape
+        if self._layout.may_be_unquoted and not may_be_escaped and self._has_complete_lines(block):
+            return _LiteralQuoteError(str(error))
+        return error
 
     def _build_parse_error(self, block: bytes, offset: int, message: str) -> DataError:
         error = BackslashQuoteError if self._quote and b"\\" + self._quote in block else DataError

@@ -36,6 +36,8 @@ class TextFileLayout:
         keep_empty_rows: Whether a row of bare separators is data.
         is_document: Whether the file is a single JSON value instead of JSON Lines.
         splittable: Whether a task may start reading at any line.
+        may_be_unquoted: Whether the file may be tab-separated text, in which quotes are ordinary characters.
+        is_unquoted: Whether its quotes have turned out to be ordinary characters.
     """
 
     encoding: str | None = None
@@ -47,6 +49,8 @@ class TextFileLayout:
     keep_empty_rows: bool = False
     is_document: bool = False
     splittable: bool = True
+    may_be_unquoted: bool = False
+    is_unquoted: bool = False
 
 
 @dataclass

@@ -1,15 +1,17 @@
-"""Streaming reader for Parquet, CSV and JSON Lines files and for Delta and Iceberg tables, without Spark."""
+"""Streaming reader for Parquet, Feather, CSV, JSON and Excel files and for Delta and Iceberg tables, without Spark."""
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -28,6 +30,9 @@ from sparkdl.data._tables.opening import (
 from sparkdl.data._tables.scans import TableSource, run_scan, sum_file_row_counts
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import decoding
+from sparkdl.data.io._excel import convert_workbook_to_csv
+from sparkdl.data.io._signatures import guess_text_format
+from sparkdl.data.io._unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
 from sparkdl.data.io.arrow import find_common_type, get_logical_type
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
@@ -41,6 +46,7 @@ from sparkdl.data.io.options import (
     detect_format,
     is_backup_file,
     report_skipped_backups,
+    split_sheet_option,
 )
 from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResult
 from sparkdl.data.schema import require_columns_exactly_once
@@ -75,19 +81,42 @@ class _DataFile:
     filesystem: fs.FileSystem
     path: str
     partitions: dict[str, str | None]
+    sheet: str | None = None
 
-    def read_chunks(self) -> Iterator[bytes]:
-        compression = COMPRESSIONS.get(self.path.lower().rpartition(".")[2])
+    @property
+    def extension(self) -> str:
+        return self.path.lower().rpartition(".")[2]
+
+    @contextmanager
+    def open(self) -> Iterator[Content]:
         with (
             _convert_io_errors_to_data_error(self.name),
-            self.filesystem.open_input_stream(self.path, compression) as stream,
+            self.filesystem.open_input_file(self.path) as file,
+            unpack(file, self.name) as content,
         ):
+            yield content
+
+    @contextmanager
+    def open_seekable(self) -> Iterator[Any]:
+        """Open the data for random access. Packed data is unpacked into memory."""
+        with self.open() as content:
+            yield content.stream if content.packing is None else pa.BufferReader(content.stream.read())
+
+    def read_chunks(self) -> Iterator[bytes]:
+        """Read the file as text. A workbook gives CSV."""
+        with self.open() as content:
+            stream = pa.BufferReader(self._sheet_as_csv) if content.format == "excel" else content.stream
             yield from iter(partial(stream.read, decoding.BLOCK_BYTES), b"")
+
+    @cached_property
+    def _sheet_as_csv(self) -> bytes:
+        with self.open() as content:
+            return convert_workbook_to_csv(content.stream.read(), self.name, self.sheet)
 
 
 @dataclass(frozen=True)
 class FileDataset:
-    """A set of Parquet, CSV or JSON files that can be streamed as Arrow batches with one common schema.
+    """A set of data files that can be streamed as Arrow batches with one common schema.
 
     Attributes:
         schema: The selected columns.
@@ -100,6 +129,8 @@ class FileDataset:
     choices: SavedReaderSettings
     _files: Sequence[_DataFile]
     _read: Callable[[_DataFile, Sequence[str]], Iterator[pa.RecordBatch]]
+    # The columns to which `read_files` gives another type on Spark.
+    _spark_types: Mapping[str, pa.DataType] = dataclasses.field(default_factory=dict)
 
     def require_columns(self, names: Collection[str], path: str | os.PathLike[str]) -> None:
         """Raise DataError, naming `path`, unless the files have all of the named columns."""
@@ -121,7 +152,7 @@ class FileDataset:
 def read_path(
     path: str | os.PathLike[str], columns: Sequence[str] | None = None, text: Sequence[str] = ()
 ) -> Iterator[pa.RecordBatch]:
-    """Read Parquet, CSV or JSON Lines files as a stream of Arrow batches.
+    """Read Parquet, Feather, CSV, JSON or Excel files as a stream of Arrow batches.
 
     Columns are matched by name and widened to a type that holds the values of all files. A column is null for the rows
     of a file that lacks it. Folders named `key=value` become columns, as in Spark.
@@ -148,7 +179,7 @@ def open_file_dataset(
     *,
     spec: DataSpec | None = None,
     info: DataInfo | None = None,
-    like: FileDataset | None = None,
+    like: FileDataset | SavedReaderSettings | None = None,
     columns: Collection[str] | None = None,
     expected_columns: Collection[str] = (),
     text_columns: Collection[str] = (),
@@ -174,12 +205,13 @@ def open_file_dataset(
     source = path if isinstance(path, DataFiles) else DataFiles(path)
     if table := _find_table(source):
         return _open_table_dataset(table, columns)
-    files = _list_files(os.fspath(source), source.format)
-    file_format = detect_format([file.path for file in files], source.format) or "parquet"
-    choices = None if like is None else like.choices
+    sheet, options = split_sheet_option(source.options)
+    files = [replace(file, sheet=sheet) for file in _list_files(os.fspath(source), source.format)]
+    file_format = _choose_format(files, source.format)
+    choices = like.choices if isinstance(like, FileDataset) else like
     reader = CsvJsonReader(
         file_format,
-        source.options,
+        options,
         spec=spec,
         info=info,
         like=choices,
@@ -187,24 +219,51 @@ def open_file_dataset(
         expected_columns=expected_columns,
         text_columns=text_columns,
     )
-    _check_readable_without_spark(reader, source.options)
+    _check_readable_without_spark(reader, options)
     name = redact(os.fspath(source))
     backups = {file.name for file in files if file.name != name and is_backup_file(file.path)}
     report_skipped_backups(name, backups, len(files))
     files = [file for file in files if file.name not in backups]
     partitions = infer_partition_types([file.partitions for file in files], reader.text_columns)
     if file_format == "parquet":
-        return _open_parquet(files, columns, partitions)
+        return _open_columnar_files(files, columns, partitions, _read_parquet_schema, _read_parquet_file)
+    if file_format == "feather":
+        return _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file)
     return _open_text_files(files, reader, partitions, name)
 
 
 def find_format(path: str | os.PathLike[str]) -> str:
-    """Detect the format of the data at a path, such as "csv", from its file extensions or declared format."""
+    """Detect the format of the data at a path, such as "csv", from its declared format, content or extensions."""
     source = path if isinstance(path, DataFiles) else DataFiles(path)
     if table := _find_table(source):
         return table.format
-    files = _list_files(os.fspath(source), source.format)
-    return detect_format([file.path for file in files], source.format) or "parquet"
+    return _choose_format(_list_files(os.fspath(source), source.format), source.format)
+
+
+def _choose_format(files: Sequence[_DataFile], declared: str | None) -> str:
+    """Return the declared format, or that of a folder's extensions, or that of the first file's content."""
+    named = detect_format([file.path for file in files], declared)
+    if declared is not None:
+        named = NOT_ON_SPARK.get(declared.lower(), named)
+    if named is None or (declared is None and len(files) == 1):
+        with next((file for file in files if not is_backup_file(file.path)), files[0]).open() as content:
+            named = content.format or named or detect_format([content.name]) or guess_text_format(content.head)
+    return "csv" if named == "excel" else named or "parquet"
+
+
+def _find_format_that_spark_lacks(files: Sequence[_DataFile]) -> str | None:
+    """Return the format or packing, such as "excel" or "zip", if Spark cannot read the files.
+
+    Of a folder, only the first file is opened.
+    """
+    files = [file for file in files if not is_backup_file(file.path)] or files
+    file = next((file for file in files if file.extension in NOT_ON_SPARK), files[0])
+    with file.open() as content:
+        if content.format in ("excel", "feather"):
+            return content.format
+        # Hadoop chooses the codec by the extension, and decompresses only text.
+        is_decompressed = content.packing == COMPRESSIONS.get(file.path.rpartition(".")[2])
+        return None if is_decompressed and content.format is None else content.packing
 
 
 def _find_table(source: DataFiles) -> TableSource | None:
@@ -231,10 +290,13 @@ def _open_table_dataset(source: TableSource, columns: Collection[str] | None) ->
 def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, object]) -> None:
     """Raise ConfigError for a format or option that only Spark implements."""
     advice = "Pass a Spark DataFrame, or remove training.backend from the configuration."
-    if reader.format not in ("parquet", *TEXT_FORMATS):
+    if reader.format not in ("parquet", "feather", *TEXT_FORMATS):
         raise ConfigError(
-            f"Without Spark, the format must be parquet, csv, json, delta or iceberg; got {reader.format!r}. {advice}"
+            "Without Spark, the format must be parquet, feather, csv, json, excel, delta or iceberg; got "
+            f"{reader.format!r}. {advice}"
         )
+    if reader.format == "feather" and options:
+        raise ConfigError(f"Feather files have no reader options; got {', '.join(options)}. Remove them.")
     if reader.format == "parquet" and options:
         raise ConfigError(f"Reader options for Parquet files require Spark; got {', '.join(options)}. {advice}")
     for name in reader.options.unsupported:
@@ -266,17 +328,23 @@ def _open_text_files(
     types = {field.name: pa.int64() if field.type == pa.int32() else field.type for field in table.schema}
     types |= partitions
     schema = pa.schema([(name, types[name]) for name in types if reader.columns is None or name in reader.columns])
-    return FileDataset(schema, list(types), table.choices, files, read_file_batches)
+    spark_types = {field.name: field.type for field in table.schema if field.type == pa.int32()}
+    spark_types |= dict.fromkeys(table.list_local_time_columns(), pa.timestamp("us", "UTC"))
+    return FileDataset(schema, list(types), table.choices, files, read_file_batches, spark_types)
 
 
-def _open_parquet(
-    files: list[_DataFile], columns: Collection[str] | None, partitions: Mapping[str, pa.DataType]
+def _open_columnar_files(
+    files: list[_DataFile],
+    columns: Collection[str] | None,
+    partitions: Mapping[str, pa.DataType],
+    read_schema: Callable[[_DataFile], pa.Schema],
+    read_batches: Callable[[_DataFile, Sequence[str]], Iterator[pa.RecordBatch]],
 ) -> FileDataset:
     def read_file_batches(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         present = set(schemas[file.name].names)
-        return read_parquet_batches(file.path, [name for name in names if name in present], filesystem=file.filesystem)
+        return read_batches(file, [name for name in names if name in present])
 
-    schemas = {file.name: _read_parquet_schema(file) for file in files}
+    schemas = {file.name: read_schema(file) for file in files}
     distinct: dict[pa.Schema, str] = {}  # thousands of files usually share a few schemas
     for path, schema in schemas.items():
         distinct.setdefault(schema, path)
@@ -287,9 +355,35 @@ def _open_parquet(
     return FileDataset(schema, names, SavedReaderSettings(), files, read_file_batches)
 
 
+def _open_arrow_reader(stream: Any) -> Any:
+    """Open Arrow's file format, which is Feather, or its stream format."""
+    is_file = stream.read(6) == b"ARROW1"
+    stream.seek(0)
+    return pa.ipc.open_file(stream) if is_file else pa.ipc.open_stream(stream)
+
+
+def _read_feather_schema(file: _DataFile) -> pa.Schema:
+    with file.open_seekable() as stream:
+        return pa.schema([(f.name, get_logical_type(f.type)) for f in _open_arrow_reader(stream).schema])
+
+
+def _read_feather_file(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    with file.open_seekable() as stream:
+        reader = _open_arrow_reader(stream)
+        is_file = isinstance(reader, pa.ipc.RecordBatchFileReader)
+        for batch in map(reader.get_batch, range(reader.num_record_batches)) if is_file else reader:
+            for start in range(0, batch.num_rows, BATCH_ROWS):
+                yield batch.select(names).slice(start, BATCH_ROWS)
+
+
+def _read_parquet_file(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    with file.open_seekable() as stream:
+        yield from _read_row_groups(stream, names, None, BATCH_ROWS, file.filesystem.type_name == "local")
+
+
 def _read_parquet_schema(file: _DataFile) -> pa.Schema:
     """Read a file's schema. Spark's INT96 timestamps are UTC instants, although PyArrow reports no zone for them."""
-    with _convert_io_errors_to_data_error(file.name), pq.ParquetFile(file.path, filesystem=file.filesystem) as parquet:
+    with file.open_seekable() as stream, pq.ParquetFile(stream) as parquet:
         instants = {column.path for column in parquet.schema if column.physical_type == "INT96"}
         utc = pa.timestamp("us", "UTC")
         return pa.schema(
@@ -298,7 +392,7 @@ def _read_parquet_schema(file: _DataFile) -> pa.Schema:
 
 
 def _find_common_column_types(schemas: Mapping[pa.Schema, str], column_names: set[str]) -> dict[str, pa.DataType]:
-    """Find, for each selected column, an Arrow type that holds its values in all Parquet files.
+    """Find, for each selected column, an Arrow type that holds its values in all files.
 
     `schemas` maps each distinct schema to the path of an example file, for error messages.
     """
@@ -360,7 +454,7 @@ def _is_hidden(name: str) -> bool:
 def _convert_io_errors_to_data_error(path: str) -> Iterator[None]:
     try:
         yield
-    except (OSError, pa.ArrowException) as error:
+    except (OSError, pa.ArrowException, *UNPACKING_ERRORS) as error:
         raise DataError(
             f"{path} cannot be read. It may be damaged, incomplete or in another format. ({error})"
         ) from error
@@ -378,10 +472,22 @@ def read_parquet_batches(
 
     If a `byte_range` (start, stop) is given, only the row groups whose midpoint is in the range are read.
     """
+    is_local = filesystem is None or filesystem.type_name == "local"
+    return _read_row_groups(path, names, byte_range, rows, is_local, filesystem)
+
+
+def _read_row_groups(
+    source: Any,
+    names: Sequence[str],
+    byte_range: tuple[int, int] | None,
+    rows: int,
+    is_local: bool,
+    filesystem: fs.FileSystem | None = None,
+) -> Iterator[pa.RecordBatch]:
     with pq.ParquetFile(
-        path,
+        source,
         filesystem=filesystem,
-        buffer_size=READ_BYTES if filesystem is None or filesystem.type_name == "local" else REMOTE_READ_BYTES,
+        buffer_size=READ_BYTES if is_local else REMOTE_READ_BYTES,
         pre_buffer=False,
         page_checksum_verification=True,
         coerce_int96_timestamp_unit="us",  # nanoseconds overflow on dates such as 9999-12-31

@@ -58,8 +58,8 @@ class DataFiles:
 
     Args:
         path: File, folder or object-store URL.
-        format: "parquet", "csv", "json", "delta" or "iceberg". By default a table is recognized by its log, and a
-            file by its extension.
+        format: "parquet", "feather", "csv", "json", "excel", "delta" or "iceberg". By default a table is recognized by
+            its log, and a file by its content and extension.
         options: Reader options such as `sep`, `encoding`, `decimal` and `dateFormat`. Omitted options are detected.
 
     Example:
@@ -169,6 +169,12 @@ def merge_options(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> di
     return {name: value for name, value in defaults.items() if normalize_option_name(name) not in overridden} | dict(
         options
     )
+
+
+def split_sheet_option(options: Mapping[str, Any]) -> tuple[str | None, dict[str, Any]]:
+    """Return the option `sheet` and all others. It selects data as the path does, so a model does not store it."""
+    sheet = next((str(value) for name, value in options.items() if name.lower() == "sheet"), None)
+    return sheet, {name: value for name, value in options.items() if name.lower() != "sheet"}
 
 
 def is_file_listing_option(name: str) -> bool:

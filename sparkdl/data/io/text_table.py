@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
+from sparkdl.data.io._signatures import recognize_format
 from sparkdl.data.io.arrow import map_leaf_types
-from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, detect_separator_and_header
+from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, _LiteralQuoteError, detect_separator_and_header
 from sparkdl.data.io.decoding import TextFileLayout, TextParserState, decode_to_utf8_blocks, detect_utf16_or_utf32
 from sparkdl.data.io.inference import ColumnType, ColumnTypeCandidates, Role, TypeInference, derive_column_type_hints
 from sparkdl.data.io.jsonl import MIXED, JsonParser
@@ -135,6 +136,8 @@ class CsvJsonReader:
             self._find_candidate_column_types(self.parse(blocks, result.layout, result.state, split.at_start), result)
         except DataError as error:
             result.error = str(error)
+            if isinstance(error, _LiteralQuoteError) and complete:
+                return replace(result, layout=replace(result.layout, escape="", is_unquoted=True), rescan=True)
             undecided = split.at_start and not result.layout.escape and self.options.escape is None
             if isinstance(error, BackslashQuoteError) and undecided and (complete or not result.state.multiline):
                 return replace(result, layout=replace(result.layout, escape="\\"), rescan=True)
@@ -205,10 +208,10 @@ class CsvJsonReader:
         Return the detected settings and an iterator over all blocks as UTF-8, including the first block.
         """
         options, first = self.options, next(chunks, b"")
-        if first.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"PAR1\x15")):
+        if actual := recognize_format(first, state.path):
             raise DataError(
-                f"{state.path} is a spreadsheet, archive or Parquet file, not {self.format} text. Export it as CSV, or "
-                "correct the file extension."
+                f"{state.path} is in the {actual} format, not {self.format} text. Correct its extension or the format "
+                "option, and keep files of different formats in different folders."
             )
         encoding = detect_utf16_or_utf32(first) or options.encoding
         escape = "" if options.escape in (None, options.quote) else str(options.escape)
@@ -284,6 +287,12 @@ class TextFileDataset:
     def schema(self) -> pa.Schema:
         """All columns of the files. Columns that the reader did not select are reported as strings."""
         return pa.schema([(name, column.arrow_type) for name, column in self.types.items()])
+
+    def list_local_time_columns(self) -> list[str]:
+        """Return the columns of naive times that Spark reads in its session time zone. Features stay as written."""
+        inference = self.reader.inference
+        naive = [name for name, column in self.types.items() if column.arrow_type == pa.timestamp("us")]
+        return [name for name in naive if name not in inference.roles and inference.default_role == "unused"]
 
     def read(self, split: FileSplit, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Parse part of a text file, and yield batches of the named columns in their inferred types.

@@ -29,19 +29,21 @@ from sparkdl.data._tables.opening import COLUMNAR_FORMATS, find_table_source, is
 from sparkdl.data._tables.scans import TableSource
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
-from sparkdl.data.io.files import cast_batch_to_schema
+from sparkdl.data.io.files import cast_batch_to_schema, open_file_dataset
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.inference import ColumnTypeCandidates
 from sparkdl.data.io.options import (
     NEVER_DATA,
     OPTION_FIELDS,
     TEXT_FORMATS,
+    DataFiles,
     SavedReaderSettings,
     detect_format,
     is_backup_file,
     is_file_listing_option,
     report_skipped_backups,
     select_options_saved_with_model,
+    split_sheet_option,
 )
 from sparkdl.data.io.text_table import (
     CsvJsonReader,
@@ -50,6 +52,7 @@ from sparkdl.data.io.text_table import (
     TextFileDataset,
     merge_type_candidates,
 )
+from sparkdl.data.spark._driver_files import create_dataframe_on_driver, inspect_files
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._input_plan import InputPlan, name_reader
 from sparkdl.data.spark._location import find_catalog_table, is_in_catalog_namespace, locate
@@ -92,8 +95,8 @@ def read_files(
     Args:
         spark: Spark session.
         path: File, folder or glob pattern, or a list of them. Also the root folder or catalog name of a table.
-        format: Any Spark format. By default a table is recognized by its log. Otherwise the file extensions decide,
-            and unknown ones mean Parquet.
+        format: Any Spark format. By default a table is recognized by its log. Otherwise the content of a local
+            file decides, or else the extensions, of which unknown ones mean Parquet.
         options: Reader options.
         spec: Data spec for training. It restricts the types of the columns that it describes.
         info: Data description of a trained model (`model.data`), whose column types and reader options apply.
@@ -113,7 +116,24 @@ def read_files(
     if table is not None:
         return table
     listing = {key: value for key, value in options.items() if is_file_listing_option(key)}
-    file_format = detect_format(paths, format)
+    choices = None if like is None else get_saved_reader_settings(like)
+    file_format, needs_driver = inspect_files(spark, paths, format, bool(listing))
+    if needs_driver:
+        files = open_file_dataset(
+            DataFiles(paths[0], format, options),
+            spec=spec,
+            info=info,
+            like=choices,
+            columns=columns,
+            expected_columns=expected_columns,
+            text_columns=text_columns,
+        )
+        files.require_columns(columns or (), paths[0])
+        rows = create_dataframe_on_driver(spark, files, name)
+        is_scored = spec is None and info is not None
+        label = None if spec is None else spec.label_name
+        return rows if is_scored else _store_reader_options_in_metadata(rows, files.choices, label)
+    _, options = split_sheet_option(options)
     try:
         if not file_format:
             file_format = detect_format(map(unquote, _load_raw_lines(spark, paths, listing).inputFiles())) or "parquet"
@@ -121,7 +141,6 @@ def read_files(
             spark, file_format, [key for key in options if key.lower() not in _list_own_options(file_format)]
         )
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
-        choices = None if like is None else get_saved_reader_settings(like)
         reader = CsvJsonReader(
             file_format,
             content,
@@ -146,6 +165,12 @@ def read_files(
             report_skipped_backups(name, [_to_display_path(uri) for uri in backups], len(uris))
             rows, choices = _parse_csv_or_json_lines(lines, reader, name, uris, backups)
     except SPARK_ERRORS as error:
+        if file_format == "avro" and "Failed to find" in str(error):
+            raise ConfigError(
+                f"{name} is in the Avro format, which needs a package that Spark does not include. Pass --packages "
+                f"org.apache.spark:spark-avro_{'2.12' if spark.version < '4' else '2.13'}:{spark.version} to "
+                "`sparkdl submit` or spark-submit, or set spark.jars.packages."
+            ) from error
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
     return (
         rows
@@ -289,9 +314,7 @@ def _parse_csv_or_json_lines(
     schema = from_arrow_schema(pa.schema(list(types.items())))
     task = name_reader(partial(_parse_file_splits, table, to_arrow_schema(schema), partitions))
     rows = _filter_lines_by_file(lines, table.layouts, uris).mapInArrow(task, schema)
-    # Naive times are features as written. In all other columns they get Spark's usual type, in the session time zone.
-    naive = [f.name for f in schema if f.dataType == T.TimestampNTZType() and f.name not in reader.inference.roles]
-    if naive and reader.inference.default_role == "unused":
+    if naive := [name for name in table.list_local_time_columns() if name in types]:
         rows = rows.withColumns({key: quote_column(key).cast("timestamp") for key in naive})
     return rows, table.choices
 

@@ -108,6 +108,7 @@ LIBRARIES = {
     "tomli": {"versions"},
     "matplotlib": {"_plotting", "api", "lake", "train", "planner"},
     "PIL": {"data"},
+    "python_calamine": {"data"},
     "onnx": {"nn"},
     "optuna": {"samplers"},
     "pandas": {"tracking", "api", "tuning"},

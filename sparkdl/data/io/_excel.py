@@ -1,0 +1,64 @@
+"""Conversion of a spreadsheet to CSV, so that its header and column types are detected like those of a text file."""
+
+from __future__ import annotations
+
+import csv
+import io
+import logging
+import re
+from collections.abc import Sequence
+from datetime import date, datetime, time
+from typing import Any
+
+from sparkdl.errors import ConfigError, DataError, _require_package
+
+log = logging.getLogger(__name__)
+
+MAX_EXACT_INTEGER = 2**53
+
+
+def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> bytes:
+    """Convert a sheet of an Excel or OpenDocument workbook. The default is the first visible sheet with any cells."""
+    with _require_package("python-calamine", f"Reading the Excel workbook {name}"):
+        import python_calamine as calamine
+
+    try:
+        workbook = calamine.CalamineWorkbook.from_filelike(io.BytesIO(content))
+        if sheet is None:
+            sheets = workbook.sheets_metadata
+            visible = [each.name for each in sheets if each.visible == calamine.SheetVisibleEnum.Visible]
+            filled = [title for title in visible if workbook.get_sheet_by_name(title).end is not None]
+            if not filled:
+                return b""
+            sheet = filled[0]
+            if len(filled) > 1:
+                log.warning("%s has the sheets %s. Only the first is read; the option sheet selects one", name, filled)
+        elif sheet not in workbook.sheet_names:
+            raise ConfigError(f"The option sheet must be one of {workbook.sheet_names} for {name}; got {sheet!r}.")
+        rows = workbook.get_sheet_by_name(sheet).to_python(skip_empty_area=False)
+    except calamine.CalamineError as error:
+        raise DataError(
+            f"{name} cannot be read as an Excel workbook ({error}). Remove any password, or export the sheet as CSV."
+        ) from error
+    text = io.StringIO()
+    columns = map(_format_column, zip(*rows, strict=True))
+    csv.writer(text, quoting=csv.QUOTE_ALL).writerows(zip(*columns, strict=True))
+    return text.getvalue().encode()
+
+
+def _format_column(cells: Sequence[Any]) -> list[str]:
+    has_times = any(isinstance(cell, datetime) for cell in cells)
+    return [_format_cell(cell, has_times) for cell in cells]
+
+
+def _format_cell(cell: Any, has_times: bool) -> str:
+    if isinstance(cell, bool):
+        return str(cell).lower()
+    if isinstance(cell, float):
+        if cell.is_integer() and abs(cell) <= MAX_EXACT_INTEGER:
+            return str(int(cell))
+        # The point in 1.234 could be taken for a thousands separator, unlike that in 1.2340.
+        return re.sub(r"^-?[1-9]\d{0,2}\.\d{3}$", r"\g<0>0", repr(cell))
+    if has_times and type(cell) is date:  # calamine returns midnight as a date
+        return str(datetime.combine(cell, time()))
+    return str(cell)

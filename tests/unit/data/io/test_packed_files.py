@@ -1,0 +1,141 @@
+"""Workbooks, archives, Feather files, formats that are only named, and stray quotes."""
+
+from __future__ import annotations
+
+import sqlite3
+import zipfile
+from contextlib import closing
+from datetime import datetime
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from sparkdl.data import DataFiles, read_path
+from sparkdl.errors import ConfigError, DataError
+
+FRAME = pd.DataFrame(
+    {
+        "n": [1, 2, 3],
+        "price": [1.234, 5.678, 9.125],
+        "text": ['say "a"; b', "Köln", "two\nlines"],
+        "flag": [True, False, True],
+        "at": [datetime(2024, 1, 2), datetime(2024, 1, 2, 3, 4, 5), datetime(2024, 2, 1, 6)],
+    }
+)
+ROWS = FRAME.to_dict("records")
+
+
+def write_zipped(path, write, member):
+    write(path.parent / member)
+    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.write(path.parent / member, f"export/{member}")
+        archive.writestr(f"__MACOSX/export/._{member}", b"\0\5")
+        archive.writestr("README.txt", "About the data")
+
+
+WRITERS = {
+    "a.xlsx": lambda path: FRAME.to_excel(path, index=False),
+    "a.feather": FRAME.to_feather,
+    **dict.fromkeys(("a.csv.zip", "a.csv.xz", "a.csv.gz", "a.csv.bz2"), lambda path: FRAME.to_csv(path, index=False)),
+    "a.jsonl.xz": lambda path: FRAME.to_json(path, orient="records", lines=True, date_format="iso"),
+    "parquet.zip": lambda path: write_zipped(path, FRAME.to_parquet, "a.parquet"),
+    "excel.zip": lambda path: write_zipped(path, lambda inner: FRAME.to_excel(inner, index=False), "a.xlsx"),
+}
+
+
+def read_rows(path, **options):
+    return pa.Table.from_batches(list(read_path(DataFiles(path, options=options)))).to_pylist()
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_files_are_read_whatever_their_extension(tmp_path, name):
+    WRITERS[name](tmp_path / name)
+    assert read_rows(tmp_path / name) == ROWS
+    assert read_rows((tmp_path / name).rename(tmp_path / "download")) == ROWS
+
+
+def test_spark_reads_the_same_rows(spark, tmp_path):
+    from sparkdl.data.spark.files import read_files
+
+    for name in ("a.xlsx", "a.feather", "a.csv.zip", "a.csv.xz"):
+        WRITERS[name](tmp_path / name)
+        assert [row.asDict() for row in read_files(spark, tmp_path / name).collect()] == ROWS
+    with pytest.raises(DataError, match=r"excel format.*Parquet or CSV"):
+        read_files(spark, f"{tmp_path}/*.xlsx")
+    (tmp_path / "a.avro").write_bytes(b"Obj\x01")
+    with pytest.raises(ConfigError, match="spark-avro_"):
+        read_files(spark, tmp_path / "a.avro")
+    (tmp_path / "a.tsv").write_text('n\ttext\n1\t"a\n2\tb\n3\tc"\n')
+    assert read_files(spark, tmp_path / "a.tsv").count() == 3
+
+
+def test_sheets_are_named_and_can_be_selected(tmp_path, caplog):
+    path = tmp_path / "a.xlsx"
+    with pd.ExcelWriter(path) as writer:
+        pd.DataFrame().to_excel(writer, sheet_name="blank")
+        FRAME.to_excel(writer, sheet_name="sales", index=False, startrow=2, startcol=1)
+        FRAME[:1].to_excel(writer, sheet_name="returns", index=False)
+    assert read_rows(path) == ROWS
+    assert "['sales', 'returns']" in caplog.text
+    assert len(read_rows(path, sheet="returns")) == 1
+    with pytest.raises(ConfigError, match=r"sheet.*'costs'"):
+        read_rows(path, sheet="costs")
+
+
+def write_database(path):
+    with closing(sqlite3.connect(path)) as connection:
+        FRAME[["n"]].to_sql("rows", connection)
+
+
+def write_two_members(path):
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("train.csv", "a\n1\n")
+        archive.writestr("test.csv", "a\n2\n")
+
+
+@pytest.mark.parametrize(
+    ("name", "write", "message"),
+    [
+        ("a.pkl", FRAME.to_pickle, "pickle"),
+        ("a.dta", FRAME[["n"]].to_stata, "Stata"),
+        ("a.csv.tar.gz", FRAME.to_csv, "tar archive"),
+        ("a.db", write_database, "SQLite"),
+        ("a.npy", lambda path: np.save(path, np.ones(3)), "NumPy"),
+        ("a.zip", write_two_members, "train.csv, test.csv"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_other_formats_are_named(tmp_path, name, write, message):
+    write(tmp_path / name)
+    with pytest.raises(DataError, match=message):
+        read_rows(tmp_path / name)
+
+
+@pytest.mark.parametrize("name", ["a.xlsx", "a.feather", "a.csv.zip", "a.csv.xz"])
+def test_truncated_files_are_errors(tmp_path, name):
+    path = tmp_path / name
+    WRITERS[name](path)
+    path.write_bytes(path.read_bytes()[:-30])
+    with pytest.raises(DataError, match="incomplete"):
+        read_rows(path)
+
+
+@pytest.mark.parametrize("texts", [['"a', "b", 'c"', "d"], ['"', '"', "c"], ['"a" b', "c"], ["a", '"b', "c"]], ids=str)
+def test_unquoted_tsv_keeps_every_row(tmp_path, texts, caplog):
+    (tmp_path / "a.tsv").write_text("text\tn\n" + "".join(f"{text}\t1\n" for text in texts))
+    assert [row["text"] for row in read_rows(tmp_path / "a.tsv")] == texts
+    assert "ordinary characters" in caplog.text
+
+
+def test_quoted_tsv_keeps_its_line_breaks(tmp_path, caplog):
+    FRAME.to_csv(tmp_path / "a.tsv", sep="\t", index=False)
+    assert read_rows(tmp_path / "a.tsv") == ROWS
+    assert not caplog.text
+
+
+def test_rows_inside_a_quoted_csv_field_are_reported(tmp_path, caplog):
+    (tmp_path / "a.csv").write_text('n,text,y\n0,z,0\n1,"a,0\n2,b,1\n3,c",0\n')
+    assert len(read_rows(tmp_path / "a.csv")) == 2
+    assert "from line 3" in caplog.text
