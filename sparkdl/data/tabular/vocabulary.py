@@ -116,7 +116,7 @@ class ValueCounts:
         if not self._tables:
             return pa.table({"value": pa.array([], pa.string()), "count": [0][:0]})
         (totals,) = self._tables
-        if by_code is not None:
+        if by_code is not None and by_code._tables:  # rows with a missing value leave no corrections
             by_code._aggregate_and_prune_counts()
             (more,) = by_code._tables
             codes = pa.array(hash_categories(totals["value"].combine_chunks()).view(np.int64))
