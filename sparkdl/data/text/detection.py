@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import statistics
+from collections import Counter
 from collections.abc import Sequence
 
 import pyarrow as pa
@@ -17,6 +18,8 @@ __all__ = ["MIN_SPARSE_SIZE", "SAMPLE_ROWS", "detect_text_or_sparse_vector", "ma
 
 SAMPLE_ROWS = 1000
 MIN_VALUES = 20
+STOCK_SHARE = 0.01  # of the rows, from which a value is a stock answer
+MIN_STOCK_ROWS = 5
 MAX_CHARS = 200  # of each value that are examined
 MIN_SPARSE_SIZE = 1 << 14  # narrower vectors are affordable as dense arrays
 # Pairs of (mean words per value, share of distinct values). Short strings that repeat are names of categories.
@@ -40,13 +43,19 @@ def detect_text_or_sparse_vector(sample: pa.ChunkedArray, missing: Sequence[str]
         size = pc.max(values.flatten()[1]).as_py() or 0  # dense vectors store no size
         return SparseVector(size) if size >= MIN_SPARSE_SIZE else None
     texts = trim_and_mask_missing(values, missing).drop_null().to_pylist()
-    distinct = set(texts)
-    if len(distinct) < MIN_VALUES:
-        return None
-    words, share = statistics.fmean(map(_count_words, distinct)), len(distinct) / len(texts)
-    return (
-        Text() if any(words >= min_words and share >= min_share for min_words, min_share in TEXT_THRESHOLDS) else None
-    )
+    counts = Counter(texts)
+    # Stock answers such as "no comment" say nothing about the other values.
+    stock_rows = max(MIN_STOCK_ROWS, STOCK_SHARE * len(texts))
+    others = Counter({text: rows for text, rows in counts.items() if rows < stock_rows})
+    return Text() if _is_free_text(counts) or _is_free_text(others) else None
+
+
+def _is_free_text(counts: Counter[str]) -> bool:
+    if len(counts) < MIN_VALUES:
+        return False
+    words = statistics.fmean(map(_count_words, counts))
+    share = len(counts) / counts.total()
+    return any(words >= min_words and share >= min_share for min_words, min_share in TEXT_THRESHOLDS)
 
 
 def _count_words(text: str) -> int:
