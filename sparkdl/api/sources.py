@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -17,8 +18,10 @@ from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
 from sparkdl.data.io.files import FileDataset, open_file_dataset
+from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
+from sparkdl.data.tabular._string_columns import Finding, examine_batches
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
 from sparkdl.data.text.encoders import load_encoders
@@ -93,6 +96,7 @@ def materialize_shards(
     placement: Callable[[int], Placement] = Placement.from_rank_count,
     info: DataInfo | None = None,
     refine: Refine | None = None,
+    infer: Callable[[DataSpec, Any], DataSpec] | None = None,
 ) -> Iterator[tuple[Backend, Shards]]:
     """Write the data to temporary files, one shard per worker, for the duration of a `with` block.
 
@@ -109,6 +113,7 @@ def materialize_shards(
         placement: Function from the number of workers to the assignment of rows to ranks.
         info: Data description of an existing model. Files are parsed with that model's CSV options and column types.
         refine: Adapts the spec, given a function that detects free text and sparse vectors in the first rows.
+        infer: Adapts the spec before `refine`, given the opened data source.
 
     Raises:
         DataError: If the data is unusable.
@@ -118,6 +123,7 @@ def materialize_shards(
     backend = create_backend(data, workers, master)
     source = _open_source(data, valid, spec, info=info, labels=labels, preprocess=preprocess)
     ranks = placement(workers or source.count_slots())
+    spec = spec if infer is None else infer(spec, source)
     spec = spec if refine is None else refine(spec, source.detect_column_kinds)
     shares_cores = len(ranks.parts) > 1 and not is_spark_frame(data)  # BLAS threads would compete with the workers
     with source.write_shards(spec, ranks) as shards, single_threaded_blas() if shares_cores else nullcontext():
@@ -158,6 +164,7 @@ class _SparkSource:
         self._data = data
         self._valid = valid
         self._fitted: dict[str, Any] = {"labels": labels, "preprocess": preprocess}
+        self._sample: dict[str, pa.Array] = {}
 
     def count_slots(self) -> int:
         """Return how many tasks can read or train at once."""
@@ -175,7 +182,27 @@ class _SparkSource:
         """Find free text and wide sparse vectors among the named columns, from the first rows."""
         from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
 
-        return detect_text_and_sparse_columns(self._data, names, missing_markers)
+        return detect_text_and_sparse_columns(self._data, names, missing_markers, sample=self.sample)
+
+    def get_fields(self, names: Sequence[str]) -> list[pa.Field]:
+        """Return the Arrow fields of those named columns that occur exactly once."""
+        from sparkdl.data.spark.materialize import _to_arrow_field
+
+        counts = Counter(self._data.columns)
+        return [_to_arrow_field(self._data.schema[name], "UTC") for name in names if counts[name] == 1]
+
+    def sample(self, names: Sequence[str]) -> dict[str, pa.Array]:
+        """Return the first rows of scalar columns, possibly as strings. Each column is read only once."""
+        from sparkdl.data.spark.sampling import _sample_strings
+
+        self._sample |= _sample_strings(self._data, [name for name in names if name not in self._sample])
+        return {name: self._sample[name] for name in names}
+
+    def examine_strings(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, set[Finding]]:
+        """Find out which number and time formats fit all rows of string columns."""
+        from sparkdl.data.spark.sampling import _examine_strings
+
+        return _examine_strings(self._data, names, missing_markers)
 
     @contextmanager
     def write_shards(self, spec: DataSpec, placement: Placement) -> Iterator[Shards]:
@@ -220,7 +247,32 @@ class _LocalSource:
         return 1  # this process reads all rows
 
     def detect_column_kinds(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Kind]:
-        return _detect_text_and_sparse_columns(self._train, names, missing_markers)
+        sample = self.sample([f.name for f in self.get_fields(names) if may_be_text_or_sparse_vector(f.type)])
+        kinds = {
+            name: detect_text_or_sparse_vector(pa.chunked_array([values]), missing_markers)
+            for name, values in sample.items()
+        }
+        return {name: kind for name, kind in kinds.items() if kind is not None}
+
+    def get_fields(self, names: Sequence[str]) -> list[pa.Field]:
+        schema = self._train.schema
+        counts = Counter(schema.names)
+        return [schema.field(name) for name in names if counts[name] == 1]
+
+    def sample(self, names: Sequence[str]) -> dict[str, pa.Array]:
+        batches = []
+        remaining = SAMPLE_ROWS
+        for batch in _iterate_batches(self._train) if names else ():
+            batches.append(batch.select(names).slice(0, remaining))
+            if not (remaining := remaining - batches[-1].num_rows):
+                break
+        return {
+            name: pa.concat_arrays([decode_arrow_encodings(batch[name]) for batch in batches] or [pa.nulls(0)])
+            for name in names
+        }
+
+    def examine_strings(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, set[Finding]]:
+        return examine_batches((batch.select(names) for batch in _iterate_batches(self._train)), missing_markers)
 
     @contextmanager
     def write_shards(self, spec: DataSpec, placement: Placement) -> Iterator[Shards]:
@@ -238,30 +290,6 @@ class _LocalSource:
                 if files is not None:
                     shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
                 yield shards
-
-
-def _detect_text_and_sparse_columns(
-    table: FileDataset | pa.Table, names: Sequence[str], missing_markers: Sequence[str]
-) -> dict[str, Kind]:
-    """Find free text and wide sparse vectors among the named columns, from the first rows."""
-    schema = table.schema
-    batches = []
-    remaining = SAMPLE_ROWS
-    names = [
-        name
-        for name in names
-        if schema.names.count(name) == 1 and may_be_text_or_sparse_vector(schema.field(name).type)
-    ]
-    for batch in _iterate_batches(table) if names else ():
-        batches.append(batch.select(names).slice(0, remaining))
-        if not (remaining := remaining - batches[-1].num_rows):
-            break
-    kinds = {
-        name: detect_text_or_sparse_vector(pa.chunked_array([b[name] for b in batches]), missing_markers)
-        for name in names
-        if batches
-    }
-    return {name: kind for name, kind in kinds.items() if kind is not None}
 
 
 def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[pa.RecordBatch]:

@@ -7,12 +7,13 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._typing import Array, Label, Shape
+from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
-from sparkdl.data.tabular.column_types import kind_from_json, kind_to_json
+from sparkdl.data.tabular.column_types import Kind, kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
 from sparkdl.data.text.values import max_batch_rows
 
@@ -96,7 +97,7 @@ class DataInfo:
         """The DataSpec for reading features for prediction, with the sample shape and column encodings of training."""
         spec = self.spec.for_scoring()
         if isinstance(self.preprocess, TableEncoder):
-            return replace(spec, columns=self.preprocess.column_kinds, numbers=None)
+            return replace(spec, columns=self._add_file_formats(self.preprocess.column_kinds), numbers=None)
         return replace(spec, shape=self.shape)
 
     @property
@@ -126,7 +127,16 @@ class DataInfo:
         Raises:
             DataError: If a column cannot be converted.
         """
+        if packing.features.kind == "scalars":
+            found = map(self.detected.get("columns", {}).get, packing.features.columns)
+            formats = tuple(each if each in (DECIMAL_POINT, DECIMAL_COMMA) else "" for each in found)
+            return replace(packing, features=replace(packing.features, formats=formats))
         return match_training_types(packing, self.preprocess)
+
+    def _add_file_formats(self, kinds: Mapping[str, Kind]) -> dict[str, Kind]:
+        """Make column kinds read strings in the number and date formats of the training files."""
+        formats = self.detected.get("columns", {})
+        return {name: kind._with_format(formats[name]) if name in formats else kind for name, kind in kinds.items()}
 
     def get_shard_start_row(self, shard_index: int) -> int:
         """Find the global index of a shard's first training row.

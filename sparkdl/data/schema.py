@@ -64,6 +64,7 @@ class StorageField:
         resize: Image resizing method.
         learnt: Whether `shape` was inferred from the first row.
         largest: Largest magnitude that the training dtype can represent.
+        formats: For scalar columns, the number format in which each reads strings. Empty for plain numbers.
     """
 
     columns: tuple[str, ...]
@@ -77,6 +78,7 @@ class StorageField:
     resize: str = "none"
     learnt: bool = False
     largest: float = float(np.finfo(np.float64).max)
+    formats: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
 
     @property
     def name(self) -> str:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sparkdl.api.sources import Master, materialize_shards
+from sparkdl.api.training._column_kinds import infer_column_kinds
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.targets import _make_training_examples
 from sparkdl.api.training.text import adapt_spec_to_text_columns
@@ -37,6 +38,7 @@ class ShardCache:
         workers: Number of workers per trial.
         master: The local backend, "threads" or "processes".
         detect_text: Whether new models detect free text and sparse vector columns.
+        infer_kinds: Whether new models detect identifiers, and numbers and times that are written as strings.
     """
 
     def __init__(
@@ -49,6 +51,7 @@ class ShardCache:
         master: Master = "threads",
         *,
         detect_text: bool = False,
+        infer_kinds: bool = False,
     ) -> None:
         self.data = data
         self.held_out = valid is not None
@@ -60,6 +63,8 @@ class ShardCache:
         self._options["refine"] = partial(
             adapt_spec_to_text_columns, should_detect=detect_text and self._start.is_from_scratch
         )
+        self.infers_kinds = infer_kinds and self._start.is_from_scratch
+        self._options["infer"] = infer_column_kinds if self.infers_kinds else None
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack = ExitStack()
         self._lock = threading.Lock()

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import cast
 
 from sparkdl.api.sources import Detect, _open_source, create_backend, expand_vector_features_in_spec
+from sparkdl.api.training._column_kinds import allows_column_inference, infer_column_kinds
 from sparkdl.api.training._request import FitRequest
 from sparkdl.api.training._workers import Cluster, describe_cluster
 from sparkdl.api.training.defaults._large_batch import choose_defaults_version
@@ -109,6 +110,8 @@ def _read(request: FitRequest, teacher: DataInfo | None, cleanup: ExitStack) -> 
     )
     cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
     if teacher is None:
+        if start.is_from_scratch and settings._is_network_for_tables and allows_column_inference(request.spec):
+            spec = infer_column_kinds(spec, source)
         spec = _adapt_to_text(request, spec, settings, start, source.detect_column_kinds)
     count = cluster.most if cluster.is_fixed else cluster.round_count(source.guess_shard_count(spec, cluster.most))
     placement = cluster.place(count)

@@ -142,6 +142,8 @@ class StartingPoint:
         if self.known is None:
             return spec
         spec = reuse_multilabel_classes(spec, self.known.spec)
+        if isinstance(self.known.preprocess, TableEncoder):  # it standardizes its numeric columns itself
+            spec = replace(spec, standardize=False)
         defaults = {f.name: f.default for f in fields(DataSpec)}
         for name in SCALING:
             old, new = getattr(self.known.spec, name), getattr(spec, name)
@@ -155,7 +157,7 @@ class StartingPoint:
         kept = inherit_preprocessing_defaults(kept, self.known.spec)
         known = self.known.preprocess
         return (
-            replace(kept, columns=known.resolve_fine_tuning_encodings(spec), numbers=None)
+            replace(kept, columns=self.known._add_file_formats(known.resolve_fine_tuning_encodings(spec)), numbers=None)
             if isinstance(known, TableEncoder)
             else kept
         )

@@ -51,6 +51,10 @@ __all__ = [
 Table = Mapping[str, Any]
 # Sections that accept a dict of overrides without a name, each with an object that has every allowed key.
 UNNAMED = {"optimizer": AdamW(), "schedule": WarmUp(epochs=1.0, then=Cosine())}
+TABLE_NETWORKS = (
+    *("tabular", "mlp", "wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer"),
+    *("list_gru", "list_lstm", "list_transformer"),
+)
 Build = Callable[[Shape, int], Layer]  # (input shape, number of classes or targets) -> network
 
 
@@ -117,12 +121,21 @@ class FitSettings:
     @property
     def should_detect_text_columns(self) -> bool:
         """Whether to detect text and sparse vector columns automatically. True for "tabular" and "mlp"."""
+        return self._network_name in ("tabular", "mlp")
+
+    @property
+    def _is_network_for_tables(self) -> bool:
+        """Whether the network is a built-in one that adapts to columns of any kind."""
+        return self._network_name in TABLE_NETWORKS
+
+    @property
+    def _network_name(self) -> str | None:
+        if self.hyperparameter_preset:
+            return "tabular"
         config = getattr(self.net, "__self__", None)  # set if the builder is `ModelConfig.build_network`
-        return (
-            bool(self.hyperparameter_preset)
-            or self.net is ZOO["mlp"]
-            or (isinstance(config, ModelConfig) and config.name == "mlp")
-        )
+        if isinstance(config, ModelConfig):
+            return config.name
+        return next((name for name, build in ZOO.items() if build is self.net), None)
 
     @property
     def _user_specified_components(self) -> FitComponents:

@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_list, is_spark_image_type, is_text
 from sparkdl.data.io.normalize import (
+    _standardize_strings,
     decode_arrow_encodings,
     null_mask,
     nullify_oversized_strings,
@@ -95,10 +96,11 @@ def _stack_scalar_columns(field: StorageField, batch: pa.RecordBatch, problems: 
     else:
         rows = np.empty(batch.num_rows, packed.dtype)
         x, targets = rows.view(f"V{rows.itemsize}")[:, None], packed.split_into_columns(rows)
-    for name, target in zip(field.columns, targets, strict=True):
+    formats = field.formats or ("",) * len(field.columns)
+    for name, target, value_format in zip(field.columns, targets, formats, strict=True):
         parsed = values = get_decoded_column(batch, name)
         if is_text(values.type) or pa.types.is_null(values.type):
-            values = trim_and_mask_missing(values, ("",))
+            values = _standardize_strings(name, trim_and_mask_missing(values, ("",)), value_format, problems)
             parsed = parse_floats_recording_invalid(name, values, problems)
         target[:] = y = to_numpy_vector(parsed, target.dtype)
         _record_non_finite_rows(field, name, y[:, None], values, problems)

@@ -23,19 +23,14 @@ from sparkdl.data.io.arrow import find_common_type
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array, trim_and_mask_missing
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.data.io.values import BOOLEAN, DECIMAL_COMMA, DECIMAL_POINT, ISO, PLAIN, TEXT, parse_values
+from sparkdl.data.io.values import MISSING_MARKERS as MISSING_MARKERS
+from sparkdl.data.io.values import PLACEHOLDERS as PLACEHOLDERS
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular._kinds.base import Role as Role
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)
-
-# Missing values among numbers, booleans and times. A text column keeps these words.
-MISSING_MARKERS = (
-    *("", "?", "NA", "N/A", "n/a", "NaN", "nan", "-NaN", "-nan", "NULL", "null", "<NA>", "NaT", "\\N", "#NA"),
-    *("#N/A", "#N/A N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"),
-)
-PLACEHOLDERS = ("None", "-", "--", ".")  # also missing, except in the label column, where they may be classes
 
 
 class ColumnType(NamedTuple):
@@ -215,6 +210,8 @@ class TypeInference:
             return pa.array([r if r is None or arrow_type != pa.string() else str(r) for r in rows], arrow_type)
         if not pa.types.is_string(column.type):
             return column.cast(arrow_type, safe=False)
+        if arrow_type == pa.string() and self.roles.get(name) == "number":
+            return self._rewrite_valid_numbers(name, column, value_format)
         if value_format == TEXT:
             column = pc.utf8_ltrim_whitespace(column) if self.options.trim_left else column
             column = pc.utf8_rtrim_whitespace(column) if self.options.trim_right else column
@@ -230,6 +227,13 @@ class TypeInference:
             return pa.nulls(len(texts), arrow_type)
         parsed = parse_values(texts, value_format)
         return None if parsed is None else parsed.cast(arrow_type, safe=False)
+
+    def _rewrite_valid_numbers(self, name: str, column: pa.Array, value_format: str) -> pa.Array:
+        """Rewrite the numbers among invalid values so that the model's own number format cannot read them again."""
+        if value_format != TEXT:
+            column = self._replace_missing_markers_with_null(name, column)
+            column = pc.coalesce(formats.normalize_number_or_date_strings(column, value_format), column)
+        return pc.replace_substring_regex(column, r"^(\s*[+-]?[1-9]\d?\d?\.\d{3})\s*$", r"\10")  # 1.250 as 1.2500
 
     @cached_property
     def _date_patterns(self) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_list_view
-from sparkdl.data.io.values import ISO, normalize_number_or_date_strings
+from sparkdl.data.io.values import DECIMAL_COMMA, ISO, MISSING_MARKERS, PLACEHOLDERS, normalize_number_or_date_strings
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.errors import DataError
@@ -65,6 +65,26 @@ def trim_and_mask_missing(values: pa.Array, missing: Sequence[str]) -> pa.Array:
     texts = pc.utf8_trim_whitespace(values.cast(pa.string()))
     is_missing = pc.is_in(texts, pa.array(missing, pa.string()))
     return pc.if_else(is_missing, None, texts) if is_missing.true_count else texts
+
+
+def _standardize_strings(name: str, texts: pa.Array, value_format: str, problems: InvalidRowCollector) -> pa.Array:
+    """Rewrite trimmed strings in `value_format` as plain numbers or ISO 8601 times, and leave the others as they are.
+
+    The missing markers of text files become null. An empty `value_format` changes nothing.
+    """
+    if not value_format:
+        return texts
+    texts = trim_and_mask_missing(texts, (*MISSING_MARKERS, *PLACEHOLDERS))
+    standard = normalize_number_or_date_strings(texts, value_format)
+    if value_format == DECIMAL_COMMA:
+        is_plain = pc.match_substring_regex(texts, NUMBER)
+        others = texts.filter(pc.and_(is_plain, standard.is_null()))
+        ambiguous = texts.filter(pc.and_(is_plain, pc.not_equal(standard, texts))) if len(others) else others
+        if len(ambiguous := ambiguous.filter(pc.match_substring(ambiguous, "."))):
+            rows = np.flatnonzero(pc.is_in(texts, ambiguous).to_numpy(zero_copy_only=False))
+            reason = "ambiguous, because dots separate thousands in the training data but not in all of these strings,"
+            problems.add(name, reason, rows, ambiguous[0].as_py())
+    return pc.coalesce(standard, texts)
 
 
 def parse_floats(texts: pa.Array, decimal: str = ".") -> pa.Array:

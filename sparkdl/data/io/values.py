@@ -18,6 +18,13 @@ ISO, DAY_FIRST, MONTH_FIRST, YEAR_FIRST = "iso", "day-first", "month-first", "ye
 NUMBER_FORMATS = (PLAIN, DECIMAL_POINT, DECIMAL_COMMA)
 TIME_FORMATS = (ISO, DAY_FIRST, MONTH_FIRST, YEAR_FIRST)
 
+# Missing values among numbers, booleans and times. A text column keeps these words.
+MISSING_MARKERS = (
+    *("", "?", "NA", "N/A", "n/a", "NaN", "nan", "-NaN", "-nan", "NULL", "null", "<NA>", "NaT", "\\N", "#NA"),
+    *("#N/A", "#N/A N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"),
+)
+PLACEHOLDERS = ("None", "-", "--", ".")  # also missing, except in the label column, where they may be classes
+
 PROBE_ROWS = 16  # tried first, because an Arrow cast is slow when many values fail
 NUMBER_TYPES = (pa.int32(), pa.int64(), pa.float64())
 TIME_TYPES = (pa.date32(), pa.timestamp("us"), pa.timestamp("us", "UTC"))
@@ -26,10 +33,12 @@ MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", 
 _GROUP_MARKS = " '\u00a0\u202f\u2019"
 _DAY, _MONTH, _YEAR = r"(?P<day>\d\d?)", r"(?P<month>\d\d?)", r"(?P<year>\d{4})"
 _ANY_YEAR, _MONTH_NAME = r"(?P<year>\d{4}|\d\d)", rf"(?P<month>{'|'.join(MONTHS)})[a-z]*\.?"
-_OFFSET = r"(?P<offset>Z|UTC|[+-]\d\d(?::?\d\d)?)"
+_WEEKDAY = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? )?"
+_ORDINAL = rf"{_DAY}(?:st|nd|rd|th|\.)?"
+_OFFSET = r"(?P<offset>Z|UTC|GMT|[+-]\d\d(?::?\d\d)?)"
 _FRACTION = r"(?P<fraction>\d{1,6})\d*"
 _CLOCK = (
-    rf"(?:(?:T|,? +)(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,]{_FRACTION})?)?"
+    rf"(?:(?:[T:]|,? +)(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,]{_FRACTION})?)?"
     rf" ?(?P<half>[AP]M)? ?{_OFFSET}?)?"
 )
 # Two-digit years need slashes or a month name, so that a version number such as 1.2.10 is not a date.
@@ -38,10 +47,19 @@ _DATE_REGEXES = {
     DAY_FIRST: (
         rf"{_DAY}/{_MONTH}/{_ANY_YEAR}",
         rf"{_DAY}[-.]{_MONTH}[-.]{_YEAR}",
-        rf"{_DAY}\.?[- ]{_MONTH_NAME}[- ]{_ANY_YEAR}",
+        rf"{_WEEKDAY}{_ORDINAL}[-/ ]{_MONTH_NAME},?[-/ ]{_ANY_YEAR}",
+        rf"{_DAY}(?P<month>{'|'.join(MONTHS)}){_ANY_YEAR}",
     ),
-    MONTH_FIRST: (rf"{_MONTH}/{_DAY}/{_ANY_YEAR}", rf"{_MONTH}-{_DAY}-{_YEAR}", rf"{_MONTH_NAME} {_DAY},? {_YEAR}"),
-    YEAR_FIRST: (rf"{_ANY_YEAR}/{_MONTH}/{_DAY}", rf"{_YEAR}\.{_MONTH}\.{_DAY}"),
+    MONTH_FIRST: (
+        rf"{_MONTH}/{_DAY}/{_ANY_YEAR}",
+        rf"{_MONTH}-{_DAY}-{_YEAR}",
+        rf"{_WEEKDAY}{_MONTH_NAME}[-/ ] ?{_ORDINAL},?[-/ ]{_ANY_YEAR}",
+    ),
+    YEAR_FIRST: (
+        rf"{_ANY_YEAR}/{_MONTH}/{_DAY}",
+        rf"{_YEAR}\.{_MONTH}\.{_DAY}",
+        rf"{_YEAR}[-/ ]{_MONTH_NAME}[-/ ]{_DAY}",
+    ),
 }
 _JAVA_FIELDS = {
     "yyyy": _YEAR,
@@ -131,7 +149,7 @@ def _regex_matches_to_iso8601(matches: pa.StructArray) -> pa.Array:
         join(year, pad_to_two_digits(month), pad_to_two_digits(day), "-"),
         join(pad_to_two_digits(hours), pad_to_two_digits(minute), pad_to_two_digits(second), ":"),
     )
-    offset = pc.replace_substring(pc.ascii_upper(offset), "UTC", "Z")
+    offset = pc.replace_substring_regex(pc.ascii_upper(offset), "UTC|GMT", "Z")
     return pc.if_else(pc.equal(hour, ""), date, join(date, "T", clock, ".", pc.utf8_rpad(fraction, 6, "0"), offset, ""))
 
 

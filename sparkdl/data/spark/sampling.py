@@ -1,8 +1,10 @@
-"""Sampling of a DataFrame's first rows, to detect columns of free text or sparse vectors."""
+"""Reading a DataFrame's columns to detect free text, sparse vectors, and numbers or times written as strings."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 
 import pyarrow as pa
 from pyspark.sql import DataFrame
@@ -13,6 +15,7 @@ from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
+from sparkdl.data.tabular._string_columns import Finding, examine_batches
 from sparkdl.data.tabular.column_types import Kind, SparseVector
 from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
 
@@ -23,34 +26,72 @@ VECTOR_ROWS = 10
 
 
 def detect_text_and_sparse_columns(
-    df: DataFrame, names: Sequence[str], missing_markers: Sequence[str] = ("",)
+    df: DataFrame,
+    names: Sequence[str],
+    missing_markers: Sequence[str] = ("",),
+    *,
+    sample: Callable[[Sequence[str]], Mapping[str, pa.Array]] | None = None,
 ) -> dict[str, Kind]:
     """Sample a DataFrame to find the columns that hold free text or high-dimensional sparse vectors.
 
     Return a `Text` or `SparseVector` encoding for each such column. Only string and vector columns are sampled.
+    `sample` supplies the first rows of string columns, if the caller may have read them already.
     """
     fields = [field for field in df.schema if field.name in names and df.columns.count(field.name) == 1]
     strings = [field.name for field in fields if field.dataType.simpleString() == "string"]
-    kinds: dict[str, Kind | None] = {}
-    use_driver_python(df.sparkSession)
-    if fields and InputPlan(df, [field.name for field in fields]).is_small_rdd:
-        df = df.coalesce(1)  # spares starting a Python worker per partition
-    try:
-        if strings:
-            columns = (F.substring(quote_column(name), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(strings))
-            with watch_jobs(df.sparkSession, "sample the data"):
-                rows = df.select(*columns).take(SAMPLE_ROWS)
-            for i, name in enumerate(strings):
-                kinds[name] = detect_text_or_sparse_vector(
-                    pa.chunked_array([[row[i] for row in rows]], pa.string()), missing_markers
-                )
+    kinds = {
+        name: detect_text_or_sparse_vector(pa.chunked_array([values]), missing_markers)
+        for name, values in (sample or partial(_sample_strings, df))(strings).items()
+    }
+    with _reading(df, [field.name for field in fields if field.dataType.simpleString() == "vector"]) as source:
         for field in fields:
             known_size = field.metadata.get("ml_attr", {}).get("num_attrs", MIN_SPARSE_SIZE)
             if field.dataType.simpleString() == "vector" and known_size >= MIN_SPARSE_SIZE:
                 with watch_jobs(df.sparkSession, "sample the data"):
-                    rows = df.select(quote_column(field.name).alias("vector")).dropna().take(VECTOR_ROWS)
+                    rows = source.select(quote_column(field.name).alias("vector")).dropna().take(VECTOR_ROWS)
                 size = max((len(vector) for (vector,) in rows if hasattr(vector, "indices")), default=0)
                 kinds[field.name] = SparseVector(size) if size >= MIN_SPARSE_SIZE else None
+    return {name: kind for name, kind in kinds.items() if kind is not None}
+
+
+def _sample_strings(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
+    """Return the first rows of the named columns as strings."""
+    if not names:
+        return {}
+    columns = (
+        F.substring(quote_column(name).cast("string"), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(names)
+    )
+    with _reading(df, names) as source, watch_jobs(df.sparkSession, "sample the data"):
+        rows = source.select(*columns).take(SAMPLE_ROWS)
+    return {name: pa.array([row[i] for row in rows], pa.string()) for i, name in enumerate(names)}
+
+
+def _examine_strings(df: DataFrame, names: Sequence[str], missing: Sequence[str]) -> dict[str, set[Finding]]:
+    """Find out in one job which number and time formats fit all rows of the named string columns."""
+    columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))
+    task = partial(_examine_partition, list(names), missing)
+    with _reading(df, names) as source, watch_jobs(df.sparkSession, "find the formats of string columns"):
+        rows = source.select(*columns).mapInArrow(task, "name string, finding array<string>").collect()
+    findings: dict[str, set[Finding]] = {name: set() for name in names}
+    for name, finding in rows:
+        findings[name].add(tuple(finding))
+    return findings
+
+
+def _examine_partition(
+    names: list[str], missing: Sequence[str], batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    findings = examine_batches((batch.rename_columns(names) for batch in batches), missing)
+    if rows := [{"name": name, "finding": list(each)} for name, found in findings.items() for each in found]:
+        yield pa.RecordBatch.from_pylist(rows)
+
+
+@contextmanager
+def _reading(df: DataFrame, names: Sequence[str]) -> Iterator[DataFrame]:
+    """Yield the DataFrame from which to read the named columns, and convert Spark's errors."""
+    use_driver_python(df.sparkSession)
+    is_small = bool(names) and InputPlan(df, names).is_small_rdd
+    try:
+        yield df.coalesce(1) if is_small else df  # spares starting a Python worker per partition
     except SPARK_ERRORS as e:
         raise convert_ingest_error(e) from e
-    return {name: kind for name, kind in kinds.items() if kind is not None}

@@ -21,6 +21,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.dataset import MAX_LABELS, DatasetStats, describe_invalid_rows, format_row_errors
 from sparkdl.data.stats.grouped_split import check_grouped_split
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
+from sparkdl.data.tabular.identifiers import _warn_of_identifiers_in_array
 from sparkdl.data.tabular.warnings import find_suspicious_columns
 from sparkdl.errors import DataError, TrainingError
 
@@ -69,6 +70,8 @@ def build_data_info(
     _check_split_sizes(sum(train), sum(valid), stats, spec)
     if preprocess is None:  # skew matters little for the single pass of an evaluation
         _warn_of_uneven_shard_sizes(handles, spec, placement or Placement.from_rank_count(len(handles)))
+    if preprocess is None and packing.features.kind == "scalars":
+        _warn_of_identifiers_in_array(packing.features.columns, packing.features.column_dtypes)
     if preprocess is None and spec.standardize:
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)

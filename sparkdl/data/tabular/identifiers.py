@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 
 import pyarrow as pa
@@ -12,6 +14,8 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category
 
 __all__ = ["declare_integer_categories"]
+
+log = logging.getLogger(__name__)
 
 IDENTIFIER_NAME = re.compile(r"((^|[_ .-])(?i:id)|[a-z]I[dD])$")  # id, shop_id, shopId, ShopID; not paid or GRID
 
@@ -23,6 +27,17 @@ def declare_integer_categories(spec: DataSpec, schema: pa.Schema) -> DataSpec:
     fields = (schema.field(name) for name in spec.features if name not in spec.columns)
     categories = {field.name: Category() for field in fields if _holds_integer_categories(field)}
     return replace(spec, columns={**categories, **spec.columns}) if categories else spec
+
+
+def _warn_of_identifiers_in_array(names: Sequence[str], dtypes: Sequence[str]) -> None:
+    """Warn about the integer identifiers among columns that form one numeric array."""
+    for name, dtype in zip(names, dtypes, strict=True):
+        if dtype.startswith("int") and IDENTIFIER_NAME.search(name):
+            log.warning(
+                'column %r is named like an identifier, but is treated as a number. Set its kind to "category" in '
+                "data.columns, or remove it from data.features.",
+                name,
+            )
 
 
 def _holds_integer_categories(field: pa.Field) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import cast
 
@@ -10,14 +11,27 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.normalize import NUMBER, WITH_COMMA
+from sparkdl.data.io.values import MONTHS
+from sparkdl.data.tabular._string_columns import CODE, MAX_CODES
 from sparkdl.data.tabular.column_types import Category
 from sparkdl.data.tabular.columns import TableColumn
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.vocabulary import ValueCounts
 
 __all__ = ["find_suspicious_columns"]
 
-DATE = r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/.]\d\d?[-/.]\d{4})([T ]|$)"
+MONTH = rf"(?i:{'|'.join(MONTHS)})[a-z]*"
+DATES = (
+    r"\d{4}[-/.]\d\d?[-/.]\d\d?",
+    r"\d\d?[-/.]\d\d?[-/.]\d{4}",
+    r"\d\d?[-/]\d\d?[-/]\d\d",
+    r"[0-3]\d\.[01]\d\.\d\d",
+    rf"(\d\d?[-/ ]{MONTH}|{MONTH}[-/ ]\d\d?,?)[-/ ]\d\d(\d\d)?",
+)
+DATE = rf"^({'|'.join(DATES)})([T ]|$)"
+DATE_NAME = re.compile(r"(?i)(?<!up)(?<!candi)(?<!vali)(?<!man)date")
+DOTTED_CODE = r"^\d+(\.\d+){2,}$"  # versions and IP addresses
 FORMATTED_NUMBER = r"^[-+(]?\p{Sc}? ?-?\d[\d., ]*(\p{Sc}|%| \pL{1,3})?\)?$"
 SERIAL_DATES = (25_569, 60_000)  # 1970 to 2064, as spreadsheets count days
 MIN_SHARE = 0.9  # of the rows that must match for a warning
@@ -51,7 +65,7 @@ def find_suspicious_columns(
         elif counts is not None:
             if warning := _build_categorical_column_warning(column, counts, present):
                 yield warning
-        elif name in samples and "date" in name.lower() and not _is_outside_range(samples[name], *SERIAL_DATES):
+        elif name in samples and DATE_NAME.search(name) and not _is_outside_range(samples[name], *SERIAL_DATES):
             yield f"column {name!r} is treated as a number, but looks like spreadsheet dates. Export it as dates."
 
 
@@ -73,26 +87,51 @@ def _build_pruning_warning(column: TableColumn, counter: ValueCounts, kept: pa.T
     )
 
 
-def _build_categorical_column_warning(column: TableColumn, counts: pa.Table, non_null_rows: int) -> str | None:
-    name, values, is_text = column.name, counts["value"], column.source == "text"
+def _holds_codes(name: str, counts: pa.Table) -> bool:
+    """Return whether strings that look like numbers are identifiers, postal codes or a few levels."""
+    if IDENTIFIER_NAME.search(name) or _compute_regex_match_fraction(counts, CODE):
+        return True
+    return len(counts) <= MAX_CODES and not _compute_regex_match_fraction(counts, r"\d[^\w]|[^\w-]\d")
+
+
+def _build_string_type_warning(name: str, counts: pa.Table) -> str | None:
+    """Describe a string column that is treated as a category although it holds numbers or dates."""
+    values = counts["value"]
     start = f"column {name!r} is text and is treated as a category, but"
-    if is_text and (share := _compute_regex_match_fraction(counts, NUMBER)) >= MIN_SHARE:
+    # Compiling the Unicode classes of FORMATTED_NUMBER takes milliseconds, so rule out most columns first.
+    if _compute_regex_match_fraction(counts, r"\d") < MIN_SHARE:
+        return None
+    if _compute_regex_match_fraction(counts, DATE) >= MIN_SHARE:
+        return (
+            f"{start} holds dates, such as {values[0].as_py()!r}. If their format is ambiguous, mixed or unknown, "
+            'set its kind to "time" in data.columns, with a format such as "dd/MM/yyyy" or "MM-dd-yy".'
+        )
+    if _holds_codes(name, counts):
+        return None
+    if (share := _compute_regex_match_fraction(counts, NUMBER)) >= MIN_SHARE:
         words = values.filter(pc.invert(pc.match_substring_regex(values, NUMBER))).to_pylist()
         examples = ", ".join(repr(word[:40]) for word in words[:MAX_MARKERS])
         fix = f", and correct {examples} or add it to data.missing" if words else ""
         if len(words) > MAX_MARKERS and not _compute_regex_match_fraction(counts, r"^-?\d+\.\d+$"):
             return None
-        return f'{start} {share:.0%} of its values are numbers. Set its kind to "number" in data.columns{fix}.'
-    if is_text and _compute_regex_match_fraction(counts, WITH_COMMA) >= MIN_SHARE:
+        percent = min(round(100 * share), 99 if words else 100)
+        return f'{start} {percent}% of its values are numbers. Set its kind to "number" in data.columns{fix}.'
+    if _compute_regex_match_fraction(counts, WITH_COMMA) >= MIN_SHARE:
         return (
-            f'{start} holds numbers with a decimal comma. In data.columns, set its kind to "number" and decimal to ",".'
+            f"{start} holds numbers with a decimal comma or thousands separators. In data.columns, set its kind to "
+            '"number", and decimal to "," as in 1.234,5 or format to "decimal-point" as in 1,234.5.'
         )
-    if is_text and _compute_regex_match_fraction(counts, DATE) >= MIN_SHARE:
-        return f'{start} holds dates. Write them all in ISO 8601 format and set its kind to "time" in data.columns.'
-    # Compiling the Unicode classes of FORMATTED_NUMBER takes milliseconds, so rule out most columns first.
-    has_digits = is_text and _compute_regex_match_fraction(counts, r"\d") >= MIN_SHARE
-    if has_digits and _compute_regex_match_fraction(counts, FORMATTED_NUMBER) >= MIN_SHARE:
+    is_dotted = _compute_regex_match_fraction(counts, DOTTED_CODE) >= MIN_SHARE
+    if not is_dotted and _compute_regex_match_fraction(counts, FORMATTED_NUMBER) >= MIN_SHARE:
         return f"{start} holds numbers with units or separators, such as {values[0].as_py()!r}. Remove those."
+    return None
+
+
+def _build_categorical_column_warning(column: TableColumn, counts: pa.Table, non_null_rows: int) -> str | None:
+    name = column.name
+    values = counts["value"]
+    if column.source == "text" and (warning := _build_string_type_warning(name, counts)):
+        return warning
     if not column.kind._list_length and len(values) >= MIN_SHARE * non_null_rows >= MIN_SHARE * MIN_ID_ROWS:
         return (
             f"column {name!r} has {len(values):,} different values in {non_null_rows:,} rows. If it is an identifier, "

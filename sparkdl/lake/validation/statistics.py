@@ -17,13 +17,14 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl._compat import check_format_version
-from sparkdl.data import DataSpec
+from sparkdl.data import DataSpec, Number
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.materialize import exclude_modules_from_gc
-from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
+from sparkdl.data.spark.sampling import _sample_strings, detect_text_and_sparse_columns
 from sparkdl.data.spark.session import get_default_parallelism
 from sparkdl.data.stats.quantiles import RowSample
+from sparkdl.data.tabular._string_columns import is_formatted
 from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.lake.sources.expressions import row_hash
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
@@ -226,15 +227,22 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnN
     `target` is "classes" for classification or "values" for regression.
     """
     types = dict(df.dtypes)
-    detected = detect_text_and_sparse_columns(
-        df, [name for name in spec.features if name not in spec.columns], spec.missing
-    )
+    undeclared = [name for name in spec.features if name not in spec.columns]
+    sample = _sample_strings(df, [name for name in undeclared if types[name] == "string"])
+    detected = detect_text_and_sparse_columns(df, undeclared, spec.missing, sample=lambda _: sample)
+    # Spark cannot cast formatted numbers or times, and as categories nearly all of their values would be unseen.
+    numbers = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Number)}
+    formatted = {name for name, kind in numbers.items() if kind.format or kind.decimal == ","}
+    formatted |= {
+        name for name, values in sample.items() if name not in spec.text and is_formatted(name, values, spec.missing)
+    }
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
         kind = types[name].partition("(")[0]
         declared = spec.columns.get(name) or detected.get(name)
         scalar = kind in ("tinyint", "smallint", "int", "bigint", "float", "double", "decimal", "boolean", "string")
         scalar &= declared is None or declared._drift_group != "others"
+        scalar &= not (kind == "string" and name in formatted)
         categorical = kind in ("string", "boolean") if declared is None else declared._drift_group == "categories"
         if name in spec.label_columns:
             categorical = target == "classes" or kind in ("string", "boolean")

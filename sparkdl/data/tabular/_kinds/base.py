@@ -18,7 +18,7 @@ from typing_extensions import Self
 from sparkdl import limits
 from sparkdl._typing import Array, Shape
 from sparkdl.data.io.arrow import is_list, is_number, is_text
-from sparkdl.data.io.normalize import parse_floats_recording_invalid, trim_and_mask_missing
+from sparkdl.data.io.normalize import _standardize_strings, parse_floats_recording_invalid, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.vocabulary import Vocabulary
 from sparkdl.errors import DataError
@@ -149,6 +149,10 @@ class Kind:
         """Limit the formats that CSV and JSON readers try. `trained` is None before the model exists."""
         return None
 
+    def _with_format(self, value_format: str) -> Self:
+        """Return a kind that reads strings in a number or time format, unless it has its own or that does not apply."""
+        return self
+
     def _inherit(self, trained: Self) -> Self:
         """Return this declaration with the settings in which it may differ from `trained` taken from there."""
         return self
@@ -263,11 +267,17 @@ def build_type_error(name: str, arrow_type: pa.DataType, expected: str) -> DataE
 
 
 def read_floats(
-    column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector, decimal: str = "."
+    column: TableColumn,
+    values: pa.Array,
+    missing: Markers,
+    problems: InvalidRowCollector,
+    decimal: str = ".",
+    value_format: str = "",
 ) -> Array:
     """Convert a column to float64 (N,), with NaN for missing values."""
     if is_text(values.type):
-        values = parse_floats_recording_invalid(column.name, trim_and_mask_missing(values, missing), problems, decimal)
+        texts = _standardize_strings(column.name, trim_and_mask_missing(values, missing), value_format, problems)
+        values = parse_floats_recording_invalid(column.name, texts, problems, decimal)
     x: Array = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
     infinite = np.flatnonzero(np.isinf(x))
     if len(infinite):

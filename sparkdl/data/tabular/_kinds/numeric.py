@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, cast
 
 import numpy as np
 import pyarrow as pa
+from typing_extensions import Self
 
 from sparkdl._typing import Array
+from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges
 from sparkdl.data.tabular._kinds import base
@@ -39,6 +41,8 @@ class Number(Kind):
         decimal: Decimal mark of numbers given as strings. With ",", dots separate thousands, as in 1.234,5.
         adaptive: Treat `bins` as an upper bound. A column gets a bin per value if its values repeat often, and at most
             32 bins otherwise.
+        format: How strings write the numbers: "decimal-point" as in 1,234.5, or "decimal-comma" as in 1.234,5. Strings
+            that do not fit it are read as plain numbers. It is detected for a column without a declared kind.
     """
 
     missing: Literal["median", "mean", "zero"] = "median"
@@ -46,15 +50,23 @@ class Number(Kind):
     bins: int = field(default=256, metadata=COUNT)
     decimal: Literal[".", ","] = "."
     adaptive: bool = field(default=False, kw_only=True)
+    format: Literal["", "decimal-point", "decimal-comma"] = field(default="", kw_only=True)
 
     _statistic = "joint"
     _drift_group = "numbers"
 
     def _choose_role(self, trained: base.ColumnSource | None) -> base.Role:
-        return "verbatim" if self.decimal == "," else "number"
+        return "verbatim" if self.decimal == "," or self.format == DECIMAL_COMMA else "number"
+
+    def _with_format(self, value_format: str) -> Self:
+        applies = value_format in (DECIMAL_POINT, DECIMAL_COMMA) and self.decimal == "." and not self.format
+        return replace(self, format=cast(Any, value_format)) if applies else self
+
+    def _inherit(self, trained: Self) -> Self:
+        return self._with_format(trained.format)
 
     def _read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
-        return base.read_floats(column, values, missing, problems, self.decimal)
+        return base.read_floats(column, values, missing, problems, "." if self.format else self.decimal, self.format)
 
     def _fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
         return NumberFeatureEncoder.fit(column, stats.mean[0], stats.std[0], stats.sample)

@@ -15,7 +15,8 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.normalize import parse_times, record_unparsable_rows, trim_and_mask_missing
+from sparkdl.data.io.normalize import _standardize_strings, parse_times, record_unparsable_rows, trim_and_mask_missing
+from sparkdl.data.io.values import ISO, TIME_FORMATS, date_pattern_to_regex
 from sparkdl.data.io.zones import normalize_zone, to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.stats.quantiles import compute_bin_edges
@@ -43,16 +44,18 @@ class Time(Kind):
             saved with the model. Naive timestamps are used as they are.
         trend: Add the time's rank among the training rows, so that years differ. Times outside the training period get
             the rank of its nearest end. By default, it is added unless `parts` is customized.
+        format: How strings write the times, besides ISO 8601: "day-first", "month-first", "year-first", or a Java
+            pattern such as "dd/MM/yyyy". It is detected for a column without a declared kind.
     """
 
     parts: tuple[str, ...] = ("hour", "weekday", "yearday")
     zone: str = ""
     trend: bool | None = field(default=None, kw_only=True)
+    format: str = field(default="", kw_only=True)
 
     _dtype = "i8"
     _statistic = "sample"
     _noun = "time"
-    _drift_group = "numbers"
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -61,6 +64,11 @@ class Time(Kind):
         if unknown or not self.parts:
             raise InvalidValueError(f"Time(parts={self.parts!r}): parts must be among {', '.join(TIME_PARTS)}.")
         object.__setattr__(self, "zone", self.zone and normalize_zone(self.zone))
+        if self.format not in ("", *TIME_FORMATS) and date_pattern_to_regex(self.format) is None:
+            raise InvalidValueError(
+                f"Time(format={self.format!r}): format must be one of {', '.join(TIME_FORMATS)}, or a Java pattern "
+                'with a year, a month and a day, such as "dd/MM/yyyy".'
+            )
 
     def _resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
         if pa.types.is_floating(arrow_type):  # pandas types an empty column as float64
@@ -87,17 +95,25 @@ class Time(Kind):
         return new.source
 
     def _choose_role(self, trained: ColumnSource | None) -> base.Role:
+        if self.format:
+            return "verbatim"
         return "time" if self.zone or trained is None else "clock"
 
+    def _with_format(self, value_format: str) -> Self:
+        applies = value_format in TIME_FORMATS or date_pattern_to_regex(value_format) is not None
+        return replace(self, format=value_format) if applies and not self.format else self
+
     def _inherit(self, trained: Self) -> Self:
-        return replace(self, zone=self.zone or trained.zone)
+        return replace(self, zone=self.zone or trained.zone)._with_format(trained.format)
 
     def _read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
         """Convert the values to microseconds since 1970 in local time."""
         if is_text(values.type):
             texts = trim_and_mask_missing(values, (*missing, "NaT"))
+            texts = _standardize_strings(column.name, texts, self.format, problems)
             times = parse_times(texts, self.zone)
-            values = record_unparsable_rows(column.name, "not an ISO 8601 time", texts, times, problems)
+            reason = "not an ISO 8601 time" if self.format in ("", ISO) else f"not a {self.format} or ISO 8601 time"
+            values = record_unparsable_rows(column.name, reason, texts, times, problems)
         elif pa.types.is_timestamp(values.type) and values.type.tz is not None:
             values = to_naive_local_time(values, self.zone or values.type.tz)
         values = values.cast(pa.timestamp("us"), safe=False).cast(pa.int64()).fill_null(NO_TIME)
@@ -170,6 +186,7 @@ class TimeFeatureEncoder(Feature):
 
     def _encode_value(self, fallback: base.ValueEncoder, missing: Markers, value: Any) -> Sequence[float]:
         is_iso = isinstance(value, str) and LOCAL_TIME.fullmatch(value) and value not in missing
+        is_iso = is_iso and cast(Time, self.column.kind).format in ("", *TIME_FORMATS)  # a pattern may swap the fields
         if is_iso or (type(value) is datetime and value.tzinfo is None):
             return list(self.encode(np.array([value], "datetime64[us]").view(np.int64))[0])
         return fallback(value)

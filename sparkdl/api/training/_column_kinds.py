@@ -1,0 +1,59 @@
+"""The kinds of feature columns whose type is misleading: identifiers as numbers, and numbers or times as strings."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl.api.training.defaults.tabular import fill_unset_spec_fields
+from sparkdl.data import Category, DataSpec, Number
+from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER, Kind
+from sparkdl.data.tabular._string_columns import choose_kind, may_hold_numbers_or_times
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, _holds_integer_categories
+from sparkdl.fields import OverridableDefaultInt
+
+if TYPE_CHECKING:
+    from sparkdl.api.sources import _LocalSource, _SparkSource
+
+VERSION = 3  # of the defaults that introduced these rules
+# Values that occur once would be memorized, and would leave the embedding of unseen values untrained.
+IDENTIFIER_DEFAULTS = {"min_category_count": OverridableDefaultInt(2)}
+
+
+def allows_column_inference(requested: DataSpec) -> bool:
+    """Return whether the user's spec leaves a new model free to follow these rules, whatever its strategy."""
+    version = requested.defaults_version
+    return isinstance(version, OverridableDefaultInt) or version >= VERSION
+
+
+def infer_column_kinds(spec: DataSpec, source: _SparkSource | _LocalSource) -> DataSpec:
+    """Return the spec of a new network for tables, with kinds for the columns that their type would misrepresent."""
+    if spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none":
+        return spec
+    fields = source.get_fields([name for name in spec.features if name not in (*spec.columns, *spec.text)])
+    is_numeric = len(fields) == len(spec.features) and all(is_number(get_logical_type(f.type)) for f in fields)
+    if spec.standardize and not is_numeric:
+        return spec
+    strings = [f.name for f in fields if is_text(get_logical_type(f.type)) and not pa.types.is_dictionary(f.type)]
+    floats = [f.name for f in fields if pa.types.is_floating(f.type) and IDENTIFIER_NAME.search(f.name)]
+    sample = source.sample([*strings, *floats])
+    kinds: dict[str, Kind] = {name: Category() for name in floats if _holds_whole_numbers(sample[name])}
+    if is_numeric and spec.numbers is None and (kinds or any(map(_holds_integer_categories, fields))):
+        # `numbers` makes the features a table instead of an array, and standardizes the other columns.
+        spec = fill_unset_spec_fields(replace(spec, numbers=Number(), standardize=False), IDENTIFIER_DEFAULTS)
+    if candidates := [name for name in strings if may_hold_numbers_or_times(name, sample[name], spec.missing)]:
+        for name, findings in source.examine_strings(candidates, spec.missing).items():
+            if (kind := choose_kind(name, findings, spec.numbers)) is not None:
+                kinds[name] = kind
+    return replace(spec, columns={**spec.columns, **kinds}) if kinds else spec
+
+
+def _holds_whole_numbers(sample: pa.Array) -> bool:
+    """Return whether floats are exact integers, which is how pandas stores an integer column with missing values."""
+    x = sample.cast(pa.float64())
+    x = x.filter(pc.invert(pc.is_nan(x)))
+    return bool(pc.all(pc.and_(pc.equal(pc.floor(x), x), pc.less_equal(pc.abs(x), float(MAX_EXACT_INTEGER)))).as_py())

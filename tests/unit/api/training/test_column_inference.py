@@ -1,0 +1,208 @@
+"""Feature columns whose type is misleading, and strings in the format of the training data."""
+
+from __future__ import annotations
+
+import datetime as dt
+import re
+from zoneinfo import ZoneInfo
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl import DataSpec, nn
+from sparkdl.data import Category, DataFiles, Number, Text, Time
+from sparkdl.data.text.detection import detect_text_or_sparse_vector
+from sparkdl.errors import DataError
+from sparkdl.lake.validation.statistics import group_columns_by_type
+from sparkdl.tuning import search
+
+DAYS = pd.date_range("2018-01-07", periods=60, freq="5D")
+AMOUNTS = 1000 + 125.5 * np.arange(60)
+GERMAN = [f"{x:,.2f}".translate(str.maketrans(",.", ".,")) for x in AMOUNTS]
+
+
+def fit(data, net="mlp", weights=None, **spec):
+    """Train for one epoch on a path, or on a dict of feature columns."""
+    features = spec.pop("features", None) or list(data)
+    if isinstance(data, dict):
+        data = pd.DataFrame(data).assign(y=lambda rows: np.arange(len(rows)) % 2)
+    return sparkdl.fit(data, net, DataSpec(features, "y", **spec), training={"epochs": 1}, workers=1, weights=weights)
+
+
+def get_kinds(model):
+    return model.data.preprocess.column_kinds
+
+
+def test_identical_rows_with_a_missing_category():
+    assert fit({"colour": [None] * 20 + [f"c{k}" for k in range(20)]}, valid_fraction=0.15).classes == (0, 1)
+
+
+@pytest.mark.parametrize("net", ["mlp", "deepfm", "wide_deep", "dcn_v2", "dlrm", {"name": "mlp"}], ids=str)
+def test_networks_for_tables_embed_integer_identifiers(net):
+    with_gap = [None, *np.arange(59) % 5]  # pandas makes these floats
+    kinds = get_kinds(fit({"user_id": np.arange(60) % 7, "itemId": with_gap, "x": AMOUNTS}, net))
+    assert kinds == {"user_id": Category(), "itemId": Category(), "x": Number()}
+
+
+def test_standardized_model_with_identifiers_can_be_fine_tuned(tmp_path):
+    rows = {"user_id": np.arange(60) % 7, "x": AMOUNTS}
+    fit(rows, standardize=True).save(tmp_path / "m")
+    assert get_kinds(fit(rows, weights=tmp_path / "m", standardize=True))["user_id"] == Category()
+
+
+def test_models_that_read_identifiers_as_numbers_warn_and_stay_so(tmp_path, caplog):
+    rows = {"user_id": np.arange(60) % 7, "x": AMOUNTS}
+    assert fit(rows, [nn.Dense(2)]).data.shape == (2,)
+    assert "'user_id' is named like an identifier" in caplog.text
+    fit(rows, defaults_version=2).save(tmp_path / "m")
+    assert fit(rows, weights=tmp_path / "m").data.shape == (2,)
+
+
+@pytest.mark.parametrize(
+    ("strings", "values"),
+    [
+        ([" ", "n/a", *map(str, AMOUNTS[2:])], [np.nan, np.nan, *AMOUNTS[2:]]),
+        ([f"{x:,.2f}" for x in AMOUNTS], AMOUNTS),
+        (GERMAN, AMOUNTS),
+        ([f"{day.day}-{day:%b-%y}" for day in DAYS], DAYS.date),
+        *(
+            (DAYS.strftime(pattern), DAYS.date)
+            for pattern in ("%Y-%m-%d", "%d/%m/%Y", "%m/%d/%y", "%d%b%Y", "%b-%d-%Y", "%A, %B %dth, %Y", "%Y-%b-%d")
+        ),
+        (DAYS.strftime("%d.%m.%Y %H:%M"), DAYS),
+        (DAYS.strftime("%a, %d %b %Y %H:%M:%S GMT"), DAYS.tz_localize("UTC")),
+        (DAYS.strftime("%d/%b/%Y:%H:%M:%S +0000"), DAYS.tz_localize("UTC")),
+    ],
+    ids=lambda column: str(column[2]),
+)
+def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings, values, caplog):
+    model = fit({"c": strings})
+    assert not caplog.text
+    assert (
+        model.data.preprocess.to_json()["table"][0]["learnt"]
+        == (fit({"c": values}, numbers=Number()).data.preprocess.to_json()["table"][0]["learnt"])
+    )
+    expected = model.predict(pd.DataFrame({"c": values}))
+    np.testing.assert_array_equal(model.predict(pd.DataFrame({"c": strings})), expected)
+    np.testing.assert_allclose(model.predict({"c": strings[2]}), expected[2:3], rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("strings", "kind", "warning"),
+    [
+        ([str(k % 20) for k in range(60)], Category, ""),
+        ([str(k % 21) for k in range(60)], Number, "integers as strings"),
+        ([f"{k:03}" for k in range(60)], Category, ""),
+        ([str(100 + k) for k in range(60)], Number, "integers as strings"),
+        ([str(1000 + k) for k in range(60)], Category, "100% of its values are numbers"),
+        ([f"10.0.0.{k}" for k in range(60)], Category, ""),
+        (pd.Categorical(AMOUNTS.astype(str)), Category, "100% of its values are numbers"),
+        ([f"{k % 9}.5" for k in range(1100)] + ["on request"], Category, "99% .* 'on request'"),
+        ([f"{k}.5" for k in range(59)] + ["inf"], Category, "98% .* 'inf'"),
+        ([f"1,{k}00" for k in range(10)], Category, "decimal comma or thousands"),
+        (["01/02/2024", "03/04/2024"] * 9, Category, "holds dates.*ambiguous.*format"),
+        (["01-02-24", "23-04-24"] * 9, Category, "holds dates.*ambiguous.*format"),
+        (["01/02/2024", "03/04/2024"] * 550 + ["13/04/2024"], Time, ""),
+    ],
+    ids=lambda value: value if isinstance(value, str) else getattr(value, "__name__", None) or value[-1],
+)
+def test_all_rows_decide_the_kind_of_a_string_column(strings, kind, warning, caplog):
+    assert type(get_kinds(fit({"c": strings}))["c"]) is kind
+    assert len(caplog.messages) == bool(warning)
+    assert re.search(warning, caplog.text)
+
+
+def test_listed_text_and_earlier_defaults_keep_categories():
+    for options in ({"text": ["c"]}, {"defaults_version": 2}):
+        assert get_kinds(fit({"c": GERMAN}, **options)) == {"c": Category()}
+
+
+def test_only_columns_named_like_dates_are_called_spreadsheet_dates(caplog):
+    fit({"candidate_income": 40_000 + AMOUNTS, "OrderDate": 40_000 + AMOUNTS}, numbers=Number())
+    assert [message.split("'")[1] for message in caplog.messages] == ["OrderDate"]
+
+
+def test_declared_format_settles_ambiguous_dates(tmp_path):
+    rows = pd.DataFrame({"c": ["01/02/24", "03/04/24"] * 9, "y": [0, 1] * 9})
+    rows.to_csv(tmp_path / "a.csv", index=False)
+    for data in (rows, tmp_path / "a.csv"):
+        model = fit(data, features=["c"], columns={"c": {"kind": "time", "format": "dd/MM/yy"}})
+        np.testing.assert_array_equal(model.predict({"c": "01/02/24"}), model.predict({"c": "2024-02-01"}))
+    with pytest.raises(ValueError, match=r"format='soon'"):
+        Time(format="soon")
+
+
+@pytest.mark.parametrize("features", [["amount"], ["amount", "day"]], ids=["array", "table"])
+def test_strings_are_read_in_the_formats_of_the_training_file(tmp_path, features):
+    rows = pd.DataFrame({"amount": GERMAN, "day": DAYS.strftime("%d.%m.%Y"), "y": [0, 1] * 30})
+    rows.to_csv(tmp_path / "a.csv", sep=";", index=False)
+    fit(tmp_path / "a.csv", features=features, standardize=len(features) == 1).save(tmp_path / "m")
+    model = sparkdl.load(tmp_path / "m")
+    day = dt.date(2018, 2, 1)
+    for text, number in (("5.000", 5000), ("1,250", 1.25), ("5.5", 5.5)):
+        expected = model.predict({"amount": number, "day": day})
+        np.testing.assert_allclose(model.predict({"amount": text, "day": "01.02.2018"}), expected, rtol=1e-6)
+    np.testing.assert_array_equal(model.predict(rows), model.predict(tmp_path / "a.csv"))
+    with pytest.raises(DataError, match=r"'amount': ambiguous.*5\.125"):
+        model.predict({"amount": ["5.5", "5.125"], "day": [day, day]})
+    # A column with an invalid value reaches the model as strings, which must not be read a second time.
+    for sep, text in ((";", "1,250"), (",", "1.250")):
+        pd.DataFrame({"amount": [text, "many"], "day": day}).to_csv(tmp_path / "b.csv", sep=sep, index=False)
+        predicted = model.with_invalid_rows_allowed().predict(DataFiles(tmp_path / "b.csv"))
+        np.testing.assert_allclose(predicted[:1], model.predict({"amount": 1.25, "day": day}), rtol=1e-6)
+
+
+@pytest.mark.parametrize(("stock_rows", "kind"), [(0, Text), (50, Text), (180, Text), (181, Category)])
+def test_a_stock_answer_does_not_hide_free_text(stock_rows, kind):
+    texts = ["no comment"] * stock_rows + [f"my card {k} has not arrived" for k in range(200 - stock_rows)]
+    assert type(detect_text_or_sparse_vector(pa.chunked_array([texts])) or Category()) is kind
+
+
+@pytest.mark.parametrize("others", [{}, {"x": 1.0}], ids=["alone", "beside a number"])
+@pytest.mark.parametrize("trained", [DAYS.date, DAYS, DAYS.tz_localize("Asia/Tokyo")], ids=["dates", "naive", "zone"])
+def test_one_row_accepts_every_type_of_time(trained, others):
+    model = fit({"t": trained, **others})
+    moment = dt.datetime(2018, 3, 4)
+    aware = moment.replace(tzinfo=ZoneInfo("Asia/Tokyo"))
+    same = [moment, aware, pd.Timestamp(moment), pd.Timestamp(aware), "2018-03-04", aware.isoformat()]
+    same += [np.datetime64(moment, unit) for unit in ("ns", "s", "m", "h")] + [np.str_("2018-03-04 00:00")]
+    dates = [moment.date(), np.datetime64(moment, "D")]
+    missing = [None, np.nan, pd.NaT, pd.NA, np.datetime64("NaT"), ""]
+    if trained[0].__class__ is dt.date:
+        same += dates
+    else:
+        for date in dates:
+            with pytest.raises(DataError, match="'t' holds dates"):
+                model.predict({"t": date, **others})
+    for values, column in ((same, [moment]), (missing, pd.to_datetime([None]))):
+        expected = model.predict(pd.DataFrame({"t": column, **others}))
+        for value in values:
+            np.testing.assert_allclose(model.predict({"t": value, **others}), expected, rtol=1e-5, err_msg=repr(value))
+            np.testing.assert_allclose(model.predict([{"t": value, **others}] * 2)[1:], expected, rtol=1e-5)
+        together = model.predict([{"t": value, **others} for value in values])
+        np.testing.assert_allclose(together, expected.repeat(len(values), axis=0), rtol=1e-5)
+
+
+@pytest.mark.long
+def test_search_infers_the_same_kinds_and_resumes(tmp_path):
+    rows = pd.DataFrame({"user_id": np.arange(60) % 7, "x": AMOUNTS, "y": [0, 1] * 30})
+    spec = DataSpec(["user_id", "x"], "y", valid_fraction=0.3)
+    for _ in range(2):
+        result = search(rows, "mlp", spec, {"optimizer.lr": [0.1, 0.01]}, training={"epochs": 1}, folder=str(tmp_path))
+        assert get_kinds(result.model)["user_id"] == Category()
+
+
+def test_spark_infers_and_profiles_the_same_kinds(spark):
+    columns = {"amount": GERMAN, "day": DAYS.strftime("%d/%m/%Y"), "shop_id": [1.0, 2.0, np.nan] * 20}
+    rows = pd.DataFrame({**columns, "code": ["01", "02"] * 30, "y": [0, 1] * 30})
+    df = spark.createDataFrame(rows)
+    features = [*columns, "code"]
+    model = fit(df, features=features)
+    assert get_kinds(model) == get_kinds(fit(rows, features=features))
+    assert [type(kind) for kind in get_kinds(model).values()] == [Number, Time, Category, Category]
+    for declared in ({}, {"day": "time", "amount": Number(decimal=",")}):
+        groups = group_columns_by_type(df, DataSpec(features, "y", columns=declared), "classes")
+        assert groups.others == ("amount", "day")
