@@ -280,10 +280,10 @@ class _LocalSource:
         held_out = None if self._valid is None else _open_local_data(self._valid, spec, self._info, files)
         with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
 
-            def write(split: DataSpec) -> LocalShards:
+            def write(split: DataSpec, **options: Any) -> LocalShards:
                 valid = None if held_out is None else _iterate_batches(held_out)
                 return write_local_shards(
-                    _iterate_batches(self._train), split, placement, folder, valid=valid, **self._fitted
+                    _iterate_batches(self._train), split, placement, folder, valid=valid, **self._fitted, **options
                 )
 
             with write_with_nonempty_splits(write, spec) as shards:

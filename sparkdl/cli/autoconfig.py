@@ -29,7 +29,7 @@ from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import DataError
-from sparkdl.tasks._inference import MAX_INTEGER_CLASSES, infer_task
+from sparkdl.tasks._inference import MAX_TEXT_LABELS, infer_task
 from sparkdl.tasks._registry import MULTILABEL
 from sparkdl.versions import to_arrow, tomllib
 
@@ -159,7 +159,7 @@ def _read_sample_rows_and_labels(
     def collect_distinct_labels() -> Iterable[Sequence[Any]]:
         for label in labels:
             distinct = rows.select(quote_column(label).alias("label")).dropna().distinct()
-            yield [row[0] for row in distinct.limit(MAX_INTEGER_CLASSES + 1).collect()]
+            yield [row[0] for row in distinct.limit(MAX_TEXT_LABELS).collect()]
 
     return to_arrow(rows.limit(SAMPLE_ROWS)), collect_distinct_labels()
 

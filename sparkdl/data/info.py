@@ -12,6 +12,7 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats._label_stats import LabelSummary
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.column_types import Kind, kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
@@ -60,6 +61,7 @@ class DataInfo:
     csv: Mapping[str, Any] = field(default_factory=dict)
     detected: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     vectors: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    _label_summary: LabelSummary = field(default=LabelSummary(), kw_only=True, compare=False, repr=False)
     # Targets (N, K) of some training rows, from which a task chooses their encoding. They are not saved.
     _target_sample: Array | None = field(default=None, kw_only=True, compare=False, repr=False)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -38,7 +39,9 @@ def find_label_typos(rows_per_label: Mapping[Any, int]) -> Iterator[str]:
         similar = spellings.setdefault(folded, label) if len(folded) > 1 else label
         if similar == label and count <= MAX_TYPO_ROWS and len(texts) <= MAX_COMPARED:
             frequent = [
-                other for other, more in texts.items() if more >= MIN_FREQUENCY_RATIO * count and other != label
+                other
+                for other, more in texts.items()
+                if more >= MIN_FREQUENCY_RATIO * count and other != label and not _differ_in_meaning(label, other)
             ]
             similar = find_closest_choice(label, frequent, cutoff=MIN_SIMILARITY) or label
         if similar != label:
@@ -46,6 +49,15 @@ def find_label_typos(rows_per_label: Mapping[Any, int]) -> Iterator[str]:
                 f"class {label!r} ({count:,} row{'s' * (count != 1)}) looks like a misspelling of {similar!r} "
                 f"({texts[similar]:,} rows). Unless you correct it, the model learns two separate classes."
             )
+
+
+def _differ_in_meaning(a: str, b: str) -> bool:
+    """Return whether labels differ in a number, grade or prefix, as "tier 1" and "tier 2" or "paid" and "unpaid"."""
+    short, long = sorted((a.casefold().strip(), b.casefold().strip()), key=len)
+    if long.endswith(short) and len(long) > len(short) + 1:
+        return True
+    first, second = (re.sub(r"\d+|[<>]|(?<=[ _-])(?:[a-z]|[ivx]+)$", "#", label) for label in (short, long))
+    return short != long and first == second
 
 
 @dataclass(frozen=True)

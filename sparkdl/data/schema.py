@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
+from sparkdl.data._corrections import Corrections
 from sparkdl.data.io.arrow import (
     fits_int64,
     get_logical_type,
@@ -120,6 +121,7 @@ class RowStorageSpec:
     features: StorageField
     label: StorageField | None
     learns_vocabularies: bool = dataclasses.field(default=True, kw_only=True)
+    _corrections: Corrections = dataclasses.field(default=Corrections(), kw_only=True, repr=False)
 
     @property
     def validation_spec(self) -> DataSpec:
@@ -354,7 +356,8 @@ def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     kinds = [get_logical_type(schema.field(name).type) for name in names]
     if spec.tags:
         accepts, noun = (is_text, "strings") if isinstance(spec.tags[0], str) else (fits_int64, "integers")
-        if not (is_list(kinds[0]) and (accepts(kinds[0].value_type) or kinds[0].value_type == pa.null())):
+        has_lists = is_list(kinds[0]) and (accepts(kinds[0].value_type) or kinds[0].value_type == pa.null())
+        if not (has_lists or is_text(kinds[0])):
             raise _build_type_error(names[0], schema, f"data.tags needs lists of {noun}", "Split or cast the column.")
         return StorageField(names, "tags", "uint8", (len(spec.tags),))
     if len(names) == 1:
@@ -371,11 +374,10 @@ def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
 def _choose_single_label_storage(name: str, target_kind: str, training_dtype: str, schema: pa.Schema) -> StorageField:
     kind = get_logical_type(schema.field(name).type)
     if target_kind == "values":
-        if is_number(kind):
+        if is_number(kind) or is_text(kind):
             return StorageField((name,), "float", "float64", largest=_max_float(training_dtype))
         if not (is_list(kind) or is_ml_vector_type(kind)):
-            classes = "For classification, use the loss softmax_cross_entropy."
-            remedy = classes if is_text(kind) else _suggest_numeric_conversion(kind)
+            remedy = _suggest_numeric_conversion(kind)
             raise _build_type_error(name, schema, "a regression target must be numeric", remedy)
         return replace(
             _choose_array_column_storage((name,), kind, None, "float64"),

@@ -63,11 +63,11 @@ class DataSpec:
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
             Without `columns` and `numbers`, all-numeric features form one plain array.
         entries: Names for the elements of vector or array columns, to be used in `features` and `columns`.
-        missing: Strings that mean a missing value in tabular features. Surrounding whitespace is ignored.
+        missing: Strings that mean a missing value in tabular features and labels. Surrounding whitespace is ignored.
         weight: Sample weight column.
         key: Columns that identify a row or group. Rows with equal keys share a shard and a validation split.
         text: Columns of text files or partition folders that stay strings although they look like numbers, such as
-            "04".
+            "04". If the label is listed, each of its strings is a class.
         target: Older name for `task`, with the values "classes" and "values". `task` takes precedence.
         shape: Shape of one sample, channels last. Defaults to the length of the first row.
         image: "encoded" decodes PNG, JPEG and similar files and needs the `image` extra. "spark" reads the structs of

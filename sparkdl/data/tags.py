@@ -11,8 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data._text_labels import find_rows_with, split_tags
+from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.columns import get_decoded_column, null_mask
-from sparkdl.data.io.normalize import normalize_string_array
+from sparkdl.data.io.normalize import normalize_string, normalize_string_array
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.errors import ConfigError
@@ -23,14 +25,22 @@ log = logging.getLogger(__name__)
 
 
 def encode_multi_hot_labels(
-    batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: InvalidRowCollector
+    batch: pa.RecordBatch,
+    name: str,
+    tags: Sequence[int | str],
+    problems: InvalidRowCollector,
+    *,
+    missing: Sequence[str] = (),
 ) -> Array:
     """Convert a column of label lists to a multi-hot matrix (N, len(tags)).
 
-    `tags` lists the known labels. Other labels are ignored, and a null list makes its row invalid.
+    `tags` lists the known labels. Other labels are ignored, and a null list makes its row invalid. The lists
+    may be written as strings, among which the `missing` markers are invalid too.
     """
     lists, known = get_decoded_column(batch, name), pa.array(tags)
     problems.add(name, "null", np.flatnonzero(null_mask(lists)), "null")
+    if is_text(lists.type):
+        lists = _parse_tag_lists(name, lists, tags, missing, problems)
     values = lists.flatten().cast(known.type)
     if isinstance(tags[0], str):
         values, known = normalize_string_array(values), normalize_string_array(known)
@@ -39,6 +49,25 @@ def encode_multi_hot_labels(
     y = np.zeros((len(lists), len(tags)), np.uint8)
     y[rows[index >= 0], index[index >= 0]] = 1
     return y
+
+
+def _parse_tag_lists(
+    name: str, texts: pa.Array, tags: Sequence[int | str], missing: Sequence[str], problems: InvalidRowCollector
+) -> pa.Array:
+    """Convert strings to lists of the known tags. A string that is a known tag is not split, whatever it contains."""
+    known = {normalize_string(str(tag)): tag for tag in tags}
+    coded = texts.dictionary_encode()
+    lists = []
+    invalid = []
+    for text in coded.dictionary.to_pylist():
+        whole = normalize_string(text)
+        parts = [whole] if whole in known else None if whole and whole in missing else split_tags(whole)
+        lists.append([known[part] for part in parts or () if part in known])
+        if parts is None:
+            invalid.append(text)
+    if invalid:
+        problems.add(name, "not a list of tags", find_rows_with(texts, invalid), invalid[0])
+    return pa.array(lists, pa.list_(pa.array(tags).type)).take(coded.indices)
 
 
 def reuse_multilabel_classes(spec: DataSpec, initial_model_spec: DataSpec) -> DataSpec:

@@ -179,6 +179,14 @@ class Task(ABC):
         """Count the classes by which the default hyperparameters are chosen, or return 0 for regression."""
         return len(data.classes)
 
+    def _choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
+        """Return default metrics that depend on the labels and replace those of `choose_metrics`, if any."""
+        return ()
+
+    def _compute_initial_bias(self, data: DataInfo) -> Array | None:
+        """Return the initial bias (outputs,) of a new network's output layer, or None to keep the layer's own."""
+        return None
+
     def _check_output_shape(self, loss: Loss, out_shape: Shape, data: DataInfo) -> None:
         """Raise ValueError unless a network with this output shape can predict the targets."""
         loss.check_shapes(out_shape, None, data.target_shape)

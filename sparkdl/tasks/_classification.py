@@ -36,7 +36,8 @@ class Classification(Task):
         return len(data.classes)
 
     def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
-        return loss.with_resolved_class_weights(data.classes, data.class_counts), replace(data, target_scale=None)
+        sizes: Any = data._label_summary.weighted_rows or data.class_counts
+        return loss.with_resolved_class_weights(data.classes, sizes), replace(data, target_scale=None)
 
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         return ClassDecoder(shape, classes=data.classes)

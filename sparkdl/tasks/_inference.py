@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl.data import DataSpec
+from sparkdl.data._text_labels import look_like_tag_lists, split_numbers_and_words
 from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.tasks._base import Task
 from sparkdl.tasks._registry import CLASSIFICATION, MULTILABEL, REGRESSION
@@ -17,6 +18,7 @@ from sparkdl.tasks._registry import CLASSIFICATION, MULTILABEL, REGRESSION
 log = logging.getLogger(__name__)
 
 MAX_INTEGER_CLASSES = 20  # an integer label with more distinct values is a regression target
+MAX_TEXT_LABELS = 10_000  # distinct strings that are inspected for numbers and lists of tags
 
 
 def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[Any]], family: str | None) -> Task:
@@ -26,7 +28,14 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
     """
     has_several_columns = len(spec.label_columns) > 1
     has_tags = is_list(dtype) and is_text(dtype.value_type)
-    if family or has_tags:
+    if is_text(dtype) and not has_several_columns and family is None and spec.label not in spec.text:
+        labels = _collect_strings(batches)
+        if parts := split_numbers_and_words(labels):
+            is_regression = _is_regression(spec.label_name, pa.float64(), [parts[0]])
+        else:
+            is_regression = False
+            has_tags = look_like_tag_lists(labels)
+    elif family or has_tags:
         is_regression = family == "regression"
     elif has_several_columns:
         is_regression = any(value not in (0, 1, None) for batch in batches for value in batch)
@@ -35,6 +44,15 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
     if is_regression:
         return REGRESSION
     return MULTILABEL if has_tags or has_several_columns else CLASSIFICATION
+
+
+def _collect_strings(batches: Iterable[Sequence[Any]]) -> set[str]:
+    labels: set[str] = set()
+    for batch in batches:
+        labels.update(value for value in batch if value is not None)
+        if len(labels) >= MAX_TEXT_LABELS:
+            break
+    return labels
 
 
 def _is_regression(label: str, dtype: pa.DataType, batches: Iterable[Sequence[Any]]) -> bool:

@@ -14,7 +14,7 @@ from sparkdl.nn import BinaryCrossEntropy, Layer, Loss
 from sparkdl.tasks._base import Task
 from sparkdl.tasks._classification import ClassDecoder, recover_sigmoid_logits
 from sparkdl.tasks._decoders import DOUBLE_LIST, LABEL_TYPES, Decoder, OutputColumns, choose_value_type, name_targets
-from sparkdl.train.metrics import LogLoss
+from sparkdl.train.metrics import F1, LogLoss, Metric
 
 THRESHOLD = 0.5
 
@@ -38,6 +38,18 @@ class MultiLabel(Task):
 
     def _collects_tags(self, loss: Loss | None) -> bool:
         return True
+
+    def _count_classes(self, data: DataInfo) -> int:
+        return len(data.spec.tags) if data.spec.defaults_version >= 3 else 0
+
+    def _choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
+        # Most tags are absent from most rows, so predicting none has a high accuracy.
+        return (F1("binary"),) if data.spec.tags and data.spec.defaults_version >= 3 else ()
+
+    def _compute_initial_bias(self, data: DataInfo) -> Array | None:
+        # Starting from each tag's log-odds keeps the first updates from only pushing all outputs down.
+        rows = np.array(data._label_summary.tag_rows)
+        return np.asarray(np.log((rows + 1) / (data.train_rows - rows + 1))) if len(rows) else None
 
     def _build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:
         raise ConfigError(

@@ -84,7 +84,7 @@ def test_a_fit_uses_the_loss_and_metrics_of_its_task(name, model):
     task = TASKS[name]
     assert get_task(model.data, model.model.loss) is task
     assert type(nn.unwrap_loss(model.model.loss)) is type(task.default_loss)
-    assert model.metrics == task.choose_metrics(task.default_loss)
+    assert model.metrics == (task._choose_metrics_for_data(model.data) or task.choose_metrics(task.default_loss))
 
 
 def test_the_default_network_monitors_the_primary_metric(name):

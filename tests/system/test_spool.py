@@ -287,7 +287,7 @@ def test_strings_are_rejected_as_arrays_or_regression_targets(spark):
     df = spark.createDataFrame([("a", "b")], schema)
     with pytest.raises(DataError, match=r"column 'x' has type string, but data\.shape applies only to numeric arrays"):
         write_shards(df, DataSpec(("x",), "y", shape=(1,)), 1)
-    with pytest.raises(DataError, match=r"a regression target must be numeric"):
+    with pytest.raises(DataError, match=r"regression target must be numeric"):
         write_shards(df.selectExpr("1.0 as x", "y"), DataSpec(("x",), "y", target="values"), 1)
 
 

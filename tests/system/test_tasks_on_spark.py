@@ -66,7 +66,7 @@ def test_commands_train_and_explain_multilabel_models(tmp_path, monkeypatch, cap
     ROWS.to_parquet(path := tmp_path / "rows.parquet")
     options = "--features x,size,shop --output model --set training.epochs=1 --set training.backend=threads"
     assert train.run(train.parse_args(f"--data {path} --test {path} {labels} {options}".split())) == 0
-    assert "accuracy/big" in capsys.readouterr().out
+    assert ("f1_binary/big" if "tags" in labels else "accuracy/big") in capsys.readouterr().out
     options = "--top-k 1 --attributions --target up --baseline x=2"
     assert predict.run(predict.parse_args(f"model {path} {tmp_path}/out.csv {options}".split())) == 0
     first, model = pd.read_csv("out.csv").iloc[0], sparkdl.load("model")

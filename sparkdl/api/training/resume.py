@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.api._filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
@@ -25,10 +26,11 @@ from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Layout, freeze
+from sparkdl.nn import Layout, freeze, has_affine_output
 from sparkdl.nn.codec import decode_layer
 from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
+from sparkdl.tasks._registry import get_task
 from sparkdl.train import CheckpointManager, FitSpec, TrainState
 from sparkdl.train._averaging import prepare_average
 from sparkdl.train.callbacks.monitor import MonitorMode
@@ -212,6 +214,7 @@ class StartingPoint:
                 [*net_changes, *batch_changes, *_describe_data_changes(self.known, info)]
             )
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
+        _initialize_output_bias(task, params)
         if tuned := list_finetuned_encoders(info):
             frozen = [*finetune.list_frozen_encoder_param_globs(task.model.net, info.shape), *frozen]
             if self.weights is None and not all(encoder.weights for encoder in tuned):
@@ -327,6 +330,16 @@ def find_starting_point(
                 checkpoint.path,
             )
     return replace(start, known=known and restore_encoders(known, None if saved is None else saved.encoders))
+
+
+def _initialize_output_bias(task: FitSpec, params: Array) -> None:
+    """Set the bias of the output layer, in place, if the task has an initial value for it."""
+    model = task.model
+    bias = get_task(task.info, model.loss)._compute_initial_bias(task.info)
+    if bias is not None and has_affine_output(model.net):
+        name, last = [*model.layout.view_by_name(params).items()][-1]
+        if name.endswith("/b") and last.shape[-1:] == bias.shape:
+            last[...] = bias
 
 
 def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:

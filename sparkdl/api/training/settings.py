@@ -190,7 +190,7 @@ class FitSettings:
         """
         chosen = self.resolved_components
         net = self.net
-        metrics = cast(Sequence[Metric], self.metrics)
+        metrics = cast(Sequence[Metric], self.metrics) or get_task(info, chosen.loss)._choose_metrics_for_data(info)
         if self.hyperparameter_preset is not None:
             chosen, net = choose_default_hyperparameters_and_network(
                 self.hyperparameter_preset, info, chosen, saved_network_config

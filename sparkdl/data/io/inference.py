@@ -10,13 +10,14 @@ import logging
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl.data._text_labels import standardize_numbers
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import values as formats
 from sparkdl.data.io.arrow import find_common_type
@@ -31,6 +32,8 @@ from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import DataError
 
 log = logging.getLogger(__name__)
+
+MAX_NUMERIC_CLASSES = 20  # a label column with more distinct numbers is in a number format, even if it also has words
 
 
 class ColumnType(NamedTuple):
@@ -55,6 +58,9 @@ class ColumnTypeCandidates:
     has_text: bool = False
     all_quoted: bool = True
     ambiguous: dict[tuple[str, str], str] = field(default_factory=dict)
+    # For the label: the candidates of its numbers alone, and some of those numbers.
+    _numbers: ColumnTypeCandidates | None = None
+    _examples: frozenset[str] = frozenset()
 
     def merge(self, other: ColumnTypeCandidates) -> None:
         """Narrow a column's candidate number and date formats to those that also parse another batch, in place."""
@@ -68,6 +74,10 @@ class ColumnTypeCandidates:
         self.has_text |= other.has_text
         self.all_quoted &= other.all_quoted
         self.ambiguous = other.ambiguous | self.ambiguous
+        if other._numbers is not None:
+            self._numbers = self._numbers or ColumnTypeCandidates()
+            self._numbers.merge(other._numbers)
+            self._examples = frozenset(sorted(self._examples | other._examples)[: MAX_NUMERIC_CLASSES + 1])
 
 
 def _promote_arrow_types(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
@@ -89,6 +99,8 @@ def derive_column_type_hints(spec: DataSpec, info: DataInfo | None) -> dict[str,
     roles |= {name: role for name, kind in kinds.items() if (role := kind._choose_role(sources.get(name)))}
     if isinstance(spec.label, str) and info is not None and info.labels is not None and info.labels.type is str:
         roles[spec.label] = "text"
+    elif isinstance(spec.label, str) and (spec.tags or spec.target == "values"):
+        roles[spec.label] = "text" if spec.tags else "number"
     return roles | dict.fromkeys(spec.text, "text")
 
 
@@ -115,6 +127,18 @@ class TypeInference:
 
         `quoted` is true if the values were quoted strings in a JSON file.
         """
+        profile = self._find_formats(name, column, quoted)
+        if name == self.label and self.roles.get(name) != "text" and pa.types.is_string(column.type):
+            numbers = pc.utf8_trim_whitespace(column.unique().drop_null())
+            if profile.candidates:
+                profile._numbers = replace(profile)
+            else:
+                numbers = numbers.filter(standardize_numbers(numbers).is_valid())
+                profile._numbers = self._find_formats(name, numbers, quoted)
+            profile._examples = frozenset(numbers[: MAX_NUMERIC_CLASSES + 1].to_pylist())
+        return profile
+
+    def _find_formats(self, name: str, column: pa.Array, quoted: bool) -> ColumnTypeCandidates:
         role = self.roles.get(name, self.default_role)
         if pa.types.is_nested(column.type):
             return ColumnTypeCandidates({PLAIN: column.type}, all_quoted=False)
@@ -162,6 +186,8 @@ class TypeInference:
         if the column is still ambiguous. `semicolon_sep` is true if ";" was detected as the separator, which makes a
         number such as "1.250" ambiguous.
         """
+        with_words = self._find_numeric_label_with_words(profiles)
+        profiles = {**profiles, **with_words}
         fitting = {name: self._drop_unsuitable_value_formats(name, profile) for name, profile in profiles.items()}
         evidence = {next(iter(only)) for each in fitting.values() if len(only := each.keys() - {PLAIN}) == 1}
         types = {}
@@ -198,7 +224,21 @@ class TypeInference:
             if self.roles.get(name) == "clock" and getattr(arrow_type, "tz", None):
                 arrow_type = pa.string()  # the encoder needs the local time, which a conversion to UTC would lose
             types[name] = ColumnType(arrow_type, PLAIN if choice == DECIMAL_POINT and PLAIN in candidates else choice)
+        for name in with_words:  # the numbers are rewritten, and the words are reported when the rows are validated
+            value_format = types[name].value_format
+            types[name] = ColumnType(pa.string(), TEXT if value_format == PLAIN else value_format)
         return types
+
+    def _find_numeric_label_with_words(
+        self, profiles: Mapping[str, ColumnTypeCandidates]
+    ) -> dict[str, ColumnTypeCandidates]:
+        """Map the label's name to the candidates of its numbers, if only words keep it from being numeric."""
+        name = self.label or ""
+        label = profiles.get(name)
+        if label is None or label.candidates or label._numbers is None or not label._numbers.candidates:
+            return {}
+        is_numeric = self.roles.get(name) == "number" or len(label._examples) > MAX_NUMERIC_CLASSES
+        return {name: label._numbers} if is_numeric else {}
 
     def cast_column(self, name: str, column: pa.Array, column_type: ColumnType) -> pa.Array | None:
         """Convert a batch of one column's values to the inferred type. Return None if a value cannot be parsed."""
@@ -284,6 +324,8 @@ class TypeInference:
         if role == "number":
             value_format = {",": DECIMAL_COMMA, ".": DECIMAL_POINT}.get(self.options.decimal or "", training_format)
             return ColumnType(pa.string(), value_format if value_format in (DECIMAL_COMMA, DECIMAL_POINT) else TEXT)
+        if role == "text" and name == self.label and training_format in (DECIMAL_COMMA, DECIMAL_POINT):
+            return ColumnType(pa.string(), training_format)  # the classes are the rewritten numbers
         if role in ("time", "clock"):
             value_format = next(
                 iter(self._date_patterns), training_format if training_format in formats.TIME_FORMATS else ISO

@@ -235,7 +235,8 @@ class CsvJsonReader:
         for batch in batches:
             for column, values in zip(batch.schema, batch.columns, strict=True):
                 profile = result.profiles.setdefault(column.name, ColumnTypeCandidates())
-                if (selected is None or column.name in selected) and profile.candidates != {}:
+                is_undecided = profile.candidates != {} or column.name == self.inference.label
+                if (selected is None or column.name in selected) and is_undecided:
                     quoted = self.format == "json" and column.metadata != MIXED
                     profile.merge(self.inference.find_candidate_types(column.name, values, quoted))
             if self.format == "csv" and batch.num_rows and _ends_with_totals_row(batch):

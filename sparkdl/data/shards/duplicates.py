@@ -76,7 +76,8 @@ class DuplicateRowTrainValidSplitter:
             yield valid, rows
             return
         h = rows.column("h").to_numpy()
-        stays = validation_mask(h, spec.valid_fraction, self._seen.count_earlier_duplicates(h)) == valid
+        earlier = self._seen.count_earlier_duplicates(h)
+        stays = validation_mask(h, spec.valid_fraction, earlier, moved=self._packing._corrections.moved) == valid
         if stays.all():
             yield valid, rows
             return

@@ -7,6 +7,7 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -14,6 +15,7 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._compat import accept_deprecated_arguments, warn_deprecated
+from sparkdl.data._corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import RowStorageSpec, match_training_storage_types, resolve_column_storage
@@ -77,6 +79,7 @@ def write_local_shards(
     valid: Iterable[pa.RecordBatch] | None = None,
     labels: LabelMap | None = None,
     preprocess: Preparation | None = None,
+    _corrections: Corrections | None = None,
 ) -> LocalShards:
     """Stream batches into one shard per rank, in bounded memory. On failure, no file is left.
 
@@ -100,14 +103,16 @@ def write_local_shards(
     placement = Placement.from_rank_count(shards) if isinstance(shards, int) else shards
     with _create_shard_folder(folder) as directory:
         packing, blocks = _convert_batches_to_shard_format(
-            batches, spec, placement, None if valid is None else False, preprocess
+            batches, spec, placement, None if valid is None else False, preprocess, corrections=_corrections
         )
         if valid is not None:
             blocks = chain(
-                blocks, _convert_batches_to_shard_format(valid, spec, placement, True, preprocess, packing)[1]
+                blocks,
+                _convert_batches_to_shard_format(valid, spec, placement, True, preprocess, packing, _corrections)[1],
             )
         handles = _write_blocks(blocks, parts, directory, packing)
-        return _create_shards(handles, build_data_info(handles, packing, labels, preprocess, placement), directory)
+        info = build_data_info(handles, packing, labels, preprocess, placement, _can_reread=_corrections is not None)
+        return _create_shards(handles, info, directory)
 
 
 def _regroup(shards: LocalShards, folder: str, placement: Placement) -> LocalShards:
@@ -154,6 +159,7 @@ def _convert_batches_to_shard_format(
     is_validation: bool | None,
     preprocess: Preparation | None,
     training_packing: RowStorageSpec | None = None,
+    corrections: Corrections | None = None,
 ) -> tuple[RowStorageSpec, Iterator[ShardWriterMessage]]:
     stream = iter(batches)
     first = next(stream, None)
@@ -166,6 +172,7 @@ def _convert_batches_to_shard_format(
         preprocess,
     )
     packing = packing if training_packing is None else match_training_storage_types(packing, training_packing)
+    packing = replace(packing, _corrections=corrections or Corrections())
     return packing, encode_rows_and_group_by_shard(
         chain([first], stream), packing, placement, int(bool(is_validation)), is_validation
     )

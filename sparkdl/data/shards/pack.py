@@ -11,6 +11,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data._text_labels import find_rows_with, parse_numeric_labels
+from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.columns import (
     get_decoded_column,
     null_mask,
@@ -252,12 +254,20 @@ class _ShardFormatConverter:
         return self._build_output_batch(batch, np.ascontiguousarray(x), y, w)
 
     def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
+        name = self.label.name
+        missing = self.spec.missing
         if self.label.kind == "tags":
-            return _to_fixed_binary(encode_multi_hot_labels(batch, self.label.name, self.spec.tags, problems))
-        if self.label.kind not in ("list", "vector", "scalars"):
-            return read_scalar_column(self.label, batch, problems)
-        y, self.label = read_columns_as_matrix(self.label, batch, problems)
-        return _to_fixed_binary(y)
+            return _to_fixed_binary(encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing))
+        if self.label.kind in ("list", "vector", "scalars"):
+            y, self.label = read_columns_as_matrix(self.label, batch, problems)
+            return _to_fixed_binary(y)
+        if self.label.kind == "float" and is_text((values := get_decoded_column(batch, name)).type):
+            batch = pa.record_batch({name: parse_numeric_labels(name, values, missing, problems)})
+        if markers := self._packing._corrections.missing_labels:
+            values = get_decoded_column(batch, name)
+            for marker in markers:
+                problems.add(name, f"the missing value {marker!r}", find_rows_with(values, [marker]), marker)
+        return read_scalar_column(self.label, batch, problems)
 
     def _compute_labeled_row_mask(self, y: pa.Array, unlabeled_value: int) -> Array:
         """Return a mask (N,) of the labeled rows, meaning those whose label is not `unlabeled_value`."""
@@ -274,12 +284,13 @@ class _ShardFormatConverter:
         elif spec.valid_column is not None:
             valid = np.asarray(get_decoded_column(batch, spec.valid_column).to_numpy(zero_copy_only=False))
         else:
-            valid = validation_mask(h, spec.valid_fraction)
+            valid = validation_mask(h, spec.valid_fraction, moved=self._packing._corrections.moved)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
         rows = StatisticsInputBatch(x, y, None if w is None else w.to_numpy(), h, self._categories)
         counted = ~valid if rows.w is None else ~valid & (rows.w > 0)
         self._vocabularies.add(self._categories, counted)
         self.stats.update_from_batch(self._packing, rows, ~valid)
+        self.stats._add_class_extents(self._packing, rows)
         columns = [
             _attach_dtype_and_shape_metadata("x", _to_fixed_binary(x), self.features),
             _attach_dtype_and_shape_metadata("y", y, self.label),

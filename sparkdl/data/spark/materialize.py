@@ -23,6 +23,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 from pyspark.sql.types import StructField, StructType
 
+from sparkdl.data._corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import (
@@ -144,6 +145,7 @@ def write_shards(
     labels: LabelMap | None = None,
     preprocess: Preparation | None = None,
     share: Share | None = None,
+    _corrections: Corrections | None = None,
 ) -> SparkShards:
     """Write a DataFrame as one shard per rank to the executors' scratch space. On failure, no shard is left.
 
@@ -172,11 +174,12 @@ def write_shards(
     use_driver_python(df.sparkSession)
     try:
         packing = match_training_types(resolve_dataframe_storage(df, spec), preprocess)
+        packing = replace(packing, _corrections=_corrections or Corrections())
         tables = [InputTable(df, packing, None if valid_df is None else False)]
         if valid_df is not None:
             valid_packing = resolve_dataframe_storage(valid_df, packing.validation_spec)
             valid_packing = match_training_storage_types(match_training_types(valid_packing, preprocess), packing)
-            tables.append(InputTable(valid_df, valid_packing, True))
+            tables.append(InputTable(valid_df, replace(valid_packing, _corrections=packing._corrections), True))
         packings = [table.packing for table in tables]
         jobs = ShardJobs(tables, SimpleNamespace(value=packings) if share is None else share(packings))
         try:
@@ -189,7 +192,7 @@ def write_shards(
             blocks = jobs.shuffle_source(placement, allow_direct_read=False)
             kept = jobs.plan_writing(blocks, parts, folder)
             handles = kept.write()
-        info = build_data_info(handles, packing, labels, preprocess, placement)
+        info = build_data_info(handles, packing, labels, preprocess, placement, _can_reread=_corrections is not None)
     except BaseException as e:
         if kept is not None:  # else nothing has been written
             _delete_shards(kept, folder)

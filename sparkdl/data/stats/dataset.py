@@ -10,9 +10,11 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
+from sparkdl.data._text_labels import NOT_A_NUMBER
 from sparkdl.data.io.columns import to_numeric_array
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
+from sparkdl.data.stats._label_stats import LabelStats
 from sparkdl.data.stats.invalid_rows import (
     Found,
     InvalidRowCollector,
@@ -82,6 +84,7 @@ class DatasetStats:
         self.target: Moments | None = None
         self.target_sample: RowSample | None = None
         self.split_extent = (1.0, 0.0)
+        self._label_stats = LabelStats()
 
     def add_invalid_rows(self, findings: InvalidRowCollector) -> None:
         """Add one batch's row count and its invalid rows to the statistics."""
@@ -104,8 +107,12 @@ class DatasetStats:
             positions = hash_for_validation_split(h) / 2.0**64
             self._update_group_key_hash_range(float(positions.min()), float(positions.max()))
         if spec.target == "classes":
-            assert packing.label is not None
-            self._update_label_counts(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, sign)
+            labels = _restore_labels(packing, y)
+            self._update_label_counts(labels, counted, sign)
+            if w is not None:
+                self._label_stats.add_weights(labels.filter(pa.array(counted)), w[counted], sign)
+        elif spec.tags:
+            self._label_stats.add_tags(_targets_to_matrix(y, np.uint8)[counted], sign)
         elif spec.standardize_target and spec.target_mean is None:
             values = _targets_to_matrix(y)
             if values.shape[1] <= MAX_ENTRIES:
@@ -127,6 +134,12 @@ class DatasetStats:
             self.target_sample.rows = TARGET_SAMPLE_ROWS
         if values.shape[1] == self.target_sample.feature_matrix.shape[1]:  # differing shapes are reported later
             self.target_sample.add(h, values)
+
+    def _add_class_extents(self, packing: RowStorageSpec, rows: StatisticsInputBatch) -> None:
+        """Count newly read rows by class, whichever side of the validation split they end up on."""
+        if packing.spec.target == "classes":
+            kept = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
+            self._label_stats.add_rows(_restore_labels(packing, rows.y).filter(pa.array(kept)), rows.h[kept])
 
     def _update_group_key_hash_range(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
@@ -158,6 +171,7 @@ class DatasetStats:
         self._update_group_key_hash_range(*other.split_extent)
         self.shapes |= other.shapes
         self._merge_label_counts(other.labels)
+        self._label_stats.merge(other._label_stats)
         if self.moments is None:
             self.moments = other.moments
         elif other.moments is not None and other.moments.columns == self.moments.columns:
@@ -184,6 +198,7 @@ class DatasetStats:
                 "sizes": [[*key, *finding] for key, finding in self.sizes.items()],
                 "shapes": sorted(self.shapes),
                 "labels": None if self.labels is None else sorted(self.labels.items()),
+                "label_stats": self._label_stats.to_json(),
                 "moments": None if self.moments is None else self.moments.to_json(),
                 "target": None if self.target is None else self.target.to_json(),
                 "target_sample": None if self.target_sample is None else self.target_sample.to_json(),
@@ -201,6 +216,7 @@ class DatasetStats:
         new.sizes = {(column, tuple(shape)): InvalidRowSummary(*rest) for column, shape, *rest in data["sizes"]}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
         new.labels = None if data["labels"] is None else dict(data["labels"])
+        new._label_stats = LabelStats.from_json(data["label_stats"])
         new.moments = None if data["moments"] is None else Moments.from_json(data["moments"])
         new.target = None if data["target"] is None else Moments.from_json(data["target"])
         new.target_sample = None if data["target_sample"] is None else RowSample.from_json(data["target_sample"])
@@ -221,12 +237,17 @@ class DatasetStats:
             self.labels = None
 
 
-def _targets_to_matrix(y: pa.Array) -> Array:
-    """Unpack regression targets as a float64 matrix (N, targets)."""
+def _restore_labels(packing: RowStorageSpec, y: pa.Array) -> pa.Array:
+    assert packing.label is not None
+    return y.cast(pa.bool_()) if packing.label.kind == "bool" else y
+
+
+def _targets_to_matrix(y: pa.Array, dtype: type = np.float64) -> Array:
+    """Unpack regression targets or tags as a matrix (N, targets)."""
     if not pa.types.is_fixed_size_binary(y.type):
         return np.asarray(y.to_numpy())[:, None]
     width = y.type.byte_width
-    return np.frombuffer(y.buffers()[1].slice(y.offset * width, len(y) * width)).reshape(len(y), width // 8)
+    return np.frombuffer(y.buffers()[1].slice(y.offset * width, len(y) * width), dtype).reshape(len(y), -1)
 
 
 def format_row_errors(stats: DatasetStats, packing: RowStorageSpec) -> str | None:
@@ -292,6 +313,15 @@ def _suggest_shape_mismatch_fix(packing: RowStorageSpec, column: str) -> str:
 
 def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: RowStorageSpec) -> str:
     features = packing.features
+    spec = packing.spec
+    words = sum(f.rows for (column, why), f in problems.items() if column == spec.label and why.endswith(NOT_A_NUMBER))
+    if 2 * words > total_rows:
+        return (
+            "A regression target must be numeric: write plain numbers such as 1250.5, without units. For "
+            "classification, use the loss softmax_cross_entropy."
+        )
+    if spec.tags and (spec.label, "null") in problems:
+        return 'Write [] for a row without tags, or drop such rows with data.handle_invalid = "skip".'
     for (column, reason), finding in problems.items():
         if finding.rows == total_rows > 1 and reason != "wrong size":
             return f"Every row is affected: check the source of column {column!r}, or use another column."
@@ -301,7 +331,7 @@ def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: RowStora
         return 'Correct data.shape or the data, or drop such rows with data.handle_invalid = "skip".'
     if packing.spec.label is None:
         return "Fix the data, or use model.with_invalid_rows_allowed() (--skip-invalid) to predict null for such rows."
-    if packing.spec.handle_invalid != "keep":
+    if spec.handle_invalid != "keep" or any(column in spec.label_columns for column, _ in problems):
         return 'Fix the data, or drop such rows with data.handle_invalid = "skip".'
     if not features.has_declared_shape and (features.name, "null") in problems:
         return "Set data.shape, so that a null sample can be filled with NaN."

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 
-from sparkdl._typing import Shape
+from sparkdl._typing import Array, Shape
+from sparkdl.data._corrections import Corrections, RereadError
+from sparkdl.data._text_labels import find_missing_labels
 from sparkdl.data.info import DataInfo, TargetScale
 from sparkdl.data.labels import LabelMap, find_label_typos
 from sparkdl.data.preprocess import Preprocess
@@ -18,6 +20,9 @@ from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats._class_split import check_validation_classes, choose_moved_rows
+from sparkdl.data.stats._label_checks import check_class_labels
+from sparkdl.data.stats._label_stats import LabelSummary
 from sparkdl.data.stats.dataset import MAX_LABELS, DatasetStats, describe_invalid_rows, format_row_errors
 from sparkdl.data.stats.grouped_split import check_grouped_split
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
@@ -29,8 +34,6 @@ __all__ = ["build_data_info"]
 
 log = logging.getLogger(__name__)
 
-MAX_NUMERIC_CLASSES = 100  # more numeric labels than this suggest a regression target
-MAX_IRREGULAR_CLASSES = 20  # the same for labels that are not the class indices 0, 1, 2, ...
 SKEW_FACTOR = 1.5  # warn if a shard exceeds its expected size by this factor
 SKEW_SIGMAS = 6.0  # and by this many standard deviations
 
@@ -41,6 +44,8 @@ def build_data_info(
     labels: LabelMap | None,
     preprocess: Preparation | None,
     placement: Placement | None = None,
+    *,
+    _can_reread: bool = False,
 ) -> DataInfo:
     """Merge the statistics of all shards into a DataInfo.
 
@@ -62,11 +67,13 @@ def build_data_info(
         if handle.stats:  # else another handle carries them
             stats.merge(DatasetStats.from_json(handle.stats))
     spec = packing.spec
-    refused = _check_invalid_rows(stats, packing)
+    if (text := format_row_errors(stats, packing)) is not None:
+        raise DataError(text)
+    _check_labels_and_split(stats, packing, labels, _can_reread)
+    refused = _summarize_invalid_rows(stats, packing)
     shape, target_shape = next(iter(stats.shapes))
     train = tuple(handle.train.rows for handle in handles)
     valid = tuple(handle.valid.rows for handle in handles)
-    check_grouped_split(spec, stats.split_extent)
     _check_split_sizes(sum(train), sum(valid), stats, spec)
     if preprocess is None:  # skew matters little for the single pass of an evaluation
         _warn_of_uneven_shard_sizes(handles, spec, placement or Placement.from_rank_count(len(handles)))
@@ -93,6 +100,7 @@ def build_data_info(
         _compute_target_mean_and_std(spec, stats),
         None if labels is None else _count_rows_per_class(stats, labels),
         refused,
+        _label_summary=_summarize_labels(stats, spec, labels, sum(valid)),
         _target_sample=None if stats.target_sample is None else stats.target_sample.feature_matrix,
     )
 
@@ -179,14 +187,8 @@ def _build_channel_normalizer(
     return Preprocess(spec.dtype, spec.scale, np.array(mean, np.float64), np.array(std, np.float64))
 
 
-def _check_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str:
-    """Return a summary of the invalid rows that `handle_invalid` permits.
-
-    Raise DataError if there are other invalid rows, or if no usable row remains.
-    """
-    text = format_row_errors(stats, packing)
-    if text is not None:
-        raise DataError(text)
+def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str:
+    """Return a summary of the invalid rows that `handle_invalid` permits. Raise DataError if no row remains."""
     if not stats.rows:
         raise DataError(
             "the data have no rows. Check the data path and any row filter or date range applied to the input."
@@ -206,35 +208,78 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
             'use a loss such as "mse".'
         )
     if labels is None:
-        _check_class_labels(spec, list(stats.labels))
-        for typo in find_label_typos(stats.labels):
+        rows = stats.labels | {label: extent.rows for label, extent in stats._label_stats.extents.items()}
+        check_class_labels(spec, rows)
+        for typo in find_label_typos(rows):
             log.warning("column %r: %s", spec.label, typo)
         return LabelMap.fit(stats.labels)
     return labels.extend(stats.labels)
 
 
-def _check_class_labels(spec: DataSpec, labels: Sequence[Any]) -> None:
-    """Warn if numeric class labels look like regression targets, or raise DataError if they are fractional."""
-    lenient = spec.defaults_version == 1 or set(labels) == set(range(len(labels)))
-    limit = MAX_NUMERIC_CLASSES if lenient else MAX_IRREGULAR_CLASSES
-    if len(labels) <= limit or not isinstance(labels[0], int | float):
-        return
-    remedy = 'For regression, use a loss such as "mse".'
-    if any(isinstance(label, float) and not label.is_integer() for label in labels):
+def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: LabelMap | None) -> tuple[str, ...]:
+    """Return the class labels that are missing-value markers, and so must be skipped. Raise DataError if forbidden."""
+    spec = packing.spec
+    if spec.label in spec.text or packing.label is None or packing.label.kind != "string":
+        return ()
+    markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
+    if not markers:
+        return ()
+    problem = f"column {spec.label!r} has the missing-value marker {' and '.join(map(repr, markers))} as a label"
+    if spec.defaults_version < 3:
+        if known is None:
+            log.warning("%s, which becomes a class. Remove these rows if that is unintended.", problem)
+        return ()
+    if spec.handle_invalid != "skip":
         raise DataError(
-            f"column {spec.label!r} has {len(labels):,} different values, with fractions, and each would be a class. "
-            f"{remedy} For classification, convert the labels to strings."
+            f'{problem}. Fix the data, or drop such rows with data.handle_invalid = "skip". If it is a real class, '
+            "list the column in data.text."
         )
-    log.warning(
-        "column %r has %s different numbers, each treated as a class. %s", spec.label, f"{len(labels):,}", remedy
+    return tuple(markers)
+
+
+def _check_labels_and_split(
+    stats: DatasetStats, packing: RowStorageSpec, known: LabelMap | None, can_reread: bool
+) -> None:
+    """Raise DataError for unusable class labels, or RereadError if rows must be skipped or change sides."""
+    spec = packing.spec
+    corrections = packing._corrections
+    if can_reread and (markers := _check_missing_labels(stats, packing, known)):
+        _reread(corrections, missing_labels=markers)
+    check_grouped_split(spec, stats.split_extent)
+    is_stratified = can_reread and spec.defaults_version >= 3 and spec.valid_fraction and not corrections.moved
+    if is_stratified and stats.labels and (moved := choose_moved_rows(spec, stats._label_stats.extents, stats.labels)):
+        log.info("reading the data again, to put rare classes on both sides of the validation split")
+        _reread(corrections, moved=tuple(sorted(moved)))
+
+
+def _reread(corrections: Corrections, **changes: Any) -> NoReturn:
+    error = RereadError("The rows must be read again.")
+    error.corrections = replace(corrections, **changes)
+    raise error
+
+
+def _summarize_labels(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None, valid_rows: int) -> LabelSummary:
+    """Summarize the labels for the defaults of version 3, and warn of classes that a side of the split lacks."""
+    found = stats._label_stats
+    if spec.defaults_version < 3:
+        return LabelSummary()
+    if labels is None or stats.labels is None:
+        return LabelSummary(tag_rows=tuple(found.tag_rows[k] for k in range(len(spec.tags))))
+    shares = dict(sorted(found.compute_weight_shares().items()))
+    return LabelSummary(
+        weighted_rows=tuple((stats.weighed * _sum_by_class(shares, labels)).tolist()) if shares else (),
+        can_select_epoch=not valid_rows or check_validation_classes(spec, found.extents, stats.labels),
     )
+
+
+def _sum_by_class(by_label: Mapping[Any, float], labels: LabelMap) -> Array:
+    return np.bincount(labels.encode(np.array(list(by_label))), list(by_label.values()), len(labels.classes))
 
 
 def _count_rows_per_class(stats: DatasetStats, labels: LabelMap) -> tuple[int, ...]:
     """Return the number of training rows per class, in class order."""
     assert stats.labels is not None
-    values, rows = np.array(list(stats.labels)), np.array(list(stats.labels.values()))
-    return tuple(np.bincount(labels.encode(values), rows, len(labels.classes)).astype(int).tolist())
+    return tuple(_sum_by_class(stats.labels, labels).astype(int).tolist())
 
 
 def _warn_of_uneven_shard_sizes(handles: Sequence[ShardHandle], spec: DataSpec, placement: Placement) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
 
+from sparkdl.data._corrections import Corrections, RereadError
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 
@@ -15,6 +16,7 @@ __all__ = ["check_grouped_split", "write_with_nonempty_splits"]
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+MAX_REREADS = 3
 MARGIN = 1e-15  # covers the rounding of 64-bit positions to floats
 
 
@@ -42,14 +44,19 @@ def check_grouped_split(spec: DataSpec, key_hash_range: tuple[float, float]) -> 
     raise error
 
 
-def write_with_nonempty_splits(write: Callable[[DataSpec], T], spec: DataSpec) -> T:
-    """Write shards by calling `write(spec)`.
+def write_with_nonempty_splits(write: Callable[..., T], spec: DataSpec) -> T:
+    """Write shards by calling `write(spec, _corrections=...)`, and again if the statistics show that it is necessary.
 
-    If a grouped split leaves the training or validation set empty, retry with one group moved to that set.
+    That happens at most once for each cause: labels that are missing-value markers, a grouped split with an empty side,
+    and classes that are on one side only.
     """
-    try:
-        return write(spec)
-    except OneSidedSplitError as e:
-        log.warning("%s Reading the data again to move one there; data.valid_column lets you choose which.", e)
-        fraction = e.fraction
-    return write(replace(spec, valid_fraction=fraction))
+    corrections = Corrections()
+    for _ in range(MAX_REREADS):
+        try:
+            return write(spec, _corrections=corrections)
+        except RereadError as e:
+            corrections = e.corrections
+        except OneSidedSplitError as e:
+            log.warning("%s Reading the data again to move one there; data.valid_column lets you choose which.", e)
+            spec = replace(spec, valid_fraction=e.fraction)
+    return write(spec, _corrections=corrections)

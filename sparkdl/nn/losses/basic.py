@@ -140,7 +140,7 @@ class SoftmaxCrossEntropy(Loss):
     Args:
         ignore_index: A label whose rows are ignored. `fit` drops them from the data.
         class_weights: A list in class order, a dict by label such as {"spam": 5.0, "ham": 1.0}, or "balanced" for `c_k
-            = n / (K * n_k)`, where class k has n_k of the n rows.
+            = n / (K * n_k)`, where class k has n_k of the n rows. `fit` counts each row by its sample weight.
         label_smoothing: Weight in [0, 1] of the uniform distribution that is mixed into the targets.
 
     Example:

@@ -103,10 +103,7 @@ def test_invalid_spec_arguments_are_rejected(options, words):
         ({"label": "when"}, "column 'when' has type timestamp.* a class label must be a number, a boolean or a string"),
         ({"label": "words"}, "lists of tags need the loss"),
         ({"label": "pixels"}, 'For array targets, use a regression loss, such as "mse"'),
-        (
-            {"label": "name", "target": "values"},
-            "a regression target must be numeric. For classification, use",
-        ),
+        ({"label": "when", "target": "values"}, "a regression target must be numeric. Convert times"),
         ({"weight": "name"}, "column 'name' has type string, but a weight must be a number"),
         ({"valid_column": "b"}, "column 'b' has type int64, but data.valid_column must be a boolean column"),
         ({"key": ("x",)}, "column 'x' has type list.* a key must be a number, a string"),

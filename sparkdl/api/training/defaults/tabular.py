@@ -122,7 +122,8 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     stopping = EarlyStopping(
         choose_monitored_metric(get_task(info, loss), loss, info.spec.defaults_version), patience=patience
     )
-    keep_callbacks = not info.valid_rows or any(isinstance(c, EarlyStopping) for c in components.callbacks)
+    can_stop = info.valid_rows and info._label_summary.can_select_epoch
+    keep_callbacks = not can_stop or any(isinstance(c, EarlyStopping) for c in components.callbacks)
     return FitComponents(
         MemberMean(loss),
         components.optimizer or optimizer,

@@ -1,0 +1,129 @@
+"""Labels that are stored as text but are no class names: numbers, missing-value markers and lists of tags."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl.data.io.normalize import normalize_string, null_mask, parse_floats, trim_and_mask_missing
+from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, MISSING_MARKERS, normalize_number_or_date_strings
+from sparkdl.data.spec import DataSpec
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+
+NOT_A_NUMBER = "not a number"
+MAX_NAMED = 5  # words that a message names
+NUMBERS_PER_WORD = 4  # a column with at least this many distinct numbers for each distinct word is numeric
+SEPARATORS = "|;,"  # of tags, in order of precedence
+_QUOTED = r"""'(?:[^'\\]|\\[\\'nt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4})*'|"(?:[^"\\]|\\.)*\""""
+_QUOTED_LIST = re.compile(rf"[\[({{]\s*(?:(?:{_QUOTED})[\s,]*)*[\])}}]")  # NumPy prints no commas
+_CODE = re.compile(r"(?!YES$|NO$|TRUE$|FALSE$)[A-Z]{2,5}")
+
+
+def find_missing_labels(labels: Collection[str], spec: DataSpec, classes: Collection[object] = ()) -> list[str]:
+    """Return the labels that mean a missing value. `classes` are known to be real.
+
+    Unless the user has set `data.missing`, "NA" is a class among abbreviations such as "EU", and "Na" is always one.
+    """
+    folded = {marker.casefold() for marker in spec.missing}
+    markers = {label for label in labels if label.strip().casefold() in folded}
+    if spec.missing != DataSpec.missing:
+        return sorted(markers.difference(classes))
+    markers |= {label for label in labels if label.strip() in MISSING_MARKERS}
+    others = {*labels, *map(str, classes)}.difference(markers)
+    has_codes = 2 * sum(bool(_CODE.fullmatch(label)) for label in others)
+    real = ("Na", "NA") if has_codes > len(others) else ("Na",)
+    return sorted(label for label in markers if label.strip() not in real and label not in classes)
+
+
+def standardize_numbers(texts: pa.Array) -> pa.Array:
+    """Rewrite trimmed strings that are numbers in any format as plain numbers, and the others as null."""
+    return pc.coalesce(*(normalize_number_or_date_strings(texts, each) for each in (DECIMAL_POINT, DECIMAL_COMMA)))
+
+
+def split_numbers_and_words(labels: Iterable[str]) -> tuple[list[float], list[str]] | None:
+    """Return the numbers and the sorted words among distinct labels, or None unless they are mostly numbers."""
+    texts = trim_and_mask_missing(pa.array(labels, pa.string()), MISSING_MARKERS).drop_null()
+    if pc.match_substring_regex(texts, r"^0\d").true_count:  # leading zeros mark codes
+        return None
+    numbers = standardize_numbers(texts)
+    if len(texts) - numbers.null_count < max(1, NUMBERS_PER_WORD * numbers.null_count):
+        return None
+    return numbers.drop_null().cast(pa.float64()).to_pylist(), sorted(texts.filter(numbers.is_null()).to_pylist())
+
+
+def parse_numeric_labels(
+    name: str, values: pa.Array, missing: Iterable[str], problems: InvalidRowCollector
+) -> pa.Array:
+    """Parse text as float64, with 0 in the rows that are recorded as invalid: missing values and words."""
+    texts = trim_and_mask_missing(values, ["", *missing])
+    problems.add(name, "null", np.flatnonzero(null_mask(texts)), "null")
+    numbers = parse_floats(texts)
+    is_word = null_mask(numbers) & ~null_mask(texts)
+    words = texts.filter(pa.array(is_word)).unique().to_pylist()
+    if len(words) > MAX_NAMED:
+        problems.add(name, NOT_A_NUMBER, np.flatnonzero(is_word), ", ".join(words[:MAX_NAMED]))
+    else:
+        for word in words:
+            problems.add(name, f"{word[:40]!r} is {NOT_A_NUMBER}", find_rows_with(texts, [word]), word)
+    return numbers.fill_null(0.0)
+
+
+def find_rows_with(texts: pa.Array, values: Collection[str]) -> np.ndarray:
+    """Return the indices of the strings that are among `values`."""
+    return np.flatnonzero(pc.is_in(texts, pa.array(values, texts.type)).to_numpy(zero_copy_only=False))
+
+
+def split_tags(text: str, separators: str = SEPARATORS) -> list[str] | None:
+    """Split a list in brackets, or else text at the first of `separators` that it has. None if it is malformed."""
+    text = text.strip()
+    if _QUOTED_LIST.fullmatch(text):
+        parts = [_unquote(token) for token in re.findall(_QUOTED, text)]
+    elif re.match(r"""[\[({]\s*['"]""", text):
+        return None
+    elif re.fullmatch(r"\[[^\[\]]*\]|\{[^{}]*\}", text):
+        parts = [part.strip(' "') for part in text[1:-1].split(",")]
+    else:
+        parts = next((text.split(each) for each in separators if each in text), [text])
+    return [tag for tag in map(normalize_string, parts) if tag]
+
+
+def _unquote(token: str) -> str:
+    if "\\" in token:
+        with suppress(ValueError, SyntaxError):
+            text: str = json.loads(token) if token[0] == '"' else ast.literal_eval(token)
+            return text.encode(errors="replace").decode()  # Arrow rejects lone surrogates
+    return token[1:-1]
+
+
+def choose_separator(labels: Collection[str]) -> str:
+    """Return the tag separator of a column with these distinct labels, or "" if it has none."""
+    return next((each for each in SEPARATORS if any(each in label for label in labels)), "")
+
+
+def collect_tags(labels: Collection[str], missing: Collection[str]) -> set[str]:
+    """Return the tags in a column with these distinct labels."""
+    separator = choose_separator(labels)
+    return {tag for label in labels if label.strip() not in missing for tag in split_tags(label, separator) or ()}
+
+
+def look_like_tag_lists(labels: Collection[str]) -> bool:
+    """Return whether distinct labels are lists of tags, and not names such as "Austin, TX" or "[0, 10]".
+
+    Without quotes, the lists must be combinations of fewer tags, some of which occur both first and later.
+    """
+    if 2 * sum(bool(_QUOTED_LIST.fullmatch(label.strip())) for label in labels) > len(labels):
+        return True
+    separator = choose_separator(labels)
+    lists = {tuple(tags) for label in labels if (tags := split_tags(label, separator))}
+    first = {tags[0] for tags in lists}
+    later = {tag for tags in lists for tag in tags[1:]}
+    if separator == "," and split_numbers_and_words(first | later):  # decimal commas or vectors
+        return False
+    return len(first | later) < len(lists) and not first.isdisjoint(later)

@@ -1,0 +1,241 @@
+"""Labels as they come in files: numbers as text, missing markers, written tag lists, and rare classes."""
+
+from __future__ import annotations
+
+import json
+import logging
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl import DataSpec, nn
+from sparkdl.api.sources import materialize_shards
+from sparkdl.data import Shard
+from sparkdl.data._text_labels import look_like_tag_lists
+from sparkdl.data.labels import find_label_typos
+from sparkdl.errors import DataError
+from sparkdl.tasks._inference import infer_task
+from sparkdl.versions import create_dataframe
+
+TAGS = [["a"], ["b", "it's"], ["a", "b"], ["caf\u00e9"], ["it's"], ["b"], ["a", "it's"]]
+WRITERS = {"python": str, "json": json.dumps, "numpy": lambda t: str(np.array(t)), "|": "|".join, ";": "; ".join}
+
+
+def make_table(labels, **columns):
+    return pd.DataFrame({"x": np.arange(len(labels), dtype=float), "y": labels, **columns})
+
+
+def fit(rows, loss=None, spec=None, **options):
+    spec = DataSpec(["x"], "y", **(spec or {}))
+    return sparkdl.fit(rows, "mlp", spec, **{"loss": loss, "training": {"epochs": 1}, "workers": 1} | options)
+
+
+def read(rows, workers=1, **spec):
+    """Return the description of the data, and the sorted features and labels of its training and validation rows."""
+    spec = DataSpec(["x"], "y", **{"defaults_version": 3} | spec)
+    with materialize_shards(rows, spec, workers=workers) as (_, shards):
+        sides = ([], [])
+        for handle in shards.handles:
+            for side, file in zip(sides, (handle.train, handle.valid), strict=True):
+                with Shard(file) as shard:
+                    x, y, _ = shard.gather(np.arange(shard.rows))
+                    side += zip(x.ravel().tolist(), y.tolist(), strict=True)
+        return shards.info, *map(sorted, sides)
+
+
+def list_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize("task", ["regression", None])
+@pytest.mark.parametrize(("sep", "marks"), [(",", ",."), (";", ".,")])
+def test_words_among_numbers_are_named_or_skipped_in_any_number_format(tmp_path, sep, marks, task):
+    prices = 900 + 3.5 * np.arange(60)
+    texts = [f"{price:,.2f}".translate(str.maketrans(",.", marks)) for price in prices]
+    path = tmp_path / "a.csv"
+    make_table([*texts, "on request", "sold", "NA"]).to_csv(path, sep=sep, index=False)
+    with pytest.raises(DataError, match=r"'on request'.*'sold'.*handle_invalid"):
+        fit(path, "mse", {"task": task})
+    with pytest.raises(DataError, match=r"regression.*'on request', 'sold'"):
+        fit(path, spec={"handle_invalid": "skip"})
+    model = fit(path, "mse", {"task": task, "handle_invalid": "skip"})
+    assert model.data.target_scale[0] == pytest.approx([prices.mean()])
+    make_table([*texts[27:31], "sold"]).to_csv(path, sep=sep, index=False)
+    assert model.evaluate(path) == model.evaluate(make_table(prices[27:31]))
+
+
+def test_numbers_stored_as_text_are_a_regression_target():
+    assert read(make_table([" 1.5", "-2", "1e2"]), task="regression")[1] == [(0, 1.5), (1, -2), (2, 100)]
+    with pytest.raises(DataError, match="must be numeric"):
+        read(make_table(["cat", "dog"] * 3), task="regression")
+
+
+@pytest.mark.parametrize(
+    ("labels", "task"),
+    [
+        ([*map(str, range(20)), "other"], "classification"),
+        ([*map(str, range(21)), "other"], "regression"),
+        (["1,5", "2,5", "3", "4", "?", "on request"], "regression"),
+        ([f"{k:03}" for k in range(50)], "classification"),
+        (["['a']", "['b']"], "multilabel"),
+        (["a", "b", "a|b"], "multilabel"),
+    ],
+)
+def test_task_is_inferred_from_text(labels, task):
+    assert infer_task(DataSpec(["x"], "y"), pa.string(), [labels], None).name == task
+    assert infer_task(DataSpec(["x"], "y"), pa.string(), [labels], "classification").name == "classification"
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [
+        ["Austin, TX", "Dallas, TX", "Reno, NV"],
+        ["Yes", "Yes, often", "No"],
+        ["[0, 10]", "[10, 20]", "(20, 30]"],
+        [f"{a}|{b}" for a in "abc" for b in "xyz"],
+    ],
+)
+def test_class_names_with_separators_are_no_tag_lists(labels):
+    assert not look_like_tag_lists(labels)
+
+
+@pytest.mark.parametrize("marker", ["?", " ", "NA", "nan", "#N/A"])
+def test_missing_markers_are_no_classes(marker):
+    rows = make_table(["yes", "no", marker] * 4)
+    with pytest.raises(DataError, match=r"missing-value marker.*data\.text"):
+        read(rows)
+    model = fit(rows, spec={"handle_invalid": "skip"})
+    assert (model.classes, model.data.train_rows) == (("no", "yes"), 8)
+    assert model.evaluate(rows) == model.evaluate(rows[rows.y != marker])
+    assert marker in read(rows, text=["y"])[0].classes
+    assert marker in read(rows, defaults_version=2)[0].classes
+
+
+@pytest.mark.parametrize("classes", [("APAC", "EU", "NA"), ("Mild", "None", "Severe"), ("Ca", "K", "Na")])
+def test_real_classes_that_look_missing_are_kept(classes, caplog):
+    assert read(make_table(classes * 3), handle_invalid="skip")[0].classes == classes
+    assert not list_warnings(caplog)
+
+
+def test_one_row_classes_are_rejected_from_the_threshold_on():
+    assert len(read(make_table([f"${k}" for k in range(20)]))[0].classes) == 20
+    rows = make_table([f"${k}" for k in range(21)])
+    with pytest.raises(DataError, match="21 with one row"):
+        read(rows)
+    assert len(read(rows, text=["y"])[0].classes) == 21
+
+
+@pytest.mark.parametrize("write", WRITERS.values(), ids=WRITERS)
+def test_written_tag_lists_train_like_lists(write, tmp_path, caplog):
+    lists = make_table(TAGS * 3)
+    path = tmp_path / "a.csv"
+    lists.assign(y=lists.y.map(write)).to_csv(path, index=False)
+    model = fit(path, spec={"task": "multilabel"})
+    assert model.targets == ("a", "b", "caf\u00e9", "it's")
+    np.testing.assert_array_equal(model.params, fit(lists).params)
+    assert model.evaluate(path) == model.evaluate(lists)
+    assert [metric.name for metric in model.metrics] == ["f1_binary"]
+    read(path)
+    assert "multilabel" in caplog.text
+
+
+def test_a_tag_may_contain_another_separator_and_a_broken_list_is_invalid():
+    model = fit(make_table(["Food, Drink|Sport", "Food, Drink", "", "Sport"]), "binary_cross_entropy")
+    assert model.data._label_summary.tag_rows == (2, 2)
+    with pytest.raises(DataError, match="not a list of tags in 2"):
+        model.evaluate(make_table(["['Sport', 'Fo", "?", "Sport"]))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("feature", ["text", "code"])
+def test_sixty_tags_are_learned(feature):
+    rng = np.random.default_rng(0)
+    words = ["".join(rng.choice(list("abcdefghijklmnop"), 6)) for _ in range(100)]
+    topics = rng.integers(0, 60, 1500)
+    texts = [" ".join([words[k], *rng.choice(words[60:], 5)]) for k in topics]
+    rows = pd.DataFrame({"text": texts, "code": [words[k] for k in topics], "y": [[f"t{k}"] for k in topics]})
+    model = sparkdl.fit(rows[:1200], "tabular", DataSpec([feature], "y"), workers=1)
+    assert model.evaluate(rows[1200:])["f1_binary"] > 0.9
+
+
+def make_rare_classes():
+    labels = [0] * 100 + [k for k in range(1, 16) for _ in range(2)]
+    return pd.concat([make_table(labels), pd.DataFrame({"x": -1.0, "y": [16, 16, 17, 17, 17]})], ignore_index=True)
+
+
+@pytest.mark.parametrize("fraction", [0.1, 0.7])
+def test_every_class_is_on_both_sides_for_any_layout(fraction):
+    rows = make_rare_classes()
+    info, train, valid = read(rows, valid_fraction=fraction)
+    assert {y for _, y in train} == {y for _, y in valid} == set(rows.y)
+    assert info.class_counts == tuple(np.bincount([y for _, y in train]))
+    batches = pa.Table.from_pandas(rows[::-1]).to_batches(7)
+    assert read(pa.Table.from_batches(batches), workers=3, valid_fraction=fraction)[1:] == (train, valid)
+    _, *old = read(rows, valid_fraction=fraction, defaults_version=2)
+    assert min(len({y for _, y in side}) for side in old) < 18
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_moved_groups_stay_whole_and_leave_every_class_in_training(seed):
+    rng = np.random.default_rng(seed)
+    groups = rng.integers(0, 25, 60) + 100 * seed
+    rows = make_table([*rng.integers(0, 20, 60), 20, 20], group=[*groups, -1, -2])
+    _, train, valid = read(rows, valid_fraction=0.2, key=["group"])
+    assert {rows.group[int(x)] for x, _ in train}.isdisjoint(rows.group[int(x)] for x, _ in valid)
+    assert {y for _, y in train} == set(rows.y)
+    assert 20 in {y for _, y in valid}
+
+
+def test_data_without_rare_classes_is_read_once(caplog):
+    caplog.set_level(logging.INFO)
+    rows = make_table([0, 1] * 100)
+    assert read(rows, valid_fraction=0.2)[1:] == read(rows, valid_fraction=0.2, defaults_version=2)[1:]
+    assert "again" not in caplog.text
+
+
+@pytest.mark.long
+def test_validation_with_one_class_does_not_stop_training(caplog):
+    rows = make_table([0] * 199 + [1])
+    model = sparkdl.fit(rows, "tabular", DataSpec(["x"], "y"), workers=1)
+    assert "no validation row has the class 1" in caplog.text
+    unstopped = sparkdl.train.EarlyStopping(patience=1000, restore_best=False)
+    expected = sparkdl.fit(rows, "tabular", DataSpec(["x"], "y"), workers=1, callbacks=[unstopped])
+    np.testing.assert_array_equal(model.params, expected.params)
+
+
+@pytest.mark.long
+def test_a_checkpoint_resumes_with_its_skipped_and_moved_rows(tmp_path):
+    rows = make_rare_classes().astype({"y": str}).replace({"y": {"3": "NA"}})
+    options = {"spec": {"valid_fraction": 0.1, "handle_invalid": "skip"}, "training": {"epochs": 2}}
+    fit(rows, checkpoints=tmp_path, **options | {"training": {"epochs": 1}})
+    np.testing.assert_array_equal(fit(rows, checkpoints=tmp_path, **options).params, fit(rows, **options).params)
+
+
+def test_balanced_classes_have_equal_total_weight_with_sample_weights():
+    rows = make_table([0, 0, 0, 1, 1], w=[0.1, 7.0, 0.0, 300.0, 0.5])
+    loss = fit(rows, nn.SoftmaxCrossEntropy(class_weights="balanced"), {"weight": "w"}).model.loss
+    assert np.multiply(loss.class_weights, [7.1, 300.5]) == pytest.approx([153.8, 153.8])
+
+
+@pytest.mark.parametrize(("rare", "common"), [("tier 2", "tier 1"), ("unpaid", "paid"), ("grade B", "grade A")])
+def test_a_rare_class_with_a_related_name_is_no_typo(rare, common):
+    assert not list(find_label_typos({rare: 2, common: 1000}))
+
+
+@pytest.mark.parametrize(("start", "count", "warns"), [(1, 100, False), (1, 101, True), (5, 20, False), (5, 21, True)])
+def test_many_integer_classes_are_reported_from_the_threshold_on(start, count, warns, caplog):
+    read(make_table(range(start, start + count)))
+    assert bool(list_warnings(caplog)) == warns
+
+
+def test_spark_reads_labels_as_a_local_fit_does(spark):
+    rows = make_rare_classes().astype({"y": str}).replace({"y": {"3": "?"}})
+    spec = {"valid_fraction": 0.1, "handle_invalid": "skip"}
+    frame = create_dataframe(spark, pa.Table.from_pandas(rows)).repartition(2)
+    assert read(frame, workers=2, **spec)[1:] == read(rows, **spec)[1:]
+    tagged = make_table([*map("|".join, TAGS)])
+    frame = create_dataframe(spark, pa.Table.from_pandas(tagged))
+    assert fit(frame, spec={"task": "multilabel"}).data.checksum == fit(make_table(TAGS)).data.checksum
