@@ -13,6 +13,7 @@ from sparkdl.cli.commands import COMMANDS
 
 __all__ = ["main"]
 
+ANNOUNCED = ("train", "predict", "evaluate", "report")  # these print a line before their slow imports
 EXAMPLES = """examples:
   sparkdl train --data train.csv --label income --output model
   sparkdl predict model new.csv predictions.csv
@@ -32,6 +33,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     Raises:
         SystemExit: After printing the help, the version or a usage error.
     """
+    is_program = argv is None
     argv = sys.argv[1:] if argv is None else argv
     listing = format_table((("", *entry) for entry in COMMANDS.items()), align="<")
     parser = argparse.ArgumentParser(
@@ -49,9 +51,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     if name not in COMMANDS:
         parser.error(f"unknown command {name!r}. {format_suggestion(name, COMMANDS, noun='commands')}")
 
-    from sparkdl.cli.command import (
-        run_command_reporting_errors,  # imports PySpark, which --help and --version should not wait for
-    )
+    if is_program and name in ANNOUNCED and argv[1:] and {"-h", "--help"}.isdisjoint(argv):
+        print(f"sparkdl {__version__}: starting {name}", file=sys.stderr, flush=True)
+
+    from sparkdl.cli.command import run_command_reporting_errors  # --help and --version do not wait for imports
 
     command = importlib.import_module(f"sparkdl.cli.commands.{name}")
     return run_command_reporting_errors(command.run, command.parse_args(argv[1:]))

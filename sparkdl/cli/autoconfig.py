@@ -9,12 +9,11 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jinja2
 import pyarrow as pa
 import pyarrow.compute as pc
-from pyspark.sql import SparkSession
 
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
@@ -23,15 +22,15 @@ from sparkdl.data import DataFiles
 from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import DataError
 from sparkdl.tasks._inference import MAX_TEXT_LABELS, infer_task
 from sparkdl.tasks._registry import MULTILABEL
 from sparkdl.versions import to_arrow, tomllib
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 __all__ = ["InferredConfig", "add_data_options", "infer_config"]
 
@@ -153,6 +152,10 @@ def _read_sample_rows_and_labels(
         first = next((batch for batch in source.batches() if batch.num_rows), None)
         sample = source.schema.empty_table() if first is None else pa.Table.from_batches([first[:SAMPLE_ROWS]])
         return sample, (pc.unique(batch[label]).to_pylist() for batch in source.batches() for label in labels)
+    from sparkdl.data.spark.columns import quote_column
+    from sparkdl.data.spark.files import read_files
+    from sparkdl.data.spark.hadoop_fs import to_spark_url
+
     rows = read_files(spark, to_spark_url(path, spark), data.format, data.options, expected_columns=labels)
     require_columns_exactly_once(labels, rows.columns)
 

@@ -14,16 +14,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from pyspark.sql import SparkSession
-
-from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.cli.spark_install import find_conf_folder
 from sparkdl.credentials import redact, redact_text
-from sparkdl.data.spark._waits import watch_jobs
-from sparkdl.data.spark.session import is_connect_session, use_driver_python
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 __all__ = [
     "INTERRUPT_CODE",
@@ -66,7 +64,7 @@ def add_verbose_option(parser: argparse.ArgumentParser) -> None:
 
 def add_master_option(parser: argparse.ArgumentParser) -> None:
     """Add the `--master` option, which sets the Spark master URL."""
-    parser.add_argument("--master", metavar="URL", help="Spark master (default: spark.master, or all local cores)")
+    parser.add_argument("--master", metavar="URL", help="Spark master (default: spark.master, or this machine's cores)")
 
 
 def add_config_options(parser: argparse.ArgumentParser) -> None:
@@ -165,6 +163,11 @@ def build_quiet_jvm_env_vars() -> dict[str, str]:
 
 def start_session(name: str, master: str | None = None) -> SparkSession:
     """Get or create the Spark session of a command. Spark runs locally unless a master is configured."""
+    from pyspark.sql import SparkSession
+
+    from sparkdl.data.spark._waits import watch_jobs
+    from sparkdl.data.spark.session import is_connect_session, use_driver_python
+
     level = "WARN" if logging.getLogger().isEnabledFor(logging.INFO) else "OFF"
     settings = {"spark.app.name": name} | ({} if master is None else {"spark.master": master})
     launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()
@@ -260,7 +263,11 @@ def run_command_reporting_errors(
         print(f"stopped: {e}" if str(e) else "stopped", file=sys.stderr)
         return INTERRUPT_CODE
     except Exception as e:
-        error = translate_spark_error(e)
+        error = e
+        if "pyspark" in sys.modules:
+            from sparkdl.backends.spark.errors import translate_spark_error
+
+            error = translate_spark_error(e)
         if args.verbose:
             logging.getLogger(__name__).error("the command failed\n%s", redact_text(traceback.format_exc()))
         print(f"error: {redact_text(str(error))}", file=sys.stderr)

@@ -6,11 +6,9 @@ import json
 import posixpath
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
-from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.types import StructType
 
 from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
@@ -26,11 +24,8 @@ from sparkdl.cli.saving import (
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles, DataInfo, synthetic
-from sparkdl.data.io.files import require_local_path
+from sparkdl.data.io.files import open_file_dataset, require_local_path
 from sparkdl.data.io.options import detect_format
-from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.hadoop_fs import to_spark_url
-from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import format_parameter_table, summary
@@ -40,6 +35,10 @@ from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
 from sparkdl.train.checkpoint.warm_start import read_weights
 from sparkdl.versions import create_dataframe
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+    from pyspark.sql.types import StructType
 
 __all__ = [
     "TrainingJobResult",
@@ -200,6 +199,9 @@ def open_dataset(
         if not is_remote(path) and file_format != "iceberg":  # an Iceberg table may be named instead
             require_local_path(path)  # report a missing test set before training
         return DataFiles(path, file_format, options or {})
+    from sparkdl.data.spark.files import read_files
+    from sparkdl.data.spark.hadoop_fs import to_spark_url
+
     path = to_spark_url(path, spark)
     if schema is None:
         return read_files(spark, path, file_format, options)
@@ -230,11 +232,28 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
         return (table if spark is None else create_dataframe(spark, table)), None, None
     if data.train is None:
         raise ConfigError("data.train is required. To train on the [lake] section, use `sparkdl retrain`.")
-    info = None if weights is None or spark is None else _read_training_data_description(resolve_read_path(weights))
+    return _open_local_splits(data) if spark is None else _open_spark_splits(data, spark, weights)
+
+
+def _open_local_splits(data: DataConfig) -> tuple[Any, Any, Any]:
+    paths = (data.train, data.valid, data.test)
+    train, valid, test = (path and open_dataset(None, path, data.format, data.options) for path in paths)
+    if test:  # report a missing test column before training
+        names = data.spec.required_columns
+        open_file_dataset(test, columns=(), expected_columns=names).require_columns(names, test)
+    return train, valid, test
+
+
+def _open_spark_splits(data: DataConfig, spark: SparkSession, weights: str | None) -> tuple[Any, Any, Any]:
+    from sparkdl.data.spark.files import read_files
+    from sparkdl.data.spark.hadoop_fs import to_spark_url
+    from sparkdl.data.spark.materialize import resolve_dataframe_storage
+
+    info = None if weights is None else _read_training_data_description(resolve_read_path(weights))
 
     def open_split(path: str | None, like: Any = None) -> Any:
-        if path is None or spark is None:
-            return path and open_dataset(None, path, data.format, data.options)
+        if path is None:
+            return None
         path = to_spark_url(path, spark)
         columns = data.spec.required_columns
         return read_files(spark, path, data.format, data.options, spec=data.spec, info=info, like=like, columns=columns)
@@ -242,7 +261,7 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
     train = open_split(data.train)
     valid = open_split(data.valid, train)
     test = open_split(data.test, train)
-    if isinstance(test, DataFrame):
+    if test is not None:
         resolve_dataframe_storage(test, data.spec)  # report a missing test column before training
     return train, valid, test
 

@@ -1,10 +1,10 @@
-"""Input and output files of `sparkdl predict` and `sparkdl evaluate`."""
+"""Input and output files of `sparkdl predict` and `sparkdl evaluate` on Spark."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 from pyspark.ml.functions import vector_to_array
@@ -13,11 +13,12 @@ from pyspark.sql import Column, DataFrame, DataFrameWriter, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.api._filesystem import get_active_session, resolve_filesystem
+from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.backends.spark.errors import translate_spark_errors
+from sparkdl.cli._output import FILES, PredictionOutputOptions, select_output_columns, write_single_file
+from sparkdl.cli._text_output import FORMULA
 from sparkdl.data import DataInfo
 from sparkdl.data.io.options import merge_options
-from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._location import locate
 from sparkdl.data.spark.columns import quote_column
@@ -26,62 +27,12 @@ from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError
 from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
-from sparkdl.lake._output.tables import TableOutput, find_table_output
-from sparkdl.storage.files import Files, make_temporary_path
 from sparkdl.storage.folders import replace_folder
 
 __all__ = ["PredictionOutputOptions", "read_with_training_schema", "write_predictions"]
 
-FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
 STANDARD_CSV = {"header": True, "escape": '"', "ignoreLeadingWhiteSpace": False, "ignoreTrailingWhiteSpace": False}
-# Text that a spreadsheet would evaluate. Signed numbers and a lone sign are harmless.
-FORMULA = r"^(?![+-][\d.,]*(?:[eE][+-]?\d+)?$)(?=\s*[=+@-])"
-
-
-@dataclass(frozen=True)
-class PredictionOutputOptions:
-    """Destination and format of predictions.
-
-    Args:
-        path: Output folder, table, or file if `single_file` is set.
-        format: Format of Spark's writer. With "parquet", an existing Delta or Iceberg table keeps its own format.
-        options: Options of Spark's writer. In CSV output, text that a spreadsheet would evaluate gets a leading
-            apostrophe unless `escapeFormulas` is false.
-        keep: Input columns to copy to the output. Defaults to all.
-        partition_by: Columns that partition the output into folders.
-        overwrite: Replace existing output. With `partition_by`, only the partitions of the new rows are replaced.
-        single_file: Write one file, from a single task, instead of a folder of part files.
-    """
-
-    path: str
-    format: str = "parquet"
-    options: Mapping[str, Any] = field(default_factory=dict)
-    keep: Sequence[str] | None = None
-    partition_by: Sequence[str] = ()
-    overwrite: bool = False
-    single_file: bool = field(default=False, kw_only=True)
-
-    def check_can_write(self) -> None:
-        """Check that predictions can be written to `path`, without writing anything.
-
-        Raises:
-            ConfigError: If `single_file` is combined with `partition_by` or a table format such as Delta, if the path
-                is inside a table or is a table that cannot be written, or if it exists and `overwrite` is not set.
-        """
-        self._find_table(get_active_session())
-
-    def _find_table(self, spark: SparkSession | None) -> TableOutput | None:
-        """Make the checks of `check_can_write`, and return the table to write to, if the output is a table."""
-        file_format = self.format.lower()
-        if self.single_file and (self.partition_by or file_format not in FILES):
-            raise ConfigError(f"Partitioned output and table formats need a folder, but {self.path} names a file.")
-        table = None if spark is None else find_table_output(spark, self.path, file_format, self.options)
-        if not self.overwrite and (
-            resolve_filesystem(self.path).exists(self.path) if table is None else table.exists()
-        ):
-            raise ConfigError(f"{self.path} exists. Choose another output path, or pass --overwrite.")
-        return table
 
 
 def read_with_training_schema(
@@ -118,14 +69,9 @@ def write_predictions(
         ConfigError: If the output exists and may not be replaced, or a partition column is not part of the output.
     """
     table = output._find_table(scored.sparkSession)
-    kept = inputs if output.keep is None else output.keep
-    require_columns_exactly_once(kept, inputs)
-    names = [*kept, *(name for name in scored.columns if name not in inputs)]
-    for name in output.partition_by:
-        if name not in names:
-            raise ConfigError(f"--partition-by must name one of the output columns {', '.join(names)}; got {name!r}.")
-    markers = list_marker_columns(scored, inputs)
-    keeps_input = {*inputs} <= {*kept}
+    names = select_output_columns(scored.columns, inputs, output)
+    markers = list_marker_columns(scored.columns, inputs)
+    keeps_input = {*inputs} <= {*names}
     if table is None:
         if output.format.lower() in FILES:
             output = replace(output, format=output.format.lower())
@@ -165,7 +111,7 @@ def _write_files(
     path = to_spark_url(output.path, spark)
     with translate_spark_errors():
         if output.single_file:
-            _write_single_file(writer, files, path)
+            write_single_file(lambda draft: writer.option("maxRecordsPerFile", 0).save(draft), files, path)
         elif output.format not in FILES:
             writer.mode("overwrite" if output.overwrite else "error").save(path)
         elif not files.exists(path):
@@ -205,18 +151,3 @@ def _convert_column_for_output(column: T.StructField, flatten: bool, escape_form
     if escape_formulas and isinstance(data_type, T.StringType):
         value = F.regexp_replace(value, FORMULA, "'")
     return value.alias(re.sub(FORMULA, "'", column.name) if escape_formulas else column.name)
-
-
-def _write_single_file(writer: DataFrameWriter, files: Files, path: str) -> None:
-    """Write to a temporary folder, then move its only part file to `path`."""
-    draft = make_temporary_path(path)
-    try:
-        writer.option("maxRecordsPerFile", 0).save(draft)
-    except BaseException:
-        files.delete(draft)
-        raise
-    (part,) = (name for name in files.listdir(draft) if name.startswith("part-"))
-    if files.exists(path):
-        files.rename(path, f"{draft}/previous")
-    files.rename(f"{draft}/{part}", path)
-    files.delete(draft)

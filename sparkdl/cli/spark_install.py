@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 import re
 import shutil
+from importlib.util import find_spec
 from pathlib import Path
-
-import pyspark
 
 from sparkdl.errors import ConfigError
 
@@ -28,7 +27,10 @@ def find_spark_submit() -> Path:
         return script
     folders = [folder for folder in os.get_exec_path() if not os.path.exists(f"{folder}/find_spark_home.py")]
     on_path = shutil.which("spark-submit", path=os.pathsep.join(folders))
-    return Path(on_path) if on_path else Path(pyspark.__file__).parent / "bin" / "spark-submit"
+    if on_path:
+        return Path(on_path)
+    package = find_spec("pyspark")  # importing it would slow down commands that need no Spark
+    return Path(getattr(package, "origin", "")).parent / "bin" / "spark-submit"
 
 
 def find_conf_folder() -> Path:

@@ -36,6 +36,8 @@ class OutputColumns:
         top_probabilities: Column for their probabilities.
         attributions: Column for a map from feature name to attribution. It needs `explainer`.
         explainer: A `FeatureAttributionMethod` that computes the attributions.
+        prediction_probability: Column for the probability of the predicted class. Classification only.
+        class_probabilities: One column for the probability of each class or tag, in the model's order.
     """
 
     prediction: str = "prediction"
@@ -53,11 +55,17 @@ class OutputColumns:
     top_probabilities: str = "top_probabilities"
     attributions: str = ""
     explainer: Any = None
+    prediction_probability: str = ""
+    class_probabilities: tuple[str, ...] = ()
 
     @property
     def baseline(self) -> str:
         """Name of the output column for the baseline prediction, to which the feature attributions are relative."""
         return self.attributions and f"{self.attributions}_baseline"
+
+    def _get_column_name(self, key: str) -> str:
+        """Return the name of a scorer's output, whose key is an attribute or an index into `class_probabilities`."""
+        return self.class_probabilities[int(key)] if key.isdecimal() else str(getattr(self, key) or "")
 
 
 @dataclass(frozen=True)

@@ -94,7 +94,7 @@ def test_predict_adds_two_columns(trained: Path, submit: Submit, tmp_path: Path)
     done = submit("predict", trained / "model", data, out)
     assert done.returncode == 0, done.stderr
     scored = pq.read_table(out)
-    assert scored.column_names == ["pixels", "label", "prediction", "probability"]
+    assert scored.column_names == ["pixels", "label", "prediction", "probability", "prediction_probability"]
     assert scored.num_rows == 359
     right = sum(p == y for p, y in zip(scored["prediction"].to_pylist(), scored["label"].to_pylist(), strict=True))
     metrics = json.loads((trained / "model/metrics.json").read_text())

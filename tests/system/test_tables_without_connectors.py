@@ -83,7 +83,12 @@ def test_folder_can_be_scored_in_place(rows, tmp_path):
     shutil.copy(rows, tmp_path / "data")
     assert run_command("predict", MODEL, tmp_path / "data", tmp_path / "data", "--overwrite", "--keep", "a").code == 2
     require_success("predict", MODEL, tmp_path / "data", tmp_path / "data", "--overwrite")
-    assert pq.read_table(tmp_path / "data").column_names == [*make_rows().column_names, "prediction", "probability"]
+    assert pq.read_table(tmp_path / "data").column_names == [
+        *make_rows().column_names,
+        "prediction",
+        "probability",
+        "prediction_probability",
+    ]
 
 
 @pytest.mark.versions

@@ -131,8 +131,14 @@ class Scorer:
             types["top_labels"] = pa.list_(LABEL_TYPES[type(self.output_labels[0])])
             types["top_probabilities"] = pa.list_(pa.float64())
         types |= {"attributions": FEATURE_MAP, "baseline": pa.float64()}
+        has_probabilities = self.predicts_probabilities and len(self.prediction_shape) <= 1
+        if has_probabilities and self.classes:
+            types["prediction_probability"] = pa.float64()
+        if self.outputs.class_probabilities and not has_probabilities:
+            raise ConfigError("Class probabilities require a classifier with one probability per label. Omit them.")
+        types |= {str(i): pa.float64() for i in range(len(self.outputs.class_probabilities))}
         types["unseen"] = pa.list_(pa.string())
-        return pa.schema({name: dtype for name, dtype in types.items() if getattr(self.outputs, name)})
+        return pa.schema({name: dtype for name, dtype in types.items() if self.outputs._get_column_name(name)})
 
     @property
     def schema(self) -> StructType:
@@ -304,6 +310,15 @@ class Scorer:
         values = dict(self._decoder.decode(z, y, self.outputs))
         if self.outputs.top_k:
             values["top_labels"], values["top_probabilities"] = self.select_top_k(y, self.outputs.top_k)
+        if "prediction_probability" in schema.names or self.outputs.class_probabilities:
+            probabilities = expand_binary_probabilities(y) if self.classes else y
+            values |= {str(i): probabilities[:, i] for i in range(len(self.outputs.class_probabilities))}
+            if self.classes:  # with thresholds, the predicted class need not be the most probable one
+                positions = {label: i for i, label in enumerate(self.classes)}
+                chosen = probabilities.argmax(axis=1)
+                for row, label in enumerate(values["label"].tolist() if "label" in values else ()):
+                    chosen[row] = positions.get(label, chosen[row])
+                values["prediction_probability"] = probabilities[np.arange(len(y)), chosen]
         return {
             f.name: _insert_nulls_for_invalid_rows(_to_arrow(values[f.name], f.type), valid_mask)
             for f in schema

@@ -53,7 +53,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     """
     normalize: Callable[[str], str] = str if is_case_sensitive(df.sparkSession) else str.lower
     taken = set(map(normalize, df.columns))
-    outputs = {key: getattr(scorer.outputs, key) for key in scorer.schema.names}
+    outputs = {key: scorer.outputs._get_column_name(key) for key in scorer.schema.names}
     for name in outputs.values():
         if normalize(name) in taken:
             raise DataError(f"Output column {name!r} already exists. Drop it, or choose another output column name.")

@@ -8,9 +8,11 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Sequence
+from typing import Any
 
 import sparkdl
 from sparkdl.api._filesystem import identify, resolve_filesystem
+from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read, open_for_model
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_master_option,
@@ -19,7 +21,7 @@ from sparkdl.cli.command import (
     import_allowed_modules,
     start_session,
 )
-from sparkdl.cli.predicting import read_with_training_schema
+from sparkdl.data import DataFiles
 from sparkdl.storage.records import write_json
 
 
@@ -41,12 +43,18 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Evaluate the model and print one metric per line."""
-    spark = start_session("sparkdl evaluate", args.master)
+    on_spark = is_spark_requested(args.master) or has_url([args.model, args.json])
+    spark = start_session("sparkdl evaluate", args.master) if on_spark else None
     if args.json is not None:
         identify(args.json).require_outside_tables("--json")
     import_allowed_modules(args.allow_code)
     model = sparkdl.load(args.model)
-    data = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
+    data: Any = DataFiles(args.data, args.format, args.option)
+    if on_spark or needs_spark_to_read(args.data, args.format, args.option) or not open_for_model(model.data, data):
+        from sparkdl.cli.predicting import read_with_training_schema
+
+        spark = spark or start_session("sparkdl evaluate", args.master)
+        data = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
     metrics = model.evaluate(data)
     for name, value in metrics.items():
         print(f"{name} {value:.6g}" if isinstance(value, float) else f"{name} {json.dumps(value)}")

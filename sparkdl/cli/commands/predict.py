@@ -1,4 +1,4 @@
-"""Apply a model to data, and write each row with its `prediction` and, for classifiers, its `probability`.
+"""Apply a model to data, and write each row with its `prediction` and, for classifiers, its probabilities.
 
   sparkdl predict model new.csv predictions.csv
   sparkdl predict --registry REGISTRY --name NAME --as-of PARTITION [--lake PATH] [--lake-option KEY=VALUE] OUT
@@ -12,10 +12,15 @@ import argparse
 import logging
 import posixpath
 from collections.abc import Sequence
-
-from pyspark.sql import SparkSession
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import sparkdl
+from sparkdl.api.inference.scoring import OutputColumns, Scorer
+from sparkdl.api.inspection.attributions import PERMUTATIONS, Explainer
+from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read, open_for_model
+from sparkdl.cli._local_predictions import needs_spark_to_write, write_local_predictions
+from sparkdl.cli._output import FILES, PredictionOutputOptions
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_key_value_option,
@@ -26,11 +31,13 @@ from sparkdl.cli.command import (
     parse_columns,
     start_session,
 )
-from sparkdl.cli.predicting import PredictionOutputOptions, read_with_training_schema, write_predictions
+from sparkdl.data import DataFiles
 from sparkdl.data._tables.options import SELECTORS
-from sparkdl.data.spark._location import find_catalog_table
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +71,15 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--prediction", default="prediction", metavar="NAME", help="name of the prediction column")
     parser.add_argument(
         "--probability", default="probability", metavar="NAME", help="name of the probability column; '' omits it"
+    )
+    parser.add_argument(
+        "--prediction-probability",
+        metavar="NAME",
+        help="name of the column for the predicted class's probability; '' omits it (default: prediction_probability "
+        "in files, omitted in tables)",
+    )
+    parser.add_argument(
+        "--class-probabilities", action="store_true", help="add a column probability_CLASS for each class or tag"
     )
     parser.add_argument("--top-k", type=int, default=0, metavar="K", help="add the K most probable labels")
     parser.add_argument("--attributions", action="store_true", help="add each feature's contribution to the prediction")
@@ -109,8 +125,6 @@ def _score_files(args: argparse.Namespace) -> str:
     for source in (args.model,) if is_within(args.out, args.data) or args.partition_by else (args.model, args.data):
         if is_within(source, args.out):
             raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
-    spark = start_session("sparkdl predict", args.master)
-    in_place = _is_in_place(args, spark)
     inferred = None if args.output_format else FILE_FORMATS.get(posixpath.splitext(args.out)[1].lower())
     output = PredictionOutputOptions(
         args.out,
@@ -121,32 +135,93 @@ def _score_files(args: argparse.Namespace) -> str:
         args.overwrite,
         single_file=inferred is not None and not args.partition_by,
     )
-    output.check_can_write()
-    model = sparkdl.load(args.model)
-    model = model.quantized() if args.int8 else model
-    model = model.with_invalid_rows_allowed() if args.skip_invalid else model
-    rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
-    scored = model.transform(
-        rows,
-        args.prediction,
-        args.probability,
-        unseen=UNSEEN_COLUMN,  # silences the warning of each task; the totals are logged once below
-        top_k=args.top_k,
-        attributions="attributions" if args.attributions else "",
-        baseline=args.baseline,
-        target=args.target,
-    ).drop(UNSEEN_COLUMN)
-    for column, fraction in model.measure_unseen_categories(rows).items():
+    on_spark = is_spark_requested(args.master) or has_url([args.model]) or needs_spark_to_write(output)
+    unseen = None if on_spark else _score_without_spark(args, output)
+    if unseen is None:
+        unseen = _score_on_spark(args, output)
+    for column, fraction in unseen.items():
         if fraction:
             log.warning(
                 "column %r: %.3g%% of rows have a category that was not seen in training", column, 100 * fraction
             )
-    write_predictions(scored, rows.columns, output, input_rows=rows, in_place=in_place)
     return f"predictions: {args.out}"
+
+
+def _score_without_spark(args: argparse.Namespace, output: PredictionOutputOptions) -> dict[str, float] | None:
+    """Write the predictions and return the fractions of unseen categories, or return None if the input needs Spark."""
+    output.check_can_write()
+    if needs_spark_to_read(args.data, args.format, args.option):
+        return None
+    model = _load_model(args)
+    files = open_for_model(model.data, DataFiles(args.data, args.format, args.option))
+    if files is None:
+        return None
+    files.require_columns(model.data.scoring_spec.required_columns, args.data)
+    return write_local_predictions(_create_scorer(args, model, files.schema.names, is_table=False), files, output)
+
+
+def _score_on_spark(args: argparse.Namespace, output: PredictionOutputOptions) -> dict[str, float]:
+    from sparkdl.api.inference.spark import transform
+    from sparkdl.cli.predicting import read_with_training_schema, write_predictions
+
+    spark = start_session("sparkdl predict", args.master)
+    in_place = _is_in_place(args, spark)
+    is_table = output._find_table(spark) is not None or output.format.lower() not in FILES
+    model = _load_model(args)
+    rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
+    scored = transform(rows, _create_scorer(args, model, rows.columns, is_table=is_table)).drop(UNSEEN_COLUMN)
+    unseen = model.measure_unseen_categories(rows)
+    write_predictions(scored, rows.columns, output, input_rows=rows, in_place=in_place)
+    return unseen
+
+
+def _load_model(args: argparse.Namespace) -> sparkdl.TrainedModel:
+    model = sparkdl.load(args.model)
+    model = model.quantized() if args.int8 else model
+    return model.with_invalid_rows_allowed() if args.skip_invalid else model
+
+
+def _create_scorer(
+    args: argparse.Namespace, model: sparkdl.TrainedModel, inputs: Sequence[str], *, is_table: bool
+) -> Scorer:
+    """Return the model's scorer with the output columns that the options select."""
+    scorer = model._scorer
+    confidence = args.prediction_probability
+    if confidence is None:
+        # A table has a fixed schema, and a column that was not asked for must not cause a name clash.
+        confidence = f"{args.prediction}_probability"
+        is_taken = confidence.lower() in map(str.lower, [*inputs, args.probability])
+        if is_table or is_taken or not (args.prediction and args.probability):
+            confidence = ""
+    labels = scorer.output_labels if args.class_probabilities else ()
+    outputs = OutputColumns(
+        args.prediction,
+        args.probability,
+        unseen=UNSEEN_COLUMN,  # silences the warning of each task; the totals are logged once
+        top_k=args.top_k,
+        attributions="attributions" if args.attributions else "",
+        explainer=Explainer.create(scorer, args.baseline, args.target, PERMUTATIONS) if args.attributions else None,
+        prediction_probability=confidence,
+        class_probabilities=_name_class_columns(args.probability or "probability", labels),
+    )
+    return replace(scorer, outputs=outputs)
+
+
+def _name_class_columns(prefix: str, labels: Sequence[object]) -> tuple[str, ...]:
+    """Name one column per label. Spark ignores letter case, so labels that differ only in case get a suffix."""
+    names: dict[str, str] = {}
+    for label in labels:
+        name = f"{prefix}_{label}"
+        while name.lower() in names:
+            name += "_"
+        names[name.lower()] = name
+    return tuple(names.values())
 
 
 def _is_in_place(args: argparse.Namespace, spark: SparkSession) -> bool:
     """Return whether the output is the input. Raise ConfigError if replacing the input would lose or hide rows."""
+    from sparkdl.data.spark._location import find_catalog_table
+
     if not (is_within(args.out, args.data) and is_within(args.data, args.out)):
         return False
     if selectors := [name for name in args.option if name.lower() in (*SELECTORS["iceberg"], *INCREMENTAL_OPTIONS)]:

@@ -11,14 +11,19 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from sparkdl.cli import job
+from sparkdl.cli._engine import needs_spark_to_train
 from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config, load
 from sparkdl.tasks._registry import choose_task
 from sparkdl.train import INTERRUPTED
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 CONFIG_KEYS = {"data": "data.train", "test": "data.test", "label": "data.label", "output": "output.model"}
 
@@ -49,7 +54,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Train and print the network summary, the final metrics and the output paths."""
     config = load(args.conf, args.set, args.allow_code) if args.conf else _infer_config_from_data(args)
-    spark = None if config.training.backend else start_session("sparkdl train", args.master)
+    spark = _start_spark_if_needed(config, args.master)
     if args.verbose:
         print(job.format_config(config))
     outcome = job.train(
@@ -61,6 +66,10 @@ def run(args: argparse.Namespace) -> int:
     return INTERRUPT_CODE if outcome.model.stop_reason == INTERRUPTED else 0
 
 
+def _start_spark_if_needed(config: Config, master: str | None) -> SparkSession | None:
+    return start_session("sparkdl train", master) if needs_spark_to_train(config, master) else None
+
+
 def _infer_config_from_data(args: argparse.Namespace) -> Config:
     """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     # The features are not known yet, so overrides that refer to them must wait.
@@ -68,7 +77,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     prefixes = ("training.", "output.", *(f"data.{key}" for key in data_keys))
     overrides = [override for override in args.set if override.startswith(prefixes)]
     draft = load(None, overrides, defaults={"data": {"features": [""]}})
-    spark = None if draft.training.backend else start_session("sparkdl train", args.master)
+    spark = _start_spark_if_needed(draft, args.master)
     check_output_paths(draft.output)
     inferred = infer_config(args, spark, draft.data)
     defaults = inferred.to_dict()

@@ -2,35 +2,40 @@
 
 from __future__ import annotations
 
+import io
 import os
 import posixpath
 import re
 from collections.abc import Collection, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
-from pyspark.sql import DataFrame, SparkSession
+import pyarrow as pa
+import pyarrow.parquet as pq
 
 from sparkdl.data._tables.opening import COLUMNAR_FORMATS
 from sparkdl.data.io.options import NEVER_DATA, detect_format, is_backup_file
-from sparkdl.data.spark._location import escape_glob, to_url
-from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.errors import ConfigError
 from sparkdl.storage._location import PART_FILE, Location
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame, SparkSession
 
 MAX_INSPECTED_JOBS = 8  # each inspected file costs a Spark job
 INSPECTED_LINES = 100  # JSON omits a null prediction
 WRITE_JOB_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
-def list_marker_columns(scored: DataFrame, inputs: Collection[str]) -> set[str]:
+def list_marker_columns(columns: Sequence[str], inputs: Collection[str]) -> set[str]:
     """Return the column names by which earlier predictions are recognized. Other data may have a probability too."""
-    added = {name for name in scored.columns if name not in inputs}
-    return {"prediction"} | (added - {"probability", "attributions", "model_version"})
+    added = {name for name in columns if name not in inputs}
+    return {"prediction"} | (added - {"probability", "prediction_probability", "attributions", "model_version"})
 
 
 def require_earlier_predictions(
     location: Location,
-    scored: DataFrame,
+    scored: DataFrame | list[str],
     markers: Collection[str],
     partition_by: Sequence[str],
     *,
@@ -42,7 +47,7 @@ def require_earlier_predictions(
 
     Args:
         location: Output folder.
-        scored: Rows to write.
+        scored: Rows to write. Without Spark, the URIs of the input files.
         markers: Columns of which earlier predictions have at least one.
         partition_by: Partition columns. Without any, the whole folder is replaced.
         value: The only partition value that is written, if it is known.
@@ -61,13 +66,14 @@ def require_earlier_predictions(
             )
     if names and keeps_input:
         folder = f"{_strip_scheme(location.path)}/"
-        inputs = {_resolve_uri(uri) for uri in scored.inputFiles()}
+        inputs = {_resolve_uri(uri) for uri in (scored if isinstance(scored, list) else scored.inputFiles())}
         if all(path.startswith(folder) for path in inputs):
             names = [name for name in names if not _is_input(folder + name, inputs)]
     foreign = [name for name in names if not PART_FILE.fullmatch(name)]
     if not foreign:
         sample = _sample_part_files(names)
-        foreign = [name for name in sample if not _has_marker(scored.sparkSession, location, name, markers, has_header)]
+        spark = None if isinstance(scored, list) else scored.sparkSession
+        foreign = [name for name in sample if not _has_marker(spark, location, name, markers, has_header)]
     if foreign:
         raise ConfigError(
             f"{location} holds other files than predictions, such as {foreign[0]}, which writing there could delete. "
@@ -113,16 +119,46 @@ def _sample_part_files(names: Sequence[str]) -> list[str]:
     return files[:: -1 - len(files) // MAX_INSPECTED_JOBS]
 
 
-def _has_marker(spark: SparkSession, location: Location, name: str, markers: Collection[str], has_header: bool) -> bool:
+def _has_marker(
+    spark: SparkSession | None, location: Location, name: str, markers: Collection[str], has_header: bool
+) -> bool:
     """Return whether a part file has one of the marker columns, or has no content that could be lost."""
     file_format = detect_format([name]) or detect_format([name.rpartition(".")[0]])  # without a codec's extension
     if set(markers).intersection(_list_partition_columns(name)) or (file_format == "csv" and not has_header):
         return True
-    url = escape_glob(to_url(spark, f"{location.path}/{name}"))
+    path = f"{location.path}/{name}"
+    head = _read_local_head(path, file_format) if spark is None else _read_head_on_spark(spark, path, file_format)
+    if head is None:
+        return False
+    if file_format in COLUMNAR_FORMATS:
+        return not set(markers).isdisjoint(head)
+    return not head or any(re.search(rf"(?<!\w){re.escape(marker)}(?!\w)", "\n".join(head)) for marker in markers)
+
+
+def _read_head_on_spark(spark: SparkSession, path: str, file_format: str | None) -> list[str] | None:
+    """Return the column names of a columnar file, the first lines of a text file, or None if it is unreadable."""
+    from sparkdl.data.spark._location import escape_glob, to_url
+    from sparkdl.data.spark.errors import SPARK_ERRORS
+
+    url = escape_glob(to_url(spark, path))
     try:
         if file_format in COLUMNAR_FORMATS:
-            return bool(set(markers).intersection(spark.read.load(url, file_format).columns))
-        lines = [row[0] for row in spark.read.text(url).head(1 if file_format == "csv" else INSPECTED_LINES)]
+            return spark.read.load(url, file_format).columns
+        return [row[0] for row in spark.read.text(url).head(1 if file_format == "csv" else INSPECTED_LINES)]
     except SPARK_ERRORS:
-        return False
-    return not lines or any(re.search(rf"(?<!\w){re.escape(marker)}(?!\w)", "\n".join(lines)) for marker in markers)
+        return None
+
+
+def _read_local_head(path: str, file_format: str | None) -> list[str] | None:
+    """Do what `_read_head_on_spark` does, without Spark."""
+    try:
+        if file_format == "orc":
+            from pyarrow import orc
+
+            return list(orc.ORCFile(path).schema.names)
+        if file_format in COLUMNAR_FORMATS:
+            return list(pq.read_schema(path).names)
+        with io.TextIOWrapper(pa.input_stream(path), "utf-8", "replace") as text:
+            return list(islice(text, 1 if file_format == "csv" else INSPECTED_LINES))
+    except (OSError, pa.ArrowException):
+        return None

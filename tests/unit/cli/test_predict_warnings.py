@@ -23,4 +23,4 @@ def test_unseen_categories_are_reported_once(tmp_path: Path) -> None:
     stderr = subprocess.run(command, env=environment(), capture_output=True, text=True, check=True, timeout=180).stderr
     assert stderr.count("'city'") == 1, stderr
     assert "50% of rows" in stderr
-    assert out.read_text().startswith("id,city,prediction,probability\n")
+    assert out.read_text().startswith("id,city,prediction,probability,prediction_probability\n")

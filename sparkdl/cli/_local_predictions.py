@@ -1,0 +1,115 @@
+"""Scoring of local files without Spark. The output has the layout and the schema that Spark's writers give it."""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from datetime import timezone
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from sparkdl.api._filesystem import identify
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.cli._engine import has_url, may_name_table
+from sparkdl.cli._output import PredictionOutputOptions, select_output_columns, write_single_file
+from sparkdl.cli._text_output import format_csv, format_json_lines
+from sparkdl.data.io.arrow import _to_spark_compatible_type
+from sparkdl.data.io.files import FileDataset
+from sparkdl.errors import DataError
+from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
+from sparkdl.storage.files import LocalFiles
+from sparkdl.storage.folders import replace_folder
+
+PART_SUFFIXES = {"parquet": "snappy.parquet", "csv": "csv", "json": "json"}
+
+
+def needs_spark_to_write(output: PredictionOutputOptions) -> bool:
+    """Return whether the output is a table or a URL, or uses a format or an option of Spark's writers."""
+    if output.format.lower() not in PART_SUFFIXES or output.partition_by or has_url([output.path]):
+        return True
+    if any(name.lower() != "escapeformulas" for name in output.options):
+        return True
+    if "." in output.path and not os.path.exists(output.path) and may_name_table(output.path):
+        return True
+    return identify(output.path).table is not None
+
+
+def write_local_predictions(scorer: Scorer, files: FileDataset, output: PredictionOutputOptions) -> dict[str, float]:
+    """Score the files and write the predictions. Existing output is replaced only after the new output is complete.
+
+    Returns:
+        For each categorical feature, the fraction of rows with a category that was not seen in training.
+    """
+    inputs = files.schema.names
+    added = {key: scorer.outputs._get_column_name(key) for key in scorer.arrow_schema.names if key != "unseen"}
+    taken = {name.lower() for name in inputs}
+    for name in added.values():
+        if name.lower() in taken:
+            raise DataError(f"Output column {name!r} already exists. Drop it, or choose another output column name.")
+        taken.add(name.lower())
+    types = {f.name: files._spark_types.get(f.name, _to_spark_compatible_type(f.type)) for f in files.schema}
+    types |= {name: _to_spark_compatible_type(scorer.arrow_schema.field(key).type) for key, name in added.items()}
+    schema = pa.schema([(name, types[name]) for name in select_output_columns(list(types), inputs, output)])
+    require_earlier_predictions(
+        identify(output.path),
+        [Path(file.path).absolute().as_uri() for file in files._files],
+        list_marker_columns(list(types), inputs),
+        (),
+        keeps_input={*inputs} <= {*schema.names},
+    )
+    unseen = Counter[str]()
+    sizes = []
+
+    def score_batches() -> Iterator[pa.RecordBatch]:
+        pending = []
+
+        def read_batches() -> Iterator[pa.RecordBatch]:
+            for batch in files.batches():
+                pending.append(batch)
+                yield batch
+
+        # One call for all batches numbers invalid rows from the start of the data.
+        for scored in scorer.score_batches(read_batches(), split=False):
+            columns = dict(zip(inputs, pending.pop().columns, strict=True))
+            columns |= {name: scored.field(key) for key, name in added.items()}
+            unseen.update(scored.field("unseen").flatten().to_pylist())
+            sizes.append(len(scored))
+            yield pa.record_batch([_cast(columns[field.name], field.type) for field in schema], schema=schema)
+
+    def write(folder: str) -> None:
+        _write_part_file(Path(folder), schema, score_batches(), output)
+
+    if output.single_file:
+        write_single_file(write, LocalFiles(), output.path)
+    else:
+        with replace_folder(LocalFiles(), output.path) as draft:
+            write(draft)
+    return {name: count / sum(sizes) for name, count in unseen.items()}
+
+
+def _cast(column: pa.Array, kind: pa.DataType) -> pa.Array:
+    if pa.types.is_timestamp(column.type) and column.type.tz is None and kind.tz:  # Spark assumes the system's zone
+        return pa.array([time and time.astimezone(timezone.utc) for time in column.to_pylist()], kind)
+    return column.cast(kind, safe=False)
+
+
+def _write_part_file(
+    folder: Path, schema: pa.Schema, batches: Iterable[pa.RecordBatch], output: PredictionOutputOptions
+) -> None:
+    file_format = output.format.lower()
+    folder.mkdir(parents=True, exist_ok=True)
+    path = folder / f"part-00000-{uuid.uuid4()}-c000.{PART_SUFFIXES[file_format]}"
+    if file_format == "parquet":
+        with pq.ParquetWriter(path, schema, store_schema=False) as writer:
+            for batch in batches:
+                writer.write_batch(batch)
+    else:
+        escape = all(str(value).lower() != "false" for value in output.options.values())
+        lines = format_csv(schema, batches, escape) if file_format == "csv" else format_json_lines(schema, batches)
+        with path.open("w", encoding="utf-8", newline="") as file:
+            file.writelines(lines)
+    (folder / "_SUCCESS").touch()

@@ -1,0 +1,94 @@
+"""The destination of predictions, and the steps of writing them that are the same with and without Spark."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from sparkdl.api._filesystem import get_active_session, resolve_filesystem
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.errors import ConfigError
+from sparkdl.storage.files import Files, make_temporary_path
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+    from sparkdl.lake._output.tables import TableOutput
+
+FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
+
+
+@dataclass(frozen=True)
+class PredictionOutputOptions:
+    """Destination and format of predictions.
+
+    Args:
+        path: Output folder, table, or file if `single_file` is set.
+        format: Format of Spark's writer. With "parquet", an existing Delta or Iceberg table keeps its own format.
+        options: Options of Spark's writer. In CSV output, text that a spreadsheet would evaluate gets a leading
+            apostrophe unless `escapeFormulas` is false.
+        keep: Input columns to copy to the output. Defaults to all.
+        partition_by: Columns that partition the output into folders.
+        overwrite: Replace existing output. With `partition_by`, only the partitions of the new rows are replaced.
+        single_file: Write one file, from a single task, instead of a folder of part files.
+    """
+
+    path: str
+    format: str = "parquet"
+    options: Mapping[str, Any] = field(default_factory=dict)
+    keep: Sequence[str] | None = None
+    partition_by: Sequence[str] = ()
+    overwrite: bool = False
+    single_file: bool = field(default=False, kw_only=True)
+
+    def check_can_write(self) -> None:
+        """Check that predictions can be written to `path`, without writing anything.
+
+        Raises:
+            ConfigError: If `single_file` is combined with `partition_by` or a table format such as Delta, if the path
+                is inside a table or is a table that cannot be written, or if it exists and `overwrite` is not set.
+        """
+        self._find_table(get_active_session())
+
+    def _find_table(self, spark: SparkSession | None) -> TableOutput | None:
+        """Make the checks of `check_can_write`, and return the table to write to, if the output is a table."""
+        file_format = self.format.lower()
+        if self.single_file and (self.partition_by or file_format not in FILES):
+            raise ConfigError(f"Partitioned output and table formats need a folder, but {self.path} names a file.")
+        table = None
+        if spark is not None:
+            from sparkdl.lake._output.tables import find_table_output
+
+            table = find_table_output(spark, self.path, file_format, self.options)
+        if not self.overwrite and (
+            resolve_filesystem(self.path).exists(self.path) if table is None else table.exists()
+        ):
+            raise ConfigError(f"{self.path} exists. Choose another output path, or pass --overwrite.")
+        return table
+
+
+def select_output_columns(columns: Sequence[str], inputs: Sequence[str], output: PredictionOutputOptions) -> list[str]:
+    """Return the input columns that are kept, followed by the `columns` that scoring has added."""
+    kept = inputs if output.keep is None else output.keep
+    require_columns_exactly_once(kept, inputs)
+    names = [*kept, *(name for name in columns if name not in inputs)]
+    for name in output.partition_by:
+        if name not in names:
+            raise ConfigError(f"--partition-by must name one of the output columns {', '.join(names)}; got {name!r}.")
+    return names
+
+
+def write_single_file(write_folder: Callable[[str], None], files: Files, path: str) -> None:
+    """Write to a temporary folder, then move its only part file to `path`."""
+    draft = make_temporary_path(path)
+    try:
+        write_folder(draft)
+    except BaseException:
+        files.delete(draft)
+        raise
+    (part,) = (name for name in files.listdir(draft) if name.startswith("part-"))
+    if files.exists(path):
+        files.rename(path, f"{draft}/previous")
+    files.rename(f"{draft}/{part}", path)
+    files.delete(draft)

@@ -1,0 +1,110 @@
+"""CSV and JSON Lines text, formatted as Spark's writers format it."""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator
+from decimal import Decimal
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+# Text that a spreadsheet would evaluate. Signed numbers and a lone sign are harmless.
+FORMULA = r"^(?![+-][\d.,]*(?:[eE][+-]?\d+)?$)(?=\s*[=+@-])"
+NEEDS_QUOTES = re.compile(r'[",\r\n]|\A\Z')
+
+Formatter = Callable[[Any], str]
+_quote_json: Formatter = json.JSONEncoder(ensure_ascii=False).encode
+
+
+def format_csv(schema: pa.Schema, batches: Iterable[pa.RecordBatch], escape_formulas: bool) -> Iterator[str]:
+    """Yield the header and then one line per row. Nested values are written as JSON."""
+    formula = re.compile(FORMULA, re.ASCII)
+
+    def format_text(text: str) -> str:
+        return _quote_csv(f"'{text}" if escape_formulas and formula.match(text) else text)
+
+    def choose_formatter(kind: pa.DataType) -> Formatter:
+        if pa.types.is_nested(kind):
+            to_json = _create_json_formatter(kind)
+            return lambda value: _quote_csv(to_json(value))
+        if pa.types.is_binary(kind):
+            return lambda value: f"[{value.hex(' ').upper()}]"
+        return format_text if pa.types.is_string(kind) else _create_scalar_formatter(kind)
+
+    formatters = [choose_formatter(kind) for kind in schema.types]
+    yield ",".join(map(format_text, schema.names)) + "\n"
+    for batch in batches:
+        columns = [
+            ["" if value is None else formatter(value) for value in column.to_pylist()]
+            for formatter, column in zip(formatters, batch.columns, strict=True)
+        ]
+        yield from (",".join(row) + "\n" for row in zip(*columns, strict=True))
+
+
+def format_json_lines(schema: pa.Schema, batches: Iterable[pa.RecordBatch]) -> Iterator[str]:
+    """Yield one line per row. Null fields are omitted."""
+    format_row = _create_json_formatter(pa.struct(list(schema)))
+    for batch in batches:
+        yield from (format_row(row) + "\n" for row in batch.to_pylist())
+
+
+def _quote_csv(text: str) -> str:
+    return '"' + text.replace('"', '""') + '"' if NEEDS_QUOTES.search(text) else text
+
+
+def _create_json_formatter(kind: pa.DataType) -> Formatter:
+    if pa.types.is_struct(kind):
+        fields = [(field.name, _quote_json(field.name), _create_json_formatter(field.type)) for field in kind]
+        return lambda row: _join("{}", (f"{key}:{f(row[name])}" for name, key, f in fields if row[name] is not None))
+    if pa.types.is_map(kind):
+        item = _create_nullable_formatter(kind.item_type)
+        return lambda pairs: _join("{}", (f"{_quote_json(str(key))}:{item(value)}" for key, value in pairs))
+    if pa.types.is_list(kind):
+        element = _create_nullable_formatter(kind.value_type)
+        return lambda values: _join("[]", map(element, values))
+    if pa.types.is_binary(kind):
+        return lambda value: f'"{base64.b64encode(value).decode()}"'
+    scalar = _create_scalar_formatter(kind)
+    if pa.types.is_floating(kind):
+        return lambda value: scalar(value) if math.isfinite(value) else f'"{scalar(value)}"'
+    if pa.types.is_integer(kind) or pa.types.is_boolean(kind) or pa.types.is_decimal(kind):
+        return scalar
+    return lambda value: _quote_json(scalar(value))
+
+
+def _create_nullable_formatter(kind: pa.DataType) -> Formatter:
+    formatter = _create_json_formatter(kind)
+    return lambda value: "null" if value is None else formatter(value)
+
+
+def _join(brackets: str, items: Iterable[str]) -> str:
+    return brackets[0] + ",".join(items) + brackets[1]
+
+
+def _create_scalar_formatter(kind: pa.DataType) -> Formatter:
+    if pa.types.is_float32(kind):
+        return lambda value: _format_float(float(str(np.float32(value))))
+    if pa.types.is_floating(kind):
+        return _format_float
+    if pa.types.is_boolean(kind):
+        return lambda value: "true" if value else "false"
+    if pa.types.is_timestamp(kind) and kind.tz:
+        return lambda value: value.astimezone().isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    if pa.types.is_timestamp(kind):
+        return lambda value: value.isoformat(timespec="milliseconds")
+    return str
+
+
+def _format_float(value: float) -> str:
+    """Format a number like Java's Double.toString."""
+    if 1e-3 <= abs(value) < 1e7 or value == 0:
+        return repr(value)
+    if not math.isfinite(value):
+        return json.dumps(value)
+    digits, _, exponent = f"{Decimal(repr(value)).normalize():E}".partition("E")
+    return f"{digits}{'' if '.' in digits else '.0'}E{int(exponent)}"

@@ -1,0 +1,150 @@
+"""Commands on small local files start no Spark, and write what Spark writes."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from datetime import date, datetime, timezone
+from decimal import Decimal
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from sparkdl.cli import _engine
+from tests.support.commands import require_success
+from tests.support.spark_processes import environment
+
+pytestmark = pytest.mark.long
+
+ALL_COLUMNS = ("--class-probabilities", "--top-k", "1", "--attributions", "--skip-invalid")
+OUTPUTS = {
+    f"{source}-{name}": ("model", f"new.{source}", *flags)
+    for source, name, *flags in [
+        ("parquet", "out.csv", *ALL_COLUMNS),
+        ("parquet", "out.jsonl", *ALL_COLUMNS),
+        ("parquet", "out.parquet", *ALL_COLUMNS),
+        ("csv", "out.csv"),
+        ("csv", "folder"),
+    ]
+}
+RUN_ALL = """
+import json, sys
+from sparkdl.__main__ import main
+codes = [main(command) for command in json.loads(sys.argv[1])]
+assert "pyspark" not in sys.modules
+print(codes)
+"""
+
+
+def run_without_spark(folder, *commands):
+    """Run commands in a new process, and return their exit codes."""
+    command = [sys.executable, "-c", RUN_ALL, json.dumps(commands)]
+    done = subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("local")
+    x = np.random.default_rng(0).normal(size=200)
+    pd.DataFrame({"x": x, "y": np.where(x > 0, "yes", "no")}).to_csv(folder / "train.csv", index=False)
+    columns = {
+        "x": [1e-5, -2.5, 12345678.0, None, 0.25],
+        "n": [1, 2, None, 4, 5],
+        "single": pa.array([0.1, 1e10, float("nan"), float("inf"), None], pa.float32()),
+        "text": ['a "b", c', "", "=1+1", " Köln ", "two\nlines"],
+        "flag": [True, False, None, True, True],
+        "day": [date(2024, 1, 31)] * 5,
+        "naive": [datetime(2024, 1, 31, 1, 2, 3, 456000)] * 5,
+        "instant": [datetime(2024, 7, 1, tzinfo=timezone.utc)] * 5,
+        "price": [Decimal("1.50")] * 5,
+        "small": pa.array([200] * 5, pa.uint8()),
+        "tags": [["a", None], [], None, ["é"], ["b"]],
+    }
+    pq.write_table(pa.table(columns), folder / "new.parquet")
+    pa.table(columns).drop(["tags", "n"]).to_pandas().to_csv(folder / "new.csv")
+    predictions = [["predict", *arguments[:2], name, *arguments[2:]] for name, arguments in OUTPUTS.items()]
+    codes = run_without_spark(
+        folder,
+        ["train", "--data", "train.csv", "--label", "y", "--output", "model", "--test", "train.csv"],
+        ["evaluate", "model", "train.csv", "--importance"],
+        ["report", "model"],
+        *predictions,
+    )
+    assert set(codes) == {0}
+    return folder
+
+
+@pytest.mark.parametrize("name", OUTPUTS)
+def test_predictions_equal_those_of_spark(spark, folder, name):
+    model, data, *flags = OUTPUTS[name]
+    local = folder / name
+    expected = folder / f"spark-{name}"
+    require_success("predict", folder / model, folder / data, expected, *flags)
+    if local.suffix in (".csv", ".jsonl"):
+        # The last digits of a probability depend on how the rows are batched.
+        texts = [re.sub(r"-?\d\.\d{9,}(E-\d+)?", "P", path.read_text("utf-8")) for path in (local, expected)]
+        assert texts[0] == texts[1]
+        return
+    frames = [spark.read.parquet(str(path)) for path in (local, expected)]
+    assert frames[0].dtypes == frames[1].dtypes
+    rows = [frame.select(frame.columns[: frame.columns.index("probability")]).collect() for frame in frames]
+    assert repr(rows[0]) == repr(rows[1])
+    assert (local / "_SUCCESS").exists() == (expected / "_SUCCESS").exists()
+
+
+def test_probability_columns(folder):
+    rows = pq.read_table(folder / "parquet-out.parquet").to_pylist()
+    assert {row["prediction"] for row in rows} == {"no", "yes"}
+    for row in rows:
+        assert [row["probability_no"], row["probability_yes"]] == row["probability"]
+        assert row["prediction_probability"] == row[f"probability_{row['prediction']}"]
+
+
+def test_only_earlier_predictions_are_replaced(folder):
+    (folder / "other").mkdir()
+    pq.write_table(pa.table({"a": [1]}), folder / "other" / "part-00000.parquet")
+    (folder / "bad.csv").write_text("x\n1\nword\n")
+    predict = ["predict", "model", "train.csv"]
+    codes = run_without_spark(
+        folder,
+        [*predict, "again"],
+        ["predict", "model", "absent.csv", "again"],
+        [*predict, "again", "--overwrite"],
+        ["predict", "model", "bad.csv", "again", "--overwrite"],
+        [*predict, "other", "--overwrite"],
+        [*predict, "model", "--overwrite"],
+    )
+    assert codes == [0, 2, 0, 3, 2, 2]
+    assert pq.read_table(folder / "again").num_rows == 200
+    assert pq.read_table(folder / "other").column_names == ["a"]
+
+
+def test_inputs_that_need_spark(folder, monkeypatch):
+    path = str(folder / "train.csv")
+    assert not _engine.needs_spark_to_read(path, None, {"sep": ","})
+    assert _engine.needs_spark_to_read(path, None, {"comment": "#"})
+    assert _engine.needs_spark_to_read(path, "orc", {})
+    for other in ("shop.orders", "hdfs:///a.csv", f"{folder}/*.csv"):
+        assert _engine.needs_spark_to_read(other, None, {})
+    monkeypatch.setattr(_engine, "MAX_LOCAL_BYTES", 100)
+    assert _engine.needs_spark_to_read(path, None, {})
+
+
+def test_a_configured_master_starts_spark(tmp_path):
+    (tmp_path / "spark-defaults.conf").write_text("spark.master local[1]\n")
+    code = "from sparkdl.cli._engine import is_spark_requested; assert is_spark_requested(None)"
+    for variables in ({"SPARK_CONF_DIR": str(tmp_path)}, {"MASTER": "local[1]"}):
+        subprocess.run([sys.executable, "-c", code], env=environment(**variables), check=True, timeout=600)
+
+
+def test_the_program_prints_a_line_before_its_imports(tmp_path):
+    command = [sys.executable, "-X", "importtime", "-m", "sparkdl", "report", "absent"]
+    stderr = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True).stderr
+    assert stderr.index("starting report") < stderr.index("numpy")
