@@ -20,6 +20,7 @@ from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
+from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import build_record_dtype
@@ -29,6 +30,7 @@ from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, summary
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.transforms.quantize import quantize_model
+from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks._registry import attach_task, find_named_task, get_task
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
@@ -64,6 +66,10 @@ class TrainedModel:
         profile: Time spent in each training phase, if profiling was enabled.
         updates: Optimizer steps made by this fit. 0 after `load`, or after resuming a finished run.
         record: Dashboard data of the fit, used by `report`.
+        saved_epoch: The epoch whose weights the model has, such as the best one after early stopping. None if that is
+            unknown, or if training stopped within an epoch.
+        verdict: The model's validation metrics beside a trivial baseline. None unless it comes from a `fit` that was
+            not interrupted.
 
     Example:
         >>> import pandas as pd
@@ -84,6 +90,8 @@ class TrainedModel:
     profile: Profile | None = None
     updates: int = 0
     record: Mapping[str, Any] | None = None
+    saved_epoch: int | None = field(default=None, kw_only=True)
+    verdict: Verdict | None = field(default=None, kw_only=True)
 
     def predict(self, x: Features) -> Array:
         """Predict class probabilities or regression values in this process, without Spark.
@@ -173,10 +181,32 @@ class TrainedModel:
         return Attributions(tuple(explainer.features), result[:, :-1], result[:, -1])
 
     def __repr__(self) -> str:
-        last = {k: v for k, v in (self.history[-1] if len(self.history) else {}).items() if isinstance(v, float)}
-        metrics = "".join(f", {name} {value:.4g}" for name, value in last.items() if name in REPR_METRICS)
+        saved = {name: value for name, value in self._saved_record.items() if isinstance(value, float)}
+        metrics = "".join(f", {name} {value:.4g}" for name, value in saved.items() if name in REPR_METRICS)
         kind = f"{len(self.classes)} classes" if self.classes else "values"
         return f"<TrainedModel of {kind}: {self.model.layout.num_parameters:,} parameters{metrics}>"
+
+    @property
+    def _saved_record(self) -> dict[str, Any]:
+        """The history record of the saved epoch, or else of the last one, with the verdict's metrics."""
+        last = self.history[-1] if len(self.history) else {}
+        record = next((record for record in self.history if record.get("epoch", 0) == self.saved_epoch), last)
+        if self.verdict is None:
+            return dict(record)
+        prefix = "val_" if self.verdict.split == "valid" else ""
+        return record | {prefix + name: value for name, value in self.verdict.metrics.items()}
+
+    def _format_outcome(self) -> str:
+        """Format the saved epoch, if it is not the last one, and the verdict."""
+        last = self.history[-1].get("epoch") if len(self.history) else None
+        lines = [] if self.saved_epoch in (None, last) else [f"kept the weights of epoch {self.saved_epoch} of {last}"]
+        return "\n".join(lines if self.verdict is None else [*lines, str(self.verdict)])
+
+    def _describe_outcome(self) -> dict[str, Any]:
+        """Return the saved epoch and the verdict as entries of the dashboard data."""
+        verdict = self.verdict and self.verdict._to_json() | {"summary": self.verdict._summary}
+        saved = {name: value for name, value in self._saved_record.items() if isinstance(value, int | float)}
+        return {"saved_epoch": self.saved_epoch, "saved": stringify_non_finite(saved), "verdict": verdict}
 
     @property
     def classes(self) -> tuple[Label, ...]:
@@ -341,7 +371,7 @@ class TrainedModel:
         model, params = quantize_model(self.model, self.params)
         if not model.constants:
             log.warning("int8 quantization has no effect: the model has no weight matrix of at least 64 x 64.")
-        return replace(self, model=model, params=params)
+        return replace(self, model=model, params=params, verdict=None)
 
     def evaluate(self, data: Dataset, workers: int = 0) -> dict[str, Any]:
         """Compute the loss and the model's metrics on labelled data.
@@ -427,7 +457,7 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.report import build_report
 
-        return build_report(self._scorer, self.history, self.record, data)
+        return build_report(self._scorer, self.history, self.record, data, outcome=self._describe_outcome())
 
     def save(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
         """Save the model as a folder that `sparkdl.load` can read.
@@ -456,7 +486,9 @@ class TrainedModel:
     def _serializable_state(self) -> ModelState:
         data = self.data.to_json()
         encoders = encoders_to_tensors(self.data)
-        return ModelState(self.model, self.params, data, self.metrics, self.history, encoders=encoders)
+        state = ModelState(self.model, self.params, data, self.metrics, self.history, encoders=encoders)
+        verdict = None if self.verdict is None else self.verdict._to_json()
+        return replace(state, saved_epoch=self.saved_epoch, verdict=verdict)
 
     def save_onnx(
         self, path: str | os.PathLike[str], *, input_dtype: Literal["auto", "float32", "float64"] = "auto"
@@ -543,7 +575,13 @@ def load(
             raise InvalidValueError(f"the network expects shape {model.in_shape}, but the features have {info.shape}")
     except ValueError as e:
         raise ModelFormatError(f"The model in {path} does not match its stored data description: {e}") from e
-    return TrainedModel(model, state.params, info, state.metrics, state.history)
+    try:
+        verdict = None if state.verdict is None else Verdict._from_json(state.verdict)
+    except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as e:
+        raise ModelFormatError(f"The verdict stored in {path} cannot be read: {type(e).__name__}: {e}") from e
+    return TrainedModel(
+        model, state.params, info, state.metrics, state.history, saved_epoch=state.saved_epoch, verdict=verdict
+    )
 
 
 def parse_data_info(data: Any, path: str) -> DataInfo:

@@ -64,13 +64,15 @@ class TrainingJobResult(NamedTuple):
     report_path: str | None = None
 
     def report(self) -> str:
-        """Format the final metrics and the output paths, one per line."""
-        split = next((s for s in ("test", "valid", "train") if any(n.startswith(f"{s}.") for n in self.metrics)), "")
+        """Format the test metrics, the verdict and the output paths, one per line."""
+        splits = ("test", "valid", "train") if self.model.verdict is None else ("test",)
+        split = next((s for s in splits if any(n.startswith(f"{s}.") for n in self.metrics)), "")
         lines = [
             f"{name.replace('.', ' ')} {value:.4f}"
             for name, value in self.metrics.items()
             if name.startswith(f"{split}.") and isinstance(value, float)
         ]
+        lines += self.model._format_outcome().splitlines()
         if not self.model.updates and self.model_path is not None:
             reason = self.model.stop_reason or "all epochs were already complete"
             lines.insert(0, f"nothing was trained: {reason}. The model was restored from {self.checkpoints_path}")
@@ -120,13 +122,15 @@ def train(
         [HistoryFile(output.history, resolve_filesystem(output.history))] if output.history else []
     )
     trackers = create_trackers(config.tracking)
+    progress = Progress()
+    progress._shows_outcome = False
     model = fit_from_config(
         config,
         rows,
         valid=valid,
         weights=config.model.weights,
         checkpoints=None if checkpoints is None else build_checkpoint_config(config, checkpoints),
-        callbacks=[*history, *trackers, Progress()],
+        callbacks=[*history, *trackers, progress],
         on_start=partial(_check_model_saveable_and_call_hook, output.model, on_start),
     )
     outcome = save_and_test_model(config, model, test)
@@ -157,12 +161,11 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> Train
     """
     output = config.output
     checkpoints = config.checkpoint.folder
-    metrics = {
-        f"train.{name}": value for name, value in _get_last_epoch_metrics(model).items() if not name.startswith("val_")
-    }
-    metrics |= {
-        f"valid.{n.removeprefix('val_')}": v for n, v in _get_last_epoch_metrics(model).items() if n.startswith("val_")
-    }
+    saved = model._saved_record
+    metrics = {f"train.{name}": value for name, value in saved.items() if not name.startswith("val_")}
+    metrics |= {f"valid.{name.removeprefix('val_')}": saved[name] for name in saved if name.startswith("val_")}
+    if model.verdict is not None:
+        metrics |= {f"baseline.{name}": value for name, value in model.verdict.baseline.items()}
     if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished
         return TrainingJobResult(model, metrics, None, None, checkpoints)
     metrics_path = output.metrics
@@ -283,8 +286,3 @@ def _generate_synthetic_rows(num_rows: int, data: DataConfig) -> pa.Table:
     classes = len(data.classes) if data.classes is not None else SYNTHETIC_CLASSES
     table = pa.Table.from_batches(synthetic(num_rows, shape, classes, seed=0))
     return table.rename_columns([columns.features[0], columns.label])
-
-
-def _get_last_epoch_metrics(model: TrainedModel) -> Mapping[str, Any]:
-    """Return the history record of the last epoch, or an empty dict if no epoch finished."""
-    return model.history[-1] if len(model.history) else {}

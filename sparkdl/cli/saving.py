@@ -111,8 +111,9 @@ def find_legacy_metrics_file(output: OutputConfig) -> str | None:
     if not isinstance(metrics, dict) or not {"train.epoch", "train.step", "train.seconds"} <= metrics.keys():
         return None
     for other in {"", *resolve_filesystem(path).listdir(folder or ".")} - {name}:
-        match _read_json(posixpath.join(folder, other, "history.json")):
-            case [*_, {"seconds": seconds}] if seconds == metrics["train.seconds"]:
+        history = _read_json(posixpath.join(folder, other, "history.json"))
+        for record in history if isinstance(history, list) else ():
+            if isinstance(record, dict) and record.get("seconds") == metrics["train.seconds"]:
                 return None
     return path
 

@@ -20,7 +20,7 @@ from sparkdl.dashboard.log_capture import LogEntry, listener
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.series import EpochMetricSeries, StepMetricSeries, round_for_display
 from sparkdl.dashboard.workers import WorkerTimeline
-from sparkdl.train import Callback, FitSpec, History, TrainState
+from sparkdl.train import INTERRUPTED, Callback, FitSpec, History, TrainState
 from sparkdl.train.callbacks.base import Logs
 
 __all__ = ["FORMAT_VERSION", "Collector", "Status", "build_dashboard_data_from_history"]
@@ -83,6 +83,7 @@ class Collector(Callback):
         self._epochs = EpochMetricSeries()
         self._workers = WorkerTimeline()
         self._about: dict[str, Any] | None = None
+        self._outcome: Mapping[str, Any] = {}
         self._layers: dict[str, dict[str, float]] = {}
         self._kernels: list[dict[str, Any] | None] = []
         self._run: TrainState | None = None
@@ -110,6 +111,10 @@ class Collector(Callback):
     def record_fit_metadata(self, task: FitSpec, settings: Mapping[str, Any]) -> None:
         """Record the network, data and hyperparameters of the fit."""
         self._about = describe_fit(task.model, task.info, settings)
+
+    def record_outcome(self, outcome: Mapping[str, Any]) -> None:
+        """Record the saved epoch, its metrics and the verdict of the finished fit."""
+        self._outcome = outcome
 
     @_log_and_suppress_errors
     def start_phase(self, name: str) -> None:
@@ -149,7 +154,7 @@ class Collector(Callback):
 
     @_log_and_suppress_errors
     def end(self, run: TrainState) -> None:
-        self._record_final_status("done" if run.stop_reason is None else "stopped", run.stop_reason or "")
+        self._record_final_status("stopped" if run.stop_reason == INTERRUPTED else "done", run.stop_reason or "")
 
     @_log_and_suppress_errors
     def on_failure(self, run: TrainState, error: BaseException) -> None:
@@ -190,6 +195,7 @@ class Collector(Callback):
                 "layers": self._layers,
                 "kernels": self._kernels,
                 "messages": [*self._messages],
+                **self._outcome,
             }
             if about and self._about is not None:
                 record["about"] = self._about
@@ -207,6 +213,7 @@ class Collector(Callback):
                 "status": self.status,
                 "seconds": round_for_display(self._get_elapsed_seconds()),
                 "records": [*records[:-1:step], *records[-1:]],
+                "saved": self._outcome.get("saved"),
                 "about": {"settings": {key: settings[key] for key in keys if key in settings}},
             }
 

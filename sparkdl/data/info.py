@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.labels import LabelMap
@@ -139,6 +141,10 @@ class DataInfo:
         """Make column kinds read strings in the number and date formats of the training files."""
         formats = self.detected.get("columns", {})
         return {name: kind._with_format(formats[name]) if name in formats else kind for name, kind in kinds.items()}
+
+    def _encode_stored_labels(self, stored: Array) -> Array:
+        """Convert the labels of a fit's shards to int64 class indices or float64 targets."""
+        return stored.astype(np.float64, copy=False) if self.labels is None else self.labels.encode(stored)
 
     def get_shard_start_row(self, shard_index: int) -> int:
         """Find the global index of a shard's first training row.

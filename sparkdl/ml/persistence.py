@@ -133,7 +133,8 @@ class StageReader(MLReader[Any], Generic[S]):
         DefaultParamsReader.getAndSetParams(stage, metadata)
         if SUMMARY in metadata:
             stage.trained = load(posixpath.join(path, TRAINED))
-            stage.summary = TrainingSummary(stage.trained.history, **metadata[SUMMARY])
+            saved = stage.trained._saved_record
+            stage.summary = TrainingSummary(stage.trained.history, **metadata[SUMMARY], savedMetrics=saved)
             if version < 2 and stage.hasParam("indexByLabel"):  # existing consumers rely on the vector positions
                 stage.setIndexByLabel(False)
         elif get_session_filesystem(path, self.sparkSession).exists(posixpath.join(path, INITIAL)):

@@ -20,11 +20,13 @@ class TrainingSummary:
         history: Metrics for each epoch. `history["val_loss"]` lists one metric, and `history.plot()` draws the curves.
         seconds: Duration of each phase of the fit, by phase name.
         stopReason: Why training stopped early, or None if it ran all epochs.
+        savedMetrics: Metrics of the epoch whose weights the model has, or None if unknown.
     """
 
     history: History
     seconds: Mapping[str, float] = field(default_factory=dict)
     stopReason: str | None = None
+    savedMetrics: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
     @property
     def totalIterations(self) -> int:
@@ -38,7 +40,9 @@ class TrainingSummary:
 
     @property
     def metrics(self) -> dict[str, Any]:
-        """Metrics of the last epoch."""
+        """Metrics of the epoch whose weights the model has, or of the last epoch if that is unknown."""
+        if self.savedMetrics is not None:
+            return dict(self.savedMetrics)
         return dict(self.history[-1]) if len(self.history) else {}
 
     def __repr__(self) -> str:

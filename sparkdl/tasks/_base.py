@@ -216,8 +216,19 @@ class Task(ABC):
         """Build layers that reduce the outputs (members, ...) of an ensemble to the outputs of its mean prediction."""
         return (Reduce("mean", (0,)),)
 
+    def _build_label_distance(self, y: Array) -> Callable[[Array], Array]:
+        """Return a function from a neighbor index (N,) per row to the distance (N,) between their targets in `y`."""
+        ranks = np.column_stack([_rank(column) for column in y.reshape(len(y), -1).T])  # robust to outliers
+        return lambda neighbors: np.square(ranks - ranks[neighbors]).sum(axis=1)
+
     def _analyze_errors(self, predicted: Array, y: Array, data: DataInfo) -> ErrorAnalysis | None:
         """Compare predictions with stored labels for the report. Return None if there is nothing to show."""
         if math.prod(y.shape[1:]) != 1 or math.prod(predicted.shape[1:]) != 1:
             return None
         return analyze_residuals(predicted.reshape(-1).astype(np.float64), y.reshape(-1).astype(np.float64))
+
+
+def _rank(values: Array) -> Array:
+    """Return the rank of each value. Equal values get their mean rank."""
+    ordered = np.sort(values)
+    return (np.searchsorted(ordered, values, "left") + np.searchsorted(ordered, values, "right")) / 2

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -73,6 +73,9 @@ class Classification(Task):
     def _build_averaging_layers(self, loss: Loss) -> tuple[Layer, ...]:
         # softmax(log p) = p, so the logarithm of the mean probabilities can serve as logits.
         return (Softmax(), Reduce("mean", (0,)), Log()) if loss.from_logits else (Reduce("mean", (0,)),)
+
+    def _build_label_distance(self, y: Array) -> Callable[[Array], Array]:
+        return lambda neighbors: y != y[neighbors]
 
     def _analyze_errors(self, predicted: Array, y: Array, data: DataInfo) -> ErrorAnalysis:
         return analyze_confusion(expand_binary_probabilities(predicted), self._encode_targets(y, data)[0], data.classes)

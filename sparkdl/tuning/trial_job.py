@@ -130,7 +130,7 @@ class TrialJob:
             task, run, self.strategy, shards, backend, all_callbacks, saved if self.resumable else None
         )
         values = model.history[self.monitor]
-        score, best = self._find_best_epoch(values)
+        score, best = _find_best_epoch(values, self.monitor, self.mode)
         return TrialOutcome(
             score=score,
             best=best,
@@ -144,16 +144,17 @@ class TrialJob:
             state=_read_checkpoint(folder) if self.resumable else None,
         )
 
-    def _find_best_epoch(self, values: Sequence[float]) -> tuple[float, int]:
-        """Return the best metric value and its 1-based epoch. Raise TrainingError if all values are NaN."""
-        sign = get_metric_direction(self.monitor, self.mode)
-        candidates = [(sign * value, -epoch) for epoch, value in enumerate(values, 1) if not math.isnan(value)]
-        if not candidates:
-            raise TrainingError(
-                f"The trial's metric {self.monitor} was NaN in every epoch. Lower the learning rate, or check the data."
-            )
-        best, epoch = max(candidates)
-        return sign * best, -epoch
+
+def _find_best_epoch(values: Sequence[float], monitor: str, mode: MonitorMode) -> tuple[float, int]:
+    """Return the best metric value and its 1-based epoch. Raise TrainingError if all values are NaN."""
+    sign = get_metric_direction(monitor, mode)
+    candidates = [(sign * value, -epoch) for epoch, value in enumerate(values, 1) if not math.isnan(value)]
+    if not candidates:
+        raise TrainingError(
+            f"The trial's metric {monitor} was NaN in every epoch. Lower the learning rate, or check the data."
+        )
+    best, epoch = max(candidates)
+    return sign * best, -epoch
 
 
 class _StopAfterEpochs(Callback):

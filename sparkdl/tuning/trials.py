@@ -33,7 +33,7 @@ from sparkdl.train import FitSpec, History
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
-from sparkdl.tuning.trial_job import StateFiles, TrialJob
+from sparkdl.tuning.trial_job import StateFiles, TrialJob, _find_best_epoch
 
 __all__ = ["HISTORY", "TrialFactory"]
 
@@ -145,7 +145,9 @@ class TrialFactory:
         copy_tensors_into(params, WEIGHTS, from_safetensors(files[WEIGHTS]), task.model.layout)
         history = History.from_json(files[HISTORY].decode())
         updates = int(history[-1]["step"])
-        return TrainedModel(task.model, params, task.info, task.metrics.metrics, history, updates=updates)
+        _, best = _find_best_epoch(history[self.monitored_metric], self.monitored_metric, self.tune.mode)
+        metrics = task.metrics.metrics
+        return TrainedModel(task.model, params, task.info, metrics, history, updates=updates, saved_epoch=best)
 
     def build_search_problem(self) -> SearchProblem:
         """Build the sampler's input: the search space, the seed and a description of the base network."""

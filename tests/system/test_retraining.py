@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 CONF = ROOT / "conf" / "retrain-flights.toml"
 SMALL = ("lake.since=2013-01-28", "training.epochs=1", "evaluation.confidence=0.001", "window.first=2")
-MOST_JOBS = 22  # Spark jobs per run; each costs at least 0.1 s
+MOST_JOBS = 23  # Spark jobs per run; each costs at least 0.1 s
 
 
 @pytest.fixture(scope="module")

@@ -60,11 +60,19 @@ class ModelReport:
         return f'<iframe srcdoc="{html.escape(self.html)}" style="width:100%;height:640px;border:0"></iframe>'
 
 
-def build_report(scorer: Scorer, history: History, record: Mapping[str, Any] | None, data: Any) -> ModelReport:
+def build_report(
+    scorer: Scorer,
+    history: History,
+    record: Mapping[str, Any] | None,
+    data: Any,
+    *,
+    outcome: Mapping[str, Any] | None = None,
+) -> ModelReport:
     """Build the HTML report of a model's training history and, if `data` is given, its errors on that data."""
     if record is None:
         about = describe_fit(scorer.model, scorer.data, {})
         record = build_dashboard_data_from_history(scorer.data.spec.label_name, history, about)
+    record = {**record, **(outcome or {})}
     if data is not None:
         table = sample_rows(scorer, data)
         record = {

@@ -9,6 +9,7 @@ from functools import partial
 
 from typing_extensions import Self
 
+from sparkdl.api.model import TrainedModel
 from sparkdl.dashboard.board import board
 from sparkdl.dashboard.collector import Collector
 from sparkdl.train import Callback, Progress, Training
@@ -48,6 +49,11 @@ class FitProgressDisplay:
 
     def __exit__(self, *error: object) -> None:
         self._stack.__exit__(*error)  # type: ignore[arg-type]
+
+    def show_outcome(self, model: TrainedModel) -> None:
+        """Show the saved epoch and the verdict of the finished fit."""
+        self.collector.record_outcome(model._describe_outcome())
+        self._progress._write_outcome(model._format_outcome())
 
     def _open_dashboard(self, host: str, port: int) -> str:
         """Start the dashboard server and return a line of text with its URL, or "" if nothing should be printed.

@@ -23,6 +23,7 @@ from sparkdl.api.training._dataset import Dataset, read_data
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._plan import FitPlan, plan_training
 from sparkdl.api.training._request import FitRequest, resolve_arguments
+from sparkdl.api.training._verdict import add_verdict
 from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.quantiles import calibrate_quantiles
@@ -38,7 +39,6 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, convert_argument_to_config
 from sparkdl.config.settings import flatten_settings
-from sparkdl.dashboard.collector import Collector
 from sparkdl.data import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import InvalidTypeError
@@ -169,7 +169,7 @@ def fit(
             "return" returns the partially trained model.
 
     Returns:
-        The trained model.
+        The trained model. Its `verdict` compares it with a baseline that ignores the features.
 
     Raises:
         ConfigError: If the arguments are incompatible with each other, the data or an existing checkpoint.
@@ -208,7 +208,7 @@ def fit(
         with read_data(request) as dataset:
             plan = plan_training(request, dataset)
             log.info("%s", plan)
-            model, run = _train(request, plan, dataset, display.collector, on_start)
+            model, run = _train(request, plan, dataset, display, on_start)
     _warn_untrained_and_propagate_interrupt(model, run, request.checkpoints, on_interrupt)
     return model
 
@@ -217,7 +217,7 @@ def _train(
     request: FitRequest,
     plan: FitPlan,
     dataset: Dataset,
-    collector: Collector,
+    display: FitProgressDisplay,
     on_start: Callable[[FitSpec], None] | None,
 ) -> tuple[TrainedModel, TrainState]:
     """Run the last step of a fit: give each planned worker a shard, initialize the weights and train."""
@@ -230,13 +230,15 @@ def _train(
     run.settings["data.defaults_version"] = task.info.spec.defaults_version
     del run.settings["model.weights"]
     dataset.start = StartingPoint({})  # frees the arrays read from the checkpoint
-    collector.record_fit_metadata(task, run.settings)
+    display.collector.record_fit_metadata(task, run.settings)
     if on_start is not None:
         on_start(task)
     Callbacks(plan.callbacks).start_phase("starting the workers")
     trained = train_on_shards(task, run, plan.strategy, dataset.shards, backend, plan.callbacks, writer)
     trained = calibrate_quantiles(trained, task, dataset.shards, backend)
-    return replace(trained, record=collector.to_json_or_none()), run
+    trained = add_verdict(trained, task, run, plan.callbacks, dataset.shards, backend)
+    display.show_outcome(trained)
+    return replace(trained, record=display.collector.to_json_or_none()), run
 
 
 def _warn_untrained_and_propagate_interrupt(
@@ -283,4 +285,7 @@ def train_on_shards(
     model, params = nn.unfreeze(task.model, run.params)
     metrics = task.metrics.metrics
     updates = run.step - first_step
-    return TrainedModel(model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates)
+    epoch = run.restored_epoch or (None if run.step_in_epoch else run.epoch) or None
+    return TrainedModel(
+        model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates, saved_epoch=epoch
+    )

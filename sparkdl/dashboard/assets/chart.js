@@ -1,6 +1,6 @@
 // Line charts. They share the x axis, so hovering over one shows a cursor in all.
 
-const MARGIN = { left: 46, right: 12, top: 10, bottom: 22 };
+const MARGIN = { left: 64, right: 12, top: 16, bottom: 38 };
 const charts = new Set();
 let pointed = null; // the value of x under the pointer
 
@@ -21,8 +21,8 @@ function ticks(low, high, count) {
 
 /** A chart of series {name, kind (CSS class), x, y}, with an optional band from `low` to `high`. */
 class LineChart {
-  constructor(label, { unit = formatNumber, zero = false, height = 190 } = {}) {
-    Object.assign(this, { label, unit, zero, height, lines: [], xTitle: "" });
+  constructor(label, { unit = formatNumber, zero = false, height = 212 } = {}) {
+    Object.assign(this, { label, unit, zero, height, lines: [], xTitle: "", yTitle: label, saved: null });
     this.drawing = s("svg", { role: "img", pointermove: (e) => this.moved(e), pointerleave: () => pointAt(null) });
     this.legend = h("div", { class: "legend" });
     this.root = h("figure", { class: "chart" }, h("figcaption", {}, h("b", {}, label), this.legend), this.drawing);
@@ -31,7 +31,9 @@ class LineChart {
     charts.add(this);
   }
 
-  show(lines, xTitle) {
+  /** `saved` is the x of the saved model, which is marked, or null. */
+  show(lines, xTitle, saved = null) {
+    this.saved = saved;
     this.lines = lines.filter((line) => line.y.some(isNumber));
     this.xTitle = xTitle;
     this.root.hidden = !this.lines.length;
@@ -59,13 +61,26 @@ class LineChart {
       s("text", { x: left - 6, y: this.y(value) + 4, "text-anchor": "end" }, this.unit(value)),
     ]);
     const xLabels = ticks(x0, x1, Math.min(8, width / 90)).map((value) =>
-      s("text", { x: this.x(value), y: this.height - 5, "text-anchor": "middle" }, formatNumber(value)),
+      s("text", { x: this.x(value), y: this.height - bottom + 17, "text-anchor": "middle" }, formatNumber(value)),
     );
+    const axisTitles = [
+      s("text", { class: "axis", x: (left + width - right) / 2, y: this.height - 4, "text-anchor": "middle" }, this.xTitle),
+      s("text", { class: "axis", transform: `translate(11 ${(top + this.height - bottom) / 2}) rotate(-90)`, "text-anchor": "middle" }, this.yTitle),
+    ];
+    const mark = this.saved !== null && this.saved >= x0 && this.saved <= x1 ? this.drawSaved(width) : [];
     this.pointer = s("g", { class: "pointer" });
     this.drawing.setAttribute("viewBox", `0 0 ${width} ${this.height}`);
-    this.drawing.setAttribute("aria-label", `${this.label} over ${this.xTitle}`);
-    this.drawing.replaceChildren(...grid.flat(), ...xLabels, ...this.lines.flatMap((line) => this.drawLine(line)), this.pointer);
+    this.drawing.setAttribute("aria-label", `${this.yTitle} over ${this.xTitle}`);
+    this.drawing.replaceChildren(...grid.flat(), ...xLabels, ...axisTitles, ...mark, ...this.lines.flatMap((line) => this.drawLine(line)), this.pointer);
     this.drawPointer();
+  }
+
+  drawSaved(width) {
+    const x = this.x(this.saved);
+    return [
+      s("line", { class: "saved", x1: x, x2: x, y1: MARGIN.top - 3, y2: this.height - MARGIN.bottom }),
+      s("text", { class: "saved", x, y: MARGIN.top - 6, "text-anchor": x > width - 40 ? "end" : "middle" }, "saved"),
+    ];
   }
 
   drawLine({ kind, x, y, low, high, dots }) {
@@ -89,12 +104,13 @@ class LineChart {
     pointAt(this.from(((event.clientX - box.left) / box.width) * this.root.clientWidth));
   }
 
-  /** Show the hovered values (or the latest ones) in the legend, and mark them in the chart. */
+  /** Show the hovered values (or else the saved or the latest ones) in the legend, and mark them in the chart. */
   drawPointer() {
     if (!this.pointer) return;
     const items = this.lines.map((line) => {
-      const i = pointed === null ? line.y.findLastIndex(isNumber) : nearest(line.x, pointed);
-      return { ...line, at: line.x[i], value: line.y[i] };
+      const at = pointed ?? this.saved;
+      const i = at === null ? line.y.findLastIndex(isNumber) : nearest(line.x, at);
+      return { ...line, at: line.x[i], value: (pointed === null ? line.saved : null) ?? line.y[i] };
     });
     const shown = (line) => [h("i", { class: line.kind }), `${line.name} `, h("b", {}, this.unit(line.value))];
     const labeled = items.length > 6 ? items.filter((line) => line.kind !== "other") : items;

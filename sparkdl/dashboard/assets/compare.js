@@ -27,21 +27,21 @@ function comparePanel(choose) {
       if (root.hidden) return;
       const name = comparisonMetric(fits);
       const keys = (data.differing || differing(fits)).slice(0, MAX_DIFFERENCES);
-      const metrics = [...new Set(fits.flatMap((fit) => Object.keys(fit.records[fit.records.length - 1] || {})))]
+      const metrics = [...new Set(fits.flatMap((fit) => Object.keys(savedRecord(fit))))]
         .filter((metric) => !NO_METRICS.has(metric) && !metric.endsWith("_s")).slice(0, 8);
       const lines = fits.map((fit) => {
         const present = fit.records.filter((record) => isNumber(record[name]));
-        return { name: displayName(fit, fits), kind: fit === chosen ? "a" : "other", x: present.map((record) => record.epoch), y: present.map((record) => record[name]) };
+        return { name: displayName(fit, fits), kind: fit === chosen ? "a" : "other", x: present.map((record) => record.epoch), y: present.map((record) => record[name]), saved: fit.saved?.[name] };
       });
-      const last = (fit, metric) => fit.records[fit.records.length - 1]?.[metric];
       const row = (fit) => h("tr", { class: fit === chosen ? "chosen" : "" },
         h("th", { scope: "row" }, h("button", { type: "button", "aria-pressed": String(fit === chosen), click: () => choose(fit.number) }, displayName(fit, fits))),
         h("td", {}, STATUS[fit.status]), h("td", {}, formatDuration(fit.seconds)),
-        metrics.map((metric) => h("td", {}, formatNumber(last(fit, metric)))),
+        metrics.map((metric) => h("td", {}, formatNumber(savedRecord(fit)[metric]))),
         keys.map((key) => h("td", {}, fit.about?.settings[key] ?? "–")));
       const heads = ["", "", "time", ...metrics.map(title), ...keys];
       root.replaceChildren(h("h2", {}, `Comparison of ${fits.length} fits: ${title(name)}`), chart.root,
         h("div", { class: "scroll tall" }, h("table", {}, h("thead", {}, h("tr", {}, heads.map((head) => h("th", { scope: "col" }, head)))), h("tbody", {}, fits.map(row)))));
+      chart.yTitle = capitalize(title(name));
       chart.show([...lines.filter((line) => line.kind !== "a"), ...lines.filter((line) => line.kind === "a")], "epoch");
     },
   };

@@ -19,6 +19,9 @@ function describeFit({ name, about, kernels }) {
   return [name !== label && name, task, `${about.parameters.toLocaleString("en")} parameters`, describeKernels(kernels)].filter(Boolean).join(" · ");
 }
 
+/** The metrics of the saved model, or of the latest epoch while there is none. */
+const savedRecord = (fit) => fit.saved || fit.records[fit.records.length - 1] || {};
+
 /** Title, status, progress and headline metrics. */
 function headPanel() {
   const root = h("header");
@@ -26,11 +29,12 @@ function headPanel() {
     root,
     show(fit, connection) {
       const total = fit.epochs * fit.steps_per_epoch;
-      const share = total ? fit.step / total : 0;
+      const share = fit.status === "done" ? 1 : total ? fit.step / total : 0;
       const place = fit.epochs ? `epoch ${Math.min(fit.epoch + 1, fit.epochs)} of ${fit.epochs}` : fit.phase;
-      const last = fit.records[fit.records.length - 1] || {};
+      const saved = savedRecord(fit);
       const figures = [["elapsed", formatDuration(fit.seconds)], ["remaining", fit.status === "training" ? formatDuration(fit.left) : null]];
-      figures.unshift(...["val_loss", "loss"].filter((name) => name in last).slice(0, 1).map((name) => [title(name), formatNumber(last[name])]));
+      if (fit.saved_epoch) figures.unshift(["saved epoch", `${fit.saved_epoch} of ${fit.epoch}`]);
+      figures.unshift(...["val_loss", "loss"].filter((name) => name in saved).slice(0, 1).map((name) => [title(name), formatNumber(saved[name])]));
       root.replaceChildren(
         h("h1", {}, pageTitle()),
         h("span", { class: `status ${fit.status}` }, STATUS[fit.status]),
@@ -39,6 +43,27 @@ function headPanel() {
         h("dl", {}, figures.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
         h("p", { class: "soft" }, describeFit(fit)),
         h("progress", { value: share, max: 1, "aria-label": "progress" }),
+      );
+    },
+  };
+}
+
+/** The saved model's metrics beside the baseline's, and the warnings about them. */
+function verdictPanel() {
+  const root = h("section", { class: "card verdict" });
+  return {
+    root,
+    show({ verdict }) {
+      root.hidden = !verdict;
+      if (!verdict) return;
+      const names = Object.keys(verdict.metrics);
+      const row = (name, values) => h("tr", {}, h("th", { scope: "row" }, name), names.map((each) => h("td", {}, formatNumber(values[each]))));
+      root.replaceChildren(
+        h("h2", {}, capitalize(verdict.summary)),
+        h("div", { class: "scroll" }, h("table", {},
+          h("thead", {}, h("tr", {}, ["", ...names].map((name) => h("th", { scope: "col" }, title(name))))),
+          h("tbody", {}, row("Saved model", verdict.metrics), row("Baseline that ignores the features", verdict.baseline)))),
+        ...verdict.warnings.map((text) => h("p", {}, `${capitalize(text)}.`)),
       );
     },
   };
@@ -76,18 +101,19 @@ function chartsPanel() {
       const x = updates.step.map((step) => step / per);
       const epochs = (name) => {
         const present = fit.records.filter((record) => isNumber(record[name]));
-        return { x: present.map((record) => record.step / per), y: present.map((record) => record[name]), dots: true };
+        return { x: present.map((record) => record.step / per), y: present.map((record) => record[name]), dots: true, saved: fit.saved?.[name] };
       };
+      const saved = fit.saved_epoch ? fit.saved.step / per : null;
       const reach = Math.min(10, updates.step.length / 30);
       chart("loss").show([
-        x.length ? { name: "training", kind: "a", x, y: smooth(updates.loss, reach), low: updates.low, high: updates.high } : { name: "training", kind: "a", ...epochs("loss") },
+        x.length ? { name: "training", kind: "a", x, y: smooth(updates.loss, reach), low: updates.low, high: updates.high, saved: fit.saved?.loss } : { name: "training", kind: "a", ...epochs("loss") },
         { name: "validation", kind: "b", ...epochs("val_loss") },
-      ], xTitle);
+      ], xTitle, saved);
       const names = new Set(fit.records.flatMap((record) => Object.keys(record).map((name) => name.replace(/^val_/, ""))));
       for (const name of names) {
         if (name === "loss" || NO_METRICS.has(name) || name.endsWith("_s")) continue;
         const lines = [{ name: "training", kind: "a", ...epochs(name) }, { name: "validation", kind: "b", ...epochs(`val_${name}`) }];
-        chart(name).show(lines, xTitle);
+        chart(name).show(lines, xTitle, saved);
       }
       const speed = updates.rows.map((rows, i) => rows / updates.seconds[i]);
       chart("throughput (samples/s)", { zero: true }).show([{ name: "", kind: "a", x, y: smooth(speed, reach) }], xTitle);

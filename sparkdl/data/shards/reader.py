@@ -158,9 +158,7 @@ class ShardReader:
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
 
     def _preprocess(self, rows: RawRowArrays) -> Batch:
-        labels = self.info.labels
-        y = labels.encode(rows.y) if labels is not None else rows.y.astype(np.float64, copy=False)
-        return self.info.preprocess(rows.x), y, rows.w
+        return self.info.preprocess(rows.x), self.info._encode_stored_labels(rows.y), rows.w
 
     def _make_empty_batch(self) -> Batch:
         info = self.info

@@ -140,12 +140,17 @@ class Shard:
         Returns:
             The features, targets and sample weights of the rows, before preprocessing.
         """
+        return self._gather(index)
+
+    def _gather(self, index: Array, without: tuple[str, ...] = ()) -> RawRowArrays:
+        """Copy rows, except for the stored columns in `without`: "x" (features) or "v" (variable-length bytes)."""
         if not self._batches:
             return RawRowArrays(np.empty(0), np.empty(0), None)
         position = self._order[index].astype(np.int64)
         file_order = np.argsort(position)
         bounds = np.searchsorted(position[file_order], self._starts)
-        out = {name: _allocate_like(self._batches[0][name], len(position)) for name in self._batches[0] if name != "h"}
+        names = [name for name in self._batches[0] if name not in ("h", *without)]
+        out = {name: _allocate_like(self._batches[0][name], len(position)) for name in names}
         for i, batch in enumerate(self._batches):
             destinations = file_order[bounds[i] : bounds[i + 1]]
             if len(destinations):
@@ -153,6 +158,8 @@ class Shard:
                 for name, target in out.items():
                     target[destinations] = _take_rows(batch[name], rows)
                 self._release_memory_pages(i)
+        if "x" in without:
+            return RawRowArrays(np.empty((len(position), 0)), out["y"], out.get("w"))
         x = out["x"] if self._record is None else self._record.records_to_matrix(out["x"])
         return RawRowArrays(attach_variable_length_bytes(x, out.get("v")), out["y"], out.get("w"))
 

@@ -104,6 +104,7 @@ class BestEpochTracker:
         """Copy the best weights, if any were kept, into `run.params`."""
         if self.params is not None:
             np.copyto(run.params, self.params)
+            run.restored_epoch = self.epoch
 
     def state_dict(self) -> dict[str, Any]:
         """Return the best value, epoch and weights, to be stored in a checkpoint."""

@@ -134,6 +134,7 @@ class Progress(Callback):
         self._started = 0.0
         self._reported_epoch = 0
         self._first_epoch = 0
+        self._shows_outcome = True  # the command line prints it among its results instead
 
     @classmethod
     def find_or_create(cls, callbacks: Sequence[Callback]) -> Progress:
@@ -231,6 +232,12 @@ class Progress(Callback):
             self._lines.write(format_epoch_line(run.history[-1], run.epochs))
         if run.stop_reason is not None and self._in_main_thread:
             self._lines.write(f"stopped after epoch {run.epoch}: {run.stop_reason}")
+
+    def _write_outcome(self, text: str) -> None:
+        """Write the saved epoch and the verdict, unless the fit has been silent."""
+        is_silent = self.quiet or not self._in_main_thread or (self._lines.rare and not self._lines.count)
+        if text and self._shows_outcome and not is_silent:
+            self._lines.write(text)
 
     def _reset_output(self) -> None:
         """Reset the output stream and timer at the start of a fit."""

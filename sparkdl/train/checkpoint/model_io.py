@@ -1,7 +1,7 @@
 """Saving and loading model folders. A folder is written atomically and contains no pickled data.
 
 model.json           format and package versions, network, loss, input shape, data description, metrics, creation time,
-                     and checksums of all files
+                     saved epoch, verdict, and checksums of all files
 weights.safetensors  one named tensor per parameter; int8 weights have NAME and NAME:scale
 encoders.safetensors only with pretrained encoders: their configurations, tokenizers and frozen weights
 history.json         the training history, as a list of epoch records
@@ -74,6 +74,8 @@ class ModelState:
         history: Training history.
         created: UTC time of saving, in ISO 8601 format.
         encoders: Tensors of the pretrained encoders of text and image columns.
+        saved_epoch: The epoch whose weights `params` holds, or None if unknown.
+        verdict: JSON form of the `Verdict`, or None.
     """
 
     model: Model
@@ -83,6 +85,8 @@ class ModelState:
     history: History = field(default_factory=History)
     created: str = ""
     encoders: Mapping[str, Array] = field(default_factory=dict, kw_only=True)
+    saved_epoch: int | None = field(default=None, kw_only=True)
+    verdict: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
 
 def save_model(files: Files, path: str, state: ModelState, overwrite: bool = False) -> None:
@@ -127,6 +131,8 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
         "dtype": str(params.dtype),
         "data": state.data,
         "metrics": _encode_metrics(state.metrics),
+        "saved_epoch": state.saved_epoch,
+        "verdict": state.verdict,
         "weights": compute_checksum(weights),
         "history": compute_checksum(history),
     }
@@ -198,7 +204,9 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     metrics = tuple(decode_metric(m) for m in record["metrics"])
     epochs = History.from_json(history.decode())
     encoders = read_pretrained_encoders(files, path, record)
-    return ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
+    state = ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
+    saved_epoch = None if record.get("saved_epoch") is None else int(record["saved_epoch"])
+    return replace(state, saved_epoch=saved_epoch, verdict=record.get("verdict"))
 
 
 def _read_checksummed_file(

@@ -203,7 +203,7 @@ def test_safetensors_file_supplies_only_weights(tmp_path: Path, caplog: pytest.L
     options = {"optimizer": optim.SGD(1e-12), "epochs": 1}
     new = fit(blobs("bc"), **options, weights=str(tmp_path / "old/weights.safetensors"))
     assert new.classes == ("b", "c")
-    assert not caplog.text
+    assert caplog.messages == list(new.verdict.warnings)
     assert fit(blobs("abc"), **options, weights=str(tmp_path / "old/weights.safetensors")).classes == ("a", "b", "c")
     assert "dense_2/W (8, 2), here (8, 3), dense_2/b (2,), here (3,). The output layer is trained" in caplog.text
 

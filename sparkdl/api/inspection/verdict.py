@@ -1,0 +1,79 @@
+"""The outcome of a fit: the metrics of the saved model beside those of a trivial baseline."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from sparkdl._text import format_table
+from sparkdl.storage.records import stringify_non_finite
+
+__all__ = ["Verdict"]
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """Compares a trained model with a baseline that ignores the features. Available as `model.verdict`, and printable.
+
+    The baseline is the task's constant prediction, such as the class frequencies or the mean of the training rows.
+
+    Attributes:
+        split: "valid" if the metrics are those of the validation rows, or "train" if the fit had none.
+        rows: Number of rows in that split.
+        sample_rows: Number of those rows that the baseline was scored on.
+        metrics: The model's loss and scalar metrics, by name.
+        baseline: The same values for the baseline. Empty if the loss does not compare predictions with targets.
+        beats_baseline: Whether the model is better by more than chance explains. None without a baseline.
+        leaks: Feature columns that nearly determine the label on their own.
+        warnings: The warnings that the fit logged about these findings.
+    """
+
+    split: str
+    rows: int
+    sample_rows: int
+    metrics: Mapping[str, float]
+    baseline: Mapping[str, float]
+    beats_baseline: bool | None
+    leaks: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        rows = [
+            [f"{self.split} {name} {_format_value(value)}", self._format_baseline(name)]
+            for name, value in self.metrics.items()
+        ]
+        return f"{self._summary}\n{format_table(rows, align='<')}"
+
+    @property
+    def _summary(self) -> str:
+        """One sentence with the finding and the rows that it rests on."""
+        finding = {True: "beats the baseline", False: "does not beat the baseline", None: "has no baseline"}
+        rows = f"{self.rows:,} {'validation' if self.split == 'valid' else 'training'} rows"
+        if self.sample_rows < self.rows:
+            rows += f" ({self.sample_rows:,} sampled)"
+        caveat = "" if self.split == "valid" else "; there are no validation rows, so new rows may score worse"
+        return f"the model {finding[self.beats_baseline]} on {rows}{caveat}"
+
+    def _format_baseline(self, name: str) -> str:
+        return f"baseline {_format_value(self.baseline[name])}" if name in self.baseline else ""
+
+    def _to_json(self) -> dict[str, Any]:
+        return dict(stringify_non_finite(asdict(self)))
+
+    @classmethod
+    def _from_json(cls, data: Mapping[str, Any]) -> Verdict:
+        return cls(
+            str(data["split"]),
+            int(data["rows"]),
+            int(data["sample_rows"]),
+            {name: float(value) for name, value in data["metrics"].items()},
+            {name: float(value) for name, value in data["baseline"].items()},
+            None if data["beats_baseline"] is None else bool(data["beats_baseline"]),
+            tuple(map(str, data["leaks"])),
+            tuple(map(str, data["warnings"])),
+        )
+
+
+def _format_value(value: float) -> str:
+    return f"{value:.3e}" if 0 < abs(value) < 1e-3 else f"{value:.4f}"

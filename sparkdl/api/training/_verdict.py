@@ -1,0 +1,129 @@
+"""The end of a fit: comparing the saved model with a trivial baseline, and warning of results that mislead."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from sparkdl.api.inspection.verdict import Verdict
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.training._baseline import choose_scoring_stride, score_baseline
+from sparkdl.api.training._leaks import find_leaks, list_leak_candidates
+from sparkdl.api.training._sample import Rows, SplitSample, collect_samples
+from sparkdl.backends import Backend, Shards
+from sparkdl.train import INTERRUPTED, Callback, FitSpec, TrainState
+from sparkdl.train.callbacks.monitor import LOWER_IS_BETTER
+from sparkdl.train.interrupt import stop_on_interrupt
+
+log = logging.getLogger(__name__)
+
+# The best epoch of a useless model wins by chance. On n rows, it lowers a loss by a share of up to about 6 / n (a
+# likelihood ratio of 20), and raises the accuracy or the AUC by up to about 1.5 / sqrt(n) (three standard errors).
+CHANCE_LOSS_ROWS = 6.0
+LOSS_MARGINS = (0.001, 0.1)
+CHANCE_SCORE = 1.5
+SCORES = ("accuracy", "auc")
+MAX_NAMED_LEAKS = 5
+
+
+def add_verdict(
+    trained: TrainedModel,
+    task: FitSpec,
+    run: TrainState,
+    callbacks: Sequence[Callback],
+    shards: Shards,
+    backend: Backend,
+) -> TrainedModel:
+    """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged."""
+    if trained.stop_reason == INTERRUPTED:
+        return trained
+    signals = TrainState(np.zeros(0))
+    try:
+        with stop_on_interrupt(signals), np.errstate(all="ignore"):
+            verdict = _compute_verdict(trained, task, _find_recorded_metrics(trained, task, callbacks), shards, backend)
+    except Exception as e:
+        log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
+        return trained
+    finally:
+        run.signal = run.signal or signals.signal  # `fit` propagates it, together with the model
+    for warning in verdict.warnings:
+        log.warning("%s", warning)
+    return replace(trained, verdict=verdict)
+
+
+def _find_recorded_metrics(trained: TrainedModel, task: FitSpec, callbacks: Sequence[Callback]) -> dict[str, Any]:
+    """Return the saved model's metrics from the history, or {} if no epoch measured its predictions."""
+    is_calibrated = trained.model.loss != task.model.loss
+    may_be_overwritten = any(not type(callback).end.__module__.startswith("sparkdl.") for callback in callbacks)
+    if trained.saved_epoch is None or is_calibrated or may_be_overwritten:
+        return {}
+    record = trained._saved_record
+    prefix = "val_" if task.info.valid_rows else ""
+    return {name: record[prefix + name] for name in task.metrics.names if prefix + name in record}
+
+
+def _compute_verdict(
+    trained: TrainedModel, task: FitSpec, recorded: Mapping[str, Any], shards: Shards, backend: Backend
+) -> Verdict:
+    info = task.info
+    split = "valid" if info.valid_rows else "train"
+    rows = info.valid_rows or info.train_rows
+    columns = len(list_leak_candidates(info))
+    metric_set = replace(task.metrics, loss=trained.model.loss)
+    if recorded and not columns and split == "train" and info.class_counts and info.spec.weight is None:
+        counts = np.array(info.class_counts, np.float64)
+        samples = {"train": SplitSample(rows, Rows(np.empty(0), np.arange(len(counts)), counts))}
+    else:
+        samples = collect_samples(trained, shards, backend, columns, None if recorded else metric_set)
+    train = samples["train"]
+    scored = samples[split]
+    metrics = _select_scalars(recorded if scored.sums is None else metric_set.results(scored.sums))
+    stride = choose_scoring_stride(task, scored.labels)
+    baseline = _select_scalars(score_baseline(task, train.labels, Rows(*(part[::stride] for part in scored.labels))))
+    primary = trained._scorer._task.primary_metric.name
+    beats = _beats_baseline(metrics, baseline, primary, rows) if baseline else None
+    held_out = scored.features if split == "valid" else None
+    leaks = () if train.features is None else find_leaks(trained._scorer._task, info, train.features, held_out)
+    verdict = Verdict(split, rows, math.ceil(scored.rows / stride), metrics, baseline, beats, leaks)
+    return replace(verdict, warnings=tuple(_list_warnings(verdict, info.spec.label_name)))
+
+
+def _select_scalars(results: Mapping[str, Any]) -> dict[str, float]:
+    return {name: float(value) for name, value in results.items() if isinstance(value, int | float)}
+
+
+def _beats_baseline(metrics: Mapping[str, float], baseline: Mapping[str, float], primary: str, rows: int) -> bool:
+    """Return whether the loss, the task's primary metric, the accuracy or the AUC is better by more than chance.
+
+    One suffices: an overconfident classifier has a poor loss, and one of a rare class the baseline's accuracy.
+    """
+    names = metrics.keys() & baseline.keys()
+    losses = [name for name in names & {"loss", primary} if name.startswith(LOWER_IS_BETTER)]
+    margin = float(np.clip(CHANCE_LOSS_ROWS / rows, *LOSS_MARGINS))
+    if any(metrics[name] < baseline[name] - margin * abs(baseline[name]) for name in losses):
+        return True
+    return any(metrics[name] > baseline[name] + CHANCE_SCORE / rows**0.5 for name in names & {*SCORES})
+
+
+def _list_warnings(verdict: Verdict, label: str) -> Iterator[str]:
+    if verdict.beats_baseline is False:
+        loss = verdict.metrics["loss"]
+        baseline = verdict.baseline["loss"]
+        chance = f", a difference that chance explains on {verdict.rows:,} rows" if loss < baseline else ""
+        yield (
+            f"the model is no better than a baseline that ignores the features: its "
+            f"{'validation' if verdict.split == 'valid' else 'training'} loss is {loss:.4g} against {baseline:.4g}"
+            f"{chance}. Check that the features can predict {label!r}, add rows, or change training.epochs or "
+            "optimizer.lr"
+        )
+    for name in verdict.leaks[:MAX_NAMED_LEAKS]:
+        yield (
+            f"column {name!r} alone nearly determines the label {label!r} on held-out rows, which suggests a leak. If "
+            "it is derived from the label or unknown at prediction time, remove it from data.features or pass it to "
+            "--exclude"
+        )
