@@ -13,6 +13,7 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import DataInfo
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
 
@@ -32,7 +33,10 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
     if is_spark_frame(x):
         raise ConfigError("predict runs in this process and cannot read a Spark DataFrame. Call transform(df) instead.")
     if isinstance(x, Mapping) or (isinstance(x, list | tuple) and x and isinstance(x[0], Mapping)):
-        return read_rows(_convert_dicts_to_dataframe(x), info)
+        frame = _convert_dicts_to_dataframe(x)
+        if not len(frame.columns):  # Arrow would lose the rows
+            require_columns_exactly_once(info.scoring_spec.required_columns, ())
+        return read_rows(frame, info)
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
     try:

@@ -98,7 +98,7 @@ def compute_bin_edges(x: Array, bins: int) -> Array:
     if len(values) == 0:
         return np.array([0.0, 1.0])
     if len(values) == 1:
-        return np.array([values[0], values[0] + 1.0])
+        return np.array([values[0], max(values[0] + 1.0, np.nextafter(values[0], np.inf))])  # beyond 2**53, 1 is lost
     if len(values) <= bins + 1:
         return values
     weights = np.minimum(counts, counts.sum() / bins)

@@ -14,6 +14,8 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, nn
 from sparkdl.data import Category, DataFiles, Number, Text, Time
+from sparkdl.data.tabular.columns import TableColumn
+from sparkdl.data.tabular.features import NumberFeatureEncoder
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import DataError
 from sparkdl.lake.validation.statistics import group_columns_by_type
@@ -184,6 +186,41 @@ def test_one_row_accepts_every_type_of_time(trained, others):
             np.testing.assert_allclose(model.predict([{"t": value, **others}] * 2)[1:], expected, rtol=1e-5)
         together = model.predict([{"t": value, **others} for value in values])
         np.testing.assert_allclose(together, expected.repeat(len(values), axis=0), rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("words", "distinct", "rows", "is_text"),
+    [
+        *((4, 80, 100, True), (4, 79, 100, False), (3, 100, 100, False)),
+        *((8, 30, 100, True), (8, 29, 100, False), (7, 30, 100, False)),
+        *((4, 20, 20, True), (4, 19, 19, False)),
+    ],
+)
+def test_thresholds_of_free_text_are_inclusive(words, distinct, rows, is_text):
+    texts = [f"w{k % distinct}" + " word" * (words - 1) for k in range(rows)]
+    assert (detect_text_or_sparse_vector(pa.chunked_array([texts])) == Text()) is is_text
+
+
+@pytest.mark.parametrize(("distinct", "kept"), [(100, 100), (101, 1)])
+def test_rare_categories_are_dropped_only_above_100_values(distinct, kept):
+    values = ["ten"] * 10 + ["nine"] * 9 + [f"v{k}" for k in range(distinct - 2)]
+    (feature,) = fit({"c": values}, min_category_count=10).data.preprocess.features
+    assert len(feature.vocabulary.values) == kept
+
+
+@pytest.mark.parametrize(("distinct", "rows", "bins"), [(257, 25_700, 256), (257, 25_699, 32), (258, 25_800, 32)])
+def test_a_bin_per_value_needs_at_most_257_values_of_100_rows(distinct, rows, bins):
+    column = TableColumn("c", Number(scale="bins", adaptive=True), "number")
+    assert NumberFeatureEncoder.fit(column, 0.0, 1.0, np.arange(float(rows)) % distinct).input_spec.bins == bins
+
+
+def test_rows_without_a_usable_feature():
+    model = fit({"huge": [2.0**70] * 60, "c": ["a", "b", "c"] * 20}, numbers=Number(scale="bins"))
+    for row in ({"huge": 2.0**70, "c": None}, {"huge": None, "c": None}):
+        assert np.isfinite(model.predict([row, row])).all()
+    for rows in ({}, [{}]):
+        with pytest.raises(DataError, match="'huge' is not in the data"):
+            model.predict(rows)
 
 
 @pytest.mark.long
