@@ -148,3 +148,12 @@ def test_the_program_prints_a_line_before_its_imports(tmp_path):
     command = [sys.executable, "-X", "importtime", "-m", "sparkdl", "report", "absent"]
     stderr = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True).stderr
     assert stderr.index("starting report") < stderr.index("numpy")
+
+
+def test_a_workbook_trains_and_scores_on_spark(spark, folder):
+    pd.read_csv(folder / "train.csv").to_excel(folder / "train.xlsx", index=False)
+    data = folder / "train.xlsx"
+    options = ("--label", "y", "--test", data, "--set", "training.epochs=1")
+    require_success("train", "--data", data, "--output", folder / "from-workbook", *options)
+    require_success("predict", folder / "from-workbook", data, folder / "workbook.csv")
+    assert len(pd.read_csv(folder / "workbook.csv")) == 200
