@@ -13,6 +13,7 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
+from sparkdl.api.training import _verdict
 from sparkdl.data import Category, DataFiles, Number, Text, Time
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.features import NumberFeatureEncoder
@@ -24,6 +25,12 @@ from sparkdl.tuning import search
 DAYS = pd.date_range("2018-01-07", periods=60, freq="5D")
 AMOUNTS = 1000 + 125.5 * np.arange(60)
 GERMAN = [f"{x:,.2f}".translate(str.maketrans(",.", ".,")) for x in AMOUNTS]
+
+
+@pytest.fixture(autouse=True)
+def _no_verdict_warnings(monkeypatch):
+    """The labels here are arbitrary, so no model beats the baseline."""
+    monkeypatch.setattr(_verdict.log, "disabled", True)
 
 
 def fit(data, net="mlp", weights=None, **spec):

@@ -47,7 +47,9 @@ def read(rows, workers=1, **spec):
 
 
 def list_warnings(caplog):
-    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+    """List the warnings about the data, without the verdict on the briefly trained model."""
+    records = [record for record in caplog.records if not record.name.endswith("._verdict")]
+    return [record.getMessage() for record in records if record.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize("task", ["regression", None])
