@@ -22,6 +22,7 @@ from sparkdl.data import DataFiles
 from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.tabular._string_columns import choose_kind, examine_strings, is_formatted
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import DataError
@@ -191,6 +192,10 @@ def _infer_column_type(name: str, values: pa.ChunkedArray, *, is_only_feature: b
     """Infer a column's feature type, such as {"kind": "category"}. Return None if it cannot be a feature."""
     if detected := detect_text_or_sparse_vector(values):
         return {"kind": kind_to_json(detected)["kind"]}
+    strings = values.combine_chunks()
+    is_formatted_text = is_text(values.type) and is_formatted(name, strings, ())
+    if is_formatted_text and (parsed := choose_kind(name, examine_strings(strings, ()), None)):
+        return {"kind": kind_to_json(parsed)["kind"]}
     dtype = get_logical_type(values.type)
     if is_only_feature and is_ml_vector_type(dtype):
         return {"kind": "array"}

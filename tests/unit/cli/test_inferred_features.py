@@ -1,6 +1,8 @@
-"""A row index that pandas or R has saved is no feature."""
+"""The features that `sparkdl init` infers: no saved row index, and strings as what they hold."""
 
 from __future__ import annotations
+
+import re
 
 import pandas as pd
 import pytest
@@ -31,3 +33,10 @@ def test_init_leaves_out_a_saved_index(tmp_path, monkeypatch, name, values, is_f
     assert main(["init", "--data", "a.csv", "--label", "y"]) == 0
     (config,) = tmp_path.glob("*.toml")
     assert tomllib.loads(config.read_text())["data"]["features"] == [name] * is_feature + ["a"]
+
+
+def test_init_names_the_kinds_of_numbers_and_dates_in_strings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    pd.DataFrame({"a": ["1.5", " "], "b": ["7-Jan-18", "8-Jan-18"], "y": ["p", "q"]}).to_parquet("a.parquet")
+    assert main(["init", "--data", "a.parquet", "--label", "y"]) == 0
+    assert re.findall(r'"[ab]", +# (\w+)', (tmp_path / "sparkdl.toml").read_text()) == ["number", "time"]
