@@ -221,10 +221,11 @@ class ReferenceStatistics:
         return cls(columns, data["partitions"], data["drift"])
 
 
-def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnNamesByType:
+def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tags: bool = False) -> ColumnNamesByType:
     """Sort the features and the label into numeric, categorical and other columns for profiling.
 
-    `target` is "classes" for classification or "values" for regression.
+    `target` is "classes" for classification or "values" for regression. A text label with values holds numbers, unless
+    `has_tags` is set.
     """
     types = dict(df.dtypes)
     undeclared = [name for name in spec.features if name not in spec.columns]
@@ -245,7 +246,7 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnN
         scalar &= not (kind == "string" and name in formatted)
         categorical = kind in ("string", "boolean") if declared is None else declared._drift_group == "categories"
         if name in spec.label_columns:
-            categorical = target == "classes" or kind in ("string", "boolean")
+            categorical = target == "classes" or kind == "boolean" or (kind == "string" and has_tags)
         groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)
     return ColumnNamesByType(*(tuple(names) for names in groups.values()))
 

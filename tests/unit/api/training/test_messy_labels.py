@@ -13,10 +13,13 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, nn
 from sparkdl.api.sources import materialize_shards
+from sparkdl.config import from_dict
 from sparkdl.data import Shard
 from sparkdl.data._text_labels import look_like_tag_lists
 from sparkdl.data.labels import find_label_typos
 from sparkdl.errors import DataError
+from sparkdl.lake import retrain
+from sparkdl.lake.validation.statistics import group_columns_by_type
 from sparkdl.tasks._inference import infer_task
 from sparkdl.versions import create_dataframe
 
@@ -241,3 +244,19 @@ def test_spark_reads_labels_as_a_local_fit_does(spark):
     tagged = make_table([*map("|".join, TAGS)])
     frame = create_dataframe(spark, pa.Table.from_pandas(tagged))
     assert fit(frame, spec={"task": "multilabel"}).data.checksum == fit(make_table(TAGS)).data.checksum
+
+
+def test_retraining_reads_numbers_stored_as_text(spark, tmp_path):
+    labels = [str(1.5 * (k % 50)) for k in range(299)]
+    make_table(["on request", *labels], x=np.arange(300) % 50, day=[1, 2, 3] * 100).to_parquet(
+        tmp_path / "lake", partition_cols=["day"]
+    )
+    sections = {
+        "data": {"features": ["x"], "label": "y", "task": "regression", "handle_invalid": "skip"},
+        "lake": {"path": "lake", "partition": "day", "type": "int"},
+        "training": {"epochs": 1, "workers": 1},
+        "registry": {"path": "registry", "name": "prices"},
+    }
+    config = from_dict(sections, folder=str(tmp_path))
+    assert retrain(config, "3", spark=spark).decision == "promoted"
+    assert "y" in group_columns_by_type(spark.read.parquet(str(tmp_path / "lake")), config.data.spec, "values").numbers
