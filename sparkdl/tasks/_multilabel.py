@@ -14,7 +14,7 @@ from sparkdl.nn import BinaryCrossEntropy, Layer, Loss
 from sparkdl.tasks._base import Task
 from sparkdl.tasks._classification import ClassDecoder, recover_sigmoid_logits
 from sparkdl.tasks._decoders import DOUBLE_LIST, LABEL_TYPES, Decoder, OutputColumns, choose_value_type, name_targets
-from sparkdl.train.metrics import F1, LogLoss, Metric
+from sparkdl.train.metrics import F1, Accuracy, LogLoss, Metric
 
 THRESHOLD = 0.5
 
@@ -43,8 +43,8 @@ class MultiLabel(Task):
         return len(data.spec.tags) if data.spec.defaults_version >= 3 else 0
 
     def _choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
-        # Most tags are absent from most rows, so predicting none has a high accuracy.
-        return (F1("binary"),) if data.spec.tags and data.spec.defaults_version >= 3 else ()
+        # Most tags are absent from most rows, so predicting none has a high accuracy. Programs may still read it.
+        return (F1("binary"), Accuracy()) if data.spec.tags and data.spec.defaults_version >= 3 else ()
 
     def _compute_initial_bias(self, data: DataInfo) -> Array | None:
         # Starting from each tag's log-odds keeps the first updates from only pushing all outputs down.

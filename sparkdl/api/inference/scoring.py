@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec, TableEncoder, features_to_array, resolve_column_storage
+from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
@@ -212,6 +212,14 @@ class Scorer:
             chunks[-1][valid] = y
         return np.concatenate(chunks) if chunks else function(np.empty((0, *self.data.shape), self.params.dtype))
 
+    @property
+    def _has_numeric_columns_only(self) -> bool:
+        """Whether the features would form a plain array, had some of them not been embedded as identifiers."""
+        encoder = self.data.preprocess
+        if not isinstance(encoder, TableEncoder) or self.data.spec.numbers not in (None, Number()):
+            return False
+        return all(column.source in ("number", "whole") for column in encoder.columns)
+
     def _apply_to_array_chunks(self, function: Callable[[Array], Array], x: Array) -> Array:
         if isinstance(self.data.shape, Inputs):
             names = self.data.scoring_spec.required_columns
@@ -219,6 +227,8 @@ class Scorer:
                 return self.apply_to_preprocessed_rows(
                     function, pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
                 )
+            if x.shape[1:] == (len(names),) and self._has_numeric_columns_only:
+                return self.apply_to_preprocessed_rows(function, pa.table(dict(zip(names, x.T, strict=True))))
             raise DataError(
                 f"This model requires the named columns {', '.join(names)}; got an array. Pass a pandas DataFrame, a "
                 "pyarrow Table or a dict."

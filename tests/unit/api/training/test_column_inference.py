@@ -56,6 +56,12 @@ def test_networks_for_tables_embed_integer_identifiers(net):
     assert kinds == {"user_id": Category(), "itemId": Category(), "x": Number()}
 
 
+def test_network_with_embedded_identifiers_still_predicts_from_an_array():
+    rows = {"user_id": np.arange(60) % 7, "x": AMOUNTS}
+    model = fit(rows)
+    np.testing.assert_array_equal(model.predict(np.column_stack(list(rows.values()))), model.predict(rows))
+
+
 def test_standardized_model_with_identifiers_can_be_fine_tuned(tmp_path):
     rows = {"user_id": np.arange(60) % 7, "x": AMOUNTS}
     fit(rows, standardize=True).save(tmp_path / "m")

@@ -142,7 +142,7 @@ def test_written_tag_lists_train_like_lists(write, tmp_path, caplog):
     assert model.targets == ("a", "b", "caf\u00e9", "it's")
     np.testing.assert_array_equal(model.params, fit(lists).params)
     assert model.evaluate(path) == model.evaluate(lists)
-    assert [metric.name for metric in model.metrics] == ["f1_binary"]
+    assert [metric.name for metric in model.metrics] == ["f1_binary", "accuracy"]
     read(path)
     assert "multilabel" in caplog.text
 
