@@ -46,7 +46,7 @@ def measure_ranks(_: Path) -> Rows:
 
 def compare_defaults(problem: Problem) -> Rows:
     """Train with the small-batch and the large-batch defaults."""
-    return [{"defaults_version": version} | measure_accuracy(problem, version) for version in (2, 3)]
+    return [{"defaults_version": version} | measure_accuracy(problem, version) for version in (2, 4)]
 
 
 def simulate_cluster(folder: Path) -> Rows:

@@ -97,8 +97,9 @@ class DataSpec:
         category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
             "tabular" model uses 10.
-        defaults_version: The rules for default hyperparameters: 1 for those of sparkdl 0.1.0, 2 for those of 0.2.0, and
-            3 for large batches on large data. If omitted, a new model gets the newest rules that its strategy supports.
+        defaults_version: The rules for defaults: 1 for those of sparkdl 0.1.0 and 2 for those of 0.2.0. 3 adds checks
+            and encodings for messy columns and labels, and 4 adds large batches on large data. If omitted, a new model
+            gets the newest rules that its strategy supports.
             Resuming and fine-tuning use the version of the stored model.
 
     Raises:
@@ -153,7 +154,7 @@ class DataSpec:
             ("resize", self.resize, ("none", "stretch", "crop")),
             ("channels", self.channels, (None, 1, 3, 4)),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
-            ("defaults_version", self.defaults_version, (1, 2, 3)),
+            ("defaults_version", self.defaults_version, (1, 2, 3, 4)),
             ("dtype", self.dtype, ("float32", "float64")),
         ):
             if value not in allowed:

@@ -298,7 +298,7 @@ def _pin_default_hyperparameters_version(
     spec = settings.data if pretrained_info is None else pretrained_info.spec
     version = choose_defaults_version(spec.defaults_version, settings.strategy, is_new=pretrained_info is None)
     if any(key.partition(".")[0] in ("optimizer", "schedule", "strategy") for key in tune.space.distributions):
-        version = min(version, 2)  # such trials get small batches, so the baseline trial must too
+        version = min(version, 3)  # such trials get small batches, so the baseline trial must too
     if saved_settings:
         version = saved_settings.get("data.defaults_version", 1)
     return replace(settings, data=replace(settings.data, defaults_version=version))

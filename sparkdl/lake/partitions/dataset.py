@@ -29,7 +29,7 @@ from sparkdl.lake.sources.expressions import build_partition_filter, content_has
 from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.validation.checks import DataQualityReport, run_data_quality_checks
 from sparkdl.lake.validation.statistics import group_columns_by_type, profile_rows
-from sparkdl.tasks._registry import choose_loss
+from sparkdl.tasks._registry import MULTILABEL, choose_task
 
 __all__ = ["LakeTable", "TrainingWindowData"]
 
@@ -155,8 +155,8 @@ class LakeTable:
         self, rows: TrainingWindowData, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
     ) -> DataQualityReport:
         spec = self._config.data.spec
-        loss = choose_loss(spec, self._config.get_user_specified_section("loss")) or self._config.loss
-        kinds = group_columns_by_type(rows.fresh, spec, loss.target, has_tags=loss.from_logits)
+        task = choose_task(spec, self._config.get_user_specified_section("loss"))
+        kinds = group_columns_by_type(rows.fresh, spec, task.default_loss.target, has_tags=task is MULTILABEL)
         profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
         profile.rows = Counter(
             {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}

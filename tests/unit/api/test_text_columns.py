@@ -84,8 +84,8 @@ def test_frozen_encoder_runs_once_per_row(monkeypatch):
     monkeypatch.setattr(
         pretrained.Encoder, "embed_preprocessed", lambda self, x: counts.append(len(x)) or embed(self, x)
     )
-    fit(KINDS["frozen"], epochs=3)
-    assert sum(counts) == len(FEW)
+    fit(KINDS["frozen"], epochs=3, valid=FEW[:8])  # a random split of such rare classes would be corrected
+    assert sum(counts) == len(FEW) + 8
 
 
 @pytest.mark.parametrize("name", KINDS)
@@ -128,7 +128,7 @@ def test_two_workers_match_dense_updates_on_one(options):
 @pytest.mark.parametrize("tune", ["frozen", "full"])
 def test_images_of_any_size_are_learned_and_corrupt_ones_reported(tune):
     rows = pd.DataFrame({"text": [*make_images(), None] * 10, "intent": list("abcd") * 10})
-    model = fit(Image(GOLDEN / "resnet", tune), rows, epochs=8 if tune == "frozen" else 1)
+    model = fit(Image(GOLDEN / "resnet", tune), rows, epochs=30 if tune == "frozen" else 1)
     assert model.predict_labels(rows[:4]).tolist() == list("abcd")
     corrupt = {"text": [b"junk", rows.text[1]]}
     assert model.with_invalid_rows_allowed().predict_labels(corrupt).tolist() == [None, "b"]

@@ -1,4 +1,4 @@
-"""Version 3 of the defaults: on large data, the batch size grows with the rows, and the optimizer follows.
+"""Version 4 of the defaults: on large data, the batch size grows with the rows, and the optimizer follows.
 
 The number of updates then stays in the hundreds per epoch, and each update has enough rows for many workers.
 """
@@ -25,7 +25,7 @@ from sparkdl.optim.rule import Rule
 from sparkdl.strategies import Strategy
 from sparkdl.strategies._traits import get_traits
 
-VERSION = 3
+VERSION = 4
 MANY_ROWS = 100_000
 WARM_UP_FRACTION = 0.05
 BETA2 = 0.95
@@ -66,7 +66,7 @@ def choose_defaults_version(version: int, strategy: Strategy, is_new: bool) -> i
     """Return the version of the defaults for a fit that does not resume a checkpoint.
 
     `version` is the user's value for a new model, and the stored one for a model that is fine-tuned. Large batches are
-    tuned for exact, replicated data parallelism, so other strategies keep version 2 unless the user asks for more.
+    tuned for exact, replicated data parallelism, so other strategies get version 3 unless the user asks for more.
     """
     if is_new and not isinstance(version, OverridableDefaultInt):
         return version

@@ -104,7 +104,7 @@ def test_table_batch_size_grows_with_the_rows(rows, batch_size):
 
 @pytest.mark.parametrize(
     ("setting", "decay"),
-    [({"training": {"ema_decay": 0.0}}, 0.0), ({"strategy": "gossip", "spec": {"defaults_version": 3}}, None)],
+    [({"training": {"ema_decay": 0.0}}, 0.0), ({"strategy": "gossip", "spec": {"defaults_version": 4}}, None)],
 )
 def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, decay):
     assert plan("table", 130_000, 2, **setting).task.training.ema_decay == decay
@@ -114,6 +114,7 @@ def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, d
     "setting",
     [
         {"spec": {"defaults_version": 2}},
+        {"spec": {"defaults_version": 3}},
         {"optimizer": {"lr": 0.003}},
         {"optimizer": "adamw"},
         {"schedule": "cosine"},
@@ -233,7 +234,7 @@ def fit_table(**arguments):
 
 def test_stored_models_and_checkpoints_keep_their_rules(few_rows_are_many, tmp_path):
     new, optimizer = fit_table(training={"epochs": 1})
-    assert (new.data.spec.defaults_version, optimizer) == (3, optim.Muon)
+    assert (new.data.spec.defaults_version, optimizer) == (4, optim.Muon)
     old, _ = fit_table(spec={"defaults_version": 2}, training={"epochs": 1}, checkpoints=tmp_path / "checkpoints")
     old.save(tmp_path / "model")
     for start in ({"checkpoints": tmp_path / "checkpoints"}, {"weights": tmp_path / "model"}):
@@ -256,7 +257,7 @@ def test_warm_start_keeps_the_categories_that_the_new_rows_lack(few_rows_are_man
 
 @pytest.mark.parametrize("strategy", [ModelParallel(), AllReduce(sync_batch_norm=True)], ids=["pipeline", "sync"])
 def test_default_microbatch_size_yields_to_the_strategy(strategy):
-    training = plan("batch_norm", 10**6, 2, strategy=strategy, spec={"defaults_version": 3}).task.training
+    training = plan("batch_norm", 10**6, 2, strategy=strategy, spec={"defaults_version": 4}).task.training
     assert (training.batch_size, training.microbatch_size) == (4096, None)
 
 
