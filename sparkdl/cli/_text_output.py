@@ -34,7 +34,8 @@ def format_csv(schema: pa.Schema, batches: Iterable[pa.RecordBatch], escape_form
             return lambda value: _quote_csv(to_json(value))
         if pa.types.is_binary(kind):
             return lambda value: f"[{value.hex(' ').upper()}]"
-        return format_text if pa.types.is_string(kind) else _create_scalar_formatter(kind)
+        scalar = _create_scalar_formatter(kind)
+        return format_text if pa.types.is_string(kind) else lambda value: _quote_csv(scalar(value))
 
     formatters = [choose_formatter(kind) for kind in schema.types]
     yield ",".join(map(format_text, schema.names)) + "\n"

@@ -72,6 +72,13 @@ def parse_numeric_labels(
     else:
         for word in words:
             problems.add(name, f"{word[:40]!r} is {NOT_A_NUMBER}", find_rows_with(texts, [word]), word)
+    # A writer that pads the decimals with zeros, as in "1.500", would not write "900" without any.
+    has_point = pc.match_substring(texts, ".")
+    is_grouped = pc.match_substring_regex(texts, r"^-?[1-9]\d{0,2}\.\d{3}$")
+    padded = texts.filter(pc.and_(is_grouped, pc.ends_with(texts, "0")))
+    if len(padded) and has_point.false_count and is_grouped.true_count == has_point.true_count:
+        rows = np.flatnonzero(is_grouped.fill_null(False).to_numpy(zero_copy_only=False))
+        problems.add(name, f"{NOT_A_NUMBER} if its point separates thousands", rows, padded[0].as_py())
     return numbers.fill_null(0.0)
 
 
@@ -107,10 +114,17 @@ def choose_separator(labels: Collection[str]) -> str:
     return next((each for each in SEPARATORS if any(each in label for label in labels)), "")
 
 
+def is_missing_tag_list(label: str, missing: Collection[str]) -> bool:
+    """Return whether a label marks a missing value. The default markers include those of common writers."""
+    return label.strip() in missing or (missing == DataSpec.missing and label.strip() in MISSING_MARKERS)
+
+
 def collect_tags(labels: Collection[str], missing: Collection[str]) -> set[str]:
     """Return the tags in a column with these distinct labels."""
     separator = choose_separator(labels)
-    return {tag for label in labels if label.strip() not in missing for tag in split_tags(label, separator) or ()}
+    return {
+        tag for label in labels if not is_missing_tag_list(label, missing) for tag in split_tags(label, separator) or ()
+    }
 
 
 def look_like_tag_lists(labels: Collection[str]) -> bool:
@@ -125,5 +139,7 @@ def look_like_tag_lists(labels: Collection[str]) -> bool:
     first = {tags[0] for tags in lists}
     later = {tag for tags in lists for tag in tags[1:]}
     if separator == "," and split_numbers_and_words(first | later):  # decimal commas or vectors
+        return False
+    if 4 * sum(len(set(tags)) < len(tags) for tags in lists) >= len(lists):  # such as the genotypes 0|0 and 1|1
         return False
     return len(first | later) < len(lists) and not first.isdisjoint(later)

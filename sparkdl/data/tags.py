@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data._text_labels import find_rows_with, split_tags
+from sparkdl.data._text_labels import find_rows_with, is_missing_tag_list, split_tags
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.columns import get_decoded_column, null_mask
 from sparkdl.data.io.normalize import normalize_string, normalize_string_array
@@ -61,7 +61,9 @@ def _parse_tag_lists(
     invalid = []
     for text in coded.dictionary.to_pylist():
         whole = normalize_string(text)
-        parts = [whole] if whole in known else None if whole and whole in missing else split_tags(whole)
+        parts = (
+            [whole] if whole in known else None if whole and is_missing_tag_list(whole, missing) else split_tags(whole)
+        )
         lists.append([known[part] for part in parts or () if part in known])
         if parts is None:
             invalid.append(text)

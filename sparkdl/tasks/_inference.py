@@ -31,7 +31,10 @@ def infer_task(spec: DataSpec, dtype: pa.DataType, batches: Iterable[Sequence[An
     if is_text(dtype) and not has_several_columns and family is None and spec.label not in spec.text:
         labels = _collect_strings(batches)
         if parts := split_numbers_and_words(labels):
-            is_regression = _is_regression(spec.label_name, pa.float64(), [parts[0]])
+            numbers, words = parts
+            # A few labels such as 401.9 and V58.61 are codes.
+            are_codes = len(labels) <= MAX_INTEGER_CLASSES and any(map(str.isdigit, "".join(words)))
+            is_regression = not are_codes and _is_regression(spec.label_name, pa.float64(), [numbers])
         else:
             is_regression = False
             has_tags = look_like_tag_lists(labels)

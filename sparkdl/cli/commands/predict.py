@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 import posixpath
 from collections.abc import Sequence
 from dataclasses import replace
@@ -33,6 +34,7 @@ from sparkdl.cli.command import (
 )
 from sparkdl.data import DataFiles
 from sparkdl.data._tables.options import SELECTORS
+from sparkdl.data.io._unpacking import NOT_ON_SPARK
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
 
@@ -125,7 +127,13 @@ def _score_files(args: argparse.Namespace) -> str:
     for source in (args.model,) if is_within(args.out, args.data) or args.partition_by else (args.model, args.data):
         if is_within(source, args.out):
             raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
-    inferred = None if args.output_format else FILE_FORMATS.get(posixpath.splitext(args.out)[1].lower())
+    extension = posixpath.splitext(args.out)[1].lower()
+    if extension[1:] in NOT_ON_SPARK and (not args.output_format or os.path.isfile(args.out)):
+        raise ConfigError(
+            f"Predictions cannot be written as {extension} files; got {args.out}. Choose a folder, or a path that ends "
+            "in .csv, .parquet or .json."
+        )
+    inferred = None if args.output_format else FILE_FORMATS.get(extension)
     output = PredictionOutputOptions(
         args.out,
         args.output_format or inferred or "parquet",
@@ -142,7 +150,9 @@ def _score_files(args: argparse.Namespace) -> str:
     for column, fraction in unseen.items():
         if fraction:
             log.warning(
-                "column %r: %.3g%% of rows have a category that was not seen in training", column, 100 * fraction
+                "column %r: %.3g%% of rows have a category that was not seen in training, or too rarely",
+                column,
+                100 * fraction,
             )
     return f"predictions: {args.out}"
 

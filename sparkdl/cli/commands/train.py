@@ -19,7 +19,7 @@ from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config, load
-from sparkdl.tasks._registry import choose_task
+from sparkdl.tasks._registry import MULTILABEL, choose_task
 from sparkdl.train import INTERRUPTED
 
 if TYPE_CHECKING:
@@ -87,4 +87,6 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     spec = config.data.spec
     task = choose_task(spec, config.loss)
     print(f"task: {task._family} of {spec.label!r} from {len(spec.features)} feature column(s)", flush=True)
+    if task is MULTILABEL and isinstance(spec.label, str) and inferred.multilabel:
+        print("each label is read as a list of tags; for strings, --task classification makes each one a class")
     return config

@@ -26,6 +26,7 @@ NOT_ON_SPARK = {
     "zip": "zip",
     "xz": "xz",
 }
+SKIPPED_MEMBERS = rf"\..*|_SUCCESS|_(common_)?metadata|_(started|committed)_\d+|{NEVER_DATA}"
 WORKBOOK_MEMBERS = ("xl/workbook.xml", "xl/workbook.bin", "content.xml")
 
 
@@ -90,7 +91,7 @@ def _find_only_member(archive: zipfile.ZipFile, name: str) -> str:
     members = [
         member.filename
         for member in archive.infolist()
-        if not member.is_dir() and not re.fullmatch(rf"[._].*|{NEVER_DATA}", posixpath.basename(member.filename))
+        if not member.is_dir() and not re.fullmatch(SKIPPED_MEMBERS, posixpath.basename(member.filename))
     ]
     if len(members) != 1:
         listing = ", ".join(members[:5]) + (", ..." if len(members) > 5 else "")

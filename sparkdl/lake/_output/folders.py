@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from sparkdl.data._tables.opening import COLUMNAR_FORMATS
+from sparkdl.data.io._unpacking import NOT_ON_SPARK
 from sparkdl.data.io.options import NEVER_DATA, detect_format, is_backup_file
 from sparkdl.errors import ConfigError
 from sparkdl.storage._location import PART_FILE, Location
@@ -109,7 +110,9 @@ def _resolve_uri(uri: str) -> str:
 
 def _is_input(path: str, inputs: Collection[str]) -> bool:
     is_skipped = re.fullmatch(NEVER_DATA, posixpath.basename(path)) or is_backup_file(path)
-    return path in inputs and not is_skipped
+    # Only one sheet of a workbook and one member of an archive are read, so the output cannot replace them.
+    is_container = NOT_ON_SPARK.get(path.lower().rpartition(".")[2]) in ("excel", "zip")
+    return path in inputs and not is_skipped and not is_container
 
 
 def _sample_part_files(names: Sequence[str]) -> list[str]:

@@ -260,3 +260,31 @@ def test_retraining_reads_numbers_stored_as_text(spark, tmp_path):
     config = from_dict(sections, folder=str(tmp_path))
     assert retrain(config, "3", spark=spark).decision == "promoted"
     assert "y" in group_columns_by_type(spark.read.parquet(str(tmp_path / "lake")), config.data.spec, "values").numbers
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [["0|0", "0|1", "1|0", "1|1"], ["A,A", "A,B", "B,A", "B,B"], ["250.00", "250.01", "401.9", "428.0", "V58.61"]],
+)
+def test_pairs_and_codes_are_classes(labels):
+    assert infer_task(DataSpec(["x"], "y"), pa.string(), [labels], None).name == "classification"
+
+
+def test_points_that_separate_thousands_are_not_read_as_decimals():
+    with pytest.raises(DataError, match="thousands"):
+        fit(make_table(["900", "990", "1.000", "1.490"] * 5), "mse")
+    for decimals in (["0.900", "1.000", "1.490", "2.345"], ["2", "1.125", "3.375", "1.001"]):
+        assert fit(make_table(decimals * 5), "mse").data.target_scale[0][0] < 3
+
+
+@pytest.mark.parametrize("marker", ["nan", "NULL", "#N/A"])
+def test_missing_markers_are_no_tags(marker):
+    rows = make_table(["a|b", "a", "b", marker] * 5)
+    with pytest.raises(DataError, match="not a list of tags"):
+        fit(rows, "binary_cross_entropy")
+    assert fit(rows, "binary_cross_entropy", {"handle_invalid": "skip"}).targets == ("a", "b")
+
+
+def test_every_strategy_gets_the_label_rules():
+    with pytest.raises(DataError, match=r"\?"):
+        fit(make_table(["a", "b", "a", "?"] * 5), strategy="gossip")

@@ -139,3 +139,11 @@ def test_rows_inside_a_quoted_csv_field_are_reported(tmp_path, caplog):
     (tmp_path / "a.csv").write_text('n,text,y\n0,z,0\n1,"a,0\n2,b,1\n3,c",0\n')
     assert len(read_rows(tmp_path / "a.csv")) == 2
     assert "from line 3" in caplog.text
+
+
+def test_a_member_with_a_leading_underscore_is_data(tmp_path):
+    with zipfile.ZipFile(tmp_path / "years.zip", "w") as archive:
+        for member in ("a.csv", "_2023.csv", "_SUCCESS"):
+            archive.writestr(member, FRAME.to_csv(index=False))
+    with pytest.raises(DataError, match=r"has 2 \(a.csv, _2023.csv\)"):
+        read_rows(tmp_path / "years.zip")
