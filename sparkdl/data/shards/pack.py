@@ -299,6 +299,9 @@ class _ShardFormatConverter:
         if self._payloads is not None:
             assert self.stats.table is not None
             table = self.features.table
+            if self.spec.defaults_version >= 3 and self.spec.valid_fraction and not self.spec.key:
+                # Duplicates change sides later, when these moments can no longer be corrected.
+                counted = np.ones(len(valid), bool) if rows.w is None else rows.w > 0
             self.stats.table.update_embedding_moments(
                 table, x[counted, 0].view(build_record_dtype(table)), self._payloads[counted]
             )

@@ -128,7 +128,7 @@ def test_two_workers_match_dense_updates_on_one(options):
 @pytest.mark.parametrize("tune", ["frozen", "full"])
 def test_images_of_any_size_are_learned_and_corrupt_ones_reported(tune):
     rows = pd.DataFrame({"text": [*make_images(), None] * 10, "intent": list("abcd") * 10})
-    model = fit(Image(GOLDEN / "resnet", tune), rows, epochs=30 if tune == "frozen" else 1)
+    model = fit(Image(GOLDEN / "resnet", tune), rows, epochs=8 if tune == "frozen" else 1)
     assert model.predict_labels(rows[:4]).tolist() == list("abcd")
     corrupt = {"text": [b"junk", rows.text[1]]}
     assert model.with_invalid_rows_allowed().predict_labels(corrupt).tolist() == [None, "b"]
