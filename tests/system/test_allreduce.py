@@ -359,7 +359,8 @@ def test_lost_shards_are_rebuilt_before_the_restart(
     monkeypatch.setattr("sparkdl.data.spark._writing._write_shard", functools.partial(_write_and_note, str(notes)))
     model = train(df, net_with(Saboteur("SIGKILL", 6, str(tmp_path / "mark"))), callbacks=[Forgets()])
     assert_same(model, undisturbed)
-    assert notes.read_text().split() == ["TaskContext"] * 4
+    # Both shards are written for the fit, for the restart, and for the verdict after the last epoch.
+    assert notes.read_text().split() == ["TaskContext"] * 6
 
 
 LOST = ("SIGKILL", "SIGSTOP")
