@@ -217,24 +217,21 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
 
 
 def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: LabelMap | None) -> tuple[str, ...]:
-    """Return the class labels that are missing-value markers, and so must be skipped. Raise DataError if forbidden."""
+    """Return the class labels that are missing-value markers if they are to be skipped. Otherwise warn of them."""
     spec = packing.spec
     if spec.label in spec.text or packing.label is None or packing.label.kind != "string":
         return ()
     markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
-    if not markers:
-        return ()
-    problem = f"column {spec.label!r} has the missing-value marker {' and '.join(map(repr, markers))} as a label"
-    if spec.defaults_version < 3:
-        if known is None:
-            log.warning("%s, which becomes a class. Remove these rows if that is unintended.", problem)
-        return ()
-    if spec.handle_invalid != "skip":
-        raise DataError(
-            f'{problem}. Fix the data, or drop such rows with data.handle_invalid = "skip". If it is a real class, '
-            "list the column in data.text."
+    if spec.defaults_version >= 3 and spec.handle_invalid == "skip":
+        return tuple(markers)
+    if markers and known is None:
+        log.warning(
+            "column %r has the missing-value marker %s as a label, which becomes a class. Drop such rows with "
+            'data.handle_invalid = "skip". If it is a real class, list the column in data.text.',
+            spec.label,
+            " and ".join(map(repr, markers)),
         )
-    return tuple(markers)
+    return ()
 
 
 def _check_labels_and_split(

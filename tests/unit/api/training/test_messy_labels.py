@@ -108,10 +108,10 @@ def test_class_names_with_separators_are_no_tag_lists(labels):
 
 
 @pytest.mark.parametrize("marker", ["?", " ", "NA", "nan", "#N/A"])
-def test_missing_markers_are_no_classes(marker):
+def test_missing_markers_among_classes_are_skipped_or_give_a_warning(marker, caplog):
     rows = make_table(["yes", "no", marker] * 4)
-    with pytest.raises(DataError, match=r"missing-value marker.*data\.text"):
-        read(rows)
+    assert marker in read(rows)[0].classes
+    assert f"missing-value marker {marker!r}" in caplog.text
     model = fit(rows, spec={"handle_invalid": "skip"})
     assert (model.classes, model.data.train_rows) == (("no", "yes"), 8)
     assert model.evaluate(rows) == model.evaluate(rows[rows.y != marker])
@@ -286,5 +286,5 @@ def test_missing_markers_are_no_tags(marker):
 
 
 def test_every_strategy_gets_the_label_rules():
-    with pytest.raises(DataError, match=r"\?"):
-        fit(make_table(["a", "b", "a", "?"] * 5), strategy="gossip")
+    model = fit(make_table(["a", "b", "a", "?"] * 5), spec={"handle_invalid": "skip"}, strategy="gossip")
+    assert model.classes == ("a", "b")
