@@ -118,7 +118,7 @@ def check_loss_suits_labels(spec: DataSpec, loss: Loss | None) -> None:
 
 
 def attach_task(spec: DataSpec, task: Task) -> DataSpec:
-    """Return `spec` with the task object in place of its name, so that the task travels to the executors."""
+    """Return `spec` with the task object in place of its name, so that the executors receive the task."""
     return replace(spec, task=None if task in IMPLIED_BY_LOSS else task)
 
 
