@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import logging
 import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -16,6 +17,8 @@ from sparkdl.data.io.normalize import normalize_string, null_mask, parse_floats,
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, MISSING_MARKERS, normalize_number_or_date_strings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+
+log = logging.getLogger(__name__)
 
 NOT_A_NUMBER = "not a number"
 MAX_NAMED = 5  # words that a message names
@@ -72,14 +75,21 @@ def parse_numeric_labels(
     else:
         for word in words:
             problems.add(name, f"{word[:40]!r} is {NOT_A_NUMBER}", find_rows_with(texts, [word]), word)
-    # A writer that pads the decimals with zeros, as in "1.500", would not write "900" without any.
-    has_point = pc.match_substring(texts, ".")
+    _warn_of_thousands_separators(name, texts)
+    return numbers.fill_null(0.0)
+
+
+def _warn_of_thousands_separators(name: str, texts: pa.Array) -> None:
+    """Warn of texts such as "900" and "1.500". A writer that pads decimals with zeros would not omit them from 900."""
     is_grouped = pc.match_substring_regex(texts, r"^-?[1-9]\d{0,2}\.\d{3}$")
     padded = texts.filter(pc.and_(is_grouped, pc.ends_with(texts, "0")))
-    if len(padded) and has_point.false_count and is_grouped.true_count == has_point.true_count:
-        rows = np.flatnonzero(is_grouped.fill_null(False).to_numpy(zero_copy_only=False))
-        problems.add(name, f"{NOT_A_NUMBER} if its point separates thousands", rows, padded[0].as_py())
-    return numbers.fill_null(0.0)
+    has_hundreds = pc.match_substring_regex(texts, r"^-?[1-9]\d{2}$").true_count
+    if len(padded) and has_hundreds and is_grouped.true_count == pc.match_substring(texts, ".").true_count:
+        log.warning(
+            "column %r: labels such as %r are read as decimals. If the point separates thousands, remove it.",
+            name,
+            padded[0].as_py(),
+        )
 
 
 def find_rows_with(texts: pa.Array, values: Collection[str]) -> np.ndarray:

@@ -270,11 +270,18 @@ def test_pairs_and_codes_are_classes(labels):
     assert infer_task(DataSpec(["x"], "y"), pa.string(), [labels], None).name == "classification"
 
 
-def test_points_that_separate_thousands_are_not_read_as_decimals():
-    with pytest.raises(DataError, match="thousands"):
-        fit(make_table(["900", "990", "1.000", "1.490"] * 5), "mse")
-    for decimals in (["0.900", "1.000", "1.490", "2.345"], ["2", "1.125", "3.375", "1.001"]):
-        assert fit(make_table(decimals * 5), "mse").data.target_scale[0][0] < 3
+@pytest.mark.parametrize(
+    ("labels", "warns"),
+    [
+        (["900", "990", "1.000", "1.490"], True),
+        (["0.900", "1.000", "1.490", "2.345"], False),
+        (["0", "1.100", "9.900", "on request"], False),
+    ],
+)
+def test_points_that_may_separate_thousands_give_a_warning_and_drop_no_row(labels, warns, caplog):
+    model = fit(make_table(labels * 5), "mse", {"handle_invalid": "skip"})
+    assert model.data.train_rows == 20 - 5 * labels.count("on request")
+    assert ("separates thousands" in caplog.text) == warns
 
 
 @pytest.mark.parametrize("marker", ["nan", "NULL", "#N/A"])
