@@ -217,7 +217,7 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
 
 
 def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: LabelMap | None) -> tuple[str, ...]:
-    """Return the class labels that are missing-value markers if they are to be skipped. Otherwise warn of them."""
+    """Return the missing-value markers to skip among the class labels. Warn of markers that become classes."""
     spec = packing.spec
     if spec.label in spec.text or packing.label is None or packing.label.kind != "string":
         return ()

@@ -45,7 +45,7 @@ def check_grouped_split(spec: DataSpec, key_hash_range: tuple[float, float]) -> 
 
 
 def write_with_nonempty_splits(write: Callable[..., T], spec: DataSpec) -> T:
-    """Write shards by calling `write(spec, _corrections=...)`, and again if the statistics show that it is necessary.
+    """Write shards by calling `write(spec, _corrections=...)`, and again if the labels or the split need correcting.
 
     That happens at most once for each cause: labels that are missing-value markers, a grouped split with an empty side,
     and classes that are on one side only.
