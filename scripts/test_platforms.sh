@@ -1,0 +1,67 @@
+#!/usr/bin/env bash
+# Run tests/platforms against real servers on this machine. Arguments go to pytest.
+# The servers are downloaded once. The tests then run in namespaces that have only a loopback interface, so that no client
+# can reach another host and no server outlives them.
+set -eu
+cd "$(dirname "$0")/.."
+export SPARKDL_PLATFORM_TOOLS=${SPARKDL_PLATFORM_TOOLS:-$PWD/.venv-platforms}
+
+fail() {
+  echo "$1" >&2
+  exit 1
+}
+
+require() { # COMMAND
+  command -v "$1" >/dev/null || fail "The platform tests need the command $1. Install it first."
+}
+
+from_maven() { # GROUP:ARTIFACT:VERSION...: the jars and their dependencies, into lib/
+  require mvn
+  {
+    echo '<project><modelVersion>4.0.0</modelVersion><groupId>sparkdl</groupId><artifactId>platforms</artifactId>'
+    echo '<version>1</version><dependencies>'
+    printf '<dependency><groupId>%s</groupId><artifactId>%s</artifactId><version>%s</version></dependency>\n' ${*//:/ }
+    echo '</dependencies></project>'
+  } >pom.xml
+  # Maven does not lock its repository against a second process.
+  MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}" flock ../maven.lock \
+    mvn -q -B dependency:copy-dependencies -DoutputDirectory=lib
+}
+
+from_conda() { # PACKAGE=VERSION...: into env/
+  require micromamba
+  micromamba create -q -y -p "$PWD/env" --override-channels -c conda-forge "$@"
+}
+
+from_npm() { # PACKAGE@VERSION...: into node_modules/
+  require npm
+  npm install --silent --no-audit --no-fund --prefix . "$@"
+}
+
+downloads=()
+download() { # FOLDER COMMAND...: run the command in that folder, in the background, unless it has succeeded there before
+  local folder=$SPARKDL_PLATFORM_TOOLS/$1
+  shift
+  [ "$(cat "$folder/installed" 2>/dev/null)" != "$*" ] || return 0
+  echo "Downloading ${*:2} ..."
+  rm -rf "$folder"
+  mkdir -p "$folder"
+  (
+    cd "$folder"
+    "$@"
+    echo "$*" >installed
+  ) &
+  downloads+=($!)
+}
+
+[ "$(id -u)" = 0 ] || fail "The platform tests need root, to create namespaces."
+require ip
+
+download hadoop from_maven org.apache.hadoop:hadoop-client-minicluster:3.5.0 org.bouncycastle:bcpkix-jdk18on:1.87 \
+  org.slf4j:slf4j-reload4j:1.7.36
+download servers from_conda kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 krb5=1.22.2
+for pid in "${downloads[@]}"; do wait "$pid"; done
+
+# The files run side by side, because each spends much of its time waiting for servers.
+exec unshare --net --uts --pid --fork --kill-child --mount-proc bash -ec 'ip link set lo up; hostname localhost; "$@"; exit' - \
+  .venv/bin/python -m pytest -n 3 --dist loadfile -o testpaths=tests/platforms "$@"
