@@ -1,6 +1,6 @@
 """Tests against real cluster managers and stores. `make test-platforms` downloads the servers and runs these tests.
 
-Test files run side by side in one network namespace, which has only a loopback interface. Each file starts its own servers.
+Test files run side by side in one network namespace with only a loopback interface. Each starts its own servers.
 """
 
 import os
