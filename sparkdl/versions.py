@@ -14,7 +14,7 @@ from datetime import datetime
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.errors import MissingDependencyError
+from sparkdl.errors import ConfigError, MissingDependencyError
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -77,6 +77,32 @@ def spark_version() -> tuple[int, int] | None:
         return None
     match = re.search(r"__version__[^\"']*[\"'](\d+)\.(\d+)", text)
     return None if match is None else (int(match[1]), int(match[2]))
+
+
+def _list_spark_requirements(release: str, python: tuple[int, int]) -> list[str]:
+    """Return the pip requirements that a Spark release such as "3.5.5" adds to sparkdl's own.
+
+    sparkdl's lower bounds for NumPy, pandas and PyArrow are at least those of Spark 3.5 to 4.3.
+
+    Raises:
+        ConfigError: If the release is unsupported, or does not run on the version `python`.
+    """
+    spark = tuple(map(int, release.split(".")[:2]))
+    if not SPARK <= spark < FIRST_UNSUPPORTED_SPARK:
+        raise ConfigError(
+            f"sparkdl requires Spark >={_format_version(SPARK)},<{_format_version(FIRST_UNSUPPORTED_SPARK)}; "
+            f"got {release}. Pass the cluster's version as --spark."
+        )
+    oldest = (3, 11) if spark >= (4, 3) else PYTHON
+    newest = (3, 12) if spark < (4, 0) else None  # NumPy 1 supports no later Python
+    if not oldest <= python <= (newest or python):
+        supported = f"{_format_version(oldest)} {f'to {_format_version(newest)}' if newest else 'or newer'}"
+        raise ConfigError(
+            f"sparkdl on Spark {release} requires Python {supported}; got {_format_version(python)}. "
+            "Pass another interpreter as --python."
+        )
+    # Spark 3.5 uses names that NumPy 2 removed, and distutils, which only setuptools provides from Python 3.12 on.
+    return ["numpy<2", "setuptools"] if spark < (4, 0) else []
 
 
 def _format_version(version: tuple[int, ...]) -> str:

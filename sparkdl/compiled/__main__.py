@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from sparkdl.compiled.cache import LOCK_TIMEOUT_S, find_writable_folder, hold_compile_lock
 from sparkdl.compiled.dispatch import diagnose_numba
@@ -28,6 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--only", choices=KERNEL_DTYPES, help="compile one dtype only; training defaults to float32")
     parser.add_argument("--quiet", action="store_true", help="print nothing if all kernels are already compiled")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--export", type=Path, help=argparse.SUPPRESS)  # the cache root of a packed environment
     args = parser.parse_args(arguments)
     dtypes = (args.only,) if args.only else KERNEL_DTYPES
     if problem := diagnose_numba():
@@ -36,15 +38,26 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.worker:
         compile_modules(dtypes)
         return 0
+    code = _compile_in_processes(args, dtypes)
+    if args.export and not code:
+        for kernel in KERNELS:
+            for dtype in set(dtypes).intersection(kernel.dtypes):
+                if kernel.cache is not None:
+                    kernel.cache.export(kernel.signature(dtype), args.export)
+    return code
+
+
+def _compile_in_processes(args: argparse.Namespace, dtypes: Sequence[str]) -> int:
     if _are_all_kernels_cached(dtypes):
         if not args.quiet:
             print("All kernels are already compiled.")
         return 0
-    if (folder := find_writable_folder(prefer_package=True)) is None:
+    if (folder := find_writable_folder(prefer_package=not args.export)) is None:
         print("No kernel cache folder is writable. Set NUMBA_CACHE_DIR to a writable folder.", file=sys.stderr)
         return 1
     print(f"Compiling the kernels for this CPU into {folder} ...", flush=True)
-    command = [sys.executable, "-m", "sparkdl.compiled", "--worker", *(("--only", args.only) if args.only else ())]
+    python = [sys.executable, "-I"] if sys.flags.isolated else [sys.executable]
+    command = [*python, "-m", "sparkdl.compiled", "--worker", *(("--only", args.only) if args.only else ())]
     environment = os.environ | {"NUMBA_CACHE_DIR": str(folder.parent)}
     for process in [subprocess.Popen(command, env=environment) for _ in range(min(available_cpus(), MAX_PROCESSES))]:
         process.wait()

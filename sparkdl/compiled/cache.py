@@ -2,10 +2,11 @@
 
 Each file holds one kernel for one argument signature: a SHA-256 checksum followed by numba's pickle of the machine
 code. The folder name identifies the format version and the compilation target, and the file name identifies the source
-code, so outdated files are never read. Files are written atomically and sparkdl never sends them between hosts.
+code, so outdated files are never read. Files are written atomically, and reach other hosts only as part of the user's
+own Python environment.
 
 Loading a file executes its content. Files are therefore ignored unless they belong to the current user, root or the
-owner of the installed package, and are not world-writable.
+owner of the installed package or Python environment, and are not world-writable.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import logging
 import os
 import pickle
 import stat
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -33,6 +35,8 @@ log = logging.getLogger(__name__)
 FORMAT_VERSION = 2
 LOCK_TIMEOUT_S = 60.0  # after this, assume that the lock's holder hangs, and compile without the lock
 PACKAGE_ROOT = Path(__file__).parent / "__pycache__"  # filled by `python -m sparkdl.compiled`
+# Below `sys.prefix`, and filled by `sparkdl pack`. A package that is shipped as a zip file finds it too.
+ENVIRONMENT_FOLDER = "share/sparkdl"
 CHECKSUM_BYTES = 32
 
 
@@ -71,6 +75,7 @@ def _list_cache_roots(prefer_package: bool) -> Iterator[Path]:
 
 def _iter_cache_folders() -> Iterator[Path]:
     """Yield the kernel cache folders to search: the writable folder and any read-only ones of higher priority."""
+    yield Path(sys.prefix, ENVIRONMENT_FOLDER, _make_cache_folder_name())
     for root in _list_cache_roots(prefer_package=True):
         yield (folder := root / _make_cache_folder_name())
         if folder == find_writable_folder():
@@ -83,8 +88,9 @@ def _make_cache_folder_name() -> str:
 
 def _has_trusted_permissions(info: os.stat_result) -> bool:
     owners = {0, os.getuid()}
-    with suppress(OSError):  # imported from a zip
-        owners.add(Path(__file__).stat().st_uid)
+    for path in (__file__, sys.prefix):
+        with suppress(OSError):  # imported from a zip
+            owners.add(os.stat(path).st_uid)
     return info.st_uid in owners and not info.st_mode & stat.S_IWOTH
 
 
@@ -126,6 +132,13 @@ class KernelCache:
                 path.replace(folder / name)
         except OSError as error:
             _warn_not_cached(f"{folder}: {error.strerror}")
+
+    def export(self, signature: tuple[Any, ...], root: Path) -> None:
+        """Copy the cached machine code for the argument types, if there is any, into the cache below `root`."""
+        if (payload := self.read(signature)) is not None:
+            path = root / _make_cache_folder_name() / self._make_file_name(signature)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(_compute_checksum(path.name, payload) + payload)
 
     def load_overload(self, signature: tuple[Any, ...], target_context: Any) -> Any:
         """Return numba's cached compilation result for the argument types, or None on a cache miss."""

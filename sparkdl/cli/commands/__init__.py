@@ -11,6 +11,7 @@ COMMANDS = {
     "retrain": "fine-tune the production model on new partitions",
     "registry": "list, compare and roll back model versions",
     "report": "compare models in an HTML report",
+    "pack": "pack a Python environment for a cluster",
     "submit": "run a command on a cluster with spark-submit",
     "doctor": "check that a cluster is ready for training",
     "plan": "recommend a strategy and a worker count",

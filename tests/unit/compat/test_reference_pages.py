@@ -14,6 +14,7 @@ import pytest
 
 from sparkdl._compat import aliases, list_public_names
 from sparkdl._compat.importer import resolve_moved_module
+from sparkdl.cli.commands import COMMANDS
 from sparkdl.versions import tomllib
 from tests.support.api_snapshot import ROOT
 from tests.support.releases import GOLDEN, RELEASES
@@ -55,7 +56,7 @@ def list_released_names():
 
 def find_unlisted_exports(modules):
     """Return the public modules and names that are neither listed nor released."""
-    known = {*LISTED, *list_released_names()}
+    known = {*LISTED, *list_released_names(), *(f"sparkdl.cli.commands.{name}:" for name in COMMANDS)}
     # The module that defines a listed name may export it too.
     known |= {f"{getattr(pkgutil.resolve_name(path), '__module__', '')}:{path.partition(':')[2]}" for path in LISTED}
     known |= {f"{path.partition(':')[0]}:" for path in known}

@@ -54,6 +54,15 @@ def read_entry() -> bytes | None:
     return KernelCache("example").read(SIGNATURE)
 
 
+def test_exported_entries_are_found_in_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    original = write_entry(tmp_path / "home")
+    KernelCache("example").export(SIGNATURE, tmp_path / "environment" / cache.ENVIRONMENT_FOLDER)
+    original.unlink()
+    assert read_entry() is None
+    monkeypatch.setattr("sys.prefix", str(tmp_path / "environment"))
+    assert read_entry() == b"code"
+
+
 @pytest.mark.parametrize(("blocked", "expected"), [((), "home"), (("home",), "tmp"), (("home", "tmp"), "spark")])
 def test_first_writable_location_is_used(tmp_path: Path, blocked: tuple[str, ...], expected: str) -> None:
     for name in blocked:

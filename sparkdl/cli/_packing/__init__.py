@@ -1,0 +1,1 @@
+"""The packed Python environment that `sparkdl pack` builds."""

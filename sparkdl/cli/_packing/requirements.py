@@ -1,0 +1,84 @@
+"""What a packed environment must contain, from sparkdl's own metadata and the cluster's Spark version."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+
+import sparkdl
+from sparkdl import versions
+from sparkdl._text import format_suggestion
+from sparkdl.cli.spark_install import find_spark_submit
+from sparkdl.errors import ConfigError
+
+DISTRIBUTION = "sparkdl-train"
+PACKAGE = Path(sparkdl.__file__).parent
+# Their objects are pickled between the driver and the executors, or their versions are part of the kernel cache key.
+MATCHED = ("numpy", "pandas", "pyarrow", "numba", "llvmlite")
+UNPACKED_EXTRAS = ("bench", "connect", "dev", "docs", "test")  # for contributors and Spark Connect clients
+EXTRA_MARKER = re.compile(r"""\s*(?:;|\band)\s*extra\s*==\s*["'](.+)["']$""")
+
+
+def list_requirements(extras: Sequence[str]) -> list[str]:
+    """Return the requirements of sparkdl and of `extras`, without PySpark.
+
+    Raises:
+        ConfigError: If an extra is unknown.
+    """
+    groups = _read_checkout_requirements() or _read_installed_requirements()
+    known = [name for name in groups if name and name not in UNPACKED_EXTRAS]
+    for name in extras:
+        if name not in known:
+            raise ConfigError(f"--extras: {name!r} cannot be packed. {format_suggestion(name, known, noun='extras')}")
+    return [line for name in ("", *extras) for line in groups[name] if not re.match(r"pyspark\b", line)]
+
+
+def _read_checkout_requirements() -> dict[str, list[str]] | None:
+    """Read the pyproject.toml beside the package, which may be newer than the metadata of an editable install."""
+    with suppress(OSError, ValueError, KeyError):
+        project = versions.tomllib.loads(PACKAGE.with_name("pyproject.toml").read_text("utf-8"))["project"]
+        if project["name"] == DISTRIBUTION:
+            return {"": project["dependencies"], **project["optional-dependencies"]}
+    return None
+
+
+def _read_installed_requirements() -> dict[str, list[str]]:
+    if not PACKAGE.is_dir() or (installed := next(iter(metadata.distributions(name=DISTRIBUTION)), None)) is None:
+        raise ConfigError(
+            f"Packing requires an installed sparkdl or a clone, but {PACKAGE} is neither. Use pip install."
+        )
+    groups: dict[str, list[str]] = {name: [] for name in ("", *installed.metadata.get_all("Provides-Extra", ()))}
+    for line in installed.requires or ():
+        marker = EXTRA_MARKER.search(line)
+        groups[marker[1] if marker else ""].append(EXTRA_MARKER.sub("", line))
+    return groups
+
+
+def pin_local_versions() -> list[str]:
+    """Return constraints for the versions of the numerical libraries that are installed here."""
+    pins = []
+    for name in MATCHED:
+        with suppress(metadata.PackageNotFoundError):
+            pins.append(f"{name}=={metadata.version(name)}")
+    return pins
+
+
+def choose_spark_version(requested: str | None) -> str:
+    """Return the release, such as "3.5.5", that was requested or that `sparkdl submit` would use.
+
+    Raises:
+        ConfigError: If the version is malformed or cannot be found.
+    """
+    if requested is None:
+        home = find_spark_submit().resolve().parent.parent
+        jar = next(home.glob("jars/spark-core_*.jar"), None)
+        if jar is None:
+            raise ConfigError(f"Cannot tell the Spark version of {home}. Pass the cluster's, as in --spark 3.5.5.")
+        requested = jar.stem.split("-", 2)[2]
+    release = re.match(r"\d+\.\d+(\.\d+)?", requested)  # vendors append their own numbers
+    if release is None:
+        raise ConfigError(f"--spark takes a version such as 3.5.5 or 4.0; got {requested!r}.")
+    return release[0]

@@ -1,0 +1,111 @@
+"""Pack sparkdl and its dependencies into a Python environment for a cluster. Spark itself is left out.
+
+  sparkdl pack --spark 3.5.5 --extras cloud,pretrained
+  sparkdl submit --master yarn --deploy-mode cluster --environment env.tar.gz train config.toml
+
+Run it on a machine with the nodes' operating system. The archive links to a Python that the nodes must have.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from sparkdl.cli._packing.environment import Environment, inspect_interpreter
+from sparkdl.cli._packing.requirements import MATCHED, choose_spark_version, list_requirements, pin_local_versions
+from sparkdl.cli.command import create_parser, parse_columns
+from sparkdl.compiled.fingerprint import cpu_name
+from sparkdl.errors import ConfigError
+from sparkdl.storage._location import Location
+from sparkdl.storage.files import LocalFiles
+from sparkdl.storage.filesystems import is_remote
+from sparkdl.versions import _list_spark_requirements
+
+SUFFIXES = (".tar.gz", ".tgz")  # Spark and YARN choose how to unpack an archive by its name
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl pack`."""
+    parser = create_parser(__doc__, prog="sparkdl pack")
+    parser.add_argument("--output", default="env.tar.gz", metavar="FILE", help="default: env.tar.gz")
+    parser.add_argument("--overwrite", action="store_true", help="replace an existing archive")
+    parser.add_argument("--spark", metavar="VERSION", help="the cluster's Spark (default: that of spark-submit)")
+    parser.add_argument(
+        "--python", default=sys.executable, metavar="PATH", help="the nodes' Python (default: this one)"
+    )
+    parser.add_argument(
+        "--extras", type=parse_columns, action="extend", default=[], metavar="A,B", help="extras of sparkdl to include"
+    )
+    parser.add_argument(
+        "--package", action="append", default=[], metavar="SPEC", help="another package, as pip install takes it"
+    )
+    parser.add_argument(
+        "-r", "--requirements", action="append", default=[], metavar="FILE", help="a requirements file of pip"
+    )
+    parser.add_argument("--no-kernels", action="store_true", help="leave out the compiled kernels for this CPU model")
+    return parser.parse_args(argv)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Build the archive, and print what it contains and what the nodes need."""
+    _check_output(args.output, args.overwrite)
+    spark = choose_spark_version(args.spark)
+    interpreter = inspect_interpreter(args.python)
+    requirements = [*list_requirements(args.extras), *_list_spark_requirements(spark, interpreter.version)]
+    pip_arguments = _build_pip_arguments(args)
+    python = "Python {}.{}".format(*interpreter.version)
+    target = Path(args.output)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with (
+        tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as staging,
+        tempfile.TemporaryDirectory(prefix="sparkdl-pack-") as build,
+    ):
+        _announce(f"installing packages for Spark {spark} and {python}")
+        environment = Environment(Path(build, "environment"), interpreter)
+        environment.install(requirements, pip_arguments, spark)
+        environment.compile_bytecode()
+        if not args.no_kernels:
+            _announce("compiling the kernels that are not cached")
+            environment.add_kernels()
+        _announce(f"writing {target}")
+        environment.write_archive(Path(staging, target.name))
+        _check_output(args.output, args.overwrite)  # it may have appeared in the meantime
+        os.replace(Path(staging, target.name), target)
+        packed = environment.list_versions()
+        glibc = environment.find_minimum_glibc()
+    system = interpreter.platform + (f" with glibc {glibc} or newer" if glibc else "")
+    print(f"environment: {target} ({target.stat().st_size / 1e6:.0f} MB)")
+    print("packages:", ", ".join(f"{name} {version}" for name, version in packed.items()))
+    if different := [pin for name in MATCHED if (pin := f"{name}=={packed.get(name)}") not in pin_local_versions()]:
+        print(f"for client deploy mode, give the driver the same versions: pip install {' '.join(different)}")
+    if not args.no_kernels:
+        print(f"kernels: compiled for this CPU model ({cpu_name()}); other models compile on first use")
+    print(f"the nodes need: {python} at {interpreter.path}, {system}, and Spark {spark}")
+    print(f"next: sparkdl submit --master yarn --environment {shlex.quote(str(target))} COMMAND ...")
+    return 0
+
+
+def _announce(step: str) -> None:
+    print(f"{step} ...", file=sys.stderr, flush=True)
+
+
+def _check_output(path: str, overwrite: bool) -> None:
+    if is_remote(path) or path.startswith("file:") or not path.endswith(SUFFIXES):
+        raise ConfigError(f"--output must be a local path that ends in {' or '.join(SUFFIXES)}; got {path!r}.")
+    Location(LocalFiles(), path).require_outside_tables("--output")
+    if os.path.isdir(path):
+        raise ConfigError(f"--output must be a file, but {path} is a folder. Choose another name.")
+    if os.path.lexists(path) and not overwrite:
+        raise ConfigError(f"{path} already exists. Choose another --output, or pass --overwrite.")
+
+
+def _build_pip_arguments(args: argparse.Namespace) -> list[str]:
+    for path in args.requirements:
+        if not os.path.isfile(path):
+            raise ConfigError(f"--requirements must be a requirements file of pip; {path} is not a file.")
+    return [*(f"--requirement={path}" for path in args.requirements), "--", *args.package]
