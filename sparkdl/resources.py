@@ -1,4 +1,4 @@
-"""Memory, CPUs and descriptors available to this process, within the limits of containers (cgroup v1 and v2).
+"""Memory, CPUs, disks and descriptors available to this process, within the limits of containers (cgroup v1 and v2).
 
 `sparkdl doctor` sends this module to executors that may lack sparkdl, so it uses only the standard library.
 """
@@ -10,6 +10,7 @@ import math
 import os
 import resource
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -90,3 +91,20 @@ def _find_cgroups(controller: str) -> Iterator[Path]:
             # A container mounts only its own subtree, which starts at `root`.
             relative = path.relative_to(root) if path.is_relative_to(root) else Path()
             yield from (mount_point / folder for folder in (relative, *relative.parents))
+
+
+def _list_local_dirs() -> list[str]:
+    """Return this process's scratch folders, which are usually one per disk.
+
+    Spark derives a Python worker's SPARK_LOCAL_DIRS from spark.local.dir or YARN's folders. A driver on YARN has only
+    LOCAL_DIRS.
+    """
+    on_yarn = os.environ.get("LOCAL_DIRS", "") if "CONTAINER_ID" in os.environ else ""
+    listed = os.environ.get("SPARK_LOCAL_DIRS") or on_yarn
+    return [folder for folder in listed.split(",") if folder] or [tempfile.gettempdir()]
+
+
+def _is_cluster_driver() -> bool:
+    """Return whether this process is a Spark driver in a container of YARN or Kubernetes."""
+    in_container = not os.environ.keys().isdisjoint(("SPARK_YARN_STAGING_DIR", "SPARK_DRIVER_BIND_ADDRESS"))
+    return in_container and "PYSPARK_GATEWAY_PORT" in os.environ

@@ -26,7 +26,7 @@ from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.resources import available_cpus
+from sparkdl.resources import _is_cluster_driver, _list_local_dirs, available_cpus
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -278,7 +278,8 @@ class _LocalSource:
     def write_shards(self, spec: DataSpec, placement: Placement) -> Iterator[Shards]:
         files = self._train if isinstance(self._train, FileDataset) else None
         held_out = None if self._valid is None else _open_local_data(self._valid, spec, self._info, files)
-        with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
+        disk = _list_local_dirs()[0] if _is_cluster_driver() else None  # a node's /tmp is small
+        with tempfile.TemporaryDirectory(prefix="sparkdl-", dir=disk) as folder:
 
             def write(split: DataSpec, **options: Any) -> LocalShards:
                 valid = None if held_out is None else _iterate_batches(held_out)

@@ -23,8 +23,9 @@ from sparkdl.backends.base import (
 from sparkdl.comm import AllGather, Transport, TransportOptions, in_process_group
 from sparkdl.data import LocalShards, Placement, ShardHandle
 from sparkdl.errors import InvalidValueError
-from sparkdl.storage.files import Files
-from sparkdl.storage.filesystems import open_filesystem
+from sparkdl.storage._session import open_session_filesystem
+from sparkdl.storage.files import Files, LocalFiles
+from sparkdl.storage.filesystems import is_remote
 
 __all__ = ["LocalBackend"]
 
@@ -60,12 +61,12 @@ class LocalBackend:
         """Return the file system with which the driver accesses `path`.
 
         Args:
-            path: A local path or a URL.
+            path: A local path, or a URL, which an active Spark session resolves with its own settings.
 
         Returns:
             An object that reads, writes and lists files on that file system.
         """
-        return open_filesystem(path)
+        return open_session_filesystem(path) if is_remote(path) else LocalFiles()
 
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:

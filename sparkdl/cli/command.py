@@ -161,7 +161,7 @@ def build_quiet_jvm_env_vars() -> dict[str, str]:
     return {"SPARK_SUBMIT_OPTS": f"{current} -Dlog4j2.configurationFile={properties.as_uri()}".strip()}
 
 
-def start_session(name: str, master: str | None = None) -> SparkSession:
+def start_session(name: str, master: str | None = None, *, _settings: Mapping[str, str] | None = None) -> SparkSession:
     """Get or create the Spark session of a command. Spark runs locally unless a master is configured."""
     from pyspark.sql import SparkSession
 
@@ -169,7 +169,7 @@ def start_session(name: str, master: str | None = None) -> SparkSession:
     from sparkdl.data.spark.session import is_connect_session, use_driver_python
 
     level = "WARN" if logging.getLogger().isEnabledFor(logging.INFO) else "OFF"
-    settings = {"spark.app.name": name} | ({} if master is None else {"spark.master": master})
+    settings = {"spark.app.name": name, **(_settings or {})} | ({} if master is None else {"spark.master": master})
     launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()
     is_new = SparkSession.getActiveSession() is None
     if is_new and not launched:  # this process starts the JVM

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -41,7 +42,7 @@ class HostInfo(NamedTuple):
 
 
 def check_hosts(
-    host_infos: Sequence[HostInfo], driver: HostInfo, cpus: int, container_bytes: int | None
+    host_infos: Sequence[HostInfo], driver: HostInfo, cpus: float, container_bytes: int | None
 ) -> list[CheckResult]:
     """Check the environment of every task and compare it with the driver's.
 
@@ -116,19 +117,19 @@ def _check_compiled_kernels(host_infos: Sequence[HostInfo]) -> CheckResult:
     return CheckResult("compiled kernels", "warning", value, "make numba available to the executors for full speed")
 
 
-def _check_blas_thread_count(host_infos: Sequence[HostInfo], cpus: int) -> CheckResult:
+def _check_blas_thread_count(host_infos: Sequence[HostInfo], cpus: float) -> CheckResult:
     if unknown := [f for f in host_infos if isinstance(f.blas_threads, tuple)]:
         value = f"unknown on {_format_hosts(f.host for f in unknown)}: {_format_probe_result(unknown[0].blas_threads)}"
         return CheckResult("BLAS threads", "warning", value, "install threadpoolctl")
     most = max(host_infos, key=lambda f: f.blas_threads)
     value = f"{most.blas_threads} in a task of {cpus} core{'s' * (cpus != 1)}"
-    if most.blas_threads == cpus:
+    if most.blas_threads == math.ceil(cpus):
         return CheckResult("BLAS threads", "ok", value)
     return CheckResult(
         "BLAS threads",
         "warning",
         f"{value}, on {most.host}",
-        f"set spark.executorEnv.OMP_NUM_THREADS={cpus}, and unset OPENBLAS_NUM_THREADS and MKL_NUM_THREADS",
+        f"set spark.executorEnv.OMP_NUM_THREADS={math.ceil(cpus)}, and unset OPENBLAS_NUM_THREADS and MKL_NUM_THREADS",
     )
 
 

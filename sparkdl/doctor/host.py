@@ -6,7 +6,6 @@ Executors may lack sparkdl or its dependencies, so this module is pickled by val
 from __future__ import annotations
 
 import importlib.metadata
-import os
 import platform
 import shutil
 import socket
@@ -15,7 +14,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from sparkdl.resources import _get_descriptor_limits, available_memory
+from sparkdl.resources import _get_descriptor_limits, _list_local_dirs, available_memory
 
 __all__ = ["PACKAGES", "inspect_host"]
 
@@ -80,8 +79,10 @@ def _count_blas_threads() -> int:
 
 
 def _probe_scratch_folder() -> tuple[str, int]:
-    """Check that Spark's local scratch folder is writable, and return its path and free bytes."""
-    folder = os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or tempfile.gettempdir()
-    with tempfile.TemporaryFile(dir=folder) as file:
-        file.write(b"sparkdl")
-    return folder, shutil.disk_usage(folder).free
+    """Check that Spark's local scratch folders are writable, and return the path and free bytes of the fullest."""
+    free = {}
+    for folder in _list_local_dirs():
+        with tempfile.TemporaryFile(dir=folder) as file:
+            file.write(b"sparkdl")
+        free[folder] = shutil.disk_usage(folder).free
+    return min(free.items(), key=lambda item: item[1])

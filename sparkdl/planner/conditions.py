@@ -34,7 +34,7 @@ class ClusterProfile(NamedTuple):
     source: str
     slots: int | None = None
     dynamic: bool = False
-    cpus: int = 1
+    cpus: float = 1
     job_s: float | None = None
     memory_bytes: int | None = None
 

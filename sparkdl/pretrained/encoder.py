@@ -27,7 +27,9 @@ from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import merge_lora_adapters, to_transformers
 from sparkdl.storage._location import Location
-from sparkdl.storage.filesystems import open_filesystem
+from sparkdl.storage._session import open_session_filesystem
+from sparkdl.storage.files import LocalFiles
+from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.tensors import select_and_strip_prefix
 
@@ -191,7 +193,7 @@ class Encoder:
             ConfigError: If the path exists and `overwrite` is false, or it holds something other than a model.
         """
         path = os.fspath(path)
-        files = open_filesystem(path)
+        files = open_session_filesystem(path) if is_remote(path) else LocalFiles()
         if files.exists(path) and not (overwrite and files.exists(f"{path}/{CONFIG}")):
             raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
         Location(files, path).require_replaceable()

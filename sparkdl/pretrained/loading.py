@@ -39,7 +39,8 @@ def load(
     Only JSON, vocabulary and safetensors files are read. No code of the model is run.
 
     Args:
-        name: A local folder, or a name on the Hugging Face Hub such as "sentence-transformers/all-MiniLM-L6-v2".
+        name: A local folder, the URL of a folder such as "hdfs:///models/minilm", or a name on the Hugging Face Hub
+            such as "sentence-transformers/all-MiniLM-L6-v2".
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
         max_length: Token count at which text is truncated. Defaults to the model's own limit.
         image_size: Side in pixels to which a ResNet's images are resized. Defaults to its training size.
@@ -51,7 +52,10 @@ def load(
         ConfigError: If the model is unknown, unsupported or damaged, or cannot be downloaded.
         MissingDependencyError: If the `pretrained` extra is not installed.
     """
-    source = ModelSource(os.fspath(name), revision)
+    return _load_from_source(ModelSource(os.fspath(name), revision), max_length, image_size)
+
+
+def _load_from_source(source: ModelSource, max_length: int | None, image_size: int | None) -> Encoder:
     try:
         return _load_encoder(source, max_length, image_size)
     except ConfigError:

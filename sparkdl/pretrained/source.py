@@ -1,4 +1,4 @@
-"""Access to the files of a pretrained model, in a local folder or on the Hugging Face Hub."""
+"""Access to the files of a pretrained model, in a folder on any store or on the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -18,6 +18,9 @@ from safetensors import SafetensorError, deserialize
 
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError, _require_package
+from sparkdl.pretrained._shipped import find_shipped_model
+from sparkdl.storage._session import open_session_filesystem
+from sparkdl.storage.files import Files
 
 __all__ = ["WEIGHTS", "ModelSource", "import_optional_module"]
 
@@ -37,35 +40,65 @@ class ModelSource:
     """Reads a model's files on demand. All downloads come from the same commit.
 
     Args:
-        name: A local folder, or else a model name on the Hub.
+        name: A local folder, a folder on a store, or else a model name on the Hub.
         revision: Branch, tag or commit on the Hub. It does not apply to a folder.
     """
 
-    def __init__(self, name: str, revision: str | None) -> None:
-        self.name, self._requested, self._digest = name, revision, hashlib.sha256()
+    def __init__(self, name: str, revision: str | None, *, _contents: dict[str, bytes] | None = None) -> None:
+        self.name = name
+        self._requested = revision
+        self._digest = hashlib.sha256()
+        self._contents = _contents  # receives the files that are read
         self._folder = Path(os.path.expanduser(name))
-        self._local = bool(name) and self._folder.is_dir()
-        if not self._local and not HUB_NAME.fullmatch(name):
-            raise ConfigError(
-                f"The encoder {name!r} must be an existing local folder or a Hub name like 'owner/model'."
-            )
+        self._shipped = find_shipped_model(name, revision)
+        self._store: Files | None = None
+        if self._shipped is not None:
+            self._is_folder = self._shipped.commit is None
+        elif name and self._folder.is_dir():
+            self._is_folder = True
+        elif HUB_NAME.fullmatch(name):
+            self._is_folder = False
+        else:
+            self._is_folder = True
+            self._store = self._open_store()
 
     @property
     def revision(self) -> str:
         """The Hub commit or, for a folder, a hash of the files read so far."""
-        return f"sha256:{self._digest.hexdigest()}" if self._local else str(self._hub_file_listing["commit"])
+        if self._is_folder:
+            return f"sha256:{self._digest.hexdigest()}"
+        return str(self._hub_file_listing["commit"] if self._shipped is None else self._shipped.commit)
 
     def read(self, filename: str) -> bytes | None:
         """Return a file's content, or None if the model has no such file."""
         if ".." in Path(filename).parts or Path(filename).is_absolute():
             raise ConfigError(f"The encoder {self.name!r} refers to {filename!r}, which is outside its folder.")
-        path = self._folder / filename if self._local else self._download(filename)
-        if path is None or not path.is_file():
-            return None
-        data = path.read_bytes()
-        if self._local:
+        data = self._fetch(filename)
+        if data is not None and self._is_folder:
             self._digest.update(data)
+        if data is not None and self._contents is not None:
+            self._contents[filename] = data
         return data
+
+    def _open_store(self) -> Files:
+        """Return the file system of a URL, or of an absolute path on Spark's default file system."""
+        if re.match(r"/|[A-Za-z][\w+.-]*:/", self.name):
+            files = open_session_filesystem(self.name)
+            if files.exists(self.name):
+                return files
+        raise ConfigError(
+            f"The encoder {self.name!r} must be an existing local folder, an existing folder on a store like "
+            "'hdfs:///models/encoder', or a Hub name like 'owner/model'."
+        )
+
+    def _fetch(self, filename: str) -> bytes | None:
+        if self._shipped is not None:
+            return self._shipped.files.get(filename)
+        if self._store is not None:
+            url = f"{self.name.rstrip('/')}/{filename}"
+            return self._store.read_bytes(url) if self._store.exists(url) else None
+        path = self._folder / filename if self._is_folder else self._download(filename)
+        return path.read_bytes() if path is not None and path.is_file() else None
 
     def read_json(self, filename: str) -> Any:
         """Parse a JSON file, or return None if the model has no such file."""
@@ -106,7 +139,8 @@ class ModelSource:
         return tensors
 
     def _build_corrupt_file_error(self, filename: str, cause: Exception) -> ConfigError:
-        fix = "Copy or download it again" if self._local else f"Delete {self._folder.parents[1]} to download it again"
+        is_cached = not self._is_folder and self._shipped is None
+        fix = f"Delete {self._folder.parents[1]} to download it again" if is_cached else "Copy or download it again"
         return ConfigError(f"{filename} of the encoder {self.name!r} is incomplete or damaged ({cause}). {fix}.")
 
     @cached_property
@@ -154,5 +188,5 @@ class ModelSource:
         return ConfigError(  # the cause's text may hold a signed URL
             f"Cannot download {filename} of the encoder {self.name!r} from the Hugging Face Hub "
             f"({type(error.__cause__ or error).__name__}). Check the driver's connection and disk space and try "
-            "again, or pass a local folder with the model."
+            "again, or pass a folder with the model, on this machine or on shared storage such as HDFS."
         )

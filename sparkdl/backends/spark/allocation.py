@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from fractions import Fraction
 from typing import Literal
 
 from sparkdl.backends.base import TaskSlots
@@ -21,6 +22,11 @@ def uses_dynamic_allocation(get_setting: GetSetting) -> bool:
     return not local and str(get_setting("spark.dynamicAllocation.enabled", "false")).strip().lower() == "true"
 
 
+def _read_task_cpus(get_setting: GetSetting) -> Fraction:
+    """Return spark.task.cpus, which may be fractional. It is exact, so that one core has ten slots of 0.1."""
+    return Fraction(str(get_setting("spark.task.cpus", "1") or 1))
+
+
 def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskSlots:
     """Return a cluster's current and maximum number of concurrent tasks, and the default worker count.
 
@@ -37,7 +43,7 @@ def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskS
     def read_int_setting(key: str) -> int:
         return int(get_setting(f"spark.{key}", "0") or 0)
 
-    task_cpus = int(get_setting("spark.task.cpus", "1") or 1)
+    task_cpus = _read_task_cpus(get_setting)
     per_executor = max(1, read_int_setting("executor.cores") // task_cpus)
     standalone = master.startswith(("spark://", "local-cluster"))
     limits = [read_int_setting("cores.max") // task_cpus] if standalone else []

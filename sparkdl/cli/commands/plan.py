@@ -10,6 +10,7 @@ import argparse
 import json
 from collections.abc import Sequence
 
+from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli.command import add_config_options, add_master_option, create_parser, parse_worker_counts, start_session
 from sparkdl.cli.job import open_splits
 from sparkdl.config import load
@@ -53,6 +54,8 @@ def _make_plan(args: argparse.Namespace) -> str:
     hypothetical = config.training.backend or any(key.startswith("simulate") for key in config.given)
     master = getattr(args, "master", None)  # the job script of 0.1.0 has no such option
     spark = None if hypothetical else start_session("sparkdl plan", master)
+    if spark is None:
+        config = prepare_to_run_without_spark(config, "sparkdl plan")
     with Progress() as progress:
         progress.start_phase("planning; the measurements may take a minute")
         train, valid, _ = (None, None, None) if spark is None else open_splits(config.data, spark)

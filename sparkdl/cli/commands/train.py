@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from sparkdl.cli import job
+from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
 from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
@@ -54,9 +55,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Train and print the network summary, the final metrics and the output paths."""
     config = load(args.conf, args.set, args.allow_code) if args.conf else _infer_config_from_data(args)
-    spark = _start_spark_if_needed(config, args.master)
     if args.verbose:
         print(job.format_config(config))
+    config, spark = _start_spark_if_needed(config, args.master)
     outcome = job.train(
         config, spark, on_start=lambda task: print(job.format_layer_summary(task, args.verbose), flush=True)
     )
@@ -66,8 +67,11 @@ def run(args: argparse.Namespace) -> int:
     return INTERRUPT_CODE if outcome.model.stop_reason == INTERRUPTED else 0
 
 
-def _start_spark_if_needed(config: Config, master: str | None) -> SparkSession | None:
-    return start_session("sparkdl train", master) if needs_spark_to_train(config, master) else None
+def _start_spark_if_needed(config: Config, master: str | None) -> tuple[Config, SparkSession | None]:
+    """Return the configuration to run, and the session to train on or None."""
+    if needs_spark_to_train(config, master):
+        return config, start_session("sparkdl train", master)
+    return prepare_to_run_without_spark(config, "sparkdl train"), None
 
 
 def _infer_config_from_data(args: argparse.Namespace) -> Config:
@@ -77,7 +81,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     prefixes = ("training.", "output.", *(f"data.{key}" for key in data_keys))
     overrides = [override for override in args.set if override.startswith(prefixes)]
     draft = load(None, overrides, defaults={"data": {"features": [""]}})
-    spark = _start_spark_if_needed(draft, args.master)
+    draft, spark = _start_spark_if_needed(draft, args.master)
     check_output_paths(draft.output)
     inferred = infer_config(args, spark, draft.data)
     defaults = inferred.to_dict()

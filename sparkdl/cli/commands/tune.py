@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.tuning import run_tuning
 from sparkdl.config import load
@@ -27,6 +28,8 @@ def run(args: argparse.Namespace) -> int:
     """Run the search, printing each trial as it finishes and a summary at the end."""
     config = load(args.conf, args.set, args.allow_code)
     spark = None if config.training.backend else start_session("sparkdl tune", args.master)
+    if spark is None:
+        config = prepare_to_run_without_spark(config, "sparkdl tune")
     outcome = run_tuning(config, spark, on_trial=lambda record: print(format_trial_line(record), flush=True))
     print(f"\n{outcome.report()}")
     if outcome.job is not None:

@@ -7,8 +7,6 @@ shuffle, so it copies the shard files, and goes back to the source if one is los
 
 from __future__ import annotations
 
-import os
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +23,7 @@ from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_row
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.shards.writer import TrainValidWriter
+from sparkdl.data.spark._disks import claim_scratch_folder, list_scratch_folders
 from sparkdl.data.spark._parallelism import distribute_rows, distribute_scan
 from sparkdl.data.spark.columns import TableReader, repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ERRORS
@@ -129,8 +128,7 @@ class ShardJobs:
 
 def resolve_scratch_folder(folder: str) -> str:
     """Return the path of `folder` in this executor's scratch space, which Spark clears when the executor exits."""
-    spark_dirs = os.environ.get("SPARK_LOCAL_DIRS", "")
-    return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
+    return list_scratch_folders(folder)[0]
 
 
 def _plan_direct_read(table: InputTable) -> PyArrowParquetScan | ParquetRowRanges | None:
@@ -177,7 +175,8 @@ def _regroup_shard_files(placement: Placement, handles: Iterable[pa.RecordBatch]
 
 def _write_shard(folder: str, packings: Any, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Write one shard's rows to the executor's disk, and yield a row with the file paths and statistics."""
-    with TrainValidWriter(_get_partition_index(), resolve_scratch_folder(folder), packing=packings.value[0]) as writer:
+    part = _get_partition_index()
+    with TrainValidWriter(part, claim_scratch_folder(folder, part), packing=packings.value[0]) as writer:
         for block in _deserialize_blocks(batches):
             assert block.part == writer.part, (block.part, writer.part)
             writer.add(block)

@@ -34,6 +34,7 @@ from sparkdl.data.schema import (
 )
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
+from sparkdl.data.spark._disks import list_scratch_folders
 from sparkdl.data.spark._writing import InputTable, ShardJobs, resolve_scratch_folder
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error, summarize_error
 from sparkdl.data.spark.files import get_saved_reader_settings
@@ -269,7 +270,7 @@ def _delete_shards(persisted_handles: CachedShardLocations, folder: str, handles
 
 
 def _remove_local_shards(folder: str, handle: ShardHandle) -> None:
-    _remove_directories({resolve_scratch_folder(folder), *_list_shard_directories(handle)})
+    _remove_directories({*list_scratch_folders(folder), *_list_shard_directories(handle)})
 
 
 def _list_shard_directories(handle: ShardHandle) -> set[str]:

@@ -16,6 +16,8 @@ MAX = "dynamicAllocation.maxExecutors"
         (0, {"executor.cores": 4, MAX: 1000}, 8, 4000),
         (0, {"executor.cores": 4, "task.cpus": 2, "dynamicAllocation.minExecutors": 5}, 10, None),
         (0, {"executor.cores": 4, MAX: 1}, 4, 4),
+        (0, {"executor.cores": 1, "task.cpus": 0.1, MAX: 3}, 20, 30),
+        (0, {"executor.cores": 4, "task.cpus": 1.5}, 4, None),
         (12, {"executor.cores": 4}, 12, None),
         (0, {"master": "spark://master:7077", MAX: 1}, 1, None),
         (0, {"master": "spark://master:7077", "executor.cores": 4, "cores.max": 4}, 4, 4),

@@ -135,6 +135,9 @@ SPARK = tuple(
 # Strategies and their runtime use only the backend interface.
 CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
 
+# Encoders and local backends use the file systems of the user's Spark session, if there is one.
+UPWARD = {("sparkdl/storage/_session.py", "sparkdl.api._filesystem")}
+
 # Functions that import the module that their first argument names.
 IMPORTERS = {"import_module", "__import__", "dispatch_to"}
 
@@ -203,7 +206,7 @@ def violations(path: Path, name: str) -> Iterator[str]:
         if top == "sparkdl":
             other = package_of(module)
             # The top itself (`import sparkdl`) is for its version; its names would pull in the whole package.
-            if other not in {own, *SHARED} and other not in MAY_IMPORT[own]:
+            if other not in {own, *SHARED} and other not in MAY_IMPORT[own] and (name, module) not in UPWARD:
                 yield place
             if own in {"strategies", "distributed"} and other == "backends" and module not in CONTRACT:
                 yield place

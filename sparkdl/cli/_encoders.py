@@ -1,0 +1,53 @@
+"""Ship a job's pretrained encoders to a driver in cluster deploy mode, which may be unable to download them."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+from pathlib import Path
+
+from sparkdl.config.load import _apply_override, _parse_file
+from sparkdl.errors import ConfigError, MissingDependencyError
+from sparkdl.pretrained._shipped import ShippedModel, write_archive
+from sparkdl.pretrained.loading import _load_from_source
+from sparkdl.pretrained.source import HUB_NAME, ModelSource
+
+log = logging.getLogger(__name__)
+
+
+def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
+    """Write the encoders that are local folders or Hub names to an archive. Return its URI, or None without any.
+
+    The driver reads encoders on shared storage itself.
+
+    Raises:
+        ConfigError: If a local folder holds no usable model.
+    """
+    models = []
+    for name, revision in _list_encoders(job):
+        is_folder = os.path.isdir(os.path.expanduser(name))
+        if not is_folder and not HUB_NAME.fullmatch(name):
+            continue
+        files: dict[str, bytes] = {}
+        try:
+            source = ModelSource(name, revision, _contents=files)
+            _load_from_source(source, None, None)
+        except (ConfigError, MissingDependencyError) as e:
+            if is_folder and isinstance(e, ConfigError):
+                raise
+            log.warning("The encoder %r is not shipped, so the driver must find it by itself. %s", name, e)
+        else:
+            models.append(ShippedModel(name, revision, None if is_folder else source.revision, files))
+    return write_archive(staging_dir, models).as_uri() if models else None
+
+
+def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None]]:
+    """List the names and revisions without building the configuration, whose code may exist only on the nodes."""
+    table = _parse_file(job.conf) if getattr(job, "conf", None) else {}
+    for text in getattr(job, "set", ()):
+        _apply_override(table, text, {}, "")
+    columns = table["data"].get("columns") if isinstance(table.get("data"), dict) else None
+    kinds = [kind for kind in columns.values() if isinstance(kind, dict)] if isinstance(columns, dict) else []
+    named = [(str(kind["encoder"]), str(kind.get("revision", "")) or None) for kind in kinds if kind.get("encoder")]
+    return list(dict.fromkeys(named))
