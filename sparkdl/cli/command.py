@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl.cli.spark_install import find_conf_folder
 from sparkdl.credentials import redact, redact_text
+from sparkdl.data.io._warnings import warn_once
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
 if TYPE_CHECKING:
@@ -256,7 +257,7 @@ def run_command_reporting_errors(
     if getattr(args, "allow_code", None) and os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())  # as under `python -m`; console scripts leave it out
     try:
-        with _handle_interrupts_quietly(), ExitStack() as cleanup:
+        with _handle_interrupts_quietly(), warn_once(), ExitStack() as cleanup:
             cleanup.callback(_command_cleanup.reset, _command_cleanup.set(cleanup))
             return main(args)
     except KeyboardInterrupt as e:

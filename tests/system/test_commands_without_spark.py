@@ -49,6 +49,15 @@ def run_without_spark(folder, *commands):
     return json.loads(done.stdout.splitlines()[-1])
 
 
+def assert_equal_but_for_rounding(actual, expected):
+    """Compare texts exactly, except for the last digits of long numbers, which depend on how the rows are batched."""
+    parts = [re.split(r"(-?\d\.\d{9,}(?:[Ee]-\d+)?)", text) for text in (actual, expected)]
+    assert parts[0][::2] == parts[1][::2]
+    numbers = [list(map(float, each[1::2])) for each in parts]
+    assert numbers[0]
+    assert numbers[0] == pytest.approx(numbers[1], rel=1e-4, abs=1e-6)
+
+
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("local")
@@ -88,14 +97,11 @@ def test_predictions_equal_those_of_spark(spark, folder, name):
     expected = folder / f"spark-{name}"
     require_success("predict", folder / model, folder / data, expected, *flags)
     if local.suffix in (".csv", ".jsonl"):
-        # The last digits of a probability depend on how the rows are batched.
-        texts = [re.sub(r"-?\d\.\d{9,}(E-\d+)?", "P", path.read_text("utf-8")) for path in (local, expected)]
-        assert texts[0] == texts[1]
+        assert_equal_but_for_rounding(*(path.read_text("utf-8") for path in (local, expected)))
         return
     frames = [spark.read.parquet(str(path)) for path in (local, expected)]
     assert frames[0].dtypes == frames[1].dtypes
-    rows = [frame.select(frame.columns[: frame.columns.index("probability")]).collect() for frame in frames]
-    assert repr(rows[0]) == repr(rows[1])
+    assert_equal_but_for_rounding(*(repr(frame.collect()) for frame in frames))
     assert (local / "_SUCCESS").exists() == (expected / "_SUCCESS").exists()
 
 
@@ -133,8 +139,14 @@ def test_inputs_that_need_spark(folder, monkeypatch):
     assert _engine.needs_spark_to_read(path, "orc", {})
     for other in ("shop.orders", "hdfs:///a.csv", f"{folder}/*.csv"):
         assert _engine.needs_spark_to_read(other, None, {})
+    rows = pd.read_csv(path)
+    packed = [str(folder / name) for name in ("rows.csv.zip", "rows.csv.xz", "rows.xlsx")]
+    for other, write in zip(packed, (rows.to_csv, rows.to_csv, rows.to_excel), strict=True):
+        write(other)
+        assert not _engine.needs_spark_to_read(other, None, {})
     monkeypatch.setattr(_engine, "MAX_LOCAL_BYTES", 100)
-    assert _engine.needs_spark_to_read(path, None, {})
+    for other in (path, *packed):
+        assert _engine.needs_spark_to_read(other, None, {})
 
 
 def test_a_configured_master_starts_spark(tmp_path):

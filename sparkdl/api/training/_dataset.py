@@ -19,6 +19,7 @@ from sparkdl.api.training.text import adapt_spec_to_text_columns
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
+from sparkdl.data.io._warnings import warn_once
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.fields import OverridableDefaultFloat
 from sparkdl.nn import Loss
@@ -74,7 +75,7 @@ def read_data(request: FitRequest, teacher: DataInfo | None = None) -> Iterator[
 
     In distillation, `teacher` supplies the classes and the preprocessing, and the request's `DataSpec` is final.
     """
-    with ExitStack() as cleanup:
+    with warn_once(), ExitStack() as cleanup:
         yield _read(request, teacher, cleanup)
 
 

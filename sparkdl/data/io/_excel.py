@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import csv
 import io
-import logging
 import re
 from collections.abc import Sequence
 from datetime import date, datetime, time
 from typing import Any
 
+from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.errors import ConfigError, DataError, _require_package
 
-log = logging.getLogger(__name__)
+log = get_reader_logger(__name__)
 
 MAX_EXACT_INTEGER = 2**53
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import logging
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -33,6 +32,7 @@ from sparkdl.data.io import decoding
 from sparkdl.data.io._excel import convert_workbook_to_csv
 from sparkdl.data.io._signatures import guess_text_format
 from sparkdl.data.io._unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
+from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.arrow import find_common_type, get_logical_type
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
@@ -65,7 +65,7 @@ __all__ = [
     "require_local_path",
 ]
 
-log = logging.getLogger(__name__)
+log = get_reader_logger(__name__)
 
 BATCH_ROWS = 10_000
 BATCH_BYTES = 16 << 20  # bounds batches of wide rows, such as images

@@ -6,7 +6,6 @@ intersected, so the inferred type does not depend on how the files were divided 
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,6 +19,7 @@ import pyarrow.compute as pc
 from sparkdl.data._text_labels import standardize_numbers
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import values as formats
+from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.arrow import find_common_type
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array, trim_and_mask_missing
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
@@ -31,9 +31,11 @@ from sparkdl.data.tabular._kinds.base import Role as Role
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import DataError
 
-log = logging.getLogger(__name__)
+log = get_reader_logger(__name__)
 
 MAX_NUMERIC_CLASSES = 20  # a label column with more distinct numbers is in a number format, even if it also has words
+# Together, 900 and 1.490 suggest thousands: a writer that pads decimals with zeros would not omit them from 900.
+THOUSANDS_SIGNS = {"hundreds": r"^-?\d{3,}$", "padded": r"\.\d\d0$"}
 
 
 class ColumnType(NamedTuple):
@@ -61,6 +63,7 @@ class ColumnTypeCandidates:
     # For the label: the candidates of its numbers alone, and some of those numbers.
     _numbers: ColumnTypeCandidates | None = None
     _examples: frozenset[str] = frozenset()
+    _signs: frozenset[str] = frozenset()  # the keys of THOUSANDS_SIGNS that some value matches
 
     def merge(self, other: ColumnTypeCandidates) -> None:
         """Narrow a column's candidate number and date formats to those that also parse another batch, in place."""
@@ -74,6 +77,7 @@ class ColumnTypeCandidates:
         self.has_text |= other.has_text
         self.all_quoted &= other.all_quoted
         self.ambiguous = other.ambiguous | self.ambiguous
+        self._signs |= other._signs
         if other._numbers is not None:
             self._numbers = self._numbers or ColumnTypeCandidates()
             self._numbers.merge(other._numbers)
@@ -170,6 +174,8 @@ class TypeInference:
                     differing = texts.filter(pc.not_equal(a.cast(pa.string()), b.cast(pa.string())))
                     if len(differing):
                         profile.ambiguous[first, second] = differing[0].as_py()
+        if PLAIN in parsed and DECIMAL_COMMA in parsed:
+            profile._signs = _find_signs_of_thousands(texts, parsed[PLAIN])
         return profile
 
     def choose_types(
@@ -215,6 +221,14 @@ class TypeInference:
                 elif choice != PLAIN or semicolon_sep:
                     raise _build_ambiguous_format_error(
                         path, name, profiles[name].ambiguous[choice, rival], choice, rival
+                    )
+                elif profiles[name]._signs == THOUSANDS_SIGNS.keys():
+                    log.warning(
+                        "%s: reading the dots in column %r, as in %r, as decimal points. If they separate thousands, "
+                        'set the option decimal to ",".',
+                        path,
+                        name,
+                        profiles[name].ambiguous[choice, rival],
                     )
             if {choice, known_formats.get(name)} == {formats.DAY_FIRST, formats.MONTH_FIRST}:
                 log.warning(
@@ -332,6 +346,13 @@ class TypeInference:
             )
             return ColumnType(pa.string(), value_format or ISO)
         return ColumnType(pa.string())
+
+
+def _find_signs_of_thousands(texts: pa.Array, numbers: pa.Array) -> frozenset[str]:
+    if pa.types.is_integer(numbers.type):  # common, so it avoids the regular expressions
+        low, high = pc.min_max(numbers).as_py().values()
+        return frozenset(["hundreds"] if max(-low, high) >= 100 else [])
+    return frozenset(key for key, regex in THOUSANDS_SIGNS.items() if pc.match_substring_regex(texts, regex).true_count)
 
 
 def _try_parse_plain_numbers(column: pa.Array) -> pa.Array | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import logging
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping
@@ -11,10 +10,11 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from sparkdl.credentials import redact
+from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.values import date_pattern_to_regex
 from sparkdl.errors import ConfigError, DataError
 
-log = logging.getLogger(__name__)
+log = get_reader_logger(__name__)
 
 TEXT_FORMATS = ("csv", "json")
 FORMAT_NAMES = {"csv": "csv", "tsv": "csv", "json": "json", "jsonl": "json", "ndjson": "json"}

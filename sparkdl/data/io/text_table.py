@@ -7,7 +7,6 @@ system and no Spark.
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -18,6 +17,7 @@ import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io._signatures import recognize_format
+from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.arrow import map_leaf_types
 from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, _LiteralQuoteError, detect_separator_and_header
 from sparkdl.data.io.decoding import TextFileLayout, TextParserState, decode_to_utf8_blocks, detect_utf16_or_utf32
@@ -29,7 +29,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import DataError
 
-log = logging.getLogger(__name__)
+log = get_reader_logger(__name__)
 
 
 class FileSplit(NamedTuple):

@@ -70,7 +70,7 @@ def create_dataframe_on_driver(spark: SparkSession, files: FileDataset, name: st
         if size > MAX_DRIVER_BYTES:
             raise DataError(
                 f"Spark does not read the format of {name}, and the driver reads at most {MAX_DRIVER_BYTES >> 20} MiB "
-                f"for it. {REMEDY}."
+                f'for it. {REMEDY}. To train without Spark, which has no such limit, set training.backend = "threads".'
             )
     schema = pa.schema([(field.name, _to_spark_compatible_type(field.type)) for field in files.schema])
     return create_dataframe(spark, pa.Table.from_batches(batches, files.schema).cast(schema, safe=False))

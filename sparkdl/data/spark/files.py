@@ -7,7 +7,6 @@ runs without Spark (`sparkdl.data.io.text_table`), so both give the same rows an
 from __future__ import annotations
 
 import json
-import logging
 import os
 import re
 import sys
@@ -28,6 +27,7 @@ from sparkdl.credentials import redact
 from sparkdl.data._tables.opening import COLUMNAR_FORMATS, find_table_source, is_table_name, reject_table_files
 from sparkdl.data._tables.scans import TableSource
 from sparkdl.data.info import DataInfo
+from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
 from sparkdl.data.io.files import cast_batch_to_schema, open_file_dataset
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
@@ -68,7 +68,7 @@ from sparkdl.versions import from_arrow_schema, to_arrow_schema
 
 __all__ = ["CHOICES_KEY", "get_saved_reader_settings", "read_files"]
 
-log = logging.getLogger(__name__)
+log = get_reader_logger(__name__)
 
 CHOICES_KEY = "sparkdl.reader"  # column metadata that carries reader settings from `read_files` to the model
 MAX_CHECKED_FOLDERS = 64  # on an object store, each check for a table costs several requests

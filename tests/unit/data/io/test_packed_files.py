@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 import zipfile
 from contextlib import closing
 from datetime import datetime
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
 
+import sparkdl
 from sparkdl.data import DataFiles, read_path
 from sparkdl.errors import ConfigError, DataError
+from tests.support.commands import require_success
 
+WORKBOOKS = Path(__file__).parents[3] / "golden" / "workbooks"
 FRAME = pd.DataFrame(
     {
         "n": [1, 2, 3],
@@ -37,6 +42,7 @@ def write_zipped(path, write, member):
 
 WRITERS = {
     "a.xlsx": lambda path: FRAME.to_excel(path, index=False),
+    **dict.fromkeys(("a.xls", "a.xlsb", "a.ods"), lambda path: shutil.copy(WORKBOOKS / path.name, path)),
     "a.feather": FRAME.to_feather,
     **dict.fromkeys(("a.csv.zip", "a.csv.xz", "a.csv.gz", "a.csv.bz2"), lambda path: FRAME.to_csv(path, index=False)),
     "a.jsonl.xz": lambda path: FRAME.to_json(path, orient="records", lines=True, date_format="iso"),
@@ -69,6 +75,20 @@ def test_spark_reads_the_same_rows(spark, tmp_path):
         read_files(spark, tmp_path / "a.avro")
     (tmp_path / "a.tsv").write_text('n\ttext\n1\t"a\n2\tb\n3\tc"\n')
     assert read_files(spark, tmp_path / "a.tsv").count() == 3
+
+
+@pytest.mark.long
+def test_a_command_or_fit_logs_each_reader_warning_once(tmp_path, caplog):
+    path = tmp_path / "a.xlsx"
+    with pd.ExcelWriter(path) as writer:
+        rows = pd.DataFrame({"x": np.arange(40), "y": ["a|b", "a", "b", "b|a"] * 10})
+        for name in ("sales", "returns"):
+            rows.to_excel(writer, sheet_name=name, index=False)
+    options = ("--output", tmp_path / "m", "--set", "training.epochs=1", "--set", "training.backend=threads")
+    require_success("train", "--data", path, "--test", path, "--label", "y", *options)
+    assert caplog.text.count("Only the first is read") == 1
+    sparkdl.fit(path, "mlp", sparkdl.DataSpec(["x"], "y", task="multilabel"), training={"epochs": 1}, workers=1)
+    assert caplog.text.count("Only the first is read") == 2
 
 
 def test_sheets_are_named_and_can_be_selected(tmp_path, caplog):
@@ -147,3 +167,18 @@ def test_a_member_with_a_leading_underscore_is_data(tmp_path):
             archive.writestr(member, FRAME.to_csv(index=False))
     with pytest.raises(DataError, match=r"has 2 \(a.csv, _2023.csv\)"):
         read_rows(tmp_path / "years.zip")
+
+
+@pytest.mark.parametrize(
+    ("texts", "options", "warns"),
+    [
+        (["900", "1.490"], {}, True),
+        (["900", "1.490"], {"decimal": "."}, False),
+        (["900", "1.495"], {}, False),
+        (["900.000", "1.490"], {}, False),
+    ],
+)
+def test_dots_that_look_like_thousands_separators_give_a_warning(tmp_path, texts, options, warns, caplog):
+    pd.DataFrame({"n": [1, 2], "price": texts}).to_csv(tmp_path / "a.csv", index=False)
+    assert [row["price"] for row in read_rows(tmp_path / "a.csv", **options)] == [*map(float, texts)]
+    assert ("separate thousands" in caplog.text) == warns

@@ -1,0 +1,37 @@
+"""The readers' loggers, which do not repeat a warning when one command or fit opens the same files several times."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+_logged: ContextVar[set[str] | None] = ContextVar("logged", default=None)
+
+
+def get_reader_logger(name: str) -> logging.Logger:
+    """Return a module's logger, which obeys `warn_once`."""
+    log = logging.getLogger(name)
+    log.addFilter(_is_new)
+    return log
+
+
+@contextmanager
+def warn_once() -> Iterator[None]:
+    """Log each reader warning at most once until the outermost such block ends."""
+    outer = _logged.get()
+    token = _logged.set(set() if outer is None else outer)
+    try:
+        yield
+    finally:
+        _logged.reset(token)
+
+
+def _is_new(record: logging.LogRecord) -> bool:
+    logged = _logged.get()
+    if logged is None or record.levelno != logging.WARNING:
+        return True
+    is_new = record.getMessage() not in logged
+    logged.add(record.getMessage())
+    return is_new
