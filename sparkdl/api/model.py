@@ -68,8 +68,8 @@ class TrainedModel:
         record: Dashboard data of the fit, used by `report`.
         saved_epoch: The epoch whose weights the model has, such as the best one after early stopping. None if that is
             unknown, or if training stopped within an epoch.
-        verdict: The model's validation metrics beside a trivial baseline. None unless it comes from a `fit` that was
-            not interrupted.
+        verdict: The model's validation metrics beside a trivial baseline. None after an interrupt, `quantized` or
+            `ensemble`.
 
     Example:
         >>> import pandas as pd

@@ -14,6 +14,7 @@ from sparkdl.api.training._dataset import read_data
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._plan import plan_training
 from sparkdl.api.training._request import resolve_arguments
+from sparkdl.api.training._verdict import add_verdict
 from sparkdl.api.training.fit import train_on_shards
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.quantiles import _evaluate_on_validation_rows
@@ -34,7 +35,7 @@ class DistillationResult:
     """The result of `distill`. It prints as a comparison of teacher and student.
 
     Args:
-        model: The trained student.
+        model: The trained student, with its `verdict`.
         teacher: The teacher's validation metrics.
         student: The student's validation metrics.
         parameters: The parameter counts of the teacher and the student.
@@ -109,6 +110,7 @@ def distill(
         check_training_memory(task, plan.strategy, shards, executor, callbacks=plan.callbacks)
         task, run, _ = dataset.start.initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)
+        model = add_verdict(model, task, run, plan.callbacks, shards, executor)
         metrics = [
             _evaluate_on_validation_rows(trained, task.metrics.metrics, task, shards, executor)
             for trained in (teacher, model)

@@ -27,6 +27,7 @@ class SearchResult:
 
     Args:
         model: The best trial's model with the weights of its best epoch. It was not trained on the validation set.
+            Unless the search was stopped, it has a `verdict`.
         records: One record per trial, from best to worst, with failed trials last.
         monitor: The metric that ranked the trials.
         settings: The best hyperparameters, nested like a configuration.

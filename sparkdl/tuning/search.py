@@ -13,6 +13,7 @@ from functools import partial
 from threading import Thread
 from typing import Any
 
+import numpy as np
 from pyspark import InheritableThread
 from pyspark.sql import DataFrame
 
@@ -32,6 +33,7 @@ from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.io._warnings import warn_once
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
@@ -41,7 +43,7 @@ from sparkdl.storage._location import Location
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import to_safetensors
-from sparkdl.train import History, OnInterrupt, Training, propagate_signal
+from sparkdl.train import History, OnInterrupt, Training, TrainState, propagate_signal
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
@@ -192,6 +194,7 @@ def fit_ensemble(
     return replace(result.model, stop_reason=result.stop_reason)
 
 
+@warn_once()
 def run_search(
     settings: TrialSettings,
     tune: TuneConfig,
@@ -396,6 +399,10 @@ def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler)
         if len(models) == 1
         else ensemble([m for m in models if have_same_data_encoding(m.data, models[0].data)])
     )
+    if scheduler.stop_reason is None:
+        state = TrainState(np.zeros(0))
+        model = trial_factory._add_verdict(model, best[0].values, state)
+        scheduler.signal = scheduler.signal or state.signal
     settings = trial_factory.to_config_sections(best[0].values)
     return SearchResult(
         model,

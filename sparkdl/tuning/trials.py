@@ -13,10 +13,11 @@ from typing import Any
 import numpy as np
 
 from sparkdl.api.model import TrainedModel
+from sparkdl.api.training._verdict import add_verdict
 from sparkdl.api.training._workers import Cluster, choose_workers
 from sparkdl.api.training._workload import measure_workload
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.backends import TaskSlots
+from sparkdl.backends import Backend, Shards, TaskSlots
 from sparkdl.codec import NotSerializableError
 from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
 from sparkdl.config.changes import SECTIONS
@@ -29,7 +30,7 @@ from sparkdl.storage.tensors import from_safetensors
 from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement_function
 from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks._registry import choose_task
-from sparkdl.train import FitSpec, History
+from sparkdl.train import FitSpec, History, TrainState
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
@@ -134,9 +135,16 @@ class TrialFactory:
 
     def get_data_info(self, trial_settings: TrialSettings) -> DataInfo:
         """Return the dataset's metadata, such as shapes and classes, running the trial's preprocessing if needed."""
-        return self.shard_cache.get_or_materialize(
-            self._build_data_spec(trial_settings), self._choose_data_placement(trial_settings)
-        )[1].info
+        return self._get_shards(trial_settings)[1].info
+
+    def _get_shards(self, trial_settings: TrialSettings) -> tuple[Backend, Shards]:
+        spec = self._build_data_spec(trial_settings)
+        return self.shard_cache.get_or_materialize(spec, self._choose_data_placement(trial_settings))
+
+    def _add_verdict(self, model: TrainedModel, values: Values, state: TrainState) -> TrainedModel:
+        """Compare a trial's model, or an ensemble that starts with it, with the baseline. `state` gets any signal."""
+        backend, shards = self._get_shards(self.settings.with_overrides(values))
+        return add_verdict(model, self.build_fit_spec(values), state, (), shards, backend)
 
     def load_trained_model(self, values: Values, files: Mapping[str, bytes]) -> TrainedModel:
         """Rebuild a trial's trained model from its hyperparameters and saved files."""

@@ -30,6 +30,7 @@ def test_trials_share_one_materialization_and_clean_up(spark: SparkSession, capl
     same = search(rows, "mlp", SPEC, SPACE, **common, slots=1)  # ASHA's promotions depend on the order of completion
     assert result.best.trial.values == same.best.trial.values
     np.testing.assert_allclose(result.model.params, same.model.params, atol=1e-6)
+    assert result.model.verdict.baseline == pytest.approx(same.model.verdict.baseline)
     assert caplog.text.count("validation rows to") == 1
     assert (set(folder.iterdir()), set(context._jsc.getPersistentRDDs())) == before
     assert not list(scratch.rglob("shard-*"))

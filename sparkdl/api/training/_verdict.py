@@ -60,7 +60,8 @@ def _find_recorded_metrics(trained: TrainedModel, task: FitSpec, callbacks: Sequ
     """Return the saved model's metrics from the history, or {} if no epoch measured its predictions."""
     is_calibrated = trained.model.loss != task.model.loss
     may_be_overwritten = any(not type(callback).end.__module__.startswith("sparkdl.") for callback in callbacks)
-    if trained.saved_epoch is None or is_calibrated or may_be_overwritten:
+    has_soft_loss = task.teacher is not None and not task.info.valid_rows
+    if trained.saved_epoch is None or is_calibrated or may_be_overwritten or has_soft_loss:
         return {}
     record = trained._saved_record
     prefix = "val_" if task.info.valid_rows else ""
@@ -74,7 +75,7 @@ def _compute_verdict(
     split = "valid" if info.valid_rows else "train"
     rows = info.valid_rows or info.train_rows
     columns = len(list_leak_candidates(info))
-    metric_set = replace(task.metrics, loss=trained.model.loss)
+    metric_set = replace(task.metrics, loss=trained.model.loss, out_shape=trained.model.out_shape)
     if recorded and not columns and split == "train" and info.class_counts and info.spec.weight is None:
         counts = np.array(info.class_counts, np.float64)
         samples = {"train": SplitSample(rows, Rows(np.empty(0), np.arange(len(counts)), counts))}

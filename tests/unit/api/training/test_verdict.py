@@ -18,7 +18,9 @@ from sparkdl.api.training import _baseline, _sample
 from sparkdl.cli import job
 from sparkdl.config import load
 from sparkdl.errors import Interrupted
+from sparkdl.samplers import GridSearch
 from sparkdl.tasks._classification import Classification
+from sparkdl.tuning import distill, search
 from tests.support.browser import opened
 from tests.support.rating_task import Rating
 
@@ -184,6 +186,39 @@ def test_duplicates_and_groups_are_no_leaks():
     assert train(rows=repeated, valid=None, training={"epochs": 1}).verdict.leaks == ()
     rows, valid = (part.assign(group=part.kind + name) for part, name in ((TRAIN, "1"), (VALID, VALID.id)))
     assert train(features=("a", "group"), rows=rows, valid=valid, training={"epochs": 1}).verdict.leaks == ()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("members", [1, 2])
+@pytest.mark.parametrize("label", ["kind", "value"])
+def test_the_model_of_a_search_has_a_verdict(label, members):
+    spec = DataSpec(["a", "b"], label, task="regression" if label == "value" else None)
+    space = {"optimizer.lr": [0.01, 0.02]}
+    options = {"valid": VALID, "training": {"epochs": 3}, "ensemble": members, "sampler": GridSearch()}
+    model = search(TRAIN, "mlp", spec, space, **options).model
+    assert model.verdict.beats_baseline
+    assert model.verdict.metrics["loss"] == pytest.approx(model.evaluate(VALID)["loss"], rel=1e-4)
+    assert model.verdict.baseline == pytest.approx(train(label, spec={"target": spec.target}).verdict.baseline)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("valid", [VALID, None], ids=["valid", "train"])
+def test_a_student_has_its_own_verdict(valid):
+    teacher = train(valid=valid)
+    student = distill(teacher, TRAIN, "mlp", valid=valid, training={"epochs": 2}, workers=1).model
+    expected = student.evaluate(TRAIN if valid is None else valid)["loss"]
+    assert student.verdict.metrics["loss"] == pytest.approx(expected, rel=1e-4)
+    assert student.verdict.baseline == pytest.approx(teacher.verdict.baseline)
+
+
+@pytest.mark.long
+def test_a_quantized_model_drops_the_verdict(tmp_path):
+    model = train(net={"name": "mlp", "hidden": [64, 64]})
+    model.quantized().save(tmp_path / "m")
+    assert model.verdict._summary in model.report()._repr_html_()
+    for quantized in (model.quantized(), sparkdl.load(tmp_path / "m")):
+        assert quantized.verdict is None
+        assert model.verdict._summary not in quantized.report()._repr_html_()
 
 
 def test_a_failing_baseline_loses_no_model(monkeypatch, caplog):
