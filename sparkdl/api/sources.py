@@ -17,11 +17,13 @@ import pyarrow as pa
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
+from sparkdl.data._label_formats import get_label_format
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
-from sparkdl.data.tabular._string_columns import Finding, examine_batches
+from sparkdl.data.tabular._string_columns import Findings, examine_batches
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
 from sparkdl.data.text.encoders import load_encoders
@@ -162,6 +164,7 @@ class _SparkSource:
         if info is not None:
             check_ml_attributes(data, info, spec.required_columns)
         self._data = data
+        self._info = info
         self._valid = valid
         self._fitted: dict[str, Any] = {"labels": labels, "preprocess": preprocess}
         self._sample: dict[str, pa.Array] = {}
@@ -198,7 +201,7 @@ class _SparkSource:
         self._sample |= _sample_strings(self._data, [name for name in names if name not in self._sample])
         return {name: self._sample[name] for name in names}
 
-    def examine_strings(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, set[Finding]]:
+    def examine_strings(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Findings]:
         """Find out which number and time formats fit all rows of string columns."""
         from sparkdl.data.spark.sampling import _examine_strings
 
@@ -208,13 +211,15 @@ class _SparkSource:
     def write_shards(self, spec: DataSpec, placement: Placement) -> Iterator[Shards]:
         """Write the rows to the executors' disks for the duration of a `with` block."""
         from sparkdl.backends.spark.broadcast import broadcast_cached
+        from sparkdl.data.spark.files import get_saved_reader_settings
         from sparkdl.data.spark.materialize import write_shards
         from sparkdl.data.spark.vector_metadata import check_ml_attributes, record_ml_attributes
 
         has_encoder = bool(select_pretrained(spec.columns))
         share = partial(broadcast_cached, self._data.sparkSession) if has_encoder else None
         write = partial(write_shards, self._data, shards=placement, valid_df=self._valid, share=share, **self._fitted)
-        with write_with_nonempty_splits(write, spec) as shards:
+        known = _find_label_format(spec, get_saved_reader_settings(self._data), self._info)
+        with write_with_nonempty_splits(write, spec, _label_format=known) as shards:
             shards.info = record_ml_attributes(self._data, shards.info)
             if self._valid is not None:
                 check_ml_attributes(self._valid, shards.info, spec.required_columns)
@@ -271,7 +276,7 @@ class _LocalSource:
             for name in names
         }
 
-    def examine_strings(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, set[Finding]]:
+    def examine_strings(self, names: Sequence[str], missing_markers: Sequence[str]) -> dict[str, Findings]:
         return examine_batches((batch.select(names) for batch in _iterate_batches(self._train)), missing_markers)
 
     @contextmanager
@@ -287,10 +292,17 @@ class _LocalSource:
                     _iterate_batches(self._train), split, placement, folder, valid=valid, **self._fitted, **options
                 )
 
-            with write_with_nonempty_splits(write, spec) as shards:
-                if files is not None:
+            known = _find_label_format(spec, None if files is None else files.choices, self._info)
+            with write_with_nonempty_splits(write, spec, _label_format=known) as shards:
+                if files is not None and files.choices.detected:
                     shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
                 yield shards
+
+
+def _find_label_format(spec: DataSpec, files: SavedReaderSettings | None, info: DataInfo | None) -> str:
+    """Return the number format of the label in the files that are read, or else in the model's training data."""
+    in_files = get_label_format(files.detected, spec.label_name) if files else ""
+    return in_files or (get_label_format(info.detected, info.spec.label_name) if info else "")
 
 
 def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[pa.RecordBatch]:

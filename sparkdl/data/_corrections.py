@@ -4,20 +4,29 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from sparkdl.data.io.values import DECIMAL_POINT
 from sparkdl.errors import DataError
 
 
 @dataclass(frozen=True)
 class Corrections:
-    """Exceptions to the rules by which rows are read. They follow from the data alone, so models need not store them.
+    """Exceptions to the rules by which rows are read. They follow from the data and the model that reads it.
 
     Attributes:
         missing_labels: Labels that make a row invalid.
         moved: Values of `hash_for_validation_split` whose row, or group of rows, goes to the other side of the split.
+        known_label_format: Number format of the label in the training file or the stored model, or "".
+        label_formats: Formats in which ambiguous text labels are read, in the data and in separate validation data.
     """
 
     missing_labels: tuple[str, ...] = ()
     moved: tuple[int, ...] = ()
+    known_label_format: str = ""
+    label_formats: tuple[str, ...] = ("", "")
+
+    def get_label_format(self, is_validation: bool) -> str:
+        """Return the format in which to read ambiguous text labels."""
+        return self.label_formats[is_validation] or self.known_label_format or DECIMAL_POINT
 
 
 class RereadError(DataError):

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import ast
 import json
-import logging
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
 import numpy as np
@@ -17,8 +16,6 @@ from sparkdl.data.io.normalize import normalize_string, null_mask, parse_floats,
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, MISSING_MARKERS, normalize_number_or_date_strings
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-
-log = logging.getLogger(__name__)
 
 NOT_A_NUMBER = "not a number"
 MAX_NAMED = 5  # words that a message names
@@ -62,12 +59,19 @@ def split_numbers_and_words(labels: Iterable[str]) -> tuple[list[float], list[st
 
 
 def parse_numeric_labels(
-    name: str, values: pa.Array, missing: Iterable[str], problems: InvalidRowCollector
+    name: str,
+    values: pa.Array,
+    missing: Iterable[str],
+    problems: InvalidRowCollector,
+    standardize: Callable[[pa.Array], pa.Array],
 ) -> pa.Array:
-    """Parse text as float64, with 0 in the rows that are recorded as invalid: missing values and words."""
+    """Parse text as float64, with 0 in the rows that are recorded as invalid: missing values and words.
+
+    `standardize` rewrites the numbers among trimmed strings as plain numbers.
+    """
     texts = trim_and_mask_missing(values, ["", *missing])
     problems.add(name, "null", np.flatnonzero(null_mask(texts)), "null")
-    numbers = parse_floats(texts)
+    numbers = parse_floats(standardize(texts))
     is_word = null_mask(numbers) & ~null_mask(texts)
     words = texts.filter(pa.array(is_word)).unique().to_pylist()
     if len(words) > MAX_NAMED:
@@ -75,21 +79,7 @@ def parse_numeric_labels(
     else:
         for word in words:
             problems.add(name, f"{word[:40]!r} is {NOT_A_NUMBER}", find_rows_with(texts, [word]), word)
-    _warn_of_thousands_separators(name, texts)
     return numbers.fill_null(0.0)
-
-
-def _warn_of_thousands_separators(name: str, texts: pa.Array) -> None:
-    """Warn of texts such as "900" and "1.500". A writer that pads decimals with zeros would not omit them from 900."""
-    is_grouped = pc.match_substring_regex(texts, r"^-?[1-9]\d{0,2}\.\d{3}$")
-    padded = texts.filter(pc.and_(is_grouped, pc.ends_with(texts, "0")))
-    has_hundreds = pc.match_substring_regex(texts, r"^-?[1-9]\d{2}$").true_count
-    if len(padded) and has_hundreds and is_grouped.true_count == pc.match_substring(texts, ".").true_count:
-        log.warning(
-            "column %r: labels such as %r are read as decimals. If the point separates thousands, remove it.",
-            name,
-            padded[0].as_py(),
-        )
 
 
 def find_rows_with(texts: pa.Array, values: Collection[str]) -> np.ndarray:

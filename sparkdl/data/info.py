@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from sparkdl._typing import Array, Label, Shape
+from sparkdl.data._corrections import Corrections
+from sparkdl.data._label_formats import get_label_format
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
@@ -45,7 +47,7 @@ class DataInfo:
         class_counts: Number of training rows with positive weight in each class.
         refused: Summary of the invalid rows that were skipped.
         csv: Reader options that the user set for the CSV or JSON training files.
-        detected: Separator and value formats detected in those files.
+        detected: Separator and value formats detected in those files, or else the number format of text labels.
         vectors: Spark ML attribute metadata of the training columns.
     """
 
@@ -131,6 +133,9 @@ class DataInfo:
         Raises:
             DataError: If a column cannot be converted.
         """
+        if packing.label is not None:
+            known = get_label_format(self.detected, self.spec.label_name)
+            packing = replace(packing, _corrections=Corrections(known_label_format=known))
         if packing.features.kind == "scalars":
             found = map(self.detected.get("columns", {}).get, packing.features.columns)
             formats = tuple(each if each in (DECIMAL_POINT, DECIMAL_COMMA) else "" for each in found)

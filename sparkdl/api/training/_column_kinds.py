@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -12,12 +13,14 @@ from sparkdl.api.training.defaults.tabular import fill_unset_spec_fields
 from sparkdl.data import Category, DataSpec, Number
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER, Kind
-from sparkdl.data.tabular._string_columns import choose_kind, may_hold_numbers_or_times
+from sparkdl.data.tabular._string_columns import choose_kind, list_number_warnings, may_hold_numbers_or_times
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, _holds_integer_categories
 from sparkdl.fields import OverridableDefaultInt
 
 if TYPE_CHECKING:
     from sparkdl.api.sources import _LocalSource, _SparkSource
+
+log = logging.getLogger(__name__)
 
 VERSION = 3  # of the defaults that introduced these rules
 # Values that occur once would be memorized, and would leave the embedding of unseen values untrained.
@@ -49,6 +52,8 @@ def infer_column_kinds(spec: DataSpec, source: _SparkSource | _LocalSource) -> D
         for name, findings in source.examine_strings(candidates, spec.missing).items():
             if (kind := choose_kind(name, findings, spec.numbers)) is not None:
                 kinds[name] = kind
+            for warning in list_number_warnings(name, findings, spec.numbers) if isinstance(kind, Number) else ():
+                log.warning("%s", warning)
     return replace(spec, columns={**spec.columns, **kinds}) if kinds else spec
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -172,6 +174,8 @@ def labeled_batch_to_arrays(
     packer = _ShardFormatConverter(packing, 0, is_validation=True)  # validation rows add no statistics
     packer.stats.rows = start
     packed = packer.convert_batch(batch)
+    if corrections := packer.stats._label_stats.correct_formats(packing._corrections):
+        return labeled_batch_to_arrays(batch, replace(packing, _corrections=corrections), start)
     if text := format_row_errors(packer.stats, packing):
         raise DataError(text)
     if packed is None:
@@ -262,7 +266,10 @@ class _ShardFormatConverter:
             y, self.label = read_columns_as_matrix(self.label, batch, problems)
             return _to_fixed_binary(y)
         if self.label.kind == "float" and is_text((values := get_decoded_column(batch, name)).type):
-            batch = pa.record_batch({name: parse_numeric_labels(name, values, missing, problems)})
+            is_validation = bool(self._is_validation)
+            preferred = self._packing._corrections.get_label_format(is_validation)
+            standardize = partial(self.stats._label_stats.formats[is_validation].standardize, preferred=preferred)
+            batch = pa.record_batch({name: parse_numeric_labels(name, values, missing, problems, standardize)})
         if markers := self._packing._corrections.missing_labels:
             values = get_decoded_column(batch, name)
             for marker in markers:

@@ -201,7 +201,7 @@ def write_shards(
             raise convert_ingest_error(e) from e
         raise
     if (choices := get_saved_reader_settings(df)) is not None:
-        info = replace(info, csv=choices.options, detected=choices.detected)
+        info = replace(info, csv=choices.options, detected=choices.detected or info.detected)
     megabytes = sum(piece.bytes for h in handles for piece in (h.train, h.valid)) / 1e6
     rows = f"{info.train_rows:,} training and {info.valid_rows:,} validation rows"
     log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - started)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -15,7 +16,7 @@ from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
-from sparkdl.data.tabular._string_columns import Finding, examine_batches
+from sparkdl.data.tabular._string_columns import Findings, examine_batches
 from sparkdl.data.tabular.column_types import Kind, SparseVector
 from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
 
@@ -66,15 +67,15 @@ def _sample_strings(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
     return {name: pa.array([row[i] for row in rows], pa.string()) for i, name in enumerate(names)}
 
 
-def _examine_strings(df: DataFrame, names: Sequence[str], missing: Sequence[str]) -> dict[str, set[Finding]]:
+def _examine_strings(df: DataFrame, names: Sequence[str], missing: Sequence[str]) -> dict[str, Findings]:
     """Find out in one job which number and time formats fit all rows of the named string columns."""
     columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))
     task = partial(_examine_partition, list(names), missing)
     with _reading(df, names) as source, watch_jobs(df.sparkSession, "find the formats of string columns"):
-        rows = source.select(*columns).mapInArrow(task, "name string, finding array<string>").collect()
-    findings: dict[str, set[Finding]] = {name: set() for name in names}
-    for name, finding in rows:
-        findings[name].add(tuple(finding))
+        rows = source.select(*columns).mapInArrow(task, "name string, finding array<string>, count long").collect()
+    findings: dict[str, Findings] = {name: Counter() for name in names}
+    for name, finding, count in rows:
+        findings[name][tuple(finding)] += count
     return findings
 
 
@@ -82,7 +83,12 @@ def _examine_partition(
     names: list[str], missing: Sequence[str], batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     findings = examine_batches((batch.rename_columns(names) for batch in batches), missing)
-    if rows := [{"name": name, "finding": list(each)} for name, found in findings.items() for each in found]:
+    rows = [
+        {"name": name, "finding": list(each), "count": found[each]}
+        for name, found in findings.items()
+        for each in found
+    ]
+    if rows:
         yield pa.RecordBatch.from_pylist(rows)
 
 

@@ -1,10 +1,10 @@
-"""Put every class on both sides of the validation split, where that is possible."""
+"""Put every class or tag on both sides of the validation split, where that is possible."""
 
 from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from sparkdl.data.spec import DataSpec
@@ -23,16 +23,21 @@ def choose_moved_rows(spec: DataSpec, extents: Mapping[Any, ClassExtent], train_
     if select_pretrained(spec.columns) and not untrained and 2 * len(unvalidated) < len(extents):
         return set()  # not worth running the encoder twice
     moved = {extent.high for extent in untrained}
-    if spec.key:
-        return _move_groups_to_validation(sorted(extents.values()), int(spec.valid_fraction * 2.0**64), moved)
+    if spec.key or spec.tags:
+        # Without a key, duplicates can put a tag in validation although its lowest hash is not.
+        needy = extents.values() if spec.key else [*unvalidated, *(e for e in extents.values() if e.low in moved)]
+        return _move_groups_to_validation(extents.values(), sorted(needy), int(spec.valid_fraction * 2.0**64), moved)
     return moved | {extent.low for extent in unvalidated if extent.rows > 1}
 
 
-def _move_groups_to_validation(extents: list[ClassExtent], boundary: int, moved: set[int]) -> set[int]:
-    """Extend `moved`, in place, with a group for each class that lacks validation rows.
+def _move_groups_to_validation(
+    extents: Iterable[ClassExtent], needy: list[ClassExtent], boundary: int, moved: set[int]
+) -> set[int]:
+    """Extend `moved`, in place, with a group for each class of `needy` that lacks validation rows.
 
-    Groups with a hash below `boundary` start in validation. A group can hold several classes, and only the lowest and
-    highest group of each class are known. Every class keeps one of these two in training.
+    A group is the rows of a key, or one row with tags, so it can hold several classes. Groups with a hash below
+    `boundary` start in validation. Only the lowest and highest group of each class are known, and every class keeps
+    one of these two in training.
     """
     partners = defaultdict(set)
     for _, low, high in extents:
@@ -42,7 +47,7 @@ def _move_groups_to_validation(extents: list[ClassExtent], boundary: int, moved:
     def is_held_out(group: int) -> bool:
         return (group < boundary) != (group in moved)
 
-    for _, low, high in extents:
+    for _, low, high in needy:
         if is_held_out(low) or is_held_out(high):
             continue
         for group in (low, high):

@@ -1,16 +1,18 @@
-"""Mergeable, order-independent statistics of classes and tags."""
+"""Mergeable, order-independent statistics of labels."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.data._corrections import Corrections
+from sparkdl.data._label_formats import FormatEvidence
 from sparkdl.data.shards.hashing import hash_for_validation_split
 from sparkdl.limits import MAX_CLASSES
 
@@ -43,11 +45,15 @@ class LabelSummary:
 
 
 class LabelStats:
-    """The extent and training weight of each class, and the training rows of each tag, by its index."""
+    """The extent and training weight of each class, and the extent and training rows of each tag, by its index.
+
+    `formats` describes the numbers stored as text, in the data and in separate validation data.
+    """
 
     def __init__(self) -> None:
         self.extents: dict[Any, ClassExtent] = {}
         self.tag_rows: Counter[int] = Counter()
+        self.formats = [FormatEvidence(), FormatEvidence()]
         self._weights: Counter[Any] = Counter()
 
     def add_rows(self, y: pa.Array, h: Array) -> None:
@@ -85,19 +91,35 @@ class LabelStats:
         total = sum(self._weights.values())
         return {label: weight / total for label, weight in self._weights.items() if weight}
 
+    def choose_formats(self, known: str) -> tuple[str, ...]:
+        """Return the number format of each data set, or "" if neither its labels nor the training data show one."""
+        train, valid = self.formats
+        chosen = train.choose_format(known)
+        return chosen, valid.choose_format(known or chosen)
+
+    def correct_formats(self, used: Corrections) -> Corrections | None:
+        """Return new corrections if `used` has misread ambiguous labels."""
+        new = replace(used, label_formats=self.choose_formats(used.known_label_format))
+        sides = [side for side in (False, True) if self.formats[side].ambiguous]
+        return new if any(new.get_label_format(side) != used.get_label_format(side) for side in sides) else None
+
     def merge(self, other: LabelStats) -> None:
         """Add the statistics of `other`, in place."""
         self._merge_extents(other.extents.items())
         self.tag_rows.update(other.tag_rows)
         self._weights.update(other._weights)
+        for own, others in zip(self.formats, other.formats, strict=True):
+            own.merge(others)
 
     def to_json(self) -> list[Any]:
-        return [sorted(each.items()) for each in (self.extents, self.tag_rows, self._weights)]
+        formats = [(sorted(each.rows.items()), each.ambiguous) for each in self.formats]
+        return [*(sorted(each.items()) for each in (self.extents, self.tag_rows, self._weights)), formats]
 
     @classmethod
     def from_json(cls, data: list[Any]) -> LabelStats:
-        extents, tag_rows, weights = data
+        extents, tag_rows, weights, formats = data
         new = cls()
+        new.formats = [FormatEvidence(Counter(dict(rows)), ambiguous) for rows, ambiguous in formats]
         new.extents = {label: ClassExtent(*extent) for label, extent in extents}
         new.tag_rows.update(dict(tag_rows))
         new._weights.update(dict(weights))

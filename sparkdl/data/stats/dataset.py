@@ -136,10 +136,13 @@ class DatasetStats:
             self.target_sample.add(h, values)
 
     def _add_class_extents(self, packing: RowStorageSpec, rows: StatisticsInputBatch) -> None:
-        """Count newly read rows by class, whichever side of the validation split they end up on."""
+        """Count newly read rows by class or tag, whichever side of the validation split they end up on."""
+        kept = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
         if packing.spec.target == "classes":
-            kept = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
             self._label_stats.add_rows(_restore_labels(packing, rows.y).filter(pa.array(kept)), rows.h[kept])
+        elif packing.spec.tags and packing.spec.valid_fraction:
+            row, tag = np.nonzero(_targets_to_matrix(rows.y, np.uint8)[kept])
+            self._label_stats.add_rows(pa.array(tag), rows.h[kept][row])
 
     def _update_group_key_hash_range(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)

@@ -67,6 +67,7 @@ def build_data_info(
         if handle.stats:  # else another handle carries them
             stats.merge(DatasetStats.from_json(handle.stats))
     spec = packing.spec
+    label_format = _settle_label_format(stats, packing)
     if (text := format_row_errors(stats, packing)) is not None:
         raise DataError(text)
     _check_labels_and_split(stats, packing, labels, _can_reread)
@@ -100,6 +101,7 @@ def build_data_info(
         _compute_target_mean_and_std(spec, stats),
         None if labels is None else _count_rows_per_class(stats, labels),
         refused,
+        detected={"columns": {spec.label: label_format}} if label_format else {},
         _label_summary=_summarize_labels(stats, spec, labels, sum(valid)),
         _target_sample=None if stats.target_sample is None else stats.target_sample.feature_matrix,
     )
@@ -216,6 +218,18 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
     return labels.extend(stats.labels)
 
 
+def _settle_label_format(stats: DatasetStats, packing: RowStorageSpec) -> str:
+    """Return the number format of the training labels, or "". Raise RereadError if text labels were misread."""
+    found = stats._label_stats
+    name = packing.spec.label_name
+    if corrections := found.correct_formats(packing._corrections):
+        _reread(corrections, f"column {name!r} has thousands separators or decimal commas. Convert it to numbers.")
+    chosen = found.choose_formats(packing._corrections.known_label_format)
+    for evidence, label_format in zip(found.formats, chosen, strict=True):
+        evidence.warn_if_guessed(name, label_format)
+    return chosen[0]
+
+
 def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: LabelMap | None) -> tuple[str, ...]:
     """Return the missing-value markers to skip among the class labels. Warn of markers that become classes."""
     spec = packing.spec
@@ -244,13 +258,14 @@ def _check_labels_and_split(
         _reread(corrections, missing_labels=markers)
     check_grouped_split(spec, stats.split_extent)
     is_stratified = can_reread and spec.defaults_version >= 3 and spec.valid_fraction and not corrections.moved
-    if is_stratified and stats.labels and (moved := choose_moved_rows(spec, stats._label_stats.extents, stats.labels)):
+    train_rows = stats._label_stats.tag_rows if spec.tags else stats.labels
+    if is_stratified and train_rows and (moved := choose_moved_rows(spec, stats._label_stats.extents, train_rows)):
         log.info("reading the data again, to put rare classes on both sides of the validation split")
         _reread(corrections, moved=tuple(sorted(moved)))
 
 
-def _reread(corrections: Corrections, **changes: Any) -> NoReturn:
-    error = RereadError("The rows must be read again.")
+def _reread(corrections: Corrections, message: str = "The rows must be read again.", **changes: Any) -> NoReturn:
+    error = RereadError(message)
     error.corrections = replace(corrections, **changes)
     raise error
 

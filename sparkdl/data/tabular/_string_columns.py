@@ -1,13 +1,13 @@
 """Detection of string columns that hold numbers or times.
 
-The first rows select the candidates, and all rows decide. Each batch yields a set of findings, and their union depends
-on neither the order of the rows nor their division into tasks.
+The first rows select the candidates, and all rows decide. Each batch yields counts of findings. Their sum depends on
+neither the order of the rows nor their division into tasks, as far as the decision uses it.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import combinations
 
@@ -19,71 +19,100 @@ from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_miss
 from sparkdl.data.tabular.column_types import Kind, Number, infer_column_kind
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 
-log = logging.getLogger(__name__)
-
 FORMATS = (*formats.NUMBER_FORMATS, *formats.TIME_FORMATS)
 MAX_CODES = 20  # up to this many different integers are a category
 MIN_CODE_DIGITS = 4  # integers that all have the same length are codes if they are at least this long
 CODE = r"^(0\d+$|\+\d{7,}$)"  # postal codes and phone numbers
+INTEGER = r"^-?\d+$"
+MAX_WORDS = 50  # different strings that a column of numbers may have besides them
+MAX_WORD_SHARE = 0.1  # of the rows with a value
+MAX_FREQUENT_WORDS = 3  # this many words may exceed that share, among more than MAX_CODES different numbers
+MAX_NAMED = 5  # words that a warning names
 
 Finding = tuple[str, ...]  # a keyword and its arguments
+Findings = Counter[Finding]  # the counts of "word" and "numbers" are rows, and the others only show presence
 
 
 def may_hold_numbers_or_times(name: str, sample: pa.Array, missing: Sequence[str]) -> bool:
     """Return whether the first rows of a string column call for examining all of it."""
-    texts = _list_distinct(sample, missing)
+    texts, _ = _count_distinct(sample, missing)
     if not len(texts):
         return len(sample) > 0
-    if _matches_all(texts, r"^-?\d+$") and len(texts) <= MAX_CODES:
+    if _matches_all(texts, INTEGER) and len(texts) <= MAX_CODES:
         return False
-    return bool(_list_fitting_formats(name, examine_strings(texts, missing)))
+    return bool(_list_fitting_formats(name, examine_strings(sample, missing)))
 
 
 def is_formatted(name: str, sample: pa.Array, missing: Sequence[str]) -> bool:
     """Return whether strings are times, or numbers other than the plain integers that may be codes."""
     findings = examine_strings(sample, missing)
-    return ("formatted",) in findings and bool(_list_fitting_formats(name, findings))
+    return not _has_only_integers(findings) and bool(_list_fitting_formats(name, findings))
 
 
-def examine_strings(values: pa.Array, missing: Sequence[str]) -> set[Finding]:
-    """Find out which formats fit a batch of strings, and how they read it."""
-    texts = _list_distinct(values, missing)
+def examine_strings(values: pa.Array, missing: Sequence[str]) -> Findings:
+    """Find out which formats fit a batch of strings, and how they read it. Number formats need not fit its words."""
+    texts, rows = _count_distinct(values, missing)
     if not len(texts):
-        return set()
+        return Counter()
+    readings = [formats.normalize_number_or_date_strings(texts, each) for each in formats.NUMBER_FORMATS[1:]]
+    is_word = pc.ends_with(pc.coalesce(*readings), "inf").fill_null(True)
+    numbers = texts.filter(pc.invert(is_word))
+    findings = Counter(_try_formats(texts, formats.TIME_FORMATS))
+    words = zip(*(each.filter(is_word)[: MAX_WORDS + 1].to_pylist() for each in (texts, rows)), strict=True)
+    for word, count in words:
+        findings["word", word] += count
+    if len(numbers):
+        findings.update(_try_formats(numbers, formats.NUMBER_FORMATS))
+        findings.update(_describe_numbers(numbers))
+        findings[("numbers",)] = pc.sum(rows.filter(pc.invert(is_word))).as_py()
+    return findings
+
+
+def _try_formats(texts: pa.Array, names: Sequence[str]) -> Iterator[Finding]:
     probe = texts[: formats.PROBE_ROWS]
-    likely = (name for name in FORMATS if _parse(probe, name) is not None)
+    likely = (name for name in names if _parse(probe, name) is not None)
     readings = {name: parsed for name in likely if (parsed := _parse(texts, name)) is not None}
-    findings: set[Finding] = {("fails", name) for name in FORMATS if name not in readings}
-    findings |= {("type", str(parsed.type)) for parsed in readings.values()}
+    yield from (("fails", name) for name in names if name not in readings)
+    yield from (("type", str(parsed.type)) for parsed in readings.values())
     for a, b in combinations(readings, 2):
         if not readings[a].cast(pa.string()).equals(readings[b].cast(pa.string())):
-            findings.add(("differ", a, b))
-    if pc.match_substring_regex(texts, CODE).true_count:
-        findings.add(("code",))
-    if _matches_all(texts, r"^-?\d+$"):
-        findings |= {("digits", str(length)) for length in pc.unique(pc.binary_length(texts)).to_pylist()}
+            yield "differ", a, b
+
+
+def _describe_numbers(numbers: pa.Array) -> Iterator[Finding]:
+    smallest = numbers.take(pc.bottom_k_unstable(numbers, MAX_CODES + 1))
+    yield from (("number", text) for text in smallest.to_pylist())
+    if pc.match_substring_regex(numbers, CODE).true_count:
+        yield ("code",)
+    if _matches_all(numbers, INTEGER):
+        yield from (("digits", str(length)) for length in pc.unique(pc.binary_length(numbers)).to_pylist())
     else:
-        findings.add(("formatted",))
-    return findings
+        yield ("formatted",)
 
 
-def examine_batches(batches: Iterable[pa.RecordBatch], missing: Sequence[str]) -> dict[str, set[Finding]]:
+def examine_batches(batches: Iterable[pa.RecordBatch], missing: Sequence[str]) -> dict[str, Findings]:
     """Apply `examine_strings` to each column of all batches."""
-    findings: dict[str, set[Finding]] = {}
+    findings: dict[str, Findings] = {}
     for batch in batches:
         for name, values in zip(batch.schema.names, batch.columns, strict=True):
-            if _list_fitting_formats(name, found := findings.setdefault(name, set())):
-                found |= examine_strings(values, missing)
+            if _list_possible_formats(name, found := findings.setdefault(name, Counter())):
+                found.update(examine_strings(values, missing))
+                for text in _list_arguments(found, "number")[MAX_CODES + 1 :]:
+                    del found["number", text]
     return findings
 
 
-def choose_kind(name: str, findings: Collection[Finding], numbers: Number | None) -> Kind | None:
+def choose_kind(name: str, findings: Findings, numbers: Number | None) -> Kind | None:
     """Return a `Number` or `Time` that reads the column, or None if its strings are codes, mixed or ambiguous."""
     fitting = _list_fitting_formats(name, findings)
     if not findings or not fitting:
         return None
     choice = fitting[0]
-    if choice == formats.PLAIN:
+    if numbers is not None and numbers.decimal == "," and formats.DECIMAL_COMMA in fitting:
+        choice = formats.DECIMAL_COMMA
+    elif numbers is not None and numbers.format in fitting:
+        choice = numbers.format
+    elif choice == formats.PLAIN:
         choice = formats.DECIMAL_POINT
     elif any(("differ", choice, other) in findings for other in fitting):
         return None
@@ -92,17 +121,36 @@ def choose_kind(name: str, findings: Collection[Finding], numbers: Number | None
         if others and getattr(widest, "tz", None):  # only some times have a UTC offset
             return None
         return infer_column_kind(name, widest)._resolve_column(name, widest).kind._with_format(choice)
-    if ("formatted",) not in findings:
-        lengths = [int(finding[1]) for finding in findings if finding[0] == "digits"]
-        if len(lengths) == 1 and lengths[0] >= MIN_CODE_DIGITS:
-            return None
-        log.warning(
-            "column %r holds integers as strings, and is read as numbers. If they are codes, list it in data.text.",
-            name,
+    lengths = _list_arguments(findings, "digits")
+    if _has_only_integers(findings) and len(lengths) == 1 and int(lengths[0]) >= MIN_CODE_DIGITS:
+        return None
+    kind = numbers or Number()
+    markers = tuple(sorted({*kind.markers, *_list_arguments(findings, "word")}))
+    return replace(kind, decimal=".", format="", markers=markers)._with_format(choice)
+
+
+def list_number_warnings(name: str, findings: Findings, numbers: Number | None) -> Iterator[str]:
+    """Yield what may be wrong with reading a column as the `Number` that `choose_kind` has returned."""
+    if words := sorted(_list_arguments(findings, "word"), key=lambda word: -findings["word", word]):
+        rows = sum(findings["word", word] for word in words)
+        named = ", ".join(repr(word[:40]) for word in words[:MAX_NAMED])
+        more = f" and {len(words) - MAX_NAMED} more" if len(words) > MAX_NAMED else ""
+        yield (
+            f"column {name!r} is read as numbers, with {named}{more} as missing ({rows:,} of "
+            f"{rows + findings[('numbers',)]:,} values). If it holds categories, list it in data.text."
         )
-    if numbers is not None and numbers.decimal == "," and formats.DECIMAL_COMMA in fitting:
-        choice = formats.DECIMAL_COMMA
-    return replace(numbers or Number(), decimal=".")._with_format(choice)
+    elif _has_only_integers(findings):
+        yield (
+            f"column {name!r} holds integers as strings, and is read as numbers. If they are codes, list it in "
+            "data.text."
+        )
+    is_declared = numbers is not None and (numbers.format or numbers.decimal == ",")
+    has_both = {formats.PLAIN, formats.DECIMAL_COMMA}.issubset(_list_fitting_formats(name, findings))
+    if has_both and ("differ", formats.PLAIN, formats.DECIMAL_COMMA) in findings and not is_declared:
+        yield (
+            f"column {name!r}: every dot is followed by three digits, and is read as a decimal point. If it separates "
+            'thousands, set the kind to "number" and format to "decimal-comma" in data.columns.'
+        )
 
 
 def _parse(texts: pa.Array, value_format: str) -> pa.Array | None:
@@ -114,14 +162,40 @@ def _parse(texts: pa.Array, value_format: str) -> pa.Array | None:
     return None if is_infinite else parsed
 
 
-def _list_fitting_formats(name: str, findings: Collection[Finding]) -> list[str]:
-    is_code = ("code",) in findings or IDENTIFIER_NAME.search(name)
-    return [each for each in (formats.TIME_FORMATS if is_code else FORMATS) if ("fails", each) not in findings]
+def _list_arguments(findings: Findings, keyword: str) -> list[str]:
+    return sorted(finding[1] for finding in findings if finding[0] == keyword)
 
 
-def _list_distinct(values: pa.Array, missing: Sequence[str]) -> pa.Array:
-    distinct = pc.unique(decode_arrow_encodings(values))
-    return trim_and_mask_missing(distinct, (*missing, *formats.MISSING_MARKERS, *formats.PLACEHOLDERS)).drop_null()
+def _has_only_integers(findings: Findings) -> bool:
+    return ("formatted",) not in findings and not _list_arguments(findings, "word")
+
+
+def _list_possible_formats(name: str, findings: Findings) -> list[str]:
+    """List the formats that are not ruled out, whatever further rows show."""
+    has_words = len(_list_arguments(findings, "word")) > MAX_WORDS
+    is_text = has_words or ("code",) in findings or IDENTIFIER_NAME.search(name)
+    return [each for each in (formats.TIME_FORMATS if is_text else FORMATS) if ("fails", each) not in findings]
+
+
+def _list_fitting_formats(name: str, findings: Findings) -> list[str]:
+    possible = _list_possible_formats(name, findings)
+    return possible if _is_mostly_numbers(findings) else [each for each in possible if each in formats.TIME_FORMATS]
+
+
+def _is_mostly_numbers(findings: Findings) -> bool:
+    """Return whether any words are missing values among numbers, and not levels as in "1", "2", "more"."""
+    rows = [findings["word", word] for word in _list_arguments(findings, "word")]
+    is_rare = sum(rows) <= MAX_WORD_SHARE * (sum(rows) + findings[("numbers",)])
+    if len(_list_arguments(findings, "number")) > MAX_CODES:
+        return is_rare or len(rows) <= MAX_FREQUENT_WORDS
+    return not rows or (is_rare and ("formatted",) in findings)
+
+
+def _count_distinct(values: pa.Array, missing: Sequence[str]) -> tuple[pa.Array, pa.Array]:
+    """Return the trimmed distinct strings that are not missing, and their row counts."""
+    distinct, rows = pc.value_counts(decode_arrow_encodings(values)).flatten()
+    texts = trim_and_mask_missing(distinct, (*missing, *formats.MISSING_MARKERS, *formats.PLACEHOLDERS))
+    return texts.drop_null(), rows.filter(texts.is_valid())
 
 
 def _matches_all(texts: pa.Array, pattern: str) -> bool:

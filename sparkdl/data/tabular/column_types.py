@@ -54,8 +54,9 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     """Convert a column's encoding settings, such as a `Number` or `Category`, to a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
-    if values.get("format") == "":  # earlier releases reject the key
-        del values["format"]
+    for key in ("format", "markers"):
+        if key in values and not values[key]:  # earlier releases reject the key
+            del values[key]
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
 
 

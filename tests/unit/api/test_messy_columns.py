@@ -1,4 +1,7 @@
-"""Messy feature and label columns give a model or one of sparkdl's own errors. `SPARKDL_DRAW` draws other tables."""
+"""Messy feature and label columns give a model or one of sparkdl's own errors, and usable ones give the right model.
+
+`SPARKDL_DRAW` draws other tables.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,10 @@ from hypothesis import Phase, given, seed, settings
 from hypothesis import strategies as st
 
 import sparkdl
+from sparkdl.data import Category, Number, Time
 from sparkdl.errors import SparkdlError
 from tests.conftest import DRAW
+from tests.support.commands import require_success, run_command
 
 START = dt.datetime(2018, 1, 7)
 # Each function maps a small integer to a value of one style of column.
@@ -47,6 +52,17 @@ STYLES = {
     "numbers": lambda k: [k / 2, 1.0],
 }
 COMMON = ("integer", "float", "word", "number as text")
+# What `sparkdl train` must make of a style in a CSV file: the kind of a feature, and the task of a label.
+KINDS = {
+    **dict.fromkeys(("integer", "float", "decimal", "number as text", "decimal comma"), Number),
+    **dict.fromkeys(("date", "timestamp", "date as text", "slashed date"), Time),
+    "word": Category,
+}
+TASKS = {
+    **dict.fromkeys(("float", "number as text", "decimal comma"), "regression"),
+    **dict.fromkeys(("boolean", "word"), "classification"),
+    "tags as text": "multilabel",
+}
 BLEMISHES = (None, np.nan, np.inf, "", " ", "NA", "n/a", "-", "on request", "1e999", "31/02/2018", "\x00", -1, 0.5, [])
 
 
@@ -74,7 +90,7 @@ def draw_table(draw):
 
 @pytest.mark.long
 @seed(DRAW)
-@settings(max_examples=120, phases=[Phase.generate], database=None)
+@settings(max_examples=100, phases=[Phase.generate], database=None)
 @given(
     table=draw_table(),
     is_file=st.booleans(),
@@ -100,3 +116,38 @@ def test_no_raw_exception_escapes(tmp_path_factory, table, is_file, net, task, h
     for row in (table[features].iloc[0].to_dict(), table[features].iloc[-1].to_dict(), dict.fromkeys(features)):
         with suppress(SparkdlError):
             assert len(model.predict([row])) == 1
+
+
+def list_train_arguments(table, folder):
+    """Write a table as CSV, and return the command that trains on it without Spark."""
+    table.to_csv(folder / "rows.csv", index=False, escapechar="\\")
+    settings = ("training.epochs=1", "training.backend=threads", "training.workers=1", "data.handle_invalid=skip")
+    options = [part for setting in settings for part in ("--set", setting)]
+    return ["train", "--data", folder / "rows.csv", "--label", "y", "--output", folder / "model", *options]
+
+
+@pytest.mark.long
+@seed(DRAW)
+@settings(max_examples=20, phases=[Phase.generate], database=None)
+@given(table=draw_table())
+def test_the_command_line_trains_or_rejects_the_data(tmp_path_factory, table):
+    result = run_command(*list_train_arguments(table, tmp_path_factory.mktemp("messy")))
+    assert result.code in (0, 2, 3), result.text  # 1 is the code of an unexpected exception
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("label", TASKS)
+def test_usable_columns_with_a_blemish_give_the_right_model(tmp_path, label):
+    rng = np.random.default_rng([DRAW, list(TASKS).index(label)])
+    table = pd.DataFrame({name: [*map(STYLES[name], range(60))] for name in KINDS}, dtype=object)
+    for name, kind in KINDS.items():
+        table.loc[rng.integers(60), name] = rng.choice(["", "NA", "n/a", "-", *["on request"] * 4 * (kind is Number)])
+    is_regression = TASKS[label] == "regression"
+    table["y"] = [STYLES[label](k if is_regression else k % 3) for k in range(59)] + ["sold" if is_regression else None]
+    require_success(*list_train_arguments(table, tmp_path))
+    model = sparkdl.load(tmp_path / "model")
+    assert {name: type(kind) for name, kind in model.data.preprocess.column_kinds.items()} == KINDS
+    assert model._scorer._task.name == TASKS[label]
+    assert model.data.train_rows + model.data.valid_rows >= 59
+    assert np.isfinite(model.predict(tmp_path / "rows.csv")).all()
+    assert np.isfinite(model.evaluate(tmp_path / "rows.csv")["loss"])

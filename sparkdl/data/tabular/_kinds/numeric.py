@@ -43,6 +43,8 @@ class Number(Kind):
             32 bins otherwise.
         format: How strings write the numbers: "decimal-point" as in 1,234.5, or "decimal-comma" as in 1.234,5. Strings
             that do not fit it are read as plain numbers. It is detected for a column without a declared kind.
+        markers: Strings that are missing values in this column, besides those of `DataSpec.missing`. They are detected
+            for a column without a declared kind.
     """
 
     missing: Literal["median", "mean", "zero"] = "median"
@@ -51,9 +53,17 @@ class Number(Kind):
     decimal: Literal[".", ","] = "."
     adaptive: bool = field(default=False, kw_only=True)
     format: Literal["", "decimal-point", "decimal-comma"] = field(default="", kw_only=True)
+    markers: tuple[str, ...] = field(default=(), kw_only=True)
 
     _statistic = "joint"
     _drift_group = "numbers"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        markers: object = self.markers
+        if not isinstance(markers, list | tuple) or not all(isinstance(marker, str) for marker in markers):
+            raise InvalidValueError(f"Number(markers={markers!r}): markers must be a list of strings.")
+        object.__setattr__(self, "markers", tuple(markers))
 
     def _choose_role(self, trained: base.ColumnSource | None) -> base.Role:
         return "verbatim" if self.decimal == "," or self.format == DECIMAL_COMMA else "number"
@@ -63,9 +73,10 @@ class Number(Kind):
         return replace(self, format=cast(Any, value_format)) if applies else self
 
     def _inherit(self, trained: Self) -> Self:
-        return self._with_format(trained.format)
+        return replace(self, markers=trained.markers)._with_format(trained.format)
 
     def _read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
+        missing = (*missing, *self.markers)
         return base.read_floats(column, values, missing, problems, "." if self.format else self.decimal, self.format)
 
     def _fit(self, column: TableColumn, stats: ColumnStats) -> Feature:

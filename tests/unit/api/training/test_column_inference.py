@@ -115,8 +115,13 @@ def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings,
         ([str(1000 + k) for k in range(60)], Category, "100% of its values are numbers"),
         ([f"10.0.0.{k}" for k in range(60)], Category, ""),
         (pd.Categorical(AMOUNTS.astype(str)), Category, "100% of its values are numbers"),
-        ([f"{k % 9}.5" for k in range(1100)] + ["on request"], Category, "99% .* 'on request'"),
-        ([f"{k}.5" for k in range(59)] + ["inf"], Category, "98% .* 'inf'"),
+        ([f"{k % 9}.5" for k in range(1100)] + ["on request"], Number, "'on request' as missing .1 of 1,101"),
+        ([str(1000 + k) for k in range(30)] + ["on request"] * 30, Number, "'on request' as missing"),
+        (["1", "2", "3"] * 20 + ["more"], Category, ""),
+        ([f"{k}.5" for k in range(30)] + [*"abcd"], Category, ""),
+        (["900", "1.000", "1.490"] * 9, Number, "separates thousands"),
+        (["900", "1.000", "1.234.567"] * 9, Number, ""),
+        ([f"{k}.5" for k in range(59)] + ["inf"], Number, "'inf' as missing"),
         ([f"1,{k}00" for k in range(10)], Category, "decimal comma or thousands"),
         (["01/02/2024", "03/04/2024"] * 9, Category, "holds dates.*ambiguous.*format"),
         (["01-02-24", "23-04-24"] * 9, Category, "holds dates.*ambiguous.*format"),
@@ -128,6 +133,27 @@ def test_all_rows_decide_the_kind_of_a_string_column(strings, kind, warning, cap
     assert type(get_kinds(fit({"c": strings}))["c"]) is kind
     assert len(caplog.messages) == bool(warning)
     assert re.search(warning, caplog.text)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("strings", [GERMAN, [*map(str, AMOUNTS)], [f"{x:,.2f}" for x in AMOUNTS]], ids=lambda s: s[1])
+@pytest.mark.parametrize("is_file", [True, False])
+def test_words_among_numbers_are_missing_values_of_that_column(tmp_path, strings, is_file, caplog):
+    data = pd.DataFrame({"c": [" on request", *strings[1:]], "kind": ["on request", "a"] * 30, "y": [0, 1] * 30})
+    numbers = data.assign(c=[np.nan, *AMOUNTS[1:]])
+    if is_file:
+        data.to_csv(tmp_path / "a.csv", index=False)
+        data = tmp_path / "a.csv"
+    fit(data, features=["c", "kind"]).save(tmp_path / "m")
+    assert ["'on request'" in message for message in caplog.messages] == [True]
+    model = sparkdl.load(tmp_path / "m")
+    assert model.data.checksum == fit(numbers, features=["c", "kind"]).data.checksum
+    assert fit(data, features=["c", "kind"], weights=tmp_path / "m").data.checksum == model.data.checksum
+    expected = model.predict(numbers)
+    np.testing.assert_array_equal(model.predict(data), expected)
+    np.testing.assert_allclose(model.predict({"c": "on request", "kind": "on request"}), expected[:1], rtol=1e-5)
+    with pytest.raises(DataError, match="not a number"):
+        model.predict({"c": "$5", "kind": "a"})
 
 
 def test_listed_text_and_earlier_defaults_keep_categories():

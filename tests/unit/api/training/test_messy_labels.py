@@ -17,6 +17,8 @@ from sparkdl.config import from_dict
 from sparkdl.data import Shard
 from sparkdl.data._text_labels import look_like_tag_lists
 from sparkdl.data.labels import find_label_typos
+from sparkdl.data.schema import resolve_column_storage
+from sparkdl.data.shards.pack import labeled_batch_to_arrays
 from sparkdl.errors import DataError
 from sparkdl.lake import retrain
 from sparkdl.lake.validation.statistics import group_columns_by_type
@@ -271,17 +273,67 @@ def test_pairs_and_codes_are_classes(labels):
 
 
 @pytest.mark.parametrize(
-    ("labels", "warns"),
+    ("labels", "values", "warns"),
     [
-        (["900", "990", "1.000", "1.490"], True),
-        (["0.900", "1.000", "1.490", "2.345"], False),
-        (["0", "1.100", "9.900", "on request"], False),
+        (["900", "1.000", "1.234.567"], [900, 1000, 1234567], False),
+        (["1.500", "1.234,5", "2,125"], [1500, 1234.5, 2.125], False),
+        (["1.500", "1,234.5", "2,125"], [1.5, 1234.5, 2125], False),
+        (["0.900", "1.000", "1.490"], [0.9, 1, 1.49], False),
+        (["900", "1.000", "1.490"], [900, 1, 1.49], True),
+        (["900", "1,000"], [900, 1000], True),
+        (["1.500", "2.5", "3,5", "4,5"], [1500, 2.5, 3.5, 4.5], True),
     ],
 )
-def test_points_that_may_separate_thousands_give_a_warning_and_drop_no_row(labels, warns, caplog):
-    model = fit(make_table(labels * 5), "mse", {"handle_invalid": "skip"})
-    assert model.data.train_rows == 20 - 5 * labels.count("on request")
-    assert ("separates thousands" in caplog.text) == warns
+def test_the_whole_column_decides_the_number_format_of_text_labels(labels, values, warns, caplog):
+    rows = pa.Table.from_batches(pa.Table.from_pandas(make_table(labels)).to_batches(1))
+    assert read(rows, task="regression")[1] == list(enumerate(values))
+    assert ["thousands separator" in message for message in list_warnings(caplog)] == [True] * warns
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_file", [True, False])
+def test_later_text_labels_are_read_in_the_format_of_the_training_data(tmp_path, is_file, caplog):
+    data = make_table([f"{k}.250,5" for k in range(1, 21)])
+    if is_file:
+        data.to_csv(tmp_path / "a.csv", sep=";", index=False)
+        data = tmp_path / "a.csv"
+    texts = make_table(["1.500", "2.000"])
+    numbers = make_table([1500.0, 2000.0])
+    model = fit(data, "mse", valid=texts)
+    assert model.data.checksum == fit(data, "mse", valid=numbers).data.checksum
+    model.save(tmp_path / "m")
+    model = sparkdl.load(tmp_path / "m")
+    assert model.evaluate(texts) == model.evaluate(numbers)
+    assert model.evaluate(make_table(["1.500", "2.25"])) == model.evaluate(make_table([1.5, 2.25]))
+    for labels, values in ((["1.500", "2"], [1500, 2]), (["1.500", "2.25"], [1.5, 2.25])):
+        batch = pa.RecordBatch.from_pandas(make_table(labels))
+        packing = model.data.match_training_column_types(resolve_column_storage(model.data.spec, batch.schema))
+        assert labeled_batch_to_arrays(batch, packing).rows.y.tolist() == values
+    tuned = fit(texts, "mse", weights=tmp_path / "m")
+    assert tuned.data.checksum == fit(numbers, "mse", weights=tmp_path / "m").data.checksum
+    assert tuned.evaluate(texts) == tuned.evaluate(numbers)
+    assert not list_warnings(caplog)
+
+
+def test_spark_decides_number_formats_on_the_driver(spark, caplog):
+    labels = [f"{k}.500" for k in range(961, 1000)]
+    rows = make_table([*labels, "1.000.500"], x=["on request", *(f"{k}.5" for k in range(39))])
+    frame = create_dataframe(spark, pa.Table.from_pandas(rows)).repartition(2)
+    model = fit(frame, "mse")
+    assert model.data.target_scale[0] == pytest.approx([981_000])
+    assert ["'on request' as missing (1 of 40" in message for message in list_warnings(caplog)] == [True]
+    assert model.evaluate(frame.where("y != '1.000.500'")) == pytest.approx(model.evaluate(rows[:-1]), rel=1e-5)
+
+
+@pytest.mark.parametrize("key", [(), ("x",)])
+@pytest.mark.parametrize("fraction", [0.1, 0.8])
+def test_rare_tags_are_on_both_sides_of_the_split(fraction, key):
+    labels = [[0, 1 + k // 3] for k in range(30)] + [[0, 11]] + [[0]] * 60
+    options = {"tags": range(12), "target": "values", "valid_fraction": fraction, "key": key}
+    _, train, valid = read(make_table(labels), **options)
+    assert np.any([y for _, y in train], axis=0).all()
+    assert np.any([y for _, y in valid], axis=0).tolist() == [True] * 11 + [False]
+    assert read(make_table(labels)[::-1], workers=3, **options)[1:] == (train, valid)
 
 
 @pytest.mark.parametrize("marker", ["nan", "NULL", "#N/A"])
