@@ -3,13 +3,15 @@
   sparkdl submit --master spark://host:7077 train config.toml
   sparkdl submit --master yarn --deploy-mode cluster --environment env.tar.gz train config.toml
 
-Options before COMMAND that are not listed here are passed to spark-submit.
+Options before COMMAND that are not listed here are passed to spark-submit. In every deploy mode, the output and the
+exit code are those of COMMAND.
 """
 
 from __future__ import annotations
 
 import argparse
 import importlib
+import inspect
 import os
 import shlex
 import shutil
@@ -17,13 +19,15 @@ import signal
 import subprocess
 import sys
 import tempfile
-import zipfile
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import sparkdl
 from sparkdl._text import format_suggestion
+from sparkdl.cli._encoders import stage_encoders
+from sparkdl.cli._submit import driver
+from sparkdl.cli._submit.outcome import ClusterLog, build_logging_env_vars
+from sparkdl.cli._submit.shipping import ENVIRONMENT, locate_environment, merge_shipped_files, zip_package
 from sparkdl.cli.command import add_key_value_option, build_quiet_jvm_env_vars, create_parser
 from sparkdl.cli.spark_install import find_spark_submit, read_spark_defaults
 from sparkdl.config import find_relative_paths, load
@@ -46,10 +50,11 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.allow_abbrev = False
     parser.add_argument("--master", metavar="URL", help="Spark master, such as yarn or spark://host:7077")
     parser.add_argument("--deploy-mode", choices=("client", "cluster"), help="where the driver runs")
-    parser.add_argument("--environment", metavar="ARCHIVE", help="Python environment from venv-pack or conda-pack")
+    parser.add_argument("--environment", metavar="ARCHIVE", help="Python environment from `sparkdl pack` or conda-pack")
     parser.add_argument("--no-package", action="store_true", help="use the sparkdl that is installed on the cluster")
     parser.add_argument("--dry-run", action="store_true", help="stage the files and print the spark-submit command")
     parser.add_argument("--properties-file", metavar="FILE", help="Spark properties (default: spark-defaults.conf)")
+    parser.add_argument("--extra-properties-file", action="append", default=[], help=argparse.SUPPRESS)
     add_key_value_option(parser, "--conf", "Spark property")
     for name in ("--py-files", "--files", "--archives"):
         parser.add_argument(name, metavar="A,B", help="additional files to ship, as in spark-submit")
@@ -71,7 +76,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Write the files to ship to a temporary folder, run spark-submit and return its exit code."""
+    """Write the files to ship to a temporary folder, run spark-submit and return the command's exit code."""
     staging = Path(tempfile.mkdtemp(prefix="sparkdl-submit-"))
     keep = False
     try:
@@ -79,7 +84,16 @@ def run(args: argparse.Namespace) -> int:
         if args.dry_run or args.verbose:
             print(shlex.join(map(redact_text, command)), flush=True)
         keep = args.dry_run
-        return 0 if args.dry_run else _run_spark_submit(command, quiet=not _is_cluster_mode(args))
+        if args.dry_run:
+            return 0
+        env = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_DRIVER_PYTHON")}
+        properties = _read_spark_properties(args)
+        if not _is_cluster_mode(properties):
+            return _run_spark_submit(command, env | build_quiet_jvm_env_vars())[0]
+        env |= build_logging_env_vars(staging, verbose=args.verbose)
+        log = ClusterLog(properties, staging, env)
+        code, stopped = _run_spark_submit(command, env, log.read)
+        return log.conclude(code, stopped=stopped)
     finally:
         if not keep:
             shutil.rmtree(staging, ignore_errors=True)
@@ -89,70 +103,83 @@ def build_command(args: argparse.Namespace, staging_dir: Path) -> list[str]:
     """Validate the job, write the files to ship into `staging_dir`, and return the spark-submit command line."""
     properties = _read_spark_properties(args)
     command = list(args.command)
-    cluster_mode = _is_cluster_mode(args)
+    cluster_mode = _is_cluster_mode(properties)
+    if cluster_mode and properties["spark.master"].startswith("spark:"):
+        raise ConfigError(
+            "Spark runs Python in cluster deploy mode only on YARN and Kubernetes; got the master "
+            f"{properties['spark.master']}. Pass --deploy-mode client."
+        )
     config = getattr(args.job, "conf", None)
     if config and not args.job.allow_code:  # custom code may be importable only on the cluster
         load(config, args.job.set)
-    # These flags replace the Spark properties instead of adding to them.
-    py_files = [args.py_files or properties.get("spark.submit.pyFiles")]
-    files = [args.files or properties.get("spark.files") or properties.get("spark.yarn.dist.files")]
-    archives = [args.archives or properties.get("spark.archives") or properties.get("spark.yarn.dist.archives")]
+    own: dict[str, list[str]] = {"--py-files": [], "--files": [], "--archives": []}
     if not args.no_package:
-        py_files.append(_zip_package(staging_dir).as_uri())
+        own["--py-files"].append(zip_package(staging_dir).as_uri())
     if args.environment:
-        archives.append(f"{_locate_python_env_archive(args.environment)}#environment")
+        own["--archives"].append(locate_environment(args.environment, args.archives, properties, staging_dir))
     if cluster_mode:
         _reject_relative_paths(args.job)
         if config:  # YARN and Kubernetes place --files in the driver's working directory
-            files.append(shutil.copyfile(config, staging_dir / SHIPPED_CONFIG).as_uri())
+            own["--files"].append(shutil.copyfile(config, staging_dir / SHIPPED_CONFIG).as_uri())
             command[command.index(config, 1)] = SHIPPED_CONFIG
+        if encoders := stage_encoders(args.job, staging_dir):
+            own["--files"].append(encoders)
     launcher = staging_dir / f"sparkdl_{command[0]}.py"
-    launcher.write_text(LAUNCHER)
+    launcher.write_text(_build_cluster_launcher(command[0]) if cluster_mode else LAUNCHER)
+    given = {"--py-files": args.py_files, "--files": args.files, "--archives": args.archives}
+    shipped, overrides = merge_shipped_files(own, given, properties)
     conf = {"spark.ui.showConsoleProgress": "false"} | _choose_python_interpreters(args, properties) | args.conf
-    shipped = {"--py-files": py_files, "--files": files, "--archives": archives}
     flags = [
         ("--master", args.master),
         ("--deploy-mode", args.deploy_mode),
         ("--properties-file", args.properties_file),
     ]
-    flags += [(flag, ",".join(filter(None, paths))) for flag, paths in shipped.items()]
-    flags += [("--conf", f"{key}={value}") for key, value in conf.items()]
+    flags += [("--extra-properties-file", path) for path in args.extra_properties_file]
+    flags += shipped.items()
+    flags += [("--conf", f"{key}={value}") for key, value in (conf | overrides).items()]
     words = [word for flag, value in flags if value for word in (flag, value)]
     return [str(find_spark_submit()), *words, *args.passthrough, str(launcher), *command]
 
 
+def _build_cluster_launcher(name: str) -> str:
+    module = f"{__package__}.{name}"
+    return f'{inspect.getsource(driver)}\n\nif __name__ == "__main__":\n    sys.exit(run_driver({module!r}))\n'
+
+
 def _read_spark_properties(args: argparse.Namespace) -> dict[str, str]:
-    defaults = read_spark_defaults() if "--load-spark-defaults" in args.passthrough else {}
-    return {**defaults, **read_spark_defaults(args.properties_file), **args.conf}
+    """Return the properties that spark-submit will use, always including the master and the deploy mode."""
+    properties = {
+        "spark.master": os.environ.get("MASTER", "local"),
+        "spark.submit.deployMode": os.environ.get("DEPLOY_MODE", "client"),
+    }
+    if "--load-spark-defaults" in args.passthrough:
+        properties |= read_spark_defaults()
+    for path in (args.properties_file, *args.extra_properties_file):
+        properties |= read_spark_defaults(path)
+    flags = {"spark.master": args.master, "spark.submit.deployMode": args.deploy_mode}
+    properties |= args.conf
+    return properties | {key: value for key, value in flags.items() if value}
 
 
-def _is_cluster_mode(args: argparse.Namespace) -> bool:
-    return (args.deploy_mode or _read_spark_properties(args).get("spark.submit.deployMode")) == "cluster"
+def _is_cluster_mode(properties: Mapping[str, str]) -> bool:
+    return properties["spark.submit.deployMode"] == "cluster"
 
 
 def _choose_python_interpreters(args: argparse.Namespace, properties: dict[str, str]) -> dict[str, str]:
     """Return the Spark properties that select Python for the driver and the executors."""
-    local = (args.master or properties.get("spark.master") or os.environ.get("MASTER", "local")).startswith("local")
+    local = properties["spark.master"].startswith("local")
     interpreters = {}
     if args.environment and local:
         raise ConfigError("--environment requires a cluster, but the Spark master is local. Pass --master.")
     if args.environment:
         interpreters = dict.fromkeys(
-            ("spark.pyspark.python", "spark.pyspark.driver.python"), "./environment/bin/python"
+            ("spark.pyspark.python", "spark.pyspark.driver.python"), f"./{ENVIRONMENT}/bin/python"
         )
     elif local:
         interpreters["spark.pyspark.python"] = sys.executable
-    if not _is_cluster_mode(args):
+    if not _is_cluster_mode(properties):
         interpreters["spark.pyspark.driver.python"] = sys.executable
     return interpreters
-
-
-def _locate_python_env_archive(archive: str) -> str:
-    if urlsplit(archive).scheme:
-        return archive
-    if not os.path.isfile(archive):
-        raise ConfigError(f"--environment must be an archive from venv-pack or conda-pack; {archive} is not a file.")
-    return Path(archive).absolute().as_uri()
 
 
 def _reject_relative_paths(job_args: argparse.Namespace) -> None:
@@ -176,30 +203,29 @@ def _reject_relative_paths(job_args: argparse.Namespace) -> None:
         )
 
 
-def _zip_package(staging_dir: Path) -> Path:
-    """Write the running sparkdl package to an importable archive and return its path."""
-    package = Path(sparkdl.__file__).parent
-    target = staging_dir / "sparkdl.zip"
-    if package.parent.is_file():  # already imported from an archive
-        return shutil.copyfile(package.parent, target)
-    with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
-        for path in sorted(package.rglob("*")):
-            if "__pycache__" not in path.parts:
-                archive.write(path, path.relative_to(package.parent))
-    return target
+def _run_spark_submit(
+    command: list[str], env: Mapping[str, str], read_line: Callable[[str], None] | None = None
+) -> tuple[int, bool]:
+    """Run spark-submit until it exits, forwarding SIGINT and SIGTERM so that a scheduler can stop it.
 
+    Its output goes to `read_line`, if given. Return its exit code and whether a signal was forwarded.
+    """
+    received = []
+    stdout = subprocess.PIPE if read_line else None
+    stderr = subprocess.STDOUT if read_line else None
+    with subprocess.Popen(command, env=env, stdout=stdout, stderr=stderr, text=True, errors="replace") as process:
 
-def _run_spark_submit(command: list[str], *, quiet: bool) -> int:
-    """Run spark-submit until it exits, forwarding SIGINT and SIGTERM so that a scheduler can stop the job."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_DRIVER_PYTHON")}
-    with subprocess.Popen(command, env=env | (build_quiet_jvm_env_vars() if quiet else {})) as process:
-        previous = {
-            number: signal.signal(number, lambda received, _: process.send_signal(received))
-            for number in (signal.SIGINT, signal.SIGTERM)
-        }
+        def forward(number: int, _: object) -> None:
+            received.append(number)
+            process.send_signal(number)
+
+        previous = {number: signal.signal(number, forward) for number in (signal.SIGINT, signal.SIGTERM)}
         try:
+            if read_line and process.stdout:
+                for line in process.stdout:
+                    read_line(line)
             code = process.wait()
         finally:
             for number, handler in previous.items():
                 signal.signal(number, handler)
-    return code if code >= 0 else 128 - code
+    return code if code >= 0 else 128 - code, bool(received)

@@ -15,6 +15,7 @@ import pytest
 import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.cli.commands.submit import build_command, parse_args
+from sparkdl.errors import ConfigError
 from tests.support.spark_processes import ROOT, environment
 
 YARN = "--master yarn --deploy-mode cluster"
@@ -54,6 +55,51 @@ def test_options_pass_through_and_shipped_files_extend_the_defaults() -> None:
     } <= {*command}
 
 
+@pytest.fixture
+def _small_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ship an empty package, which takes no time to compress."""
+    Path("package").mkdir()
+    monkeypatch.setattr(sparkdl, "__file__", str(Path("package/__init__.py").absolute()))
+
+
+@pytest.mark.usefixtures("_small_package")
+@pytest.mark.parametrize("source", ["", "--properties-file site.conf", "--extra-properties-file site.conf"])
+def test_lists_that_yarn_adds_to_the_flags_are_not_repeated_in_them(source: str) -> None:
+    lists = {
+        "yarn.dist.files": "/a.xml",
+        "files": "/b.xml",
+        "yarn.dist.archives": "/c.zip",
+        "yarn.dist.pyFiles": "/d.py",
+    }
+    text = "".join(f"spark.{key} {value}\n" for key, value in lists.items())
+    Path("site.conf" if source else "spark-defaults.conf").write_text(text)
+    command = build(f"{YARN} {source} --environment env.tar.gz doctor")
+    assert re.findall(r"/[a-d]\.\w+", " ".join(command)) == ["/b.xml"]
+    assert source in " ".join(command)
+
+
+@pytest.mark.usefixtures("_small_package")
+def test_own_files_replace_those_of_the_site_with_the_same_name() -> None:
+    Path("spark-defaults.conf").write_text(
+        "spark.submit.pyFiles /old/sparkdl.zip,/a.py\nspark.yarn.dist.pyFiles hdfs:///sparkdl.zip\n"
+        "spark.archives /old.zip#environment\nspark.yarn.dist.archives /old.tgz#environment, hdfs:///env.tar.gz#site\n"
+    )
+    command = build(f"{YARN} --environment env.tar.gz doctor")
+    staging = Path("staging").absolute()
+    assert value_of(command, "--py-files") == f"/a.py,{staging.as_uri()}/sparkdl.zip"
+    assert value_of(command, "--archives") == f"{staging.as_uri()}/sparkdl-env.tar.gz#environment"
+    assert (staging / "sparkdl-env.tar.gz").samefile("env.tar.gz")
+    assert {"spark.yarn.dist.pyFiles=", "spark.yarn.dist.archives=hdfs:///env.tar.gz#site"} <= {*command}
+    with pytest.raises(ConfigError, match="different file names"):
+        build(f"{YARN} --environment hdfs:///mine/env.tar.gz doctor")
+
+
+def test_deploy_mode_may_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DEPLOY_MODE", "cluster")
+    with pytest.raises(ConfigError, match="Relative paths"):
+        build("--master yarn --no-package train config.toml")
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -62,6 +108,7 @@ def test_options_pass_through_and_shipped_files_extend_the_defaults() -> None:
         (f"{YARN} predict hdfs:///m /new.csv scored", "got out = 'scored'."),
         (f"{YARN} train config.toml --set training.epoch=1", "training.epochs"),
         (f"{YARN} --environment missing.tar.gz doctor", "missing.tar.gz is not a file"),
+        ("--master spark://127.0.0.1:1 --deploy-mode cluster doctor", "--deploy-mode client"),
         ("--environment env.tar.gz doctor", "--environment requires a cluster"),
     ],
 )

@@ -141,7 +141,8 @@ UPWARD = {("sparkdl/storage/_session.py", "sparkdl.api._filesystem")}
 # Functions that import the module that their first argument names.
 IMPORTERS = {"import_module", "__import__", "dispatch_to"}
 
-PRINTING = ("sparkdl/cli/command", "sparkdl/compiled/__main__.py", "sparkdl/__main__.py")  # the command line
+# The command line.
+PRINTING = ("sparkdl/cli/_submit/", "sparkdl/cli/command", "sparkdl/compiled/__main__.py", "sparkdl/__main__.py")
 
 
 class Import(NamedTuple):
