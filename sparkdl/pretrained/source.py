@@ -17,7 +17,7 @@ import numpy as np
 from safetensors import SafetensorError, deserialize
 
 from sparkdl._typing import Array
-from sparkdl.errors import ConfigError, _require_package
+from sparkdl.errors import ConfigError, MissingDependencyError, _require_package
 from sparkdl.pretrained._shipped import find_shipped_model
 from sparkdl.storage._session import open_session_filesystem
 from sparkdl.storage.files import Files
@@ -33,7 +33,12 @@ FLOAT_TYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}
 def import_optional_module(module: str) -> Any:
     """Import a module of the `pretrained` extra, or raise an error that says how to install it."""
     with _require_package("Pillow" if module.startswith("PIL") else module.partition(".")[0], "A pretrained encoder"):
-        return importlib.import_module(module)
+        library = importlib.import_module(module)
+    if module == "tokenizers" and not library.__version__.startswith("0."):
+        raise MissingDependencyError(
+            f"A text encoder requires tokenizers 0.x; got {library.__version__}. Run pip install 'tokenizers<1'"
+        )
+    return library
 
 
 class ModelSource:

@@ -69,12 +69,7 @@ class Environment:
         for name, version in provided.items():
             self._record_as_installed(name, version)
         fixed = [f"{name}=={version}" for name, version in provided.items()]
-        try:
-            self._pip_install([*requirements, *pip_arguments], [*fixed, *pin_local_versions()])
-        except ConfigError as e:
-            if not any(text in str(e) for text in UNSATISFIABLE):
-                raise
-            self._pip_install([*requirements, *pip_arguments], fixed)
+        self._install_like_here([*requirements, *pip_arguments], fixed)
         self._run_python("remove Spark's packages", "-m", "pip", "uninstall", "--yes", "pip", "py4j", "pyspark")
         self._reject_editable_packages()
         shutil.rmtree(self._packages / "sparkdl", ignore_errors=True)  # a requirement's copy
@@ -128,6 +123,19 @@ class Environment:
         folder.mkdir()
         (folder / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
         (folder / "RECORD").write_text(f"{folder.name}/METADATA,,\n{folder.name}/RECORD,,\n")
+
+    def _install_like_here(self, arguments: Sequence[str], constraints: Sequence[str]) -> None:
+        """Install the versions that this machine has, giving up those that pip reports as conflicts."""
+        pins = list(pin_local_versions().values())
+        while True:
+            try:
+                return self._pip_install(arguments, [*constraints, *pins])
+            except ConfigError as e:
+                if not pins or not any(text in str(e) for text in UNSATISFIABLE):
+                    raise
+                words = str(e).split()
+                kept = [pin for pin in pins if pin not in words]
+                pins = kept if kept != pins else []
 
     def _pip_install(self, arguments: Sequence[str], constraints: Sequence[str]) -> None:
         path = self._folder.with_name("constraints.txt")

@@ -18,6 +18,7 @@ DISTRIBUTION = "sparkdl-train"
 PACKAGE = Path(sparkdl.__file__).parent
 # Their objects are pickled between the driver and the executors, or their versions are part of the kernel cache key.
 MATCHED = ("numpy", "pandas", "pyarrow", "numba", "llvmlite")
+UNPINNED = (DISTRIBUTION, "pip", "py4j", "pyspark", "setuptools")
 UNPACKED_EXTRAS = ("bench", "connect", "dev", "docs", "test")  # for contributors and Spark Connect clients
 EXTRA_MARKER = re.compile(r"""\s*(?:;|\band)\s*extra\s*==\s*["'](.+)["']$""")
 
@@ -57,12 +58,14 @@ def _read_installed_requirements() -> dict[str, list[str]]:
     return groups
 
 
-def pin_local_versions() -> list[str]:
-    """Return constraints for the versions of the numerical libraries that are installed here."""
-    pins = []
-    for name in MATCHED:
-        with suppress(metadata.PackageNotFoundError):
-            pins.append(f"{name}=={metadata.version(name)}")
+def pin_local_versions() -> dict[str, str]:
+    """Return a constraint for each package that was installed here from an index, by its normalized name."""
+    pins: dict[str, str] = {}
+    for package in metadata.distributions():
+        name = re.sub(r"[-_.]+", "-", package.name or "").lower()
+        is_release = re.fullmatch(r"\d+(\.\d+)*(\.post\d+)?", package.version or "")
+        if name and name not in UNPINNED and is_release and package.read_text("direct_url.json") is None:
+            pins.setdefault(name, f"{name}=={package.version}")
     return pins
 
 

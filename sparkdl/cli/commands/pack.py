@@ -81,7 +81,8 @@ def run(args: argparse.Namespace) -> int:
     system = interpreter.platform + (f" with glibc {glibc} or newer" if glibc else "")
     print(f"environment: {target} ({target.stat().st_size / 1e6:.0f} MB)")
     print("packages:", ", ".join(f"{name} {version}" for name, version in packed.items()))
-    if different := [pin for name in MATCHED if (pin := f"{name}=={packed.get(name)}") not in pin_local_versions()]:
+    local = pin_local_versions()
+    if different := [pin for name in MATCHED if (pin := f"{name}=={packed.get(name)}") != local.get(name)]:
         print(f"for client deploy mode, give the driver the same versions: pip install {' '.join(different)}")
     if not args.no_kernels:
         print(f"kernels: compiled for this CPU model ({cpu_name()}); other models compile on first use")

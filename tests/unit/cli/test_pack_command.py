@@ -7,6 +7,7 @@ import sys
 import tarfile
 from pathlib import Path
 
+import numpy as np
 import pyspark
 import pytest
 
@@ -99,3 +100,10 @@ def test_a_package_that_depends_on_spark_is_packed_without_it(tmp_path: Path) ->
     code = "import my_layers, sparkdl; print(my_layers.__file__, sparkdl.__file__)"
     origins = subprocess.check_output(["moved/bin/python", "-I", "-c", code], text=True).split()
     assert [Path(origin).is_relative_to(tmp_path / "moved") for origin in origins] == [True, True]
+
+
+@pytest.mark.long
+def test_local_versions_are_pinned_except_those_of_spark() -> None:
+    pins = requirements.pin_local_versions()
+    assert pins["numpy"] == f"numpy=={np.__version__}"
+    assert pins.keys().isdisjoint({"pyspark", "py4j", "sparkdl-train"})

@@ -11,6 +11,7 @@ import pytest
 
 from sparkdl import pretrained
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.pretrained.source import import_optional_module
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from tests.support.pretrained import GOLDEN, TEXTS, make_images
 
@@ -150,3 +151,10 @@ def test_invalid_arguments_and_values_are_rejected(folder):
     ]:
         with pytest.raises(error, match=message):
             call()
+
+
+@pytest.mark.long
+def test_an_unsupported_tokenizers_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tokenizers.__version__", "1.0.1")
+    with pytest.raises(ImportError, match="tokenizers<1"):
+        import_optional_module("tokenizers")
