@@ -94,10 +94,10 @@ def needs_spark_to_read(path: str, file_format: str | None, options: Mapping[str
         files = _list_files(path, file_format)
     except DataError:  # an empty folder or a nested table, which Spark's reader explains
         return True
+    if _find_format_that_spark_lacks(files):
+        return False  # at any size, since only the driver could read them for Spark
     if sum(os.path.getsize(file.path) for file in files) > MAX_LOCAL_BYTES:
         return True
-    if _find_format_that_spark_lacks(files):
-        return False
     _, options = split_sheet_option(options)
     file_format = _choose_format(files, file_format)
     if file_format in TEXT_FORMATS:

@@ -145,8 +145,9 @@ def test_inputs_that_need_spark(folder, monkeypatch):
         write(other)
         assert not _engine.needs_spark_to_read(other, None, {})
     monkeypatch.setattr(_engine, "MAX_LOCAL_BYTES", 100)
-    for other in (path, *packed):
-        assert _engine.needs_spark_to_read(other, None, {})
+    assert _engine.needs_spark_to_read(path, None, {})
+    for other in packed:
+        assert not _engine.needs_spark_to_read(other, None, {})
 
 
 def test_a_configured_master_starts_spark(tmp_path):
