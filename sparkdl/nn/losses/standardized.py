@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.nn._bags import get_first_bag
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
@@ -236,6 +237,7 @@ def has_affine_output(net: Layer) -> bool:
     Returns:
         True if the last layer can learn any scale and shift of the targets.
     """
+    net = get_first_bag(net)
     if isinstance(net, Sequential):
         rest = [layer for layer in net.layers if not isinstance(layer, Flatten | Reshape | Permute | Dropout)]
         return bool(rest) and has_affine_output(rest[-1])

@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.nn._bags import BAG_PREFIX
 from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
@@ -203,8 +204,8 @@ def copy_matching_weights(
         tuple(name for name in layout.shapes() if name not in tensor_shapes),
         tuple(name for name in tensors if name not in layout.shapes()),
     )
-    head = layout.trainable_segments[-1].name.split("/")[0] if layout.trainable_segments else ""
-    lacking = [name for name in report.unloaded_names if name not in skipped and name.split("/")[0] != head]
+    head = _name_top_layer(layout.trainable_segments[-1].name) if layout.trainable_segments else ""
+    lacking = [name for name in report.unloaded_names if name not in skipped and _name_top_layer(name) != head]
     if not report.taken or (lacking and not partial):
         raise InvalidValueError(
             f"The weights do not fit the network, even when its output layer {head} is ignored: {report}. "
@@ -214,6 +215,10 @@ def copy_matching_weights(
         if name in report.taken:
             view[...] = tensors[name]
     return report
+
+
+def _name_top_layer(parameter: str) -> str:
+    return BAG_PREFIX.sub("", parameter).split("/")[0]
 
 
 def _matches_pattern(name: str, pattern: str) -> bool:

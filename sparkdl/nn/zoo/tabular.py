@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_positive
 from sparkdl.inputs import Inputs
+from sparkdl.nn._bags import join_bags
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import LecunUniform
 from sparkdl.nn.layers.activation import ReLU
@@ -17,12 +19,19 @@ __all__ = ["tabular"]
 
 
 def tabular(
-    in_shape: Shape, classes: int, members: int = 4, hidden: int = 128, dim: int = 16, dropout: float = 0.1
+    in_shape: Shape,
+    classes: int,
+    members: int = 4,
+    hidden: int = 128,
+    dim: int = 16,
+    dropout: float = 0.1,
+    *,
+    bags: int = 1,
 ) -> Sequential:
     """Build a TabM model: column embeddings and a weight-sharing ensemble of two-layer MLPs.
 
-    The output has shape (members, classes). The `MemberMean` loss trains all members and averages their predictions
-    (Gorishniy et al. 2025, arXiv:2410.24210).
+    The output has shape (members * bags, classes). The `MemberMean` loss trains all members and averages their
+    predictions (Gorishniy et al. 2025, arXiv:2410.24210).
 
     Args:
         in_shape: An `Inputs` shape that describes the feature columns.
@@ -31,6 +40,8 @@ def tabular(
         hidden: Width of both hidden layers.
         dim: Embedding size.
         dropout: Dropout rate after each hidden dense layer.
+        bags: Number of independent copies of the network, which share no weights. On a small table, `fit` trains them
+            on different folds.
 
     Returns:
         The network architecture, as a `Layer`. Its weights are created separately, when training starts.
@@ -40,5 +51,7 @@ def tabular(
             f"The 'tabular' model needs tabular columns; got plain arrays of shape {tuple(in_shape)}. "
             "Use 'mlp', or list scalar columns in data.features."
         )
+    check_positive("tabular", "bags", bags)
     block = [Dense(hidden, init=LecunUniform()), ReLU(), *optional_dropout(dropout)]
-    return Sequential((TableEmbedding(in_shape.parts, dim), Members(members), *block, *block, MemberDense(classes)))
+    net = Sequential((TableEmbedding(in_shape.parts, dim), Members(members), *block, *block, MemberDense(classes)))
+    return net if bags == 1 else join_bags(net, bags, in_shape)
