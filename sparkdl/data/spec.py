@@ -98,8 +98,8 @@ class DataSpec:
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
             "tabular" model uses 10.
         defaults_version: The rules for defaults: 1 for those of sparkdl 0.1.0 and 2 for those of 0.2.0. 3 adds checks
-            and encodings for messy columns and labels, and 4 adds large batches on large data. If omitted, a new model
-            gets the newest rules that its strategy supports.
+            and encodings for messy columns and labels, and 4 adds large batches on large data and bagging on small
+            tables. If omitted, a new model gets the newest rules that its strategy supports.
             Resuming and fine-tuning use the version of the stored model.
 
     Raises:

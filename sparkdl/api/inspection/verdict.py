@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from sparkdl._text import format_table
@@ -27,6 +27,8 @@ class Verdict:
         beats_baseline: Whether the model is better by more than chance explains. None without a baseline.
         leaks: Feature columns that nearly determine the label on their own.
         warnings: The warnings that the fit logged about these findings.
+        bags: If above 1, the model averages this many networks, and `metrics` are those of the first one, because the
+            others trained on its validation rows. The whole model usually scores better.
     """
 
     split: str
@@ -37,6 +39,7 @@ class Verdict:
     beats_baseline: bool | None
     leaks: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    bags: int = field(default=1, kw_only=True)
 
     def __str__(self) -> str:
         rows = [
@@ -53,7 +56,8 @@ class Verdict:
         if self.sample_rows < self.rows:
             rows += f" ({self.sample_rows:,} sampled)"
         caveat = "" if self.split == "valid" else "; there are no validation rows, so new rows may score worse"
-        return f"the model {finding[self.beats_baseline]} on {rows}{caveat}"
+        subject = "the model" if self.bags == 1 else f"the first of the model's {self.bags} networks"
+        return f"{subject} {finding[self.beats_baseline]} on {rows}{caveat}"
 
     def _format_baseline(self, name: str) -> str:
         return f"baseline {_format_value(self.baseline[name])}" if name in self.baseline else ""
@@ -72,6 +76,7 @@ class Verdict:
             None if data["beats_baseline"] is None else bool(data["beats_baseline"]),
             tuple(map(str, data["leaks"])),
             tuple(map(str, data["warnings"])),
+            bags=int(data.get("bags", 1)),
         )
 
 

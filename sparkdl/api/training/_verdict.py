@@ -58,10 +58,10 @@ def add_verdict(
 
 def _find_recorded_metrics(trained: TrainedModel, task: FitSpec, callbacks: Sequence[Callback]) -> dict[str, Any]:
     """Return the saved model's metrics from the history, or {} if no epoch measured its predictions."""
-    is_calibrated = trained.model.loss != task.model.loss
+    is_extended = trained.model.loss != task.model.loss or trained.model.out_shape != task.model.out_shape
     may_be_overwritten = any(not type(callback).end.__module__.startswith("sparkdl.") for callback in callbacks)
     has_soft_loss = task.teacher is not None and not task.info.valid_rows
-    if trained.saved_epoch is None or is_calibrated or may_be_overwritten or has_soft_loss:
+    if trained.saved_epoch is None or is_extended or may_be_overwritten or has_soft_loss:
         return {}
     record = trained._saved_record
     prefix = "val_" if task.info.valid_rows else ""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from sparkdl.api.training._request import FitRequest
-from sparkdl.api.training._workload import Exchange, Workload
+from sparkdl.api.training._workload import Exchange, Workload, estimate_start_s
 from sparkdl.backends.base import TaskSlots
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
@@ -122,6 +122,16 @@ def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> Worke
         workers, reason = _choose_paying_count(cluster, task, workload)
     choice = WorkerChoice(cluster.strategy, workers, reason)
     return _protect_batch_norm(choice, cluster, task, workload) if workload.batch_norms else choice
+
+
+def choose_task_count(cluster: Cluster, workload: Workload, workers: int, fits: int) -> int:
+    """Choose among how many tasks to divide independent single-worker fits, when `workers` are already running."""
+
+    def estimate_s(tasks: int) -> float:
+        start_s = estimate_start_s(tasks, cluster.exchange) if tasks > workers else 0.0
+        return start_s + math.ceil(fits / tasks) * workload.estimate_fit_s(1, "host")
+
+    return min(range(1, max(1, min(cluster.most, fits)) + 1), key=estimate_s)
 
 
 def warn_of_waste(cluster: Cluster, task: FitSpec, workload: Workload, workers: int, fixed_by: str | None) -> None:

@@ -19,6 +19,7 @@ from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.training import finetune
+from sparkdl.api.training._bags import add_bags, can_rotate_folds, needs_more_bags
 from sparkdl.api.training._dataset import Dataset, read_data
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._plan import FitPlan, plan_training
@@ -144,7 +145,7 @@ def fit(
         data: A Spark DataFrame. A pandas DataFrame, a pyarrow Table or a file path trains without Spark.
         net: A layer that outputs logits or regression values, a list of layers, a function `(input_shape, outputs) ->
             Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
-            chooses every hyperparameter that is not given.
+            chooses every hyperparameter that is not given, and bags five networks on a small table.
         spec: The feature and label columns, and their preprocessing.
         valid: A separate validation set of the same type as `data`.
         classes: Class labels in index order. Use this if some classes may be absent from the data.
@@ -224,7 +225,9 @@ def _train(
     task = dataset.regroup(plan.placement, plan.task)
     backend = dataset.backend
     check_training_memory(task, plan.strategy, dataset.shards, backend, freeze=request.freeze, callbacks=plan.callbacks)
-    task, run, writer = dataset.start.initialize_training_state(task, backend, dataset.lock, request.freeze)
+    task, run, writer = dataset.start.initialize_training_state(
+        task, backend, dataset.lock, request.freeze, _bags=plan.bags
+    )
     run.settings = dataset.start.settings | flatten_settings(training=task.training)  # with the planned values
     run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
     run.settings["data.defaults_version"] = task.info.spec.defaults_version
@@ -235,10 +238,27 @@ def _train(
         on_start(task)
     Callbacks(plan.callbacks).start_phase("starting the workers")
     trained = train_on_shards(task, run, plan.strategy, dataset.shards, backend, plan.callbacks, writer)
-    trained = calibrate_quantiles(trained, task, dataset.shards, backend)
-    trained = add_verdict(trained, task, run, plan.callbacks, dataset.shards, backend)
+    trained = _finish(trained, task, run, request, plan, dataset)
     display.show_outcome(trained)
     return replace(trained, record=display.collector.to_json_or_none()), run
+
+
+def _finish(
+    trained: TrainedModel, task: FitSpec, run: TrainState, request: FitRequest, plan: FitPlan, dataset: Dataset
+) -> TrainedModel:
+    """Add the other networks of a bagged model, calibrate the model and compare it with a baseline."""
+
+    def assess(model: TrainedModel) -> TrainedModel:
+        model = calibrate_quantiles(model, task, dataset.shards, dataset.backend)
+        return add_verdict(model, task, run, plan.callbacks, dataset.shards, dataset.backend)
+
+    if not needs_more_bags(plan, run):
+        return assess(trained)
+    Callbacks(plan.callbacks).start_phase(f"training the rest of the {plan.bags} networks")
+    if not can_rotate_folds(request, task):
+        return assess(add_bags(trained, run, plan, dataset, request.freeze, rotates=False))
+    trained = assess(trained)  # no row is new to all networks, so the first one stands for the model
+    return add_bags(trained, run, plan, dataset, request.freeze, rotates=True) if run.signal is None else trained
 
 
 def _warn_untrained_and_propagate_interrupt(

@@ -30,6 +30,9 @@ __all__ = [
 ]
 
 
+SAVED_BAGS = "model.bags"  # an entry of a saved network's flat configuration, present if the network is bagged
+
+
 @dataclass(frozen=True)
 class TabularModelPreset:
     """Chooses default hyperparameters for the `tabular` network from the size of the data set.
@@ -75,6 +78,11 @@ class TabularModelPreset:
     def fill_unset_components(self, info: DataInfo, components: FitComponents) -> FitComponents:
         """Add the default loss, optimizer, schedule, batch size, epochs and early stopping where the user set none."""
         return tabular_defaults.fill_components(info, components)
+
+    @property
+    def _sizes_network(self) -> bool:
+        """Whether the user has set an argument that only the tabular network has. `bags=1` suits every network."""
+        return any((name, value) != ("bags", 1) for name, value in self.args.items())
 
     def choose_monitored_metric(self, loss: Loss | None, *, version: int = 2, task: Task | None = None) -> str:
         """Return the name of the validation metric that selects the best epoch or trial.
@@ -125,6 +133,8 @@ def _infer_layer_sizes(saved_network_config: Settings) -> dict[str, Any]:
     sizes = {
         name: saved_network_config[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds
     }
+    if (bags := saved_network_config.get(SAVED_BAGS, 1)) != 1:
+        sizes["bags"] = bags
     return sizes | ({"dropout": 0.0} if "members" in kinds and "dropout" not in kinds else {})  # it shifts layer names
 
 

@@ -17,7 +17,7 @@ from sparkdl._typing import Array
 from sparkdl.api._filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
-from sparkdl.api.training.presets import find_legacy_target_scale, inherit_preprocessing_defaults
+from sparkdl.api.training.presets import SAVED_BAGS, find_legacy_target_scale, inherit_preprocessing_defaults
 from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend
 from sparkdl.config.settings import Settings, describe_hyperparameter_changes, flatten_settings
@@ -27,6 +27,7 @@ from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, restore_
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layout, freeze, has_affine_output
+from sparkdl.nn._bags import BAG_PREFIX, count_bags
 from sparkdl.nn.codec import decode_layer
 from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
@@ -128,6 +129,12 @@ class StartingPoint:
     @property
     def saved_network_config(self) -> Settings | None:
         """The saved network's configuration as a flat dict, or None if it was not recorded."""
+        config = self._flatten_saved_network()
+        if self.weights is None or (bags := count_bags(self.weights.tensors)) == 1:
+            return config
+        return {**(config or {}), SAVED_BAGS: bags}
+
+    def _flatten_saved_network(self) -> Settings | None:
         if self.checkpoint is not None:
             return self.checkpoint.get_run_metadata("net")  # type: ignore[no-any-return]
         if self.weights is None or self.weights.net is None:
@@ -191,7 +198,7 @@ class StartingPoint:
         return replace(known, dtype=dtype)
 
     def initialize_training_state(
-        self, task: FitSpec, backend: Backend, lock: Lock | None, frozen: Sequence[str] = ()
+        self, task: FitSpec, backend: Backend, lock: Lock | None, frozen: Sequence[str] = (), *, _bags: int = 1
     ) -> tuple[FitSpec, TrainState, CheckpointManager | None]:
         """Initialize or restore the training state, and freeze the parameters that match the patterns `frozen`.
 
@@ -245,6 +252,7 @@ class StartingPoint:
             "batches": batches,
             "data": info.to_json(),
             "resume": self.plan.resume,
+            **({"bags": _bags} if _bags > 1 else {}),
         }
         writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:
@@ -337,9 +345,11 @@ def _initialize_output_bias(task: FitSpec, params: Array) -> None:
     model = task.model
     bias = get_task(task.info, model.loss)._compute_initial_bias(task.info)
     if bias is not None and has_affine_output(model.net):
-        name, last = [*model.layout.view_by_name(params).items()][-1]
-        if name.endswith("/b") and last.shape[-1:] == bias.shape:
-            last[...] = bias
+        views = model.layout.view_by_name(params)
+        last = BAG_PREFIX.sub("", [*views][-1])
+        for name, view in views.items():
+            if BAG_PREFIX.sub("", name) == last and name.endswith("/b") and view.shape[-1:] == bias.shape:
+                view[...] = bias
 
 
 def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:

@@ -24,6 +24,7 @@ from sparkdl.config.changes import SECTIONS
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.fields import OverridableDefaultInt
 from sparkdl.inputs import Inputs
 from sparkdl.nn import (
     Graph,
@@ -33,10 +34,11 @@ from sparkdl.nn import (
     Sequential,
     TableEmbedding,
 )
+from sparkdl.nn._bags import get_first_bag
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.tasks._registry import attach_task, choose_loss, choose_task, get_task
-from sparkdl.train import Callback, FitSpec, Metric, MetricSet, Training
+from sparkdl.train import Callback, FitSpec, Metric, MetricSet, StopAtValue, TimeBudget, Training
 
 __all__ = [
     "UNNAMED",
@@ -231,6 +233,14 @@ class FitSettings:
         return next((name for name, value in is_set.items() if value), None)
 
     @property
+    def _limits_training(self) -> bool:
+        """Whether the user has chosen how to optimize or for how long, which rules out bagging by default."""
+        training = self.training
+        is_sized = not all(isinstance(n, OverridableDefaultInt) for n in (training.epochs, training.batch_size))
+        may_stop = any(isinstance(callback, TimeBudget | StopAtValue) for callback in self.callbacks)
+        return is_sized or may_stop or self._setting_against_large_batches is not None
+
+    @property
     def _optimizer_and_schedule_overrides(self) -> dict[str, Table]:
         """The optimizer and schedule arguments given as partial dicts, such as {"lr": 0.01}."""
         sections = {"optimizer": self.optimizer, "schedule": self.schedule}
@@ -315,7 +325,7 @@ def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:
     """Build the network. For tabular data, prepend a layer that embeds the columns unless the network has one."""
     shape = info.shape
     built = net if isinstance(net, Layer) else net(shape, outputs)
-    first = built
+    first = get_first_bag(built)
     while isinstance(first, Sequential) and first.layers:
         first = first.layers[0]
     if (

@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo
 from sparkdl.data.shards.hashing import assign_shards
-from sparkdl.data.shards.shard import RawRowArrays, Shard, ShardHandle
+from sparkdl.data.shards.shard import RawRowArrays, Shard, ShardFileInfo, ShardHandle
 
 __all__ = ["Batch", "ShardReader"]
 
@@ -38,6 +38,15 @@ class ShardReader:
         self.handle, self.info = handle, info
         self.train_rows, self.valid_rows = handle.train.rows, handle.valid.rows
         self._preloaded: dict[bytes, Batch] = {}  # by the bytes of the row indices
+
+    @classmethod
+    def _from_batches(cls, info: DataInfo, train: Batch, valid: Batch) -> ShardReader:
+        """Create a reader of preprocessed rows in memory, as the only shard of `info`."""
+        files = (ShardFileInfo("", len(y), 0, 0) for _, y, _ in (train, valid))
+        reader = cls(ShardHandle(0, next(files), next(files), ""), info)
+        reader._cached_train_rows = train
+        reader._cached_validation_rows = valid
+        return reader
 
     def preload(self, minibatches: Sequence[Array]) -> None:
         """Read and preprocess several minibatches in one pass, and keep each until `read_training_batch` asks for it.

@@ -78,7 +78,7 @@ def train_candidate(
     phases.begin("read")
     try:
         model = fit_from_config(
-            config,
+            _without_default_bagging(config) if parent_version is None else config,
             rows,
             weights=config.model.weights if parent_version is None else parent_version.model_path,
             checkpoints=replace(
@@ -98,6 +98,14 @@ def train_candidate(
     if model.stop_reason == INTERRUPTED:
         raise KeyboardInterrupt
     return CandidateModel(model, optimizer)
+
+
+def _without_default_bagging(config: Config) -> Config:
+    """Train one network unless `model.bags` is set, because every later run would fine-tune them all."""
+    model = config.model
+    if model.name != "tabular" or model.weights is not None:
+        return config
+    return replace(config, model=replace(model, args={"bags": 1, **model.args}))
 
 
 def _architecture_changed(config: Config, parent_version: Version) -> bool:

@@ -235,6 +235,7 @@ class Progress(Callback):
 
     def _write_outcome(self, text: str) -> None:
         """Write the saved epoch and the verdict, unless the fit has been silent."""
+        self._close_progress_bars()
         is_silent = self.quiet or not self._in_main_thread or (self._lines.rare and not self._lines.count)
         if text and self._shows_outcome and not is_silent:
             self._lines.write(text)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from sparkdl.api.training.defaults import _text as text_defaults
 from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
-from sparkdl.api.training.presets import TabularModelPreset
+from sparkdl.api.training.presets import SAVED_BAGS, TabularModelPreset
 from sparkdl.api.training.text import (
     _build_input_layers_by_column,
     _build_shallow_network,
@@ -17,6 +18,7 @@ from sparkdl.api.training.text import (
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
+from sparkdl.errors import ConfigError
 from sparkdl.optim.rule import Rule
 
 __all__ = ["choose_default_hyperparameters_and_network"]
@@ -30,12 +32,20 @@ def choose_default_hyperparameters_and_network(
     Data with a fine-tuned encoder, or with nothing but text, images and sparse vectors, gets a shallow network and
     its own hyperparameters. Other data gets those of `preset`. Whatever the user set in `components` is kept.
     """
+    if preset.args.get("bags", 1) != 1 and (columns := list(_build_input_layers_by_column(info))):
+        raise ConfigError(
+            f"model.bags must be 1 with n-grams, sparse vectors or a fine-tuned encoder; got {preset.args['bags']} "
+            f"with column {columns[0]!r}. Remove model.bags, or use sparkdl.fit_ensemble."
+        )
     if not text_defaults.needs_text_defaults(info.spec):
         completed = preset.fill_unset_components(info, components)
         optimizer = completed.optimizer
         if components.optimizer is None and isinstance(optimizer, Rule) and _build_input_layers_by_column(info):
             completed = completed._replace(optimizer=text_defaults.add_embedding_bag_rates(optimizer, info))
-        return completed, preset.make_network_builder(info, saved_network_config)
+        build = preset.make_network_builder(info, saved_network_config)
+        if components.optimizer is None and isinstance(optimizer, Rule) and _is_bagged(preset, saved_network_config):
+            completed = completed._replace(optimizer=_match_nested_names(optimizer))
+        return completed, build
     tuned = text_defaults.has_finetuned_encoder(info.spec)
     frozen = bool(list_pretrained_features(info)) and not tuned
     if tuned:
@@ -47,7 +57,17 @@ def choose_default_hyperparameters_and_network(
     completed = preset.fill_unset_components(info, components)._replace(training=components.training)
     if tuned or info.valid_rows < text_defaults.MIN_STOPPING_ROWS:
         completed = completed._replace(callbacks=components.callbacks)
-    if preset.args:  # the user has sized the tabular network
+    if preset._sizes_network:
         return completed, preset.make_network_builder(info, saved_network_config)
     build_network = partial(_build_shallow_network, hidden=text_defaults.FROZEN_HIDDEN if frozen else 0)
     return completed._replace(loss=components.loss), build_network
+
+
+def _is_bagged(preset: TabularModelPreset, saved_network_config: Settings | None) -> bool:
+    return bool(preset.args.get("bags", (saved_network_config or {}).get(SAVED_BAGS, 1)) != 1)
+
+
+def _match_nested_names(optimizer: Rule) -> Rule:
+    """Make the optimizer's name patterns apply to the layers of every bag."""
+    rates = {f"*/{pattern}": rate for pattern, rate in optimizer.rates.items()}
+    return replace(optimizer, rates=rates, exclude=tuple(f"*/{pattern}" for pattern in optimizer.exclude))

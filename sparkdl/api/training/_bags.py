@@ -1,0 +1,230 @@
+"""Bagging: training further networks on other folds of a small table, and joining them into one model.
+
+The fit itself trains the first network, with the user's strategy, callbacks and checkpoints. Each other network trains
+alone in one task, on a copy of the preprocessed rows, so the result does not depend on the number of tasks.
+"""
+
+from __future__ import annotations
+
+import logging
+import operator
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl import nn
+from sparkdl._typing import Array
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.training._dataset import Dataset
+from sparkdl.api.training._plan import FitPlan
+from sparkdl.api.training._request import FitRequest
+from sparkdl.api.training.resume import StartingPoint
+from sparkdl.backends.base import BroadcastRef
+from sparkdl.backends.threads import LocalBackend
+from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.data import DataInfo, ShardHandle, ShardReader
+from sparkdl.data.shards.reader import CHUNK_ROWS, Batch, _take_rows
+from sparkdl.fields import OverridableDefaultFloat
+from sparkdl.nn._bags import join_bags, name_bag_parameter
+from sparkdl.tasks import Task
+from sparkdl.tasks._registry import get_task
+from sparkdl.train import (
+    INTERRUPTED,
+    BestModel,
+    Callback,
+    EarlyStopping,
+    FitSpec,
+    StepResult,
+    StepRunner,
+    TrainingLoop,
+    TrainState,
+)
+from sparkdl.train.interrupt import stop_on_interrupt
+from sparkdl.train.sparse._exchange import EmbeddingExchange
+from sparkdl.train.step.gradient import RowAssignment, ShardWorker
+
+log = logging.getLogger(__name__)
+
+BAG_SEEDS = 12  # random stream ID in the seed tuple (seed, stream, bag)
+
+
+class _Rows(NamedTuple):
+    """All preprocessed rows of a fit, in the order of their hashes. The training rows come first."""
+
+    batch: Batch
+    train_rows: int
+
+
+@dataclass(frozen=True)
+class _Work:
+    """What the tasks need. `signals` reports an interrupt to tasks that are threads of the driver."""
+
+    task: FitSpec
+    callbacks: Sequence[EarlyStopping | BestModel]
+    freeze: Sequence[str]
+    rows: _Rows
+    bags: int
+    rotates: bool
+    tasks: int
+    signals: TrainState
+
+
+class _Bag(NamedTuple):
+    number: int
+    params: Array
+
+
+def needs_more_bags(plan: FitPlan, run: TrainState) -> bool:
+    """Return whether to train the other networks. Any request to stop, except by early stopping, ends the whole fit."""
+    monitors = [callback.monitor for callback in plan.callbacks if isinstance(callback, EarlyStopping)]
+    reason = run.stop_reason
+    has_converged = reason is None or any(reason.startswith(f"{name} has not improved") for name in monitors)
+    if plan.bags > 1 and not has_converged:
+        log.info("the model has 1 of %d networks, because training was stopped: %s", plan.bags, reason)
+    return plan.bags > 1 and has_converged and run.signal is None
+
+
+def can_rotate_folds(request: FitRequest, task: FitSpec) -> bool:
+    """Return whether other networks may train on the validation rows: only if nothing else relies on those rows."""
+    spec = task.info.spec
+    is_default = request.valid is None and isinstance(request.spec.valid_fraction, OverridableDefaultFloat)
+    is_random = spec.valid_column is None and not spec.key
+    calibrates = type(get_task(task.info, task.model.loss)).calibrate is not Task.calibrate
+    return is_default and is_random and not calibrates and task.info.valid_rows > 0
+
+
+def add_bags(
+    first: TrainedModel, run: TrainState, plan: FitPlan, dataset: Dataset, freeze: Sequence[str], rotates: bool
+) -> TrainedModel:
+    """Train the networks after the first, and return the model that averages all of them.
+
+    If `rotates`, each network validates on its own fold, and otherwise all use the fit's validation rows.
+    After an interrupt, return the first network and record the signal in `run`.
+    """
+    signals = TrainState(np.zeros(0))
+    try:
+        with stop_on_interrupt(signals):
+            bags = _train_bags(plan, dataset, freeze, rotates, signals)
+    except Exception:
+        if signals.stop_reason is None:  # Ctrl-C may also end the JVM
+            raise
+    if signals.stop_reason is not None:
+        run.signal = signals.signal
+        run.stop(INTERRUPTED)
+        return replace(first, stop_reason=INTERRUPTED)
+    single = first.model
+    model = nn.Model(join_bags(single.net, plan.bags, single.in_shape), single.loss, single.in_shape)
+    params = np.empty(model.layout.size, first.params.dtype)
+    views = model.layout.view_by_name(params)
+    for bag in (_Bag(0, first.params), *bags):
+        for name, values in single.layout.view_by_name(bag.params).items():
+            views[name_bag_parameter(bag.number, name)][...] = values
+    return replace(first, model=model, params=params, verdict=first.verdict and replace(first.verdict, bags=plan.bags))
+
+
+def _train_bags(
+    plan: FitPlan, dataset: Dataset, freeze: Sequence[str], rotates: bool, signals: TrainState
+) -> list[_Bag]:
+    backend = dataset.backend
+    shards = dataset.shards
+    rows = _join_rows(backend.tree_aggregate(shards, partial(_read_rows, shards.info), operator.add, 1))
+    callbacks = [replace(c) for c in plan.callbacks if type(c) is EarlyStopping or type(c) is BestModel]
+    work = _Work(plan.task, callbacks, freeze, rows, plan.bags, rotates, plan.bag_tasks, signals)
+    with ExitStack() as stack:
+        if len(shards.handles) < work.tasks:  # a backend runs one task per shard
+            shards = backend.spread(shards, work.tasks)
+            stack.callback(shards.delete)
+        shared = stack.enter_context(backend.share(work))
+        return backend.tree_aggregate(shards, partial(_train_share_of_bags, shared), operator.add, 1)
+
+
+def _read_rows(info: DataInfo, handle: ShardHandle) -> list[tuple[bool, int, Batch]]:
+    """Return a shard's batches, each with whether it validates and with the shard's position among all rows."""
+    reader = ShardReader(handle, info)
+    start = info.get_shard_start_row(handle.part)
+    try:
+        train = [(False, start, batch) for batch in reader.iter_training_batches(CHUNK_ROWS)]
+        return train + [(True, start, batch) for batch in reader.iter_validation_batches(CHUNK_ROWS)]
+    finally:
+        reader.close()
+
+
+def _join_rows(parts: Iterable[tuple[bool, int, Batch]]) -> _Rows:
+    ordered = sorted(parts, key=lambda part: part[:2])
+    x, y, w = zip(*(batch for _, _, batch in ordered), strict=True)
+    batch = np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
+    return _Rows(batch, sum(len(y) for is_valid, _, (_, y, _) in ordered if not is_valid))
+
+
+def _train_share_of_bags(shared: BroadcastRef[_Work], handle: ShardHandle) -> list[_Bag]:
+    work = shared.value
+    numbers = range(1 + handle.part, work.bags, work.tasks) if handle.part < work.tasks else ()
+    with single_threaded_blas():
+        return [_train_bag(work, number) for number in numbers]
+
+
+def _train_bag(work: _Work, number: int) -> _Bag:
+    """Train one network in this thread."""
+    is_valid = select_fold(work.rows.batch[1], work.rows.train_rows, number if work.rotates else 0)
+    train, valid = (_take_rows(work.rows.batch, np.flatnonzero(mask)) for mask in (~is_valid, is_valid))
+    task = work.task
+    info = replace(task.info, train_counts=(len(train[1]),), valid_counts=(len(valid[1]),))
+    seed = int(np.random.SeedSequence((task.training.seed, BAG_SEEDS, number)).generate_state(1)[0])
+    task = replace(task, info=info, training=replace(task.training, seed=seed, virtual_workers=None, profile=False))
+    task, run, _ = StartingPoint({}).initialize_training_state(task, LocalBackend(), None, work.freeze)
+    worker = ShardWorker(task, ShardReader._from_batches(info, train, valid), RowAssignment(0))
+    callbacks = [*map(replace, work.callbacks), _StopWith(work.signals)]
+    try:
+        TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
+    finally:
+        worker.close()
+    return _Bag(number, nn.unfreeze(task.model, run.params)[1])
+
+
+def select_fold(y: Array, train_rows: int, fold: int) -> Array:
+    """Return which rows validate in a fold. Fold 0 consists of the rows after the first `train_rows`.
+
+    The other folds are equally large, hold each class in proportion, and are disjoint as far as the rows suffice.
+    """
+    is_valid = np.arange(len(y)) >= train_rows
+    count = len(y) - train_rows
+    if not fold or not count:
+        return is_valid
+    classes = y if y.ndim == 1 and y.dtype.kind == "i" else np.zeros(len(y), np.int64)
+    _, codes, sizes = np.unique(classes, return_inverse=True, return_counts=True)
+    candidates = np.flatnonzero(sizes[codes[:train_rows]] > 1)  # the only row of a class must train
+    if len(candidates) < count:
+        return is_valid
+    candidates = candidates[np.argsort(codes[candidates], kind="stable")]
+    positions = np.arange(count) * len(candidates) // count + (fold - 1) % (len(candidates) // count)
+    is_valid[:] = False
+    is_valid[candidates[positions]] = True
+    return is_valid
+
+
+@dataclass
+class _StopWith(Callback):
+    """Stops training once `signals` has been asked to stop."""
+
+    signals: TrainState
+
+    def step_end(self, run: TrainState, logs: object) -> None:
+        if self.signals.stop_reason is not None:
+            run.stop(self.signals.stop_reason)
+
+
+@dataclass(frozen=True)
+class _SingleWorkerSteps(StepRunner):
+    worker: ShardWorker
+    run: TrainState
+
+    def step(self, epoch: int, index: int) -> StepResult:
+        part, gradient, _ = self.worker._compute_step_gradient(EmbeddingExchange(), self.run.params, epoch, index)
+        return StepResult(gradient.apply(self.worker.task, self.run), part.metrics, changed=part.rows)
+
+    def evaluate(self, params: Array) -> Array:
+        return self.worker.evaluate(params).metrics

@@ -1,0 +1,46 @@
+"""Version 4 of the defaults: on a small table, the "tabular" network is a bagged ensemble."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from sparkdl.api.training.defaults import _text as text_defaults
+from sparkdl.api.training.defaults._large_batch import MANY_ROWS, VERSION
+from sparkdl.optim import AdamW, Muon
+from sparkdl.train import FitSpec
+
+DEFAULT_BAGS = 5
+MIN_ROWS = 500
+MAX_VALUES = 1 << 25  # of the preprocessed rows, which the driver and each task hold
+MAX_PARAMETERS = 2_000_000  # of one network; embeddings of n-grams or of very many ids exceed it
+EMA_DECAY = 0.99
+
+
+def fits_in_one_task(task: FitSpec) -> bool:
+    """Return whether the table is small enough to be copied to every task."""
+    info = task.info
+    rows = info.train_rows + info.valid_rows
+    values = rows * (math.prod(info.shape) + math.prod(info.target_shape))
+    return info.train_rows <= MANY_ROWS and values <= MAX_VALUES
+
+
+def is_bagged_by_default(task: FitSpec) -> bool:
+    """Return whether a new model whose hyperparameters are all left to the defaults is bagged."""
+    spec = task.info.spec
+    is_table = not text_defaults.needs_text_defaults(spec)
+    is_small = fits_in_one_task(task) and task.model.layout.num_trainable <= MAX_PARAMETERS
+    has_enough_rows = task.info.train_rows + task.info.valid_rows >= MIN_ROWS
+    return spec.defaults_version >= VERSION and is_table and is_small and has_enough_rows
+
+
+def adapt_to_bagging(task: FitSpec, keeps_optimizer: bool) -> FitSpec:
+    """Spend more time on each network: update the hidden layers with Muon, and average the weights."""
+    training = task.training
+    if training.ema_decay is None:
+        task = replace(task, training=replace(training, ema_decay=EMA_DECAY))
+    adam = task.optimizer
+    if keeps_optimizer or not isinstance(adam, AdamW):
+        return task
+    muon = Muon(adam.lr, beta2=adam.beta2, weight_decay=adam.weight_decay, exclude=adam.exclude, rates=adam.rates)
+    return replace(task, optimizer=muon)
