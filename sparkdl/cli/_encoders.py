@@ -7,6 +7,7 @@ import logging
 import os
 from pathlib import Path
 
+from sparkdl._compat import upgrade_keys
 from sparkdl.config.load import _apply_override, _parse_file
 from sparkdl.errors import ConfigError, MissingDependencyError
 from sparkdl.pretrained._shipped import ShippedModel, write_archive
@@ -44,7 +45,7 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
 
 def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None]]:
     """List the names and revisions without building the configuration, whose code may exist only on the nodes."""
-    table = _parse_file(job.conf) if getattr(job, "conf", None) else {}
+    table = upgrade_keys(_parse_file(job.conf) if getattr(job, "conf", None) else {})
     for text in getattr(job, "set", ()):
         _apply_override(table, text, {}, "")
     columns = table["data"].get("columns") if isinstance(table.get("data"), dict) else None
