@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
 __all__ = ["MASK", "SQL_MASK", "is_masked", "redact", "redact_text"]
+
+log = logging.getLogger(__name__)
 
 MASK = "***"
 SQL_MASK = "***masked***"  # a query may contain a plain *** as data
@@ -50,6 +53,9 @@ _SQL_CONNECTION_SECRET = re.compile(rf"""({_SQL_SECRET_NAME}=)(\{{[^}}]*\}}|\\'.
 _SQL_NON_SECRET = re.compile(r"[%_.*+]*|\$\{[^}]*\}|\(.*\)|\(?\[\^.*")  # wildcards, variables and regex groups
 
 _known_secrets: set[str] = set()
+# From Spark's redaction settings: patterns for the name or value of an option, and for parts of a message.
+_site_option_patterns: set[re.Pattern[str]] = set()
+_site_text_patterns: set[re.Pattern[str]] = set()
 
 
 def redact(value: Any, key: str = "") -> Any:
@@ -79,7 +85,7 @@ def redact(value: Any, key: str = "") -> Any:
         return value
     if isinstance(value, str) and key.endswith("lake.sql"):
         return _SQL_TOKEN.sub(_mask_sql_token, value)
-    if _OPTION_SCOPE.search(key) and _is_secret_name(key):
+    if _OPTION_SCOPE.search(key) and (_is_secret_name(key) or _is_site_secret(key, str(value))):
         return _mask_secret(str(value))
     if not isinstance(value, str):
         return value
@@ -92,12 +98,29 @@ def redact_text(text: str) -> str:
     """Mask credentials in a message, including every value that `redact` has masked in this process."""
     for secret in sorted(_known_secrets, key=len, reverse=True):
         text = text.replace(secret, MASK)
+    for pattern in _site_text_patterns:
+        text = pattern.sub(MASK, text)
     return str(redact(text))
 
 
 def is_masked(value: object) -> bool:
     """Return whether a stored setting contains a masked credential, and so cannot be used to connect."""
     return isinstance(value, str) and MASK in value
+
+
+def _add_site_patterns(for_options: Mapping[str, str], for_text: Mapping[str, str]) -> None:
+    """Also mask what a Spark session's redaction settings match. Each mapping is from setting to regular expression."""
+    for patterns, settings in ((_site_option_patterns, for_options), (_site_text_patterns, for_text)):
+        for key, expression in settings.items():
+            try:
+                patterns.add(re.compile(expression))
+            except re.error as e:
+                log.warning("sparkdl cannot apply %s, because Python does not support its syntax: %s", key, e)
+
+
+def _is_site_secret(key: str, value: str) -> bool:
+    name = re.sub(r"^.*?options\.|^\.", "", key)
+    return any(pattern.search(name) or pattern.search(value) for pattern in _site_option_patterns)
 
 
 def _is_secret_name(name: str) -> bool:
@@ -149,4 +172,5 @@ def _mask_sql_secret(prefix: str, secret: str) -> str:
 
 def _mask_assignment(match: re.Match[str]) -> str:
     name, separator, value = match.groups()
-    return name + separator + _mask_secret(value.strip("\"'")) if _is_secret_name(name) else match[0]
+    value = value.strip("\"'")
+    return name + separator + _mask_secret(value) if _is_secret_name(name) or _is_site_secret(name, value) else match[0]

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from sparkdl._security import get_security
 from sparkdl.backends.base import (
     BroadcastRef,
     GroupMembership,
@@ -75,7 +76,7 @@ class ProcessBackend(LocalBackend):
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:
         # Large arrays become memory-mapped files.
-        if not isinstance(value, np.ndarray) or value.nbytes < IN_FILE_BYTES:
+        if not isinstance(value, np.ndarray) or value.nbytes < IN_FILE_BYTES or get_security().encrypts_disks:
             with super().share(value) as held:
                 yield held
             return

@@ -40,8 +40,10 @@ SPARK_VARIABLES = (
     "DATABRICKS_RUNTIME_VERSION",
 )
 JVM_VARIABLES = ("SPARK_SUBMIT_OPTS", "JAVA_TOOL_OPTIONS", "_JAVA_OPTIONS")
-# Properties that select a master, or change what a path means or how files are read and written.
-SPARK_PROPERTY = re.compile(r"spark\.(master|remote|sql\.|hadoop\.)")
+# Properties that select a master, or change what a path means or how files are read, written and protected.
+SPARK_PROPERTY = re.compile(
+    r"spark\.(master|remote|sql\.|hadoop\.|io\.encryption\.enabled|redaction\.|ui\.filters|(ui\.)?acls\.|ssl\.)"
+)
 ASSIGNMENT = re.compile(rf"^\s*(export\s+)?({'|'.join(SPARK_VARIABLES)})=", re.MULTILINE)
 SPARK_SCHEMA_KEY = b"org.apache.spark.sql.parquet.row.metadata"
 

@@ -10,9 +10,10 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from sparkdl._security import get_security
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
-from sparkdl.dashboard.server import DashboardHttpServer, ResponseBody
+from sparkdl.dashboard.server import LOOPBACK, DashboardHttpServer, ResponseBody
 
 __all__ = ["DashboardRegistry", "board"]
 
@@ -35,7 +36,10 @@ class DashboardRegistry:
 
     def add(self, fit: Collector) -> None:
         """Add a training run to the dashboard, dropping the oldest finished runs if there are too many."""
+        is_guarded = bool(get_security().ui_guard)
         with self._lock:
+            for server in filter(None, self._servers.values()):  # they may be older than the Spark session
+                server.requires_token |= is_guarded
             self.fits[fit.number] = fit
             for number, old in [*self.fits.items()]:
                 if len(self.fits) > MAX_FITS and old.has_ended:
@@ -49,20 +53,30 @@ class DashboardRegistry:
     def serve(self, host: str = LOCAL, port: int = 0) -> tuple[str, bool]:
         """Start a server on this address unless one is running. If the port is in use, pick a free one.
 
+        If Spark's UI is protected, the server listens only on localhost and requires its token there too.
+
         Returns:
             The dashboard URL ("" if no port could be opened), and whether this is the first call for the address.
         """
+        guard = get_security().ui_guard
+        if guard and host not in LOOPBACK:
+            log.warning(
+                "the dashboard listens on localhost instead of %s, because it cannot apply %s. Use an SSH tunnel",
+                host,
+                guard,
+            )
+            host = LOCAL
         with self._lock:
             new = (host, port) not in self._servers
             if new:
-                self._servers[host, port] = self._start_server(host, port)
+                self._servers[host, port] = self._start_server(host, port, bool(guard))
             server = self._servers[host, port]
         return "" if server is None else server.url, new
 
-    def _start_server(self, host: str, port: int) -> DashboardHttpServer | None:
+    def _start_server(self, host: str, port: int, requires_token: bool) -> DashboardHttpServer | None:
         for candidate in dict.fromkeys((port, 0)):
             try:
-                return DashboardHttpServer(host, candidate, self._route_request)
+                return DashboardHttpServer(host, candidate, self._route_request, requires_token=requires_token)
             except OSError as e:
                 log.warning("the dashboard cannot listen on %s port %d: %s", host, candidate, e)
         return None

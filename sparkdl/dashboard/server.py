@@ -43,15 +43,16 @@ class DashboardHttpServer:
     The callback `find(path, query)` supplies the body of each response.
 
     Requests must carry `token` in the query unless the server listens on loopback and the Host header names loopback.
-    Checking the header prevents DNS rebinding.
+    Checking the header prevents DNS rebinding. Setting `requires_token` removes that exception.
 
     Raises:
         OSError: If the address cannot be bound.
     """
 
-    def __init__(self, host: str, port: int, find: Find) -> None:
+    def __init__(self, host: str, port: int, find: Find, *, requires_token: bool = False) -> None:
         self.host = host
         self.token = secrets.token_urlsafe(16)
+        self.requires_token = requires_token
         self._find = find
         self._open: dict[asyncio.Task[None], None] = {}  # the oldest one first
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -62,7 +63,7 @@ class DashboardHttpServer:
     @property
     def url(self) -> str:
         """The URL to open in a browser, including the token if one is required."""
-        if self.host in LOOPBACK:
+        if self.host in LOOPBACK and not self.requires_token:
             return f"http://{_bracket_ipv6_host(self.host)}:{self.port}/"
         name = socket.gethostname() if self.host in ("", "0.0.0.0", "::") else _bracket_ipv6_host(self.host)
         return f"http://{name}:{self.port}/?token={self.token}"
@@ -109,7 +110,7 @@ class DashboardHttpServer:
         parsed = urlsplit(target)
         query = {name: values[0] for name, values in parse_qs(parsed.query).items()}
         authorized = secrets.compare_digest(query.get("token", "").encode(), self.token.encode())
-        if not (authorized or self._is_loopback_request(headers)):
+        if not (authorized or (not self.requires_token and self._is_loopback_request(headers))):
             return "403 Forbidden", _build_text_response(
                 "Missing or invalid token. Use the full URL that the job printed."
             )

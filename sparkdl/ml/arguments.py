@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from pyspark.ml.linalg import VectorUDT
@@ -27,6 +26,7 @@ from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
 from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
 from sparkdl.optim import Optimizer
+from sparkdl.storage._encryption import create_plain_temporary_folder
 from sparkdl.strategies import LBFGS
 from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks import Classification
@@ -98,7 +98,7 @@ def initial_model_as_path(model: Any) -> Iterator[str | None]:
     if model is None or isinstance(model, str):
         yield model
         return
-    with TemporaryDirectory(prefix="sparkdl-") as folder:
+    with create_plain_temporary_folder() as folder:
         trained: TrainedModel = getattr(model, "trained", model)
         trained.save(f"file:{folder}/model")
         yield f"file:{folder}/model"

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import DTypeLike
 
+from sparkdl._security import get_security
 from sparkdl._typing import Array
 from sparkdl.resources import available_memory
 
@@ -48,7 +49,7 @@ def spill_to_file_if_large(array: Array) -> Array:
 
 
 def _should_use_memory_mapped_file(nbytes: int) -> bool:
-    if nbytes < LARGE:
+    if nbytes < LARGE or get_security().encrypts_disks:  # a mapped file cannot be encrypted
         return False
     try:
         return SHARE * nbytes > available_memory()

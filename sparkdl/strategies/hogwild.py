@@ -75,7 +75,8 @@ class _HogwildTrainer(AsyncWorkerTrainer):
         if memory is None:
             raise ConfigError(
                 f"Hogwild needs {params.nbytes / 1e6:.1f} MB of shared memory, but its workers can share neither "
-                "memory nor a temporary file of that size. Run them in one executor, or use the allreduce strategy."
+                "memory nor a temporary file of that size (spark.io.encryption.enabled rules out the file). "
+                "Run them in one executor, or use the allreduce strategy."
             )
         self._weights: Array = memory[: params.nbytes].view(params.dtype)
         self._counts: Array = memory[counts_offset:].view(np.int64)

@@ -39,8 +39,8 @@ from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
 from sparkdl.resources import available_cpus
 from sparkdl.samplers import Distribution, Evolution, GridSearch, Sampler, Space, Trial
+from sparkdl.storage._encryption import open_temporary_files
 from sparkdl.storage._location import Location
-from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import to_safetensors
 from sparkdl.train import History, OnInterrupt, Training, TrainState, propagate_signal
@@ -233,7 +233,7 @@ def run_search(
     backend = create_backend(data, tune.workers, master)
     start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
     with ExitStack() as stack:
-        files = backend.files(tune.folder) if tune.folder else LocalFiles()
+        files = backend.files(tune.folder) if tune.folder else open_temporary_files()
         if tune.folder:
             Location(files, tune.folder).require_outside_tables("tune.folder")
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from sparkdl._security import Security, get_security, inherit_security
 from sparkdl._typing import Array
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training.fit import train_on_shards
@@ -19,7 +20,8 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import resolve_scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
-from sparkdl.storage.files import LocalFiles
+from sparkdl.storage._encryption import open_temporary_files
+from sparkdl.storage.files import Files
 from sparkdl.strategies import Strategy, build_shard_placement_function
 from sparkdl.train import BestModel, Callback, CheckpointManager, FitSpec, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
@@ -93,6 +95,7 @@ class TrialJob:
     start: StartingPoint = field(default_factory=lambda: StartingPoint({}))
     frozen: tuple[str, ...] = ()
     timeout_s: float = math.inf
+    _security: Security = field(default_factory=get_security, kw_only=True)  # the driver's
 
     @property
     def shard_placement(self) -> Callable[[int], Placement]:
@@ -102,6 +105,7 @@ class TrialJob:
     def __call__(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback] = ()) -> TrialOutcome:
         """Train on the given shards. Errors are returned in the outcome instead of being raised."""
         started = time.monotonic()
+        inherit_security(self._security)
         try:
             if self.state is None and not self.resumable:
                 return self._train(backend, shards, callbacks, "")
@@ -114,9 +118,11 @@ class TrialJob:
         started = time.monotonic()
         check_training_memory(self.task, self.strategy, shards, backend, freeze=self.frozen, callbacks=self.callbacks)
         task, run, _ = self.start.initialize_training_state(self.task, backend, None, self.frozen)
-        saved = CheckpointManager(LocalFiles(), folder, task.model.layout, every_epochs=None)
+        files = open_temporary_files()
+        saved = CheckpointManager(files, folder, task.model.layout, every_epochs=None)
         if self.state:
-            _write_checkpoint(self.state, os.path.join(folder, "step-00000000"))
+            for name, data in self.state.items():
+                files.create(os.path.join(folder, "step-00000000", name), data)
             saved.restore(run, require_same_optimizer=False)
         total = task.training.epochs
         until = min(total, max(run.epoch + 1, round(self.share * total)))
@@ -141,7 +147,7 @@ class TrialJob:
             params=model.params,
             history=model.history.records,
             stop_reason=run.stop_reason or None,
-            state=_read_checkpoint(folder) if self.resumable else None,
+            state=_read_checkpoint(files, folder) if self.resumable else None,
         )
 
 
@@ -183,19 +189,7 @@ class _TrialTimeoutCallback(Callback):
             )
 
 
-def _write_checkpoint(state: StateFiles, folder: str) -> None:
-    os.makedirs(folder)
-    for name, data in state.items():
-        with open(os.path.join(folder, name), "wb") as f:
-            f.write(data)
-
-
-def _read_checkpoint(folder: str) -> dict[str, bytes]:
+def _read_checkpoint(files: Files, folder: str) -> dict[str, bytes]:
     """Read the files of the newest checkpoint in a directory."""
-    newest = os.path.join(folder, max(os.listdir(folder)))
-    return {name: _read_file(os.path.join(newest, name)) for name in os.listdir(newest)}
-
-
-def _read_file(path: str) -> bytes:
-    with open(path, "rb") as f:
-        return f.read()
+    newest = os.path.join(folder, max(files.listdir(folder)))
+    return {name: files.read_bytes(os.path.join(newest, name)) for name in files.listdir(newest)}

@@ -7,7 +7,6 @@ import gc
 import multiprocessing
 import os
 import selectors
-import shutil
 import signal
 import socket
 import threading
@@ -19,8 +18,6 @@ from functools import cache
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from sparkdl.comm import Transport, TransportOptions, connect, in_process_group
 from sparkdl.comm.transport.tls import load_or_generate_certificate
@@ -63,8 +60,6 @@ def on_ranks(size: int, fn: Callable[[int], Any]) -> list[Any]:
 @cache
 def tls_options() -> dict[str, Any]:
     """TLS with a certificate for all tests of this process."""
-    if shutil.which("openssl") is None:
-        pytest.skip("no program openssl, which makes certificates")
     made = load_or_generate_certificate(TransportOptions(tls=True))
     return {"tls": True, "tls_certificate": made.tls_certificate, "tls_key": made.tls_key}
 

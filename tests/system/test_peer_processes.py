@@ -90,7 +90,6 @@ def test_processes_equal_threads(undisturbed: TrainedModel) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="no program openssl, which makes certificates")
 def test_tls_does_not_change_the_weights(undisturbed: TrainedModel) -> None:
     model = train("processes", network={"tls": True, "shared_memory": False}, timeout_s=30.0)
     assert np.array_equal(model.params, undisturbed.params)

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from pyspark.sql import SparkSession
 
+from sparkdl._security import read_security
 from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Shards, TaskSlots
 from sparkdl.backends.spark.broadcast import SharedValue
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
@@ -42,6 +43,7 @@ class BaseSparkBackend(ABC):
         self._spark = spark
         self._missed_shard = False  # once a task has failed to find its shard, data locality is not relied on
         use_driver_python(spark)
+        read_security(spark)  # from now on, `get_security` also knows a Spark Connect session
 
     @abstractmethod
     def broadcast_value(self, value: T) -> SharedValue[T]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import threading
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 import numpy as np
 from pyspark.sql import SparkSession
 
+from sparkdl._security import read_security
 from sparkdl.backends.spark.connect.values import broadcast_via_connect
 from sparkdl.backends.spark.serialization import from_bytes, from_file, hash_content, to_bytes
 from sparkdl.data.spark.session import is_connect_session, use_driver_python
@@ -70,6 +72,16 @@ class BroadcastValue(Generic[T]):
         self._broadcast.destroy()
 
 
+class _ArrayAsBytes:
+    """Unpickles as the array. PySpark's encrypting stream fails on the buffers that large arrays are pickled as."""
+
+    def __init__(self, array: Any) -> None:
+        self._array = array
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (pickle.dumps(self._array),)
+
+
 _worker_cache: OrderedDict[int, Any] = OrderedDict()
 _driver_cache: OrderedDict[tuple[str, str], SharedValue[Any]] = OrderedDict()  # on the driver, by session and content
 _driver_cache_lock = threading.Lock()
@@ -82,7 +94,8 @@ def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
         return broadcast_via_connect(spark, value)
     context = spark.sparkContext
     if isinstance(value, np.ndarray):
-        return BroadcastValue(context.broadcast(value), None)
+        sent: Any = _ArrayAsBytes(value) if read_security(spark).encrypts_disks else value
+        return BroadcastValue(context.broadcast(sent), None)
     broadcast: Broadcast[Any] = context.broadcast(to_bytes(value))
     return BroadcastValue(broadcast, int(broadcast._jbroadcast.id()))
 

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import numpy as np
 
+from sparkdl._security import get_security
 from sparkdl._typing import Array
 from sparkdl.comm.executor import compile_schedule, execute_schedule
 from sparkdl.comm.schedules import CollectiveSchedule, tree_broadcast, tree_schedule
@@ -108,10 +109,13 @@ def shared_zeros(t: Transport, nbytes: int, tag: int = 0) -> Array | None:
 
     If the memory cannot be shared, every rank gets None.
 
-    A temporary file is used if the ranks cannot share an anonymous memory file. /dev/shm is never used.
+    A temporary file is used if the ranks cannot share an anonymous memory file, unless files must be encrypted.
+    /dev/shm is never used.
     """
     ranks, size = range(t.size), CONTROL_BYTES + nbytes
-    memory = map_shared_memory(t, ranks, size, tag) or map_shared_memory(t, ranks, size, tag, on_disk=True)
+    memory = map_shared_memory(t, ranks, size, tag)
+    if memory is None and not get_security().encrypts_disks:
+        memory = map_shared_memory(t, ranks, size, tag, on_disk=True)
     return None if memory is None else np.frombuffer(memory, np.uint8, offset=CONTROL_BYTES)
 
 

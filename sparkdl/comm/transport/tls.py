@@ -6,26 +6,24 @@ TLS handshake, ranks still authenticate each other with that secret.
 
 from __future__ import annotations
 
+import os
 import ssl
-import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from datetime import datetime, timedelta, timezone
 from functools import lru_cache, partial
 from pathlib import Path
 
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, _require_package
 
 __all__ = ["get_tls_factory", "load_or_generate_certificate"]
 
 PEM = "-----BEGIN"
-# Python's ssl module cannot generate certificates, so use the openssl command.
-MAKE = (
-    "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj",
-    "/CN=sparkdl", "-keyout", "/dev/stdout", "-out", "/dev/stdout",
-)  # fmt: skip
-MAKE_S = 60.0
+VALIDITY = timedelta(days=30)
 NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
 
 
@@ -44,9 +42,8 @@ def load_or_generate_certificate(options: TransportOptions) -> TransportOptions:
     if not options.tls or any(PEM in (text or "") for text in (options.tls_certificate, options.tls_key)):
         return options
     if options.tls_certificate is None:
-        text = _generate_certificate()
-        certificate = _extract_leaf_certificate(text)
-        return replace(options, tls_certificate=certificate, tls_key=text.replace(certificate, ""))
+        certificate, key = _generate_certificate()
+        return replace(options, tls_certificate=certificate, tls_key=key)
     try:
         texts = [Path(path).read_text(encoding="ascii") for path in (options.tls_certificate, options.tls_key or "")]
         _create_ssl_context(*texts, server_side=True)
@@ -70,16 +67,36 @@ def get_tls_factory(options: TransportOptions) -> Tls | None:
     return partial(_create_ssl_context, options.tls_certificate or "", options.tls_key or "")
 
 
-def _generate_certificate() -> str:
-    """Generate a self-signed certificate and return it with its key as PEM text."""
-    try:
-        return subprocess.run(MAKE, check=True, capture_output=True, text=True, timeout=MAKE_S).stdout
-    except (OSError, subprocess.SubprocessError) as error:
-        why = getattr(error, "stderr", None) or error
-        raise ConfigError(
-            "Generating a TLS certificate requires the openssl command, which the driver could not run. "
-            f"Install it there, or give tls_certificate and tls_key. ({why})"
-        ) from error
+def _generate_certificate() -> tuple[str, str]:
+    """Generate a self-signed certificate and return it and its key as PEM text."""
+    with _require_package("cryptography", "TLS without tls_certificate and tls_key"):
+        from cryptography import x509
+        from cryptography.hazmat.primitives import hashes, serialization
+        from cryptography.hazmat.primitives.asymmetric import ec
+
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=sparkdl")
+    now = datetime.now(timezone.utc)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now, now + VALIDITY)
+    pem = serialization.Encoding.PEM
+    certificate = builder.sign(key, hashes.SHA256()).public_bytes(pem)
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return certificate.decode(), private.decode()
+
+
+@contextmanager
+def _create_private_file(text: str) -> Iterator[str]:
+    """Yield the path of a file that only this user can read. On Linux it is in memory."""
+    with ExitStack() as stack:
+        if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+            descriptor = os.memfd_create("sparkdl")
+            path = f"/proc/self/fd/{descriptor}"
+        else:
+            descriptor, path = tempfile.mkstemp(".pem")
+            stack.callback(os.remove, path)
+        stack.callback(os.close, descriptor)
+        os.write(descriptor, text.encode())
+        yield path
 
 
 def _extract_leaf_certificate(pem_chain: str) -> str:
@@ -91,10 +108,8 @@ def _extract_leaf_certificate(pem_chain: str) -> str:
 def _create_ssl_context(certificate: str, key: str, server_side: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
     if server_side:
-        with tempfile.NamedTemporaryFile("w", suffix=".pem") as file:  # readable by this user alone
-            file.write(f"{certificate}\n{key}")
-            file.flush()
-            context.load_cert_chain(file.name, password="")  # without one, OpenSSL would ask for it
+        with _create_private_file(f"{certificate}\n{key}") as path:
+            context.load_cert_chain(path, password="")  # without one, OpenSSL would ask for it
     else:
         # Only this certificate is accepted. So its names and dates do not matter, and hosts' clocks may differ.
         context.check_hostname = False

@@ -15,6 +15,7 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl._compat import accept_deprecated_arguments, warn_deprecated
+from sparkdl._security import get_security
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
@@ -28,6 +29,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError
+from sparkdl.storage._encryption import generate_key
 
 __all__ = ["LocalShards", "write_local_shards"]
 
@@ -142,9 +144,10 @@ def _create_shard_folder(parent: str | os.PathLike[str]) -> Iterator[str]:
 def _write_blocks(
     blocks: Iterable[ShardWriterMessage], parts: int, directory: str, packing: RowStorageSpec | None = None
 ) -> tuple[ShardHandle, ...]:
+    key = generate_key() if get_security().encrypts_disks else ""
     with ExitStack() as stack:
         writers = [
-            stack.enter_context(TrainValidWriter(part, directory, max(BATCH_BYTES // parts, 1 << 20), packing))
+            stack.enter_context(TrainValidWriter(part, directory, max(BATCH_BYTES // parts, 1 << 20), packing, key=key))
             for part in range(parts)
         ]
         for block in blocks:

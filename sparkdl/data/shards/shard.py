@@ -11,9 +11,11 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.data.shards._encrypted import EncryptedColumn, read_encrypted_batches
 from sparkdl.data.shards.records import RecordLayout, parse_record_layout
 from sparkdl.errors import SparkdlError
 from sparkdl.resources import _is_out_of_descriptors
+from sparkdl.storage._encryption import DecryptingReader
 
 __all__ = [
     "RawRowArrays",
@@ -27,7 +29,7 @@ __all__ = [
     "shard_batch_to_arrays",
 ]
 
-RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each access
+RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each access, or are decrypted row by row
 
 
 class ShardMissing(SparkdlError):
@@ -42,12 +44,17 @@ class ShardFileInfo(NamedTuple):
         rows: Number of rows.
         bytes: File size.
         checksum: Sum of the row hashes modulo 2**64.
+        key: The key that the file is encrypted with, or "".
     """
 
     path: str
     rows: int
     bytes: int
     checksum: int
+    key: str = ""
+
+    def __repr__(self) -> str:
+        return f"ShardFileInfo{tuple(self)[:4]}"  # without the key
 
 
 class ShardHandle(NamedTuple):
@@ -83,7 +90,8 @@ class Shard:
     """Random access to the rows of a memory-mapped file that holds one worker's training or validation data.
 
     Rows are indexed in the order of their hashes, so indices do not depend on the order of writing. The file may be
-    larger than memory: above RESIDENT_BYTES, pages are released after each read.
+    larger than memory: above RESIDENT_BYTES, pages are released after each read. An encrypted file is decrypted into
+    memory up to that size, and otherwise at each read.
 
     Args:
         piece: Path, row count and checksum of the file to open.
@@ -95,14 +103,17 @@ class Shard:
     def __init__(self, piece: ShardFileInfo) -> None:
         self.rows = piece.rows
         self._path = piece.path
+        self._key = piece.key
         self._map: mmap.mmap | None = None
+        self._encrypted: DecryptingReader | None = None
         self._batches: list[dict[str, Any]] = []
         self._record: RecordLayout | None = None  # set if the features have mixed dtypes
         self._page_ranges: list[tuple[int, int]] = []  # each batch's start and length in the file, in whole pages
-        hashes = self._map_file_and_read_hashes() if self.rows else np.empty(0, np.uint64)
+        hashes = self._open_and_read_hashes() if self.rows else np.empty(0, np.uint64)
         self._starts = np.cumsum([0, *(len(b["h"]) for b in self._batches)])
         checksum = int(hashes.sum(dtype=np.uint64))
         if (len(hashes), checksum) != (piece.rows, piece.checksum):
+            self._close_encrypted_file()
             raise ShardMissing(
                 f"The cached training data file {piece.path} is corrupt: it holds {len(hashes)} rows with checksum "
                 f"{checksum:x}; expected {piece.rows} with "
@@ -182,6 +193,7 @@ class Shard:
         if self._map is not None:
             self._map.close()
             self._map = None
+        self._close_encrypted_file()
 
     def __enter__(self) -> Shard:
         return self
@@ -189,26 +201,45 @@ class Shard:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _map_file_and_read_hashes(self) -> Array:
-        """Map the file, create views of its columns, and return the row hashes in file order."""
+    def _close_encrypted_file(self) -> None:
+        if self._encrypted is not None:
+            self._encrypted.close()
+
+    def _open_and_read_hashes(self) -> Array:
+        """Open the file, create views of its columns, and return the row hashes in file order."""
+        hashes = [np.empty(0, np.uint64)]
         try:
-            with open(self._path, "rb") as f:
-                self._map = mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ)
-            buffer = pa.py_buffer(self._map)
-            reader = pa.ipc.open_file(buffer)
-            hashes = []
-            for i in range(reader.num_record_batches):
-                batch = reader.get_batch(i)
+            for i, (batch, columns) in enumerate(self._decrypt_batches() if self._key else self._map_batches()):
                 self._record = parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
-                self._batches.append(batch_to_columns(batch))
-                self._page_ranges.append(_find_memory_page_range(batch, buffer.address))
-                hashes.append(self._batches[i]["h"].copy())
+                self._batches.append(columns)
+                hashes.append(columns["h"].copy())
                 self._release_memory_pages(i)
         except (OSError, ValueError, pa.ArrowInvalid) as e:
+            self._close_encrypted_file()
             if _is_out_of_descriptors(e):  # the file is intact, so rewriting it would not help
                 raise
             raise ShardMissing(f"Cannot open the shard file {self._path}: {e}") from e
         return np.concatenate(hashes)
+
+    def _map_batches(self) -> Iterator[tuple[pa.RecordBatch, dict[str, Any]]]:
+        with open(self._path, "rb") as f:
+            self._map = mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ)
+        buffer = pa.py_buffer(self._map)
+        reader = pa.ipc.open_file(buffer)
+        for i in range(reader.num_record_batches):
+            batch = reader.get_batch(i)
+            self._page_ranges.append(_find_memory_page_range(batch, buffer.address))
+            yield batch, batch_to_columns(batch)
+
+    def _decrypt_batches(self) -> Iterator[tuple[pa.RecordBatch, dict[str, Any]]]:
+        file = self._encrypted = DecryptingReader(self._path, self._key)
+        for batch, shift in read_encrypted_batches(file):
+            columns = batch_to_columns(batch)
+            if file.size > RESIDENT_BYTES:
+                hashes = columns.pop("h").copy()  # a view would keep the whole batch in memory
+                columns = {name: EncryptedColumn(file, batch[name], view, shift) for name, view in columns.items()}
+                columns["h"] = hashes
+            yield batch, columns
 
     def _release_memory_pages(self, batch_index: int) -> None:
         """Release the pages of record batch `batch_index` of a large file. They stay in the kernel's page cache.

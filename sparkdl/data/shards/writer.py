@@ -18,6 +18,7 @@ from sparkdl.data.shards.pack import ShardWriterMessage, concat_batches
 from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
+from sparkdl.storage._encryption import EncryptingWriter
 
 __all__ = ["BATCH_BYTES", "ShardWriter", "TrainValidWriter"]
 
@@ -28,16 +29,18 @@ SPLITS = ("train", "valid")
 class ShardWriter:
     """Streams a shard's rows into one uncompressed Arrow file, in record batches of about BATCH_BYTES.
 
-    The file is renamed to `path` once it is complete. If there are no rows, no file is created.
+    The file is renamed to `path` once it is complete. If there are no rows, no file is created. With a `key`,
+    the file is encrypted.
     """
 
-    def __init__(self, path: str, batch_bytes: int = BATCH_BYTES) -> None:
+    def __init__(self, path: str, batch_bytes: int = BATCH_BYTES, *, key: str = "") -> None:
+        self._key = key
         self._path, self._temporary_path = path, path + ".part"
         self._batch_bytes = batch_bytes
         self._pending: list[pa.RecordBatch] = []
         self._pending_bytes = self._rows = self._written = self._checksum = 0
         self._schema: pa.Schema | None = None
-        self._file: pa.OSFile | None = None
+        self._file: pa.OSFile | EncryptingWriter | None = None
         self._out: pa.RecordBatchFileWriter | None = None
 
     def write(self, rows: pa.RecordBatch) -> None:
@@ -65,7 +68,7 @@ class ShardWriter:
             self._flush()
             self._close_file()
         os.replace(self._temporary_path, self._path)
-        return ShardFileInfo(self._path, self._rows, os.path.getsize(self._path), self._checksum % 2**64)
+        return ShardFileInfo(self._path, self._rows, os.path.getsize(self._path), self._checksum % 2**64, self._key)
 
     def discard(self) -> None:
         """Close and delete the file, whether or not it is complete."""
@@ -76,7 +79,10 @@ class ShardWriter:
                 os.remove(path)
 
     def _flush(self) -> None:
-        if self._out is None:
+        if self._out is None and self._key:
+            self._file = EncryptingWriter(self._temporary_path, self._key)
+            self._out = pa.ipc.new_stream(self._file, self._schema)
+        elif self._out is None:
             self._file = pa.OSFile(self._temporary_path, "wb")
             self._out = pa.ipc.new_file(self._file, self._schema)
         if self._pending:
@@ -115,16 +121,24 @@ class TrainValidWriter:
 
     If the dataset's storage settings (`packing`) are given, duplicate rows are divided between the two files according
     to the validation fraction. Used as a context manager, the writer deletes the files on error. File names are unique,
-    so a retried or speculative task cannot overwrite a file that is in use.
+    so a retried or speculative task cannot overwrite a file that is in use. With a `key`, both files are encrypted.
     """
 
     def __init__(
-        self, part: int, folder: str, batch_bytes: int = BATCH_BYTES, packing: RowStorageSpec | None = None
+        self,
+        part: int,
+        folder: str,
+        batch_bytes: int = BATCH_BYTES,
+        packing: RowStorageSpec | None = None,
+        *,
+        key: str = "",
     ) -> None:
         os.makedirs(folder, mode=0o700, exist_ok=True)
         name = os.path.join(folder, f"shard-{part:05d}-{uuid.uuid4().hex[:12]}")
         self.part = part
-        self._files = {valid: ShardWriter(f"{name}.{split}.arrow", batch_bytes) for valid, split in enumerate(SPLITS)}
+        self._files = {
+            valid: ShardWriter(f"{name}.{split}.arrow", batch_bytes, key=key) for valid, split in enumerate(SPLITS)
+        }
         self._stats, self._duplicates = (
             DatasetStats(),
             None if packing is None else DuplicateRowTrainValidSplitter(packing),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -62,10 +62,12 @@ class ShardJobs:
     Attributes:
         tables: The training data, and any separate validation data.
         packings: A reference whose `value` lists the storage settings of `tables`, for tasks to read.
+        key: The key that encrypts the shard files, or "".
     """
 
     tables: Sequence[InputTable]
     packings: Any
+    key: str = field(default="", repr=False)
 
     def shuffle_source(self, placement: Placement, allow_direct_read: bool) -> DataFrame | RDD[pa.RecordBatch]:
         """Convert the source rows to blocks, with one partition per shard.
@@ -95,7 +97,7 @@ class ShardJobs:
 
     def plan_writing(self, blocks: DataFrame | RDD[pa.RecordBatch], shards: int, folder: str) -> CachedShardLocations:
         """Build the job that writes each partition of `blocks` as a shard in the executors' scratch `folder`."""
-        write = partial(_write_shard, folder, self.packings)
+        write = partial(_write_shard, folder, self.packings, self.key)
         if isinstance(blocks, DataFrame):
             return persist_shard_locations(blocks.mapInArrow(write, HANDLES), shards=shards)
         return ShardLocationRdd(blocks.mapPartitions(write).mapPartitions(shard_handles_from_arrow))
@@ -116,7 +118,7 @@ class ShardJobs:
         assert isinstance(new, ShardLocationDataFrame)
         with suppress(*SPARK_ERRORS):  # `new` then reads the source, which also reports any lasting failure
             copied = old.frame.mapInArrow(partial(_regroup_shard_files, placement), BLOCKS)
-            write = partial(_write_shard, folder, self.packings)
+            write = partial(_write_shard, folder, self.packings, self.key)
             new.write_from(repartition_by_id(copied, parts, "part").mapInArrow(write, HANDLES))
         return new
 
@@ -173,10 +175,10 @@ def _regroup_shard_files(placement: Placement, handles: Iterable[pa.RecordBatch]
     return _serialize_blocks(regroup_blocks(read_shard_blocks(shard_handles_from_arrow(handles)), placement))
 
 
-def _write_shard(folder: str, packings: Any, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _write_shard(folder: str, packings: Any, key: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Write one shard's rows to the executor's disk, and yield a row with the file paths and statistics."""
     part = _get_partition_index()
-    with TrainValidWriter(part, claim_scratch_folder(folder, part), packing=packings.value[0]) as writer:
+    with TrainValidWriter(part, claim_scratch_folder(folder, part), packing=packings.value[0], key=key) as writer:
         for block in _deserialize_blocks(batches):
             assert block.part == writer.part, (block.part, writer.part)
             writer.add(block)

@@ -7,13 +7,14 @@ import os
 import re
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from importlib.util import find_spec
 from typing import Any
 from urllib.parse import urlsplit
 
 from pyspark.sql import SparkSession
 
+from sparkdl._security import read_security
 from sparkdl.credentials import redact_text
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.storage.files import (
@@ -39,6 +40,7 @@ __all__ = ["HadoopFiles", "get_session_filesystem", "to_spark_url"]
 
 # With this option, recent S3A versions create files with a conditional PUT (HADOOP-19256). Others ignore it.
 CONDITIONAL = "fs.option.create.conditional.overwrite"
+CHUNK_BYTES = 1 << 20  # of one py4j call
 EXISTS = ("AlreadyExists", "RemoteFileChanged")
 S3A_CLASS = "org.apache.hadoop.fs.s3a.S3AFileSystem"
 S3A_OPTIONS = {
@@ -97,9 +99,11 @@ class HadoopFiles:
     """Reads, writes and lists files through Spark's Hadoop client. Paths without a scheme refer to `fs.defaultFS`.
 
     Contents are transferred through a local temporary file, because py4j's text protocol is slow for binary data.
+    If the application encrypts its disks, they go through py4j nevertheless.
     """
 
     def __init__(self, spark: SparkSession) -> None:
+        self._may_use_disk = not read_security(spark).encrypts_disks
         self._jvm: Any = spark._jvm
         self._conf: Any = spark._jsparkSession.sessionState().newHadoopConf()
 
@@ -188,7 +192,14 @@ class HadoopFiles:
             yield FileInfo(name.removeprefix(f"{prefix}/"), int(size), int(modified))
 
     def read_bytes(self, path: str) -> bytes:
-        self.size(path)
+        size = self.size(path)
+        if not self._may_use_disk:
+            read = self._jvm.org.apache.commons.io.IOUtils.toByteArray
+            with (
+                _translate_java_errors(path),
+                closing(self._get_filesystem(path).open(self._to_hadoop_path(path))) as f,
+            ):
+                return b"".join(read(f, min(CHUNK_BYTES, size - start)) for start in range(0, size, CHUNK_BYTES))
         with tempfile.TemporaryDirectory() as scratch, _translate_java_errors(path):
             copy = os.path.join(scratch, "data")
             self._get_filesystem(path).copyToLocalFile(
@@ -228,10 +239,7 @@ class HadoopFiles:
 
     def write_bytes(self, path: str, data: bytes) -> None:
         temporary = make_temporary_path(path)
-        with tempfile.TemporaryDirectory() as scratch, _translate_java_errors(path):
-            original = os.path.join(scratch, "data")
-            with open(original, "wb") as f:
-                f.write(data)
+        with _translate_java_errors(path):
             system = self._get_filesystem(path)
             if (
                 system.exists(self._to_hadoop_path(path))
@@ -239,9 +247,7 @@ class HadoopFiles:
             ):
                 raise PathIsFolderError(f"Cannot write the file {path}: it is a folder.")
             try:
-                system.copyFromLocalFile(
-                    False, True, self._to_local_hadoop_path(original), self._to_hadoop_path(temporary)
-                )
+                self._upload(system, temporary, data)
                 # Some file systems cannot rename onto an existing file. There the path is briefly missing, but a
                 # reader never sees a partial file.
                 if not system.rename(self._to_hadoop_path(temporary), self._to_hadoop_path(path)):
@@ -274,6 +280,18 @@ class HadoopFiles:
             raise PathExistsError(f"Cannot rename {source}: {target} exists.")
         with _translate_java_errors(source):
             self._rename(self._get_filesystem(source), source, target)
+
+    def _upload(self, filesystem: Any, path: str, data: bytes) -> None:
+        if not self._may_use_disk:
+            with closing(filesystem.create(self._to_hadoop_path(path), True)) as out:
+                for start in range(0, len(data), CHUNK_BYTES):
+                    out.write(bytearray(data[start : start + CHUNK_BYTES]))
+            return
+        with tempfile.TemporaryDirectory() as scratch:
+            original = os.path.join(scratch, "data")
+            with open(original, "wb") as f:
+                f.write(data)
+            filesystem.copyFromLocalFile(False, True, self._to_local_hadoop_path(original), self._to_hadoop_path(path))
 
     def _rename(self, filesystem: Any, source: str, target: str) -> None:
         if not filesystem.rename(self._to_hadoop_path(source), self._to_hadoop_path(target)):

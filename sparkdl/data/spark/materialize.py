@@ -23,6 +23,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 from pyspark.sql.types import StructField, StructType
 
+from sparkdl._security import read_security
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
@@ -48,6 +49,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError, TrainingError
+from sparkdl.storage._encryption import generate_key
 from sparkdl.versions import to_arrow_schema
 
 if TYPE_CHECKING:
@@ -182,7 +184,8 @@ def write_shards(
             valid_packing = match_training_storage_types(match_training_types(valid_packing, preprocess), packing)
             tables.append(InputTable(valid_df, replace(valid_packing, _corrections=packing._corrections), True))
         packings = [table.packing for table in tables]
-        jobs = ShardJobs(tables, SimpleNamespace(value=packings) if share is None else share(packings))
+        key = generate_key() if read_security(df.sparkSession).encrypts_disks else ""
+        jobs = ShardJobs(tables, SimpleNamespace(value=packings) if share is None else share(packings), key)
         try:
             blocks = jobs.shuffle_source(placement, allow_direct_read=True)
             kept = jobs.plan_writing(blocks, parts, folder)

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._security import Security, get_security, inherit_security
 from sparkdl._typing import Array
 from sparkdl.backends.base import BroadcastRef, GroupMembership, LaunchedRank, ProcessGroupCredentials
 from sparkdl.comm import CommError, Transport, TransportOptions, barrier
@@ -52,11 +53,13 @@ class DriverAddress:
         group: Process group of all ranks.
         address: Host and port of the `Coordinator`.
         network: Options for every transport.
+        security: What the Spark application's settings require of the ranks.
     """
 
     group: ProcessGroupCredentials
     address: tuple[str, int]
     network: TransportOptions
+    security: Security = field(default_factory=get_security, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -98,6 +101,7 @@ def run_rank(
     `member` provides the rank number and the data shard.
     `states` holds the arrays of the initial `StateSnapshot` for each model partition.
     """
+    inherit_security(driver.security)
     network, group = driver.network, driver.group
     identity = RankCredentials.from_job_credentials(
         member.rank, member.size + 1, group.job_id, group.attempt, group.secret

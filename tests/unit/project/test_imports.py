@@ -23,6 +23,7 @@ CORE = {"ops", "nn", "optim", "comm", "data", "storage", "train", "pretrained"}
 RUNTIME = {*CORE, "simulate", "backends", "distributed", "strategies", "samplers", "config", "tasks"}
 MAY_IMPORT: dict[str, set[str]] = {
     "_compat": set(),
+    "_security": set(),
     "_text": set(),
     "_typing": set(),
     "limits": set(),
@@ -64,6 +65,7 @@ MAY_IMPORT: dict[str, set[str]] = {
 }
 SHARED = {
     "_compat",
+    "_security",
     "_text",
     "_typing",
     "limits",
@@ -105,6 +107,7 @@ LIBRARIES = {
     "llvmlite": {"compiled"},
     "jinja2": {"cli", "dashboard", "lake"},
     "obstore": {"storage"},
+    "cryptography": {"comm", "storage"},
     "tomli": {"versions"},
     "matplotlib": {"_plotting", "api", "lake", "train", "planner"},
     "PIL": {"data"},

@@ -16,6 +16,9 @@ from pyspark import cloudpickle
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BinaryType, IntegerType, StructField, StructType
 
+from sparkdl._security import read_security
+from sparkdl.storage._encryption import decrypt, encrypt, generate_key
+
 __all__ = [
     "VALUES",
     "ConnectBroadcastValue",
@@ -47,9 +50,11 @@ class ConnectBroadcastValue(Generic[T]):
         data: Pickled value, or None if it is in an artifact.
         name: File name of the artifact.
         left: Size of the artifact, which the server keeps until the session ends.
+        key: The key that the artifact is encrypted with, or "".
     """
 
-    def __init__(self, kept: bool, data: bytes | None, name: str = "", left: int = 0) -> None:
+    def __init__(self, kept: bool, data: bytes | None, name: str = "", left: int = 0, *, key: str = "") -> None:
+        self._key = key
         self._kept, self._data, self._name, self.left = kept, data, name, left
 
     @property
@@ -60,14 +65,16 @@ class ConnectBroadcastValue(Generic[T]):
     @property
     def value(self) -> T:
         """The shared value, as read on a worker."""
-        read: Any = _load_artifact if self._data is None else _load_bytes
-        result: T = (read if self._kept else read.__wrapped__)(self._name if self._data is None else self._data)
-        return result
+        return self._read(self._kept)
 
     def read_once(self) -> T:
         """Return the broadcast value without caching it in the worker process."""
+        return self._read(False)
+
+    def _read(self, should_cache: bool) -> T:
         read: Any = _load_artifact if self._data is None else _load_bytes
-        result: T = read.__wrapped__(self._name if self._data is None else self._data)
+        arguments = (self._name, self._key) if self._data is None else (self._data,)
+        result: T = (read if should_cache else read.__wrapped__)(*arguments)
         return result
 
     def destroy(self) -> None:
@@ -84,12 +91,13 @@ def broadcast_via_connect(spark: SparkSession, value: T, max_inline_bytes: int =
     kept = not isinstance(value, np.ndarray)  # arrays are read once, and may be large
     if len(data) <= max_inline_bytes:
         return ConnectBroadcastValue(kept, data)
+    key = generate_key() if read_security(spark).encrypts_disks else ""  # Spark stores artifacts as they are
     with tempfile.TemporaryDirectory() as folder:
         path = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
         with open(path, "wb") as f:
-            f.write(data)
+            f.write(encrypt(key, data) if key else data)
         spark.addArtifacts(path, file=True)
-    return ConnectBroadcastValue(kept, None, os.path.basename(path), len(data))
+    return ConnectBroadcastValue(kept, None, os.path.basename(path), len(data), key=key)
 
 
 def pickle_to_arrow_batches(node: int, source: int, value: Any) -> Iterator[pa.RecordBatch]:
@@ -119,8 +127,8 @@ _load_bytes = functools.lru_cache(maxsize=4)(pickle.loads)
 
 
 @functools.lru_cache(maxsize=4)
-def _load_artifact(name: str) -> Any:
+def _load_artifact(name: str, key: str) -> Any:
     from pyspark import SparkFiles  # absent from the Connect-only client package
 
     with open(SparkFiles.get(name), "rb") as f:
-        return pickle.load(f)
+        return pickle.loads(decrypt(key, f.read())) if key else pickle.load(f)

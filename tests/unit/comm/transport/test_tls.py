@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pickle
+import ssl
 import subprocess
 
 import numpy as np
 import pytest
 
 from sparkdl.comm import RendezvousError, TransportOptions, allreduce, connect
-from sparkdl.comm.transport import tls
 from sparkdl.comm.transport.tls import get_tls_factory, load_or_generate_certificate
 from sparkdl.config import SCHEMA, ConfigLocation
 from sparkdl.errors import ConfigError
@@ -84,10 +84,10 @@ def test_unusable_key_is_rejected_before_the_launch(tmp_path):
             )
 
 
-def test_missing_openssl_error_gives_the_fix(monkeypatch):
-    monkeypatch.setattr(tls, "MAKE", ("no-such-program",))
-    with pytest.raises(ConfigError, match="Install it there, or give tls_certificate and tls_key"):
-        load_or_generate_certificate(TransportOptions(tls=True))
+def test_a_certificate_is_generated_without_the_openssl_command(monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    options = load_or_generate_certificate(TransportOptions(tls=True))
+    assert get_tls_factory(options)(True).protocol == ssl.PROTOCOL_TLS_SERVER
 
 
 def test_tls_without_a_shared_certificate_is_rejected():

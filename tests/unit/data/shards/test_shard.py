@@ -13,10 +13,12 @@ import pytest
 
 from sparkdl.data import DataSpec, Placement, Shard, ShardFileInfo, ShardHandle, ShardMissing, resolve_column_storage
 from sparkdl.data.shards import shard as shard_module
+from sparkdl.data.shards._regroup import read_shard_blocks
 from sparkdl.data.shards.pack import ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.writer import ShardWriter, TrainValidWriter
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
+from sparkdl.storage._encryption import generate_key
 
 ROWS = 1000
 
@@ -289,3 +291,39 @@ def test_a_full_disk_is_named_and_nothing_is_left_on_it(tmp_path, monkeypatch, b
             writer.close()
         writer.discard()
         assert list(tmp_path.iterdir()) == []
+
+
+def write_encrypted(path, parts):
+    writer = ShardWriter(str(path), 5000, key=generate_key())
+    for rows in parts:
+        writer.write(rows)
+    return writer.close()
+
+
+@pytest.mark.parametrize("resident_bytes", [0, 1 << 26], ids=["on disk", "in memory"])
+@pytest.mark.parametrize("label", ["int", "float", "string", "vector"])
+def test_an_encrypted_shard_gives_the_same_rows(tmp_path, monkeypatch, label, resident_bytes):
+    monkeypatch.setattr(shard_module, "RESIDENT_BYTES", resident_bytes)
+    _, parts = blocks(300, label)
+    index = np.random.default_rng(0).integers(0, 300, 200)
+    encrypted = write_encrypted(tmp_path / "encrypted", parts)
+    with Shard.open(write(tmp_path / "plain", parts)) as plain, Shard.open(encrypted) as shard:
+        assert np.array_equal(shard.row_hashes, plain.row_hashes)
+        for actual, expected in zip(shard.gather(index), plain.gather(index), strict=True):
+            np.testing.assert_array_equal(actual, expected, strict=True)
+    assert b"dtype" in (tmp_path / "plain").read_bytes()
+    assert b"dtype" not in (tmp_path / "encrypted").read_bytes()
+    assert encrypted.key not in repr(encrypted)
+
+
+@pytest.mark.parametrize("kept", [0, 0.001, 0.5, None], ids=["empty", "header", "half", "other key"])
+def test_a_damaged_encrypted_shard_is_reported_as_missing(tmp_path, kept):
+    piece = write_encrypted(tmp_path / "encrypted", blocks()[1])
+    if kept is None:
+        piece = piece._replace(key=generate_key())
+    else:
+        os.truncate(piece.path, int(kept * piece.bytes))
+    with pytest.raises(ShardMissing):
+        Shard.open(piece)
+    with pytest.raises(ShardMissing):
+        list(read_shard_blocks([ShardHandle(0, piece, piece, "")]))

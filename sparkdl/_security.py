@@ -1,0 +1,105 @@
+"""The security settings of the Spark application, which also govern sparkdl's own files, sockets and dashboard."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from sparkdl.credentials import _add_site_patterns
+
+DISK_KEY = "spark.io.encryption.enabled"
+NETWORK_KEYS = (
+    "spark.network.crypto.enabled",
+    "spark.authenticate.enableSaslEncryption",
+    "spark.network.sasl.serverAlwaysEncrypt",
+    "spark.ssl.rpc.enabled",
+)
+UI_KEYS = ("spark.ui.filters", "spark.acls.enable", "spark.ui.acls.enable")
+UI_SSL_KEYS = ("spark.ssl.ui.enabled", "spark.ssl.enabled")  # the first that is set decides
+OPTION_REDACTION_KEYS = ("spark.redaction.regex", "spark.sql.redaction.options.regex")
+TEXT_REDACTION_KEYS = ("spark.redaction.string.regex", "spark.sql.redaction.string.regex")
+KEYS = (DISK_KEY, *NETWORK_KEYS, *UI_KEYS, *UI_SSL_KEYS, *OPTION_REDACTION_KEYS, *TEXT_REDACTION_KEYS)
+
+
+class Security(NamedTuple):
+    """What the application's settings require.
+
+    Attributes:
+        encrypts_disks: Whether temporary files must be encrypted.
+        encrypts_network: Whether connections must be encrypted.
+        ui_guard: The setting that protects Spark's UI, or "" if the UI is open.
+    """
+
+    encrypts_disks: bool = False
+    encrypts_network: bool = False
+    ui_guard: str = ""
+
+
+# These settings cannot change while an application runs.
+_by_session: WeakKeyDictionary[Any, Security] = WeakKeyDictionary()
+_inherited = Security()
+
+
+def read_security(spark: Any) -> Security:
+    """Return the requirements of a classic or Spark Connect session, and start to apply its redaction patterns."""
+    if spark not in _by_session:
+        values = {key: value for key in KEYS if (value := _read_setting(spark, key))}
+        enabled = {key for key, value in values.items() if value.strip().lower() != "false"}
+        ssl_keys = [key for key in UI_SSL_KEYS if key in values][:1]
+        _add_site_patterns(
+            {key: values[key] for key in OPTION_REDACTION_KEYS if key in values},
+            {key: values[key] for key in TEXT_REDACTION_KEYS if key in values},
+        )
+        _by_session[spark] = Security(
+            encrypts_disks=DISK_KEY in enabled,
+            encrypts_network=not enabled.isdisjoint(NETWORK_KEYS),
+            ui_guard=next((key for key in (*UI_KEYS, *ssl_keys) if key in enabled), ""),
+        )
+    return _by_session[spark]
+
+
+def get_security() -> Security:
+    """Return the requirements for this process, for code that has no session at hand.
+
+    A Spark Connect session counts once it has been used, because asking an unreachable server would block for minutes.
+    """
+    spark = find_classic_session()
+    if spark is not None:
+        with suppress(Exception):  # py4j's errors: the JVM has ended, and with it the application
+            return read_security(spark)
+    known = [security for session, security in list(_by_session.items()) if _is_running(session)]
+    return _combine(_inherited, *known)
+
+
+def inherit_security(security: Security) -> None:
+    """Apply the driver's requirements in a worker process."""
+    global _inherited
+    if security != get_security():  # equal for a thread of the driver
+        _inherited = _combine(_inherited, security)
+
+
+def find_classic_session() -> Any:
+    """Return this process's running classic Spark session, or None. This neither imports PySpark nor calls the JVM."""
+    session_class = getattr(sys.modules.get("pyspark.sql.session"), "SparkSession", None)
+    sessions = (getattr(session_class, name, None) for name in ("_activeSession", "_instantiatedSession"))
+    return next((session for session in sessions if session is not None and _is_running(session)), None)
+
+
+def _combine(*requirements: Security) -> Security:
+    return Security._make(map(max, zip(*requirements, strict=True)))
+
+
+def _is_running(spark: Any) -> bool:
+    context = vars(spark).get("_sc")
+    return not spark.client.is_closed if context is None else context._jsc is not None
+
+
+def _read_setting(spark: Any, key: str) -> str | None:
+    try:
+        return spark.conf.get(key, None)  # type: ignore[no-any-return]
+    except Exception as e:
+        if "CONFIG_NOT_AVAILABLE" in str(e):  # managed platforms hide the settings that they control
+            return None
+        raise
