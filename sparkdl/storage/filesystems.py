@@ -10,8 +10,10 @@ from datetime import timedelta
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from sparkdl._security import find_classic_session
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import ConfigError
+from sparkdl.storage._hadoop_settings import S3_BASIC_OPTIONS, WRITE_OPTIONS, StoreSettings, read_store_settings
 from sparkdl.storage.files import Files, LocalFiles, to_local_path
 from sparkdl.storage.object_store import ObjectStoreFiles
 
@@ -24,6 +26,15 @@ S3_SCHEMES = ("s3", "s3a", "s3n")
 OBJECT_SCHEMES = (*S3_SCHEMES, "gs", "abfs", "abfss")
 RETRIES = {"max_retries": 8, "retry_timeout": timedelta(minutes=2)}
 REQUEST_TIMEOUT = timedelta(minutes=15)  # includes the download of the body, which may be a large checkpoint
+VARIABLE_PREFIXES = {"s3": "AWS_", "ab": "AZURE_", "gs": "GOOGLE_"}  # by the first letters of the scheme
+# Options of obstore's HTTP client. It ignores all of their variables as soon as it is given one as an argument.
+CLIENT_OPTION = re.compile(
+    r"allow_(http|invalid_certificates)|((connect|read|pool_idle)_)?timeout|proxy_(url|ca_certificate|excludes)"
+    r"|http[12]_only|http2_(keep_alive_(interval|timeout|while_idle)|max_frame_size)|pool_max_idle_per_host"
+    r"|default_content_type|disable_system_certificates|randomize_addresses|user_agent"
+)
+
+Pairs = tuple[tuple[str, str], ...]
 
 _ROOT = re.compile(r"(?!file:)([A-Za-z][\w+.-]*):(?://([^/]*)|(?=/))")
 
@@ -47,26 +58,46 @@ def is_within(path: str, folder: str) -> bool:
 def open_filesystem(path: str, options: Mapping[str, str] | None = None) -> Files:
     """Return the `Files` implementation for a local path or URL.
 
-    Object stores use obstore if it is installed. All other URLs use PyArrow, which has no conditional writes.
+    Object stores use obstore if it is installed. All other URLs use PyArrow, which has no conditional writes. If a
+    classic Spark session is running, its settings for the object store apply.
 
     Args:
         path: A local path or a URL such as "s3://bucket/model".
-        options: Settings that override the environment, such as `aws_endpoint_url` or `aws_region`.
+        options: Settings that override the session and the environment, such as `aws_endpoint_url` or `aws_region`.
 
     Raises:
-        ConfigError: If the URL scheme is unsupported or the client cannot be configured.
+        ConfigError: If the URL scheme is unsupported, or the client cannot be configured or cannot apply a setting.
     """
+    return _open_filesystem(path, options, _read_session_settings(path, options))
+
+
+def _open_filesystem(path: str, options: Mapping[str, str] | None, session: StoreSettings) -> Files:
     root = _ROOT.match(path)
     if root is None:
         return LocalFiles()
     if root[1] in OBJECT_SCHEMES and find_spec("obstore"):
-        settings = _resolve_s3_settings(root[2], options) if root[1] in S3_SCHEMES else dict(options or {})
+        session.refuse(session.unsupported, "obstore")
+        settings = {**session.options, **(options or {})}
+        settings = _resolve_s3_settings(root[2], settings) if root[1] in S3_SCHEMES else settings
         use_profile = root[1] in S3_SCHEMES and _needs_aws_profile(settings)
         if not use_profile or find_spec("boto3"):  # obstore reads ~/.aws only through boto3
-            return _create_bucket_client(root[0], tuple(settings.items()), use_profile)
+            prefix = VARIABLE_PREFIXES[root[1][:2]]
+            variables = tuple((name, value) for name, value in os.environ.items() if name.startswith(prefix))
+            refusal = session.describe_refusal(session.unwritable, "obstore")
+            return _create_bucket_client(root[0], tuple(settings.items()), use_profile, variables, refusal)
     from sparkdl.storage.arrow_fs import ArrowFiles
 
-    return ArrowFiles(root[0], filesystem=arrow_filesystem(f"{root[0]}/", options))
+    session.refuse(session.unwritable, "PyArrow")
+    if root[1] in S3_SCHEMES:
+        for name in ("AWS_SERVER_SIDE_ENCRYPTION", "AWS_PROXY_URL"):
+            if os.environ.get(name) or name.lower() in (options or {}):
+                raise ConfigError(f"PyArrow cannot apply {name} to {root[0]}. Run pip install obstore boto3")
+    return ArrowFiles(root[0], filesystem=_open_arrow_filesystem(f"{root[0]}/", options, session))
+
+
+def _read_session_settings(path: str, options: Mapping[str, str] | None) -> StoreSettings:
+    spark = find_classic_session() if path.partition("://")[0] in OBJECT_SCHEMES else None
+    return StoreSettings(path) if spark is None else read_store_settings(spark, path, options or ())
 
 
 def arrow_filesystem(path: str, options: Mapping[str, str] | None = None) -> tuple[FileSystem, str]:
@@ -74,14 +105,27 @@ def arrow_filesystem(path: str, options: Mapping[str, str] | None = None) -> tup
 
     As in Hadoop, percent signs in the path are not decoded. See `open_filesystem` for the arguments and errors.
     """
+    session = _read_session_settings(path, options)
+    for option in WRITE_OPTIONS:  # callers only read
+        session.options.pop(option, None)
+    return _open_arrow_filesystem(path, options, session)
+
+
+def _open_arrow_filesystem(
+    path: str, options: Mapping[str, str] | None, session: StoreSettings
+) -> tuple[FileSystem, str]:
     from pyarrow import ArrowException, fs
 
     root = _ROOT.match(path)
     if root is None:
         return fs.LocalFileSystem(), os.path.abspath(to_local_path(path))
+    session.refuse(session.unsupported, "PyArrow")
+    lost = [session.sources[option] for option in session.options if option not in S3_BASIC_OPTIONS]
+    session.refuse(lost, "PyArrow", "Run pip install obstore boto3, read data files with Spark")
     try:
         if root[1] in S3_SCHEMES:
-            settings, prefix = _resolve_s3_settings(root[2], options), root[2]
+            settings = _resolve_s3_settings(root[2], {**session.options, **(options or {})})
+            prefix = root[2]
             filesystem = fs.S3FileSystem(
                 access_key=settings.get("aws_access_key_id"),
                 secret_key=settings.get("aws_secret_access_key"),
@@ -128,26 +172,45 @@ def _look_up_s3_region(bucket: str) -> str:
 
 def _needs_aws_profile(settings: Mapping[str, str]) -> bool:
     configured = os.environ.keys() & {"AWS_PROFILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"}
-    return "aws_access_key_id" not in settings and bool(configured or os.path.isdir(os.path.expanduser("~/.aws")))
+    has_identity = settings.keys() & {"aws_access_key_id", "aws_skip_signature"}
+    return not has_identity and bool(configured or os.path.isdir(os.path.expanduser("~/.aws")))
 
 
 @functools.lru_cache(maxsize=32)
-def _create_bucket_client(root: str, settings: tuple[tuple[str, str], ...], use_profile: bool) -> ObjectStoreFiles:
-    """Create a bucket's client. Clients are cached so that connections and temporary credentials are reused."""
+def _create_bucket_client(
+    root: str, settings: Pairs, use_profile: bool, variables: Pairs, refusal: str
+) -> ObjectStoreFiles:
+    """Create a bucket's client. Clients are cached so that connections and temporary credentials are reused.
+
+    `variables` are the provider's environment variables. `refusal` is the error message if writing is not allowed.
+    """
     from obstore.exceptions import BaseError
-    from obstore.store import from_url
+    from obstore.store import S3Store, from_url
 
     arguments: dict[str, Any] = dict(settings)
-    plain_http = arguments.get("aws_endpoint_url", "").startswith("http:")
-    arguments |= {"client_options": {"allow_http": plain_http, "timeout": REQUEST_TIMEOUT}, "retry_config": RETRIES}
+    environment = {name.lower().partition("_")[2]: value for name, value in variables if value}
+    endpoint = arguments.get("aws_endpoint_url") or arguments.get("endpoint", "")
+    client: Any = {"allow_http": endpoint.startswith("http:"), "timeout": REQUEST_TIMEOUT}
+    client |= {name: value for name, value in environment.items() if CLIENT_OPTION.fullmatch(name)}
+    client |= {name: arguments.pop(name) for name, _ in settings if CLIENT_OPTION.fullmatch(name)}
+    if environment.get("endpoint_url_s3", endpoint) != endpoint:  # obstore would prefer the variable
+        arguments["aws_endpoint_url_s3"] = endpoint
+    if "session_token" in environment and "aws_access_key_id" in arguments and "aws_session_token" not in arguments:
+        # obstore would send the variable's token with these other keys.
+        keys = {name: arguments.pop(f"aws_{name}") for name in ("access_key_id", "secret_access_key")}
+        arguments["credential_provider"] = lambda: {**keys, "token": None, "expires_at": None}
     try:
         if use_profile:
             from obstore.auth.boto3 import Boto3CredentialProvider
 
             arguments["credential_provider"] = Boto3CredentialProvider()
-        return ObjectStoreFiles(root, from_url(re.sub(r"^s3[an]:", "s3:", root), **arguments))
+        arguments |= {"client_options": client, "retry_config": RETRIES}
+        scheme, _, bucket = root.partition("://")
+        # `from_url` rejects the option aws_endpoint_url_s3.
+        store = S3Store(bucket, **arguments) if scheme in S3_SCHEMES else from_url(root, **arguments)
     except (BaseError, ValueError) as e:
         raise _build_connection_error(root, e) from None
+    return ObjectStoreFiles(root, store, write_refusal=refusal)
 
 
 def _build_connection_error(root: str, error: Exception) -> ConfigError:

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from sparkdl.credentials import redact_text
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.storage.files import FileInfo, PathExistsError, PathNotFoundError, StorageError, warn_unsafe_locks
 
 __all__ = ["ObjectStoreFiles"]
@@ -22,9 +22,11 @@ class ObjectStoreFiles:
     Args:
         root: URL of the bucket, such as "s3://bucket". Every path must start with it.
         store: The obstore client for the bucket.
+        write_refusal: If not empty, every change raises ConfigError with this message.
     """
 
-    def __init__(self, root: str, store: Any) -> None:
+    def __init__(self, root: str, store: Any, *, write_refusal: str = "") -> None:
+        self._write_refusal = write_refusal
         self._root, self._store = root, store
         self._conditional: bool | None = None  # whether the server honors If-None-Match; None until tested
 
@@ -65,7 +67,7 @@ class ObjectStoreFiles:
 
     def write_bytes(self, path: str, data: bytes) -> None:
         with _convert_to_os_errors(path):
-            self._store.put(self._to_object_key(path), data)
+            self._writable_store.put(self._to_object_key(path), data)
 
     def exists(self, path: str) -> bool:
         if not self._to_object_key(path):
@@ -104,12 +106,12 @@ class ObjectStoreFiles:
         key = self._to_object_key(path)
         keys = [posixpath.join(key, file.name) for file in self.walk(path)]
         with suppress(FileNotFoundError), _convert_to_os_errors(path):
-            self._store.delete(keys or key)
+            self._writable_store.delete(keys or key)
 
     def delete_object(self, path: str) -> None:
         """Delete one object if it exists. This is cheaper than `delete`, which first lists the path as a folder."""
         with suppress(FileNotFoundError), _convert_to_os_errors(path):
-            self._store.delete(self._to_object_key(path))
+            self._writable_store.delete(self._to_object_key(path))
 
     def rename(self, source: str, target: str) -> None:
         if self.exists(target):
@@ -119,17 +121,25 @@ class ObjectStoreFiles:
         with _convert_to_os_errors(source):
             try:
                 for suffix in suffixes:
-                    self._store.copy(self._to_object_key(source) + suffix, self._to_object_key(target) + suffix)
+                    self._writable_store.copy(
+                        self._to_object_key(source) + suffix, self._to_object_key(target) + suffix
+                    )
             except BaseException:
                 with suppress(OSError):
                     self.delete(target)
                 raise
-            self._store.delete([self._to_object_key(source) + suffix for suffix in suffixes])
+            self._writable_store.delete([self._to_object_key(source) + suffix for suffix in suffixes])
+
+    @property
+    def _writable_store(self) -> Any:
+        if self._write_refusal:
+            raise ConfigError(self._write_refusal)
+        return self._store
 
     def _put_if_absent(self, path: str, data: bytes) -> bool:
         try:
             with _convert_to_os_errors(path):
-                self._store.put(self._to_object_key(path), data, mode="create")
+                self._writable_store.put(self._to_object_key(path), data, mode="create")
         except FileExistsError:
             return False
         return True

@@ -49,6 +49,11 @@ class S3Server:
         keys = self._backend.get_bucket(self.bucket).keys
         return {name: keys[name].value for name in list(keys)}
 
+    def list_kms_keys(self) -> set[str | None]:
+        """Return the KMS keys of the stored objects, with None for an object that has none."""
+        keys = self._backend.get_bucket(self.bucket).keys
+        return {keys[name].kms_key_id for name in list(keys)}
+
     def close(self) -> None:
         self._backend.reset()
 
@@ -72,6 +77,8 @@ def run_s3_server() -> Iterator[S3Server]:
         pytest.importorskip("moto")
         serving = pytest.importorskip("werkzeug.serving")
         patch.setattr(serving.WSGIRequestHandler, "log", lambda *_: None)
+        # Werkzeug sends "100 Continue" itself, and Java's client fails on a second one.
+        patch.setattr(serving.WSGIRequestHandler, "handle_expect_100", lambda _: True)
         s3 = S3Server()
         server = serving.make_server("127.0.0.1", 0, s3, threaded=True)
         s3.endpoint = f"http://127.0.0.1:{server.port}"

@@ -261,10 +261,12 @@ def test_local_model_loads_when_the_default_file_system_is_remote(spark: Any, tm
 
 def test_s3a_settings_are_translated_unless_only_s3a_supports_them(spark: Any) -> None:
     settings = {"fs.s3a.access.key": "a", "fs.s3a.bucket.b.access.key": "b", "fs.s3a.endpoint": "127.0.0.1:9"}
+    settings["fs.s3a.secret.key"] = "s"
     settings["fs.s3a.bucket.encrypted.encryption.algorithm"] = "SSE-KMS"
     settings["fs.s3a.bucket.custom.aws.credentials.provider"] = "com.example.Provider"
     with hadoop_settings(spark, settings):
         translate = HadoopFiles(spark).translate_s3a_settings
-    assert translate("b") == {"aws_access_key_id": "b", "aws_endpoint_url": "https://127.0.0.1:9"}
+    keys = {"aws_access_key_id": "b", "aws_secret_access_key": "s"}
+    assert translate("b") == keys | {"aws_endpoint_url": "https://127.0.0.1:9"}
     assert translate("encrypted") is translate("custom") is None
     assert to_spark_url("s3://b/lake", spark) == "s3a://b/lake"

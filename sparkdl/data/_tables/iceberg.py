@@ -40,6 +40,7 @@ class IcebergReader:
 
     def __init__(self, source: TableSource, version: str | None = None) -> None:
         revision, settings = source.parse_options()
+        settings = {**source.hadoop, **settings}
         self.table = table = _load_table(source, settings)
         selected, is_branch_head = _select_snapshot(table, source, revision)
         self.version = version or str(selected.snapshot_id)

@@ -31,6 +31,10 @@ STORAGE_SETTINGS = {
         "aws_session_token": r"(aws_|s3\.|client\.)?session.token|(aws_)?token",
         "aws_endpoint_url": r"(aws_|s3\.)?endpoint(_url)?",
         "aws_region": r"(aws_|s3\.|client\.)?region",
+        "aws_server_side_encryption": r"(aws_)?server_side_encryption",
+        "aws_sse_kms_key_id": r"(aws_)?sse_kms_key_id",
+        "aws_sse_customer_key_base64": r"(aws_)?sse_customer_key_base64",
+        "proxy_url": r"(aws_)?proxy_url|s3\.proxy-uri",
     },
     ("abfs", "abfss"): {
         "account_name": r"(azure_storage_|adls\.)?account.name",
@@ -40,10 +44,13 @@ STORAGE_SETTINGS = {
         "client_secret": r"(azure_storage_|azure_|adls\.)?client.secret",
         "tenant_id": r"(azure_storage_|azure_|adls\.)?tenant.id",
         "use_emulator": r"(azure_storage_)?use_emulator",
+        "endpoint": r"(azure_storage_|azure_)?endpoint",
+        "proxy_url": r"(azure_)?proxy_url",
     },
     ("gs",): {
         "service_account": r"(google_)?service_account(_path)?",
         "service_account_key": r"(google_)?service_account_key",
+        "proxy_url": r"(google_)?proxy_url",
     },
 }
 TABLE_NAME = re.compile(r"(\w+|`[^`/]+`)(\.(\w+|`[^`]+`))*")

@@ -63,7 +63,7 @@ class TableSource:
         path: Root folder or Iceberg metadata file, or None for a table in a catalog.
         name: Name in the Iceberg catalog that `options` define.
         options: The user's options.
-        hadoop: HDFS client settings of the Spark session.
+        hadoop: The Spark session's settings for the table's file system, by their names in the library.
         to_epoch_ms: Parses a timestamp in the Spark session's time zone. The default is this machine's zone.
     """
 

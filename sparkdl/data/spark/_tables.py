@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import posixpath
 import re
 import zlib
@@ -45,11 +46,24 @@ from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.hadoop_fs import HadoopFiles
 from sparkdl.data.spark.session import get_default_parallelism, is_connect_session, use_driver_python
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.storage._hadoop_settings import WRITE_OPTIONS, read_store_settings
+from sparkdl.storage.filesystems import OBJECT_SCHEMES
 from sparkdl.versions import from_arrow_type, to_arrow_schema
 
 log = logging.getLogger(__name__)
 
 DELTA_SESSION_KEYS = ("spark.sql.extensions", "spark.sql.catalog.spark_catalog", "spark.sql.sources.default")
+USE_CONNECTOR = "Add the table format's Spark connector to the session, give the equivalent as storage options"
+PYICEBERG_NAMES = {
+    "aws_access_key_id": "s3.access-key-id",
+    "aws_secret_access_key": "s3.secret-access-key",
+    "aws_session_token": "s3.session-token",
+    "aws_endpoint_url": "s3.endpoint",
+    "aws_region": "s3.region",
+    "aws_skip_signature": "s3.anonymous",
+    "account_key": "adls.account-key",
+    "sas_key": "adls.sas-token",
+}
 
 
 def has_connector(spark: SparkSession, table_format: str) -> bool:
@@ -174,7 +188,7 @@ def _read_with_connector(
 
 
 def add_session_settings(spark: SparkSession, source: TableSource) -> TableSource:
-    """Give deltalake and pyiceberg the session's time zone and HDFS settings, which they cannot see themselves."""
+    """Give deltalake and pyiceberg the session's time zone and storage settings, which they cannot see themselves."""
 
     def to_epoch_ms(text: str) -> int:
         (time_ms,) = spark.range(1).select(F.unix_millis(F.try_to_timestamp(F.lit(text)))).collect()[0]
@@ -182,18 +196,51 @@ def add_session_settings(spark: SparkSession, source: TableSource) -> TableSourc
             raise ValueError(text)
         return int(time_ms)
 
-    if source.format != "delta" or source.path is None:
-        return replace(source, to_epoch_ms=to_epoch_ms)
-    path, hadoop = resolve_for_deltalake(spark, source.path)
-    return replace(source, path=path, hadoop=hadoop, to_epoch_ms=to_epoch_ms)
+    source = replace(source, to_epoch_ms=to_epoch_ms)
+    if source.path is None or source.format not in LIBRARY_OPTIONS:
+        return source
+    if source.format == "iceberg":
+        return replace(source, hadoop=_translate_for_pyiceberg(spark, source.path, source.options))
+    path, hadoop = resolve_for_deltalake(spark, source.path, source.options)
+    return replace(source, path=path, hadoop=hadoop)
 
 
-def resolve_for_deltalake(spark: SparkSession | None, path: str) -> tuple[str, dict[str, str]]:
-    """Return the URL and the settings with which deltalake reaches a path as the session does. Only HDFS needs any."""
-    if spark is None or is_connect_session(spark) or not path.startswith(("hdfs:", "viewfs:")):
+def resolve_for_deltalake(
+    spark: SparkSession | None, path: str, options: Collection[str] = (), *, writes: bool = False
+) -> tuple[str, dict[str, str]]:
+    """Return the URL and the settings with which deltalake reaches a path as the session does.
+
+    The user's storage `options` take precedence over the session's settings.
+
+    Raises:
+        ConfigError: If deltalake cannot apply a setting of the session.
+    """
+    if spark is None or is_connect_session(spark):
         return path, {}
-    hadoop = HadoopFiles(spark)
-    return hadoop._to_token_url(path), hadoop._get_hdfs_client_settings()
+    if path.startswith(("hdfs:", "viewfs:")):
+        hadoop = HadoopFiles(spark)
+        return hadoop._to_token_url(path), hadoop._get_hdfs_client_settings()
+    if path.partition("://")[0] not in OBJECT_SCHEMES:
+        return path, {}
+    store = read_store_settings(spark, path, options)
+    store.refuse(store.unsupported + (store.unwritable if writes else []), "deltalake", USE_CONNECTOR)
+    settings = store.options
+    if endpoint := settings.get("aws_endpoint_url"):  # the variable of this name would take precedence
+        settings["aws_endpoint_url_s3"] = endpoint
+    is_plain = (endpoint or settings.get("endpoint", "")).startswith("http:")
+    if is_plain and not any(name.lower().endswith("allow_http") for name in (*options, *os.environ)):
+        settings["allow_http"] = "true"
+    return path, settings
+
+
+def _translate_for_pyiceberg(spark: SparkSession, path: str, options: Collection[str]) -> dict[str, str]:
+    """Return the session's settings for reading an object store, by their names in pyiceberg."""
+    if is_connect_session(spark) or path.partition("://")[0] not in OBJECT_SCHEMES:
+        return {}
+    store = read_store_settings(spark, path, options)
+    lost = [name for option, name in store.sources.items() if option not in (*PYICEBERG_NAMES, *WRITE_OPTIONS)]
+    store.refuse(store.unsupported + lost, "pyiceberg", USE_CONNECTOR)
+    return {PYICEBERG_NAMES[option]: value for option, value in store.options.items() if option in PYICEBERG_NAMES}
 
 
 def scan_files(

@@ -7,7 +7,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from importlib.util import find_spec
 from typing import Any
 from urllib.parse import urlsplit
@@ -17,6 +17,7 @@ from pyspark.sql import SparkSession
 from sparkdl._security import read_security
 from sparkdl.credentials import redact_text
 from sparkdl.data.spark.session import is_connect_session
+from sparkdl.storage._hadoop_settings import StoreSettings, read_hadoop_configuration, read_store_settings
 from sparkdl.storage.files import (
     FileInfo,
     Files,
@@ -29,7 +30,7 @@ from sparkdl.storage.files import (
     make_temporary_path,
     warn_unsafe_locks,
 )
-from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, is_remote, open_filesystem
+from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, _open_filesystem, is_remote, open_filesystem
 
 try:
     from py4j.protocol import Py4JJavaError
@@ -41,23 +42,11 @@ __all__ = ["HadoopFiles", "get_session_filesystem", "to_spark_url"]
 # With this option, recent S3A versions create files with a conditional PUT (HADOOP-19256). Others ignore it.
 CONDITIONAL = "fs.option.create.conditional.overwrite"
 CHUNK_BYTES = 1 << 20  # of one py4j call
-EXISTS = ("AlreadyExists", "RemoteFileChanged")
+# The errors of the loser of a race. hadoop-azure reports the server's answer: a conflict or a failed condition.
+EXISTS = re.compile(
+    r"^[\w.$]*(AlreadyExists|RemoteFileChanged)|Operation failed: .*\", 412, PUT,|, 409, PUT,.*AlreadyExists"
+)
 S3A_CLASS = "org.apache.hadoop.fs.s3a.S3AFileSystem"
-S3A_OPTIONS = {
-    "access.key": "aws_access_key_id",
-    "secret.key": "aws_secret_access_key",
-    "session.token": "aws_session_token",
-    "endpoint": "aws_endpoint_url",
-    "endpoint.region": "aws_region",
-}
-# A user who sets one of these relies on S3A itself, for example to encrypt objects, so S3A must do the writing.
-S3A_ONLY_SETTINGS = re.compile(
-    r"encryption|assumed\.role\.arn|delegation\.token\.binding|sign(er|ing)|proxy\.host|acl\.default|accesspoint\.arn"
-    r"|requester\.pays|credential\.provider\.path|client\.factory|storage\.class|create\.header"
-)
-STANDARD_PROVIDERS = re.compile(
-    r"\.(SimpleAWS|TemporaryAWS|EnvironmentVariable|IAMInstance|InstanceProfile)Credentials"
-)
 HDFS_CLIENT_SETTINGS = (
     r"^(fs\.(defaultFS|viewfs\.mounttable\..*)|hadoop\.(security\.authentication|rpc\.protection)"
     r"|dfs\.(nameservices|ha\.namenodes\..*|namenode\.rpc-address.*|client\.(failover\..*|use\.datanode\.hostname)"
@@ -71,8 +60,11 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
     """Return a file system object that resolves `path` as the given Spark session would.
 
     A classic session uses Hadoop, with three exceptions. The local disk is accessed directly. So is an object store
-    whose connector is missing. S3 is accessed through the obstore library if the S3A settings can be translated,
-    because obstore has conditional writes and needs far fewer requests.
+    whose connector is missing, with the session's settings. S3 is accessed through the obstore library if S3A has only
+    keys, an endpoint and a region, because obstore has conditional writes and needs far fewer requests.
+
+    Raises:
+        ConfigError: If the connector is missing, and only it can apply one of the session's settings.
     """
     if spark is None or is_connect_session(spark):
         return open_filesystem(path)
@@ -84,9 +76,12 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
     if scheme not in OBJECT_SCHEMES or not is_remote(path):
         return hadoop
     connector = hadoop.find_filesystem_class_name(hadoop.scheme(hadoop.resolve_scheme(path)))
-    options = hadoop.translate_s3a_settings(urlsplit(path).netloc) if scheme in S3_SCHEMES else None
-    if connector is None or (connector == S3A_CLASS and options is not None and find_spec("obstore")):
-        return open_filesystem(path, options)
+    if connector is None:
+        return _open_filesystem(path, None, read_store_settings(spark, path))
+    if connector == S3A_CLASS and find_spec("obstore"):
+        options = hadoop.translate_s3a_settings(urlsplit(path).netloc)
+        if options is not None:
+            return _open_filesystem(path, options, StoreSettings(path))
     return hadoop
 
 
@@ -131,33 +126,10 @@ class HadoopFiles:
     def translate_s3a_settings(self, bucket: str) -> dict[str, str] | None:
         """Convert a bucket's Hadoop `fs.s3a.*` settings to options for direct S3 access.
 
-        Return None if any setting, such as encryption, has no equivalent.
+        Return None if the bucket has settings beyond keys, endpoint and region, which are best left to S3A.
         """
-        settings: dict[str, str] = {}
-        for prefix in ("fs.s3a.", f"fs.s3a.bucket.{bucket}."):
-            properties = self._conf.getPropsWithPrefix(prefix)
-            for name in properties.keySet().toString()[1:-1].split(", "):
-                if not name.startswith("bucket.") and (
-                    name in S3A_OPTIONS
-                    or S3A_ONLY_SETTINGS.search(name)
-                    or name in ("aws.credentials.provider", "connection.ssl.enabled")
-                ):
-                    settings[name] = properties[name].strip()
-        providers = settings.get("aws.credentials.provider", "").replace(",", " ").split()
-        if (
-            any(S3A_ONLY_SETTINGS.search(name) and value not in ("", "false") for name, value in settings.items())
-            or not all(map(STANDARD_PROVIDERS.search, providers))
-            or self._conf.get("hadoop.security.credential.provider.path")
-        ):
-            return None
-        options = {option: settings[name] for name, option in S3A_OPTIONS.items() if settings.get(name)}
-        # Spark fills in the global endpoint by default, which only redirects to the bucket's region.
-        if (endpoint := options.pop("aws_endpoint_url", "s3.amazonaws.com")) != "s3.amazonaws.com":
-            protocol = "http" if settings.get("connection.ssl.enabled") == "false" else "https"
-            options["aws_endpoint_url"] = endpoint if "://" in endpoint else f"{protocol}://{endpoint}"
-            if region := re.search(r"s3[.-]([a-z]+(?:-[a-z]+)+-\d)\.", endpoint):
-                options.setdefault("aws_region", region[1])
-        return options
+        settings = read_hadoop_configuration(self._jvm, self._conf, f"s3a://{bucket}")
+        return None if settings.prefers_connector or settings.unsupported or settings.unwritable else settings.options
 
     def _get_hdfs_client_settings(self) -> dict[str, str]:
         """Return the settings that another HDFS client needs to find the name nodes and to authenticate."""
@@ -227,12 +199,13 @@ class HadoopFiles:
                 fix = "Upgrade S3A, run pip install obstore (used with standard S3A settings)"
                 warn_unsafe_locks(self._get_filesystem(path).getUri().toString(), fix)
             try:
-                builder = self._get_filesystem(path).createFile(self._to_hadoop_path(path)).overwrite(False).recursive()
-                out = builder.opt(CONDITIONAL, True).build()
-                out.write(bytearray(data))
-                out.close()
+                with self._open_for_exclusive_creation(path) as system:
+                    builder = system.createFile(self._to_hadoop_path(path)).overwrite(False).recursive()
+                    out = builder.opt(CONDITIONAL, True).build()
+                    out.write(bytearray(data))
+                    out.close()
             except Py4JJavaError as e:
-                if any(name in e.java_exception.getClass().getName() for name in EXISTS):
+                if EXISTS.search(e.java_exception.toString()):
                     return False
                 raise
         return True
@@ -280,6 +253,20 @@ class HadoopFiles:
             raise PathExistsError(f"Cannot rename {source}: {target} exists.")
         with _translate_java_errors(source):
             self._rename(self._get_filesystem(source), source, target)
+
+    def _open_for_exclusive_creation(self, path: str) -> AbstractContextManager[Any]:
+        """Return a Java FileSystem on which only one of two concurrent creations of a file succeeds.
+
+        On a Blob endpoint, hadoop-azure by default looks whether the file exists and then writes unconditionally.
+        Hadoop's cached instance would ignore another setting.
+        """
+        system = self._get_filesystem(path)
+        if not system.getClass().getName().startswith("org.apache.hadoop.fs.azurebfs."):
+            return nullcontext(system)
+        hadoop = self._jvm.org.apache.hadoop
+        conf = hadoop.conf.Configuration(system.getConf())
+        conf.set("fs.azure.enable.create.blob.idempotency", "false")
+        return closing(hadoop.fs.FileSystem.newInstance(system.getUri(), conf))
 
     def _upload(self, filesystem: Any, path: str, data: bytes) -> None:
         if not self._may_use_disk:

@@ -278,7 +278,7 @@ def create_delta_writer(location: Location, options: Mapping[str, Any]) -> Delta
     """Create the deltalake writer for a table's folder. Raises ConfigError for an option that it cannot apply."""
     advice = "Other options need Delta's Spark connector, which takes storage settings from the Spark configuration."
     reject_options(find_unknown_options(options, DELTALAKE_OPTIONS), f"deltalake, which writes {location},", advice)
-    uri, settings = resolve_for_deltalake(get_active_session(), location.path)
+    uri, settings = resolve_for_deltalake(get_active_session(), location.path, options, writes=True)
     settings |= to_text_options(options)
     codec = settings.pop("compression", "snappy").lower()
     return DeltaWriter(uri, settings, "none" if codec == "uncompressed" else codec)

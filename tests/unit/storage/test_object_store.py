@@ -137,3 +137,28 @@ def test_denied_access_is_not_mistaken_for_a_missing_file(s3):
     s3.intercept = lambda request: "403 Forbidden"
     with pytest.raises(StorageError, match=r"403 Forbidden.*model\.json"):
         open_filesystem(s3.url).exists(f"{s3.url}/model.json")
+
+
+@pytest.mark.parametrize("provider", ["AWS", "AZURE", "GOOGLE"])
+def test_the_client_options_of_the_environment_apply(s3, monkeypatch, provider):
+    account = {"gcs_base_url": s3.endpoint, "disable_oauth": True}
+    account |= dict.fromkeys(("client_email", "private_key", "private_key_id"), "")
+    variables = {
+        "AZURE_STORAGE_ENDPOINT": f"{s3.endpoint}/account",
+        "AZURE_STORAGE_ACCOUNT_NAME": "account",
+        "AZURE_STORAGE_ACCOUNT_KEY": "bWFkZS11cA==",
+        "GOOGLE_SERVICE_ACCOUNT_KEY": json.dumps(account),
+        f"{provider}_ALLOW_HTTP": "true",
+        f"{provider}_USER_AGENT": "site",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    agents = []
+    s3.intercept = lambda request: agents.append(request["HTTP_USER_AGENT"]) or "404 Not Found"
+    path = {"AWS": "s3", "AZURE": "abfs", "GOOGLE": "gs"}[provider] + "://box/x"
+    with pytest.raises(FileNotFoundError):
+        open_filesystem(path).size(path)
+    monkeypatch.setenv(f"{provider}_ALLOW_HTTP", "false")
+    with pytest.raises(OSError, match="builder error"):
+        open_filesystem(path).size(path)
+    assert agents == ["site"]
