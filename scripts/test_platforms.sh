@@ -60,6 +60,9 @@ require ip
 download hadoop from_maven org.apache.hadoop:hadoop-client-minicluster:3.5.0 org.bouncycastle:bcpkix-jdk18on:1.87 \
   org.slf4j:slf4j-reload4j:1.7.36
 download servers from_conda kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 krb5=1.22.2
+# The AWS SDK is 650 MB, and Java has fast ciphers and checksums only in its optimizing compiler.
+MAVEN_OPTS=-XX:TieredStopAtLevel=4 download connectors from_maven org.apache.hadoop:hadoop-{aws,azure}:3.5.0
+download azurite from_npm azurite@3.35.0
 for pid in "${downloads[@]}"; do wait "$pid"; done
 
 # The files run side by side, because each spends much of its time waiting for servers.
