@@ -10,7 +10,8 @@ from sparkdl.resources import _list_local_dirs
 
 def list_scratch_folders(folder: str) -> list[str]:
     """Return the path of `folder` on each of this executor's local disks."""
-    return [os.path.join(disk, folder) for disk in _list_local_dirs()]
+    disks = sorted(_list_local_dirs())  # on YARN, Spark shuffles them for each executor
+    return [os.path.join(disk, folder) for disk in disks]
 
 
 def claim_scratch_folder(folder: str, shard: int) -> str:

@@ -39,8 +39,8 @@ def test_a_broken_disk_is_skipped_and_reported_by_the_doctor(disks: list[Path]) 
         _probe_scratch_folder()
 
 
-def test_a_yarn_container_uses_its_local_dirs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_yarn_container_uses_its_local_dirs_in_a_fixed_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SPARK_LOCAL_DIRS", raising=False)
-    monkeypatch.setenv("LOCAL_DIRS", "/disk1,/disk2")
+    monkeypatch.setenv("LOCAL_DIRS", "/disk2,/disk1")
     monkeypatch.setenv("CONTAINER_ID", "container_1_0001_01_000001")
     assert list_scratch_folders("fit") == ["/disk1/fit", "/disk2/fit"]
