@@ -82,6 +82,7 @@ class Muon(Rule):
 
     # The number of stacked matrices in each orthogonalized parameter. It is None until `_bind` supplies the network.
     _depths = cast("Mapping[str, int] | None", None)  # not annotated, since it is no configuration key
+    _has_replicas = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -119,7 +120,7 @@ class Muon(Rule):
             w *= 1.0 - lr * self.weight_decay
         shape = (depth, -1, at.shape[-1])
         for matrix, direction in zip(w.reshape(shape), g.reshape(shape), strict=True):
-            update = _orthogonalize(direction, self.eps)
+            update = _orthogonalize(direction, self.eps, exact=self._has_replicas)
             update *= lr * _UPDATE_RMS * math.sqrt(max(matrix.shape))
             matrix -= update
 
@@ -147,6 +148,12 @@ class Muon(Rule):
         depths = {name: role.depth for name, role in roles.items() if self._is_selected(name, role.hidden)}
         object.__setattr__(bound, "_depths", depths)
         return bound
+
+    def _without_replicas(self) -> Muon:
+        """Return an equal optimizer for a single worker, which orthogonalizes faster because it need not be exact."""
+        alone = copy.copy(self)
+        object.__setattr__(alone, "_has_replicas", False)
+        return alone
 
     def _count_matrices(self, segment: Segment) -> int:
         """Count the matrices to orthogonalize in a parameter. Without a network, any layer counts as hidden."""
@@ -176,28 +183,29 @@ def _restrict_groups(groups: ParameterGroups, start: int, stop: int) -> Paramete
     return ParameterGroups(bounds, groups.lr_multipliers[first:last], groups.weight_decays[first:last])
 
 
-def _orthogonalize(matrix: Array, eps: float) -> Array:
-    """Move the singular values of a matrix close to 1 by Newton-Schulz iteration. Return a new float64 matrix.
+def _orthogonalize(matrix: Array, eps: float, exact: bool = True) -> Array:
+    """Move the singular values of a matrix close to 1 by Newton-Schulz iteration. Return a new matrix.
 
-    Replicas must stay bitwise identical, but a BLAS adds in an order that depends on the CPU and the thread count. The
-    products here are therefore exact. Each operand is rounded to a multiple of 2^-24, so each term is a multiple of
+    Replicas must stay bitwise identical, but a BLAS adds in an order that depends on the CPU and the thread count. With
+    `exact`, each operand is therefore a float64 that is rounded to a multiple of 2^-24, so each term is a multiple of
     2^-48. By the Cauchy-Schwarz inequality no partial sum exceeds the product of the operands' spectral norms, which is
     below 5, so it fits the 53 bits of a float64.
     """
-    x = matrix.astype(np.float64)
+    x = matrix.astype(np.float64) if exact else matrix.copy()
+    round_in_place = _round_in_place if exact else np.asarray
     x /= max(norm(matrix.reshape(-1)), eps)
     tall = x.shape[0] > x.shape[1]
     for _ in range(_ITERATIONS):
-        _round_in_place(x)
-        gram = _round_in_place(x.T @ x if tall else x @ x.T)
+        round_in_place(x)
+        gram = round_in_place(x.T @ x if tall else x @ x.T)
         factor = gram @ gram.T  # NumPy computes only half of a symmetric product
         factor *= _QUINTIC
         gram *= _CUBIC
         factor += gram
         factor.reshape(-1)[:: len(factor) + 1] += _LINEAR
-        _round_in_place(factor)
+        round_in_place(factor)
         x = x @ factor if tall else factor @ x
-    return _round_in_place(x)
+    return round_in_place(x)
 
 
 def _round_in_place(x: Array) -> Array:

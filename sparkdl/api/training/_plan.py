@@ -100,6 +100,8 @@ def plan_for_data(
         if bags > 1:
             task = _bagging.adapt_to_bagging(task, keeps_optimizer=settings.optimizer is not None)
         training = _drop_conflicting_defaults(task.training, settings.training, cluster.strategy)
+        if bags > 1:
+            callbacks = _bagging.shorten_patience(callbacks, settings.callbacks, training)
         return replace(task, training=training), callbacks
 
     task, callbacks = build(settings, 1)

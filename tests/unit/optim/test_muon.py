@@ -48,9 +48,12 @@ def list_orthogonalized(net, in_shape, **options):
 
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("scale", [1e-6, 1.0, 1e30])
-def test_orthogonalization_matches_the_svd(shape, scale):
+@pytest.mark.parametrize("exact", [True, False])
+def test_orthogonalization_matches_the_svd(shape, scale, exact):
     matrix = np.random.default_rng(0).normal(size=shape).astype(np.float32) * np.float32(scale)
-    np.testing.assert_allclose(_orthogonalize(matrix, 1e-8), newton_schulz_by_svd(matrix.astype(float)), atol=1e-5)
+    np.testing.assert_allclose(
+        _orthogonalize(matrix, 1e-8, exact), newton_schulz_by_svd(matrix.astype(float)), atol=1e-5
+    )
 
 
 @pytest.mark.parametrize("rank", [1, 3, 70])

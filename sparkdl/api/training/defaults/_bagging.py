@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 
 from sparkdl.api.training.defaults import _text as text_defaults
 from sparkdl.api.training.defaults._large_batch import MANY_ROWS, VERSION
 from sparkdl.optim import AdamW, Muon
-from sparkdl.train import FitSpec
+from sparkdl.train import Callback, EarlyStopping, FitSpec, Training
 
 DEFAULT_BAGS = 5
 MIN_ROWS = 500
 MAX_VALUES = 1 << 25  # of the preprocessed rows, which the driver and each task hold
 MAX_PARAMETERS = 2_000_000  # of one network; embeddings of n-grams or of very many ids exceed it
 EMA_DECAY = 0.99
+MIN_PATIENCE = 4
+PATIENCE_SHARE = 0.13  # of the epochs
 
 
 def fits_in_one_task(task: FitSpec) -> bool:
@@ -44,3 +47,15 @@ def adapt_to_bagging(task: FitSpec, keeps_optimizer: bool) -> FitSpec:
         return task
     muon = Muon(adam.lr, beta2=adam.beta2, weight_decay=adam.weight_decay, exclude=adam.exclude, rates=adam.rates)
     return replace(task, optimizer=muon)
+
+
+def shorten_patience(callbacks: Sequence[Callback], given: Sequence[Callback], training: Training) -> list[Callback]:
+    """Make the default early stopping less patient if the weights are averaged, which smooths the validation curve."""
+    patience = max(MIN_PATIENCE, round(PATIENCE_SHARE * training.epochs))
+    is_default = not any(isinstance(callback, EarlyStopping) for callback in given)
+    return [
+        replace(callback, patience=patience)
+        if is_default and training.ema_decay and isinstance(callback, EarlyStopping)
+        else callback
+        for callback in callbacks
+    ]
