@@ -65,6 +65,10 @@ MAVEN_OPTS=-XX:TieredStopAtLevel=4 download connectors from_maven org.apache.had
 download azurite from_npm azurite@3.35.0
 for pid in "${downloads[@]}"; do wait "$pid"; done
 
+# A test that runs pip enters this machine's network through the descriptor.
+exec 9</proc/self/ns/net
+export SPARKDL_OUTER_NETWORK=/proc/1/fd/9
+
 # The files run side by side, because each spends much of its time waiting for servers.
 exec unshare --net --uts --pid --fork --kill-child --mount-proc bash -ec 'ip link set lo up; hostname localhost; "$@"; exit' - \
   .venv/bin/python -m pytest -n 3 --dist loadfile -o testpaths=tests/platforms "$@"

@@ -62,6 +62,25 @@ jobs:
       - run: apt-get update && apt-get install -y --no-install-recommends maven
       - run: make test-connectors
 
+  platforms:
+    runs-on: ubuntu-24.04
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size=2g --privileged # the servers run in namespaces of their own
+    timeout-minutes: 30
+    env:
+      PYTEST_ADDOPTS: --strict-skips
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get update && apt-get install -y --no-install-recommends iproute2 maven
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make test-platforms
+
   versions:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

@@ -1,8 +1,7 @@
-"""Validate the scheduler examples with the Kubernetes client and Airflow."""
+"""Validate the Airflow example. tests/platforms validates the CronJob."""
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -15,16 +14,6 @@ from tests.support.spark_processes import ROOT, environment
 pytestmark = pytest.mark.long
 
 SCHEDULES = ROOT / "docs" / "schedule"
-
-
-def test_the_cron_job_fits_kubernetes_schema() -> None:
-    """A round trip through the client's classes would drop any unknown key."""
-    client = pytest.importorskip("kubernetes.client")
-    yaml = pytest.importorskip("yaml")
-    manifest = yaml.safe_load((SCHEDULES / "cronjob.yaml").read_text())
-    api = client.ApiClient()
-    parsed = api.deserialize(json.dumps(manifest), "V1CronJob", "application/json")
-    assert api.sanitize_for_serialization(parsed) == manifest
 
 
 def test_airflow_dag_completes_a_retraining_run(tmp_path: Path) -> None:

@@ -74,6 +74,7 @@ class ClusterLog:
         """Take in a line and print it, unless the driver's own output will replace it."""
         if match := APPLICATION.search(line):
             self._application = match[1]
+            self._outcome = None  # it belonged to an earlier attempt
         if match := POD.search(line):
             self._pod = (match[1], match[2])
         if self._final_statuses or FINAL_STATUSES in line:
