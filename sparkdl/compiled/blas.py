@@ -6,9 +6,8 @@ import functools
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
-from typing import Any
 
 import numpy as np
 
@@ -86,15 +85,17 @@ class _SingleThreadLimit:
     """A reference-counted context manager that limits the BLAS to one thread."""
 
     def __init__(self) -> None:
-        self._lock, self._users = threading.Lock(), 0
-        self._limits: Any = None
+        self._lock = threading.Lock()
+        self._users = 0
+        self._limits = ExitStack()
 
     def __enter__(self) -> None:
         from threadpoolctl import threadpool_limits
 
         with self._lock:
             if not self._users:
-                self._limits = threadpool_limits(1, user_api="blas")
+                # Until the context exits, threadpoolctl ignores the limits that other threads set.
+                self._limits.enter_context(threadpool_limits(1, user_api="blas"))
                 is_blas_single_threaded.cache_clear()
             self._users += 1
 
@@ -102,7 +103,7 @@ class _SingleThreadLimit:
         with self._lock:
             self._users -= 1
             if not self._users:
-                self._limits.restore_original_limits()
+                self._limits.close()
                 is_blas_single_threaded.cache_clear()
 
 

@@ -25,6 +25,15 @@ with single_threaded_blas():
     make_blas_single_threaded()
 print(inside, after, is_blas_single_threaded())
 """
+IN_THREAD = """
+from threading import Thread
+from sparkdl.compiled.blas import is_blas_single_threaded, single_threaded_blas
+def ask():
+    with single_threaded_blas():
+        print(is_blas_single_threaded())
+ask()
+Thread(target=ask).start()
+"""
 WITHOUT = """
 from sparkdl.compiled import blas
 blas.find_spec = lambda name: None
@@ -53,6 +62,11 @@ def test_multithreaded_blas_can_be_limited() -> None:
 @pytest.mark.skipif((os.cpu_count() or 1) < 2, reason="not applicable to a single core")
 def test_thread_limit_is_reference_counted() -> None:
     assert run_script(WITHIN, OMP_NUM_THREADS="2") == "True False True"
+
+
+@pytest.mark.long
+def test_another_thread_can_set_the_limit_later() -> None:
+    assert run_script(IN_THREAD, OMP_NUM_THREADS="2").split() == ["True", "True"]
 
 
 def test_without_threadpoolctl_the_environment_decides() -> None:
