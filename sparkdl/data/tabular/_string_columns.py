@@ -184,10 +184,12 @@ def _list_fitting_formats(name: str, findings: Findings) -> list[str]:
 
 def _is_mostly_numbers(findings: Findings) -> bool:
     """Return whether any words are missing values among numbers, and not levels as in "1", "2", "more"."""
-    rows = [findings["word", word] for word in _list_arguments(findings, "word")]
+    words = _list_arguments(findings, "word")
+    rows = [findings["word", word] for word in words]
     is_rare = sum(rows) <= MAX_WORD_SHARE * (sum(rows) + findings[("numbers",)])
     if len(_list_arguments(findings, "number")) > MAX_CODES:
-        return is_rare or len(rows) <= MAX_FREQUENT_WORDS
+        has_bounds = any(character.isdigit() for word in words for character in word)  # such as ">4" or "65+"
+        return is_rare or (len(rows) <= MAX_FREQUENT_WORDS and not has_bounds)
     return not rows or (is_rare and ("formatted",) in findings)
 
 

@@ -73,7 +73,8 @@ class Number(Kind):
         return replace(self, format=cast(Any, value_format)) if applies else self
 
     def _inherit(self, trained: Self) -> Self:
-        return replace(self, markers=trained.markers)._with_format(trained.format)
+        markers = trained.markers if set(self.markers) <= set(trained.markers) else self.markers
+        return replace(self, markers=markers)._with_format(trained.format)
 
     def _read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
         missing = (*missing, *self.markers)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import re
+from dataclasses import replace
 from zoneinfo import ZoneInfo
 
 import numpy as np
@@ -18,7 +19,7 @@ from sparkdl.data import Category, DataFiles, Number, Text, Time
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.features import NumberFeatureEncoder
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.validation.statistics import group_columns_by_type
 from sparkdl.tuning import search
 
@@ -117,6 +118,7 @@ def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings,
         (pd.Categorical(AMOUNTS.astype(str)), Category, "100% of its values are numbers"),
         ([f"{k % 9}.5" for k in range(1100)] + ["on request"], Number, "'on request' as missing .1 of 1,101"),
         ([str(1000 + k) for k in range(30)] + ["on request"] * 30, Number, "'on request' as missing"),
+        ([f"{k}.5" for k in range(30)] + [">30"] * 10, Category, ""),
         (["1", "2", "3"] * 20 + ["more"], Category, ""),
         ([f"{k}.5" for k in range(30)] + [*"abcd"], Category, ""),
         (["900", "1.000", "1.490"] * 9, Number, "separates thousands"),
@@ -154,6 +156,9 @@ def test_words_among_numbers_are_missing_values_of_that_column(tmp_path, strings
     np.testing.assert_allclose(model.predict({"c": "on request", "kind": "on request"}), expected[:1], rtol=1e-5)
     with pytest.raises(DataError, match="not a number"):
         model.predict({"c": "$5", "kind": "a"})
+    more = replace(get_kinds(model)["c"], markers=("ask", "on request"))
+    with pytest.raises(ConfigError, match="cannot change a column's encoding"):
+        fit(data, features=["c", "kind"], weights=tmp_path / "m", columns={"c": more})
 
 
 def test_listed_text_and_earlier_defaults_keep_categories():
