@@ -29,6 +29,7 @@ from sparkdl.data.io.options import detect_format
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import format_parameter_table, summary
+from sparkdl.nn._bags import count_bags
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
@@ -166,6 +167,8 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> Train
     metrics |= {f"valid.{name.removeprefix('val_')}": saved[name] for name in saved if name.startswith("val_")}
     if model.verdict is not None:
         metrics |= {f"baseline.{name}": value for name, value in model.verdict.baseline.items()}
+    if (bags := count_bags(model.model.layout.shapes())) > 1:
+        metrics["bags"] = bags
     if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished
         return TrainingJobResult(model, metrics, None, None, checkpoints)
     metrics_path = output.metrics

@@ -10,6 +10,7 @@ from sparkdl._compat import resolve_renamed_argument
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
+from sparkdl.api.training._bags import warn_of_seen_validation_rows
 from sparkdl.api.training._dataset import read_data
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._plan import plan_training
@@ -111,6 +112,8 @@ def distill(
         task, run, _ = dataset.start.initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)
         model = add_verdict(model, task, run, plan.callbacks, shards, executor)
+        if teacher.verdict is not None and teacher.verdict.bags > 1:
+            model = warn_of_seen_validation_rows(model, info)
         metrics = [
             _evaluate_on_validation_rows(trained, task.metrics.metrics, task, shards, executor)
             for trained in (teacher, model)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, fields, replace
 from functools import cached_property
@@ -30,7 +30,7 @@ from sparkdl.storage.tensors import from_safetensors
 from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement_function
 from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks._registry import choose_task
-from sparkdl.train import FitSpec, History, TrainState
+from sparkdl.train import Callback, FitSpec, History, TrainState
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
@@ -116,12 +116,9 @@ class TrialFactory:
         """Return a trial's preprocessing settings and its training job, which resumes from the checkpoint `state`."""
         trial_settings = self.settings.with_overrides(trial.values)
         tune = self.tune
-        settings = trial_settings.to_fit_settings()
         strategy = self._choose_strategy(trial_settings)
         readers = len(self._choose_data_placement(trial_settings)(tune.workers).rank_by_partition)
-        task, callbacks = settings.build_fit_spec(
-            self.get_data_info(trial_settings), readers, is_warm_start=self.start.weights is not None
-        )
+        task, callbacks = self._build_for_workers(trial_settings, readers)
         fit = (task, callbacks, self._protect_batch_norm(trial_settings, task, strategy))
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
         job = TrialJob(*fit, self.monitored_metric, tune.mode, trial.share, state, trial.share < 1, **common)
@@ -129,9 +126,16 @@ class TrialFactory:
 
     def build_fit_spec(self, values: Values) -> FitSpec:
         """Build the training setup for a trial's hyperparameters. Raise TypeError if a model argument is missing."""
-        trial_settings = self.settings.with_overrides(values)
-        info = self.get_data_info(trial_settings)
-        return trial_settings.to_fit_settings().build_fit_spec(info, 1, is_warm_start=self.start.weights is not None)[0]
+        return self._build_for_workers(self.settings.with_overrides(values), 1)[0]
+
+    def _build_for_workers(self, trial_settings: TrialSettings, workers: int) -> tuple[FitSpec, Sequence[Callback]]:
+        start = self.start
+        return trial_settings.to_fit_settings().build_fit_spec(
+            self.get_data_info(trial_settings),
+            workers,
+            start.saved_network_config,
+            is_warm_start=start.weights is not None,
+        )
 
     def get_data_info(self, trial_settings: TrialSettings) -> DataInfo:
         """Return the dataset's metadata, such as shapes and classes, running the trial's preprocessing if needed."""

@@ -333,11 +333,11 @@ def test_missing_shard_is_rebuilt(df: DataFrame, undisturbed: TrainedModel, capl
     assert "rewriting all of them" in caplog.text
 
 
-def _write_and_note(notes: str, folder: str, packing: Any, batches: Iterator[Any]) -> Iterator[Any]:
+def _write_and_note(notes: str, *arguments: Any) -> Iterator[Any]:
     """Write a shard and record whether that happened in a barrier stage."""
     with open(notes, "a") as file:
         print(type(TaskContext.get()).__name__, file=file)
-    yield from _write_shard(folder, packing, batches)
+    yield from _write_shard(*arguments)
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import operator
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
@@ -77,6 +77,7 @@ class _Work:
 class _Bag(NamedTuple):
     number: int
     params: Array
+    updates: int
 
 
 def needs_more_bags(plan: FitPlan, run: TrainState) -> bool:
@@ -96,6 +97,19 @@ def can_rotate_folds(request: FitRequest, task: FitSpec) -> bool:
     is_random = spec.valid_column is None and not spec.key
     calibrates = type(get_task(task.info, task.model.loss)).calibrate is not Task.calibrate
     return is_default and is_random and not calibrates and task.info.valid_rows > 0
+
+
+def warn_of_seen_validation_rows(trained: TrainedModel, bagged_data: DataInfo) -> TrainedModel:
+    """Warn, also in the verdict, if a model that was bagged on `bagged_data` has seen this fit's validation rows."""
+    if not trained.data.valid_rows or bagged_data.checksum != trained.data.checksum:
+        return trained
+    warning = (
+        "the validation metrics are too optimistic, because the bagged model that this one derives from has trained on "
+        "the validation rows. Pass new rows as valid, or set data.valid_fraction in both fits"
+    )
+    log.warning("%s", warning)
+    verdict = trained.verdict and replace(trained.verdict, warnings=(*trained.verdict.warnings, warning))
+    return replace(trained, verdict=verdict)
 
 
 def add_bags(
@@ -121,10 +135,12 @@ def add_bags(
     model = nn.Model(join_bags(single.net, plan.bags, single.in_shape), single.loss, single.in_shape)
     params = np.empty(model.layout.size, first.params.dtype)
     views = model.layout.view_by_name(params)
-    for bag in (_Bag(0, first.params), *bags):
+    for bag in (_Bag(0, first.params, first.updates), *bags):
         for name, values in single.layout.view_by_name(bag.params).items():
             views[name_bag_parameter(bag.number, name)][...] = values
-    return replace(first, model=model, params=params, verdict=first.verdict and replace(first.verdict, bags=plan.bags))
+    verdict = first.verdict and replace(first.verdict, bags=plan.bags)
+    updates = first.updates or sum(bag.updates for bag in bags)  # the first may come complete from a checkpoint
+    return replace(first, model=model, params=params, updates=updates, verdict=verdict)
 
 
 def _train_bags(
@@ -133,14 +149,24 @@ def _train_bags(
     backend = dataset.backend
     shards = dataset.shards
     rows = _join_rows(backend.tree_aggregate(shards, partial(_read_rows, shards.info), operator.add, 1))
-    callbacks = [replace(c) for c in plan.callbacks if type(c) is EarlyStopping or type(c) is BestModel]
+    callbacks = list(_copy_epoch_selection(plan.callbacks))
     work = _Work(plan.task, callbacks, freeze, rows, plan.bags, rotates, plan.bag_tasks, signals)
     with ExitStack() as stack:
         if len(shards.handles) < work.tasks:  # a backend runs one task per shard
             shards = backend.spread(shards, work.tasks)
             stack.callback(shards.delete)
         shared = stack.enter_context(backend.share(work))
+        stack.enter_context(single_threaded_blas())  # for threads, which may end in any order
         return backend.tree_aggregate(shards, partial(_train_share_of_bags, shared), operator.add, 1)
+
+
+def _copy_epoch_selection(callbacks: Iterable[Callback]) -> Iterator[EarlyStopping | BestModel]:
+    """Yield the callbacks that select the best epoch, without their state and the side effects of subclasses."""
+    for each in callbacks:
+        if isinstance(each, EarlyStopping):
+            yield EarlyStopping(each.monitor, each.patience, each.min_delta, each.mode, each.restore_best)
+        elif isinstance(each, BestModel):
+            yield BestModel(each.monitor, each.mode)
 
 
 def _read_rows(info: DataInfo, handle: ShardHandle) -> list[tuple[bool, int, Batch]]:
@@ -185,7 +211,7 @@ def _train_bag(work: _Work, number: int) -> _Bag:
         TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
     finally:
         worker.close()
-    return _Bag(number, nn.unfreeze(task.model, run.params)[1])
+    return _Bag(number, nn.unfreeze(task.model, run.params)[1], run.step)
 
 
 def select_fold(y: Array, train_rows: int, fold: int) -> Array:

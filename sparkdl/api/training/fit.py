@@ -19,14 +19,14 @@ from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.training import finetune
-from sparkdl.api.training._bags import add_bags, can_rotate_folds, needs_more_bags
+from sparkdl.api.training._bags import add_bags, can_rotate_folds, needs_more_bags, warn_of_seen_validation_rows
 from sparkdl.api.training._dataset import Dataset, read_data
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._plan import FitPlan, plan_training
 from sparkdl.api.training._request import FitRequest, resolve_arguments
 from sparkdl.api.training._verdict import add_verdict
 from sparkdl.api.training.display import FitProgressDisplay
-from sparkdl.api.training.presets import TabularModelPreset
+from sparkdl.api.training.presets import SAVED_BAGS, TabularModelPreset
 from sparkdl.api.training.quantiles import calibrate_quantiles
 from sparkdl.api.training.resume import CheckpointPlan, StartingPoint
 from sparkdl.api.training.settings import (
@@ -232,6 +232,7 @@ def _train(
     run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
     run.settings["data.defaults_version"] = task.info.spec.defaults_version
     del run.settings["model.weights"]
+    bagged_data = dataset.start.known if SAVED_BAGS in (dataset.start.saved_network_config or {}) else None
     dataset.start = StartingPoint({})  # frees the arrays read from the checkpoint
     display.collector.record_fit_metadata(task, run.settings)
     if on_start is not None:
@@ -239,6 +240,8 @@ def _train(
     Callbacks(plan.callbacks).start_phase("starting the workers")
     trained = train_on_shards(task, run, plan.strategy, dataset.shards, backend, plan.callbacks, writer)
     trained = _finish(trained, task, run, request, plan, dataset)
+    if bagged_data is not None and can_rotate_folds(request, task):
+        trained = warn_of_seen_validation_rows(trained, bagged_data)
     display.show_outcome(trained)
     return replace(trained, record=display.collector.to_json_or_none()), run
 

@@ -18,7 +18,9 @@ from sparkdl.api.training._request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.errors import ConfigError, Interrupted
 from sparkdl.nn._bags import count_bags
-from sparkdl.train import Callback, TimeBudget
+from sparkdl.samplers import GridSearch
+from sparkdl.train import Callback, EarlyStopping, TimeBudget
+from sparkdl.tuning import distill, search
 from tests.support.scoring import predict_with_onnx
 
 pytestmark = pytest.mark.long
@@ -236,3 +238,35 @@ def test_bags_are_refused_with_n_grams():
     spec = sparkdl.DataSpec(["a", "city"], "y", columns={"city": sparkdl.data.Text()})
     with pytest.raises(ConfigError, match=r"model.bags must be 1 with n-grams.*'city'"):
         fit(spec=spec)
+
+
+def test_a_search_starts_from_bagged_weights(bagged, tmp_path):
+    bagged.save(tmp_path / "model")
+    space = {"optimizer.lr": [1e-3]}
+    options = {"sampler": GridSearch(), "training": SHORT, "weights": tmp_path / "model"}
+    assert count(search(ROWS, "tabular", SPEC, space, **options).model) == 3
+
+
+def test_deriving_a_model_from_the_same_rows_warns_of_optimistic_metrics(bagged, tmp_path):
+    def warns(model):
+        return any("too optimistic" in warning for warning in model.verdict.warnings)
+
+    bagged.save(tmp_path / "model")
+    for rows in (ROWS, make_rows(seed=1)):
+        assert warns(fit(rows, "tabular", weights=tmp_path / "model")) == (rows is ROWS)
+        assert warns(distill(bagged, rows, "mlp", training=SHORT, workers=1).model) == (rows is ROWS)
+
+
+def test_a_subclass_of_early_stopping_applies_to_every_network():
+    class Mine(EarlyStopping):
+        pass
+
+    options = {"training": SHORT | {"epochs": 12}, "optimizer": {"lr": 0.2}}
+    expected = fit(callbacks=[EarlyStopping(patience=1)], **options)
+    np.testing.assert_array_equal(fit(callbacks=[Mine(patience=1)], **options).params, expected.params)
+
+
+def test_completing_a_model_from_a_finished_checkpoint_counts_as_training(tmp_path, caplog):
+    fit(checkpoints=tmp_path)
+    assert fit(checkpoints=tmp_path).updates > 0
+    assert "nothing was trained" not in caplog.text
