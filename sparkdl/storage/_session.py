@@ -1,17 +1,17 @@
-"""Access to the active Spark session's file systems, for the packages below the user API."""
+"""Access to the running Spark session's file systems, for code that does not import PySpark."""
 
 from __future__ import annotations
 
-import sys
-
+from sparkdl._security import find_classic_session
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import open_filesystem
 
 
 def open_session_filesystem(path: str) -> Files:
-    """Return the file system of a path as the active Spark session resolves it, or as `open_filesystem` does."""
-    if sys.modules.get("pyspark.sql") is None:
+    """Return the file system of a path as a running classic session resolves it, or as `open_filesystem` does."""
+    spark = find_classic_session()
+    if spark is None:
         return open_filesystem(path)
-    from sparkdl.api._filesystem import resolve_filesystem  # the only upward import; see test_imports.py
+    from sparkdl.storage._hadoop_files import select_filesystem  # it imports py4j
 
-    return resolve_filesystem(path)
+    return select_filesystem(path, spark)

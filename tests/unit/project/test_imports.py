@@ -138,9 +138,6 @@ SPARK = tuple(
 # Strategies and their runtime use only the backend interface.
 CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
 
-# Encoders and local backends use the file systems of the user's Spark session, if there is one.
-UPWARD = {("sparkdl/storage/_session.py", "sparkdl.api._filesystem")}
-
 # Functions that import the module that their first argument names.
 IMPORTERS = {"import_module", "__import__", "dispatch_to"}
 
@@ -210,12 +207,12 @@ def violations(path: Path, name: str) -> Iterator[str]:
         if top == "sparkdl":
             other = package_of(module)
             # The top itself (`import sparkdl`) is for its version; its names would pull in the whole package.
-            if other not in {own, *SHARED} and other not in MAY_IMPORT[own] and (name, module) not in UPWARD:
+            if other not in {own, *SHARED} and other not in MAY_IMPORT[own]:
                 yield place
             if own in {"strategies", "distributed"} and other == "backends" and module not in CONTRACT:
                 yield place
         elif top in {"pyspark", "py4j"}:
-            if not name.startswith(SPARK):
+            if not name.startswith(SPARK) and (name, top) != ("sparkdl/storage/_hadoop_files.py", "py4j"):
                 yield place
         elif top not in sys.stdlib_module_names and own not in LIBRARIES.get(top, set()):
             yield place
