@@ -57,7 +57,9 @@ class Environment:
     def __init__(self, folder: Path, interpreter: Interpreter) -> None:
         self._folder = folder
         self._packages = folder / "lib" / "python{}.{}".format(*interpreter.version) / "site-packages"
-        _run("create a virtual environment", interpreter.path, "-I", "-m", "venv", str(folder))
+        _run(
+            "create a virtual environment", interpreter.path, "-I", "-m", "venv", str(folder), TMPDIR=str(folder.parent)
+        )
 
     def install(self, requirements: Sequence[str], pip_arguments: Sequence[str], spark: str) -> None:
         """Install the running sparkdl, its `requirements`, and what the user's `pip_arguments` name.
@@ -87,7 +89,8 @@ class Environment:
             for path in cache.glob("*.pyc"):
                 path.unlink()
         # Unpacking may change modification times. Like pip, ignore files that are not valid Python.
-        options = ("-qq", "-j0", "--invalidation-mode=unchecked-hash", "-x", "/site-packages/.*/tests/")
+        # Parallel workers would outlive an interrupted command.
+        options = ("-qq", "--invalidation-mode=unchecked-hash", "-x", "/site-packages/.*/tests/")
         subprocess.run([self._folder / "bin/python", "-I", "-m", "compileall", *options, self._packages], check=False)
         self._run_python("import the packed libraries", "-c", "import numba, pandas, pyarrow.parquet, sparkdl")
 
@@ -155,7 +158,8 @@ class Environment:
             )
 
     def _run_python(self, step: str, *arguments: str) -> None:
-        _run(step, str(self._folder / "bin/python"), "-I", *arguments)
+        # An interrupted pip leaves its temporary files, so they go where the caller cleans up.
+        _run(step, str(self._folder / "bin/python"), "-I", *arguments, TMPDIR=str(self._folder.parent))
 
 
 def _prepare_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
@@ -168,9 +172,10 @@ def _prepare_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return member
 
 
-def _run(step: str, *command: str) -> str:
+def _run(step: str, *command: str, **variables: str) -> str:
     """Run a program and return its output. If it fails, raise a ConfigError that says "Cannot `step`"."""
     env = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
+    env |= variables
     try:
         done = subprocess.run(
             command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False

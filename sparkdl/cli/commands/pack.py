@@ -11,9 +11,11 @@ from __future__ import annotations
 import argparse
 import os
 import shlex
+import signal
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
@@ -62,6 +64,7 @@ def run(args: argparse.Namespace) -> int:
     target = Path(args.output)
     target.parent.mkdir(parents=True, exist_ok=True)
     with (
+        _unwind_on_sigterm(),
         tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as staging,
         tempfile.TemporaryDirectory(prefix="sparkdl-pack-") as build,
     ):
@@ -89,6 +92,16 @@ def run(args: argparse.Namespace) -> int:
     print(f"the nodes need: {python} at {interpreter.path}, {system}, and Spark {spark}")
     print(f"next: sparkdl submit --master yarn --environment {shlex.quote(str(target))} COMMAND ...")
     return 0
+
+
+@contextmanager
+def _unwind_on_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C, so that pip ends and the temporary folders are removed."""
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 def _announce(step: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 import tarfile
@@ -16,6 +17,8 @@ from sparkdl.cli._packing import requirements
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
 from sparkdl.errors import ConfigError
 from sparkdl.versions import _list_spark_requirements
+from tests.support.spark_processes import environment
+from tests.support.waits import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -50,6 +53,16 @@ def test_a_failure_leaves_existing_files_alone(tmp_path: Path, capsys, arguments
     assert message in capsys.readouterr().err
     assert Path("env.tar.gz").read_text() == "old"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["env.tar.gz", "folder.tgz"]
+
+
+@pytest.mark.long
+def test_sigterm_leaves_no_temporary_files(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "sparkdl", "pack"]
+    with subprocess.Popen(command, env=environment(TMPDIR=str(tmp_path), PIP_NO_INDEX="1")) as process:
+        wait_until(lambda: any(tmp_path.glob("sparkdl-pack-*/environment/bin/python")))
+        process.send_signal(signal.SIGTERM)
+    assert process.returncode == 130
+    assert not list(tmp_path.iterdir())
 
 
 def test_the_spark_version_is_that_of_spark_submit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,9 +101,9 @@ def test_a_package_that_depends_on_spark_is_packed_without_it(tmp_path: Path) ->
     )
     build = "from setuptools import build_meta; build_meta.build_wheel('..')"
     subprocess.run([sys.executable, "-c", build], cwd="project", check=True, capture_output=True)
-    environment = Environment(tmp_path / "build", inspect_interpreter(sys.executable))
-    environment.install([], [str(next(tmp_path.glob("*.whl")))], "4.0.1")
-    environment.write_archive(tmp_path / "env.tar.gz")
+    packed = Environment(tmp_path / "build", inspect_interpreter(sys.executable))
+    packed.install([], [str(next(tmp_path.glob("*.whl")))], "4.0.1")
+    packed.write_archive(tmp_path / "env.tar.gz")
     with tarfile.open("env.tar.gz") as archive:
         names = archive.getnames()
     assert not [name for name in names if "site-packages/pyspark" in name or "/kernels-v" in name]
