@@ -12,13 +12,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Literal, Protocol
 
-from sparkdl._security import get_security
 from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.comm._descriptors import reserve_descriptors
 from sparkdl.comm.transport.auth import RankCredentials
-from sparkdl.comm.transport.tls import load_or_generate_certificate
+from sparkdl.comm.transport.tls import _prepare_for_launch
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.driver.coordinator import Coordinator
@@ -260,9 +259,7 @@ class PeerStrategy(Strategy, ABC):
         # Every rank may have state of its own.
         limit = (size + 2) * sum(a.nbytes for a in arrays.values()) + size * OWN_VECTORS * run.params.nbytes
         identity = RankCredentials.from_job_credentials(size, size + 1, group.job_id, attempt, group.secret)
-        network = load_or_generate_certificate(
-            replace(self.network, tls=self.network.tls or get_security().encrypts_network)
-        )
+        network = _prepare_for_launch(self.network)
         driver_options = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
         with ExitStack() as stack:
             parts = self.get_state_partitioning(loop.task, size)

@@ -33,7 +33,7 @@ class TransportOptions:
             plus the vectors of `AllReducer.allocate_shared_zeros`.
         ring_bytes: Size of the shared-memory ring buffer per pair of ranks and direction.
         tls: Whether to encrypt all connections. By default, the driver generates a certificate for the job.
-            A fit always uses TLS if Spark encrypts its own connections.
+            Fits and network tests always use TLS if Spark encrypts its own connections.
         tls_certificate: Certificate to use instead, as a PEM file on the driver or as PEM text.
         tls_key: Private key of that certificate, in the same form.
 

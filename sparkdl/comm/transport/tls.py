@@ -16,6 +16,7 @@ from datetime import datetime, timedelta, timezone
 from functools import lru_cache, partial
 from pathlib import Path
 
+from sparkdl._security import get_security
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls
 from sparkdl.errors import ConfigError, _require_package
@@ -53,6 +54,11 @@ def load_or_generate_certificate(options: TransportOptions) -> TransportOptions:
             f"got {options.tls_certificate!r} and {options.tls_key!r}: {error}"
         ) from error
     return replace(options, tls_certificate=texts[0], tls_key=texts[1])
+
+
+def _prepare_for_launch(options: TransportOptions) -> TransportOptions:
+    """Switch TLS on if the Spark application encrypts its own connections, and load or generate the certificate."""
+    return load_or_generate_certificate(replace(options, tls=options.tls or get_security().encrypts_network))
 
 
 def get_tls_factory(options: TransportOptions) -> Tls | None:

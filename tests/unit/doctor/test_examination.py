@@ -12,6 +12,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from sparkdl.__main__ import main
+from sparkdl.comm import TransportOptions
 from sparkdl.doctor import check_cluster_readiness, tasks
 from sparkdl.errors import TrainingError
 
@@ -23,6 +24,12 @@ def test_healthy_cluster_passes(spark: SparkSession) -> None:
     assert results["task slots"].value == "2 free of 2"
     assert "within a host" in results["connections"].value
     assert f"({sys.executable}) on 1 host" in results["Python"].value
+
+
+def test_the_network_test_can_use_tls(spark: SparkSession) -> None:
+    results = tasks.run_network_probe(spark.sparkContext, 2, TransportOptions(tls=True, shared_memory=False))
+    assert [result.separated for result in results] == ["", ""]
+    assert results[0].within is not None
 
 
 def test_too_few_slots_are_an_error_and_exit_code_1(spark: SparkSession, capsys: pytest.CaptureFixture[str]) -> None:
