@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -17,9 +18,11 @@ NETWORK_KEYS = (
     "spark.ssl.rpc.enabled",
 )
 UI_KEYS = ("spark.ui.filters", "spark.acls.enable", "spark.ui.acls.enable")
+YARN_FILTER = ".AmIpFilter"  # Spark adds it to spark.ui.filters in every application on YARN
 UI_SSL_KEYS = ("spark.ssl.ui.enabled", "spark.ssl.enabled")  # the first that is set decides
 OPTION_REDACTION_KEYS = ("spark.redaction.regex", "spark.sql.redaction.options.regex")
 TEXT_REDACTION_KEYS = ("spark.redaction.string.regex", "spark.sql.redaction.string.regex")
+HADOOP_PREFIX = "spark.hadoop."
 KEYS = (DISK_KEY, *NETWORK_KEYS, *UI_KEYS, *UI_SSL_KEYS, *OPTION_REDACTION_KEYS, *TEXT_REDACTION_KEYS)
 
 
@@ -40,24 +43,49 @@ class Security(NamedTuple):
 # These settings cannot change while an application runs.
 _by_session: WeakKeyDictionary[Any, Security] = WeakKeyDictionary()
 _inherited = Security()
+_applied: list[tuple[Security, Mapping[str, str]]] = []
 
 
 def read_security(spark: Any) -> Security:
     """Return the requirements of a classic or Spark Connect session, and start to apply its redaction patterns."""
     if spark not in _by_session:
-        values = {key: value for key in KEYS if (value := _read_setting(spark, key))}
-        enabled = {key for key, value in values.items() if value.strip().lower() != "false"}
-        ssl_keys = [key for key in UI_SSL_KEYS if key in values][:1]
-        _add_site_patterns(
-            {key: values[key] for key in OPTION_REDACTION_KEYS if key in values},
-            {key: values[key] for key in TEXT_REDACTION_KEYS if key in values},
-        )
-        _by_session[spark] = Security(
-            encrypts_disks=DISK_KEY in enabled,
-            encrypts_network=not enabled.isdisjoint(NETWORK_KEYS),
-            ui_guard=next((key for key in (*UI_KEYS, *ssl_keys) if key in enabled), ""),
-        )
+        _by_session[spark] = parse_security({key: _read_setting(spark, key) or "" for key in KEYS})
     return _by_session[spark]
+
+
+def parse_security(properties: Mapping[str, str]) -> Security:
+    """Return what Spark properties require, and start to apply their redaction patterns."""
+    values = {key: properties.get(key, "") for key in KEYS}
+    filters = (name.strip() for name in values["spark.ui.filters"].split(","))
+    values["spark.ui.filters"] = "".join(name for name in filters if not name.endswith(YARN_FILTER))
+    values = {key: value for key, value in values.items() if value}
+    enabled = {key for key, value in values.items() if value.strip().lower() != "false"}
+    ssl_keys = [key for key in UI_SSL_KEYS if key in values][:1]
+    _add_site_patterns(
+        {key: values[key] for key in OPTION_REDACTION_KEYS if key in values},
+        {key: values[key] for key in TEXT_REDACTION_KEYS if key in values},
+    )
+    return Security(
+        encrypts_disks=DISK_KEY in enabled,
+        encrypts_network=not enabled.isdisjoint(NETWORK_KEYS),
+        ui_guard=next((key for key in (*UI_KEYS, *ssl_keys) if key in enabled), ""),
+    )
+
+
+@contextmanager
+def apply_properties(properties: Mapping[str, str]) -> Iterator[None]:
+    """Apply the security and storage settings among Spark properties to a command that starts no session."""
+    _applied.append((parse_security(properties), properties))
+    try:
+        yield
+    finally:
+        _applied.pop()
+
+
+def get_applied_hadoop_settings() -> dict[str, str]:
+    """Return the Hadoop settings that `apply_properties` was given, by their names in Hadoop."""
+    pairs = (pair for _, properties in _applied for pair in properties.items())
+    return {key.removeprefix(HADOOP_PREFIX): value for key, value in pairs if key.startswith(HADOOP_PREFIX)}
 
 
 def get_security() -> Security:
@@ -70,7 +98,7 @@ def get_security() -> Security:
         with suppress(Exception):  # py4j's errors: the JVM has ended, and with it the application
             return read_security(spark)
     known = [security for session, security in list(_by_session.items()) if _is_running(session)]
-    return _combine(_inherited, *known)
+    return _combine(_inherited, *known, *(security for security, _ in _applied))
 
 
 def inherit_security(security: Security) -> None:

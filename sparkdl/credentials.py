@@ -96,11 +96,16 @@ def redact(value: Any, key: str = "") -> Any:
 
 def redact_text(text: str) -> str:
     """Mask credentials in a message, including every value that `redact` has masked in this process."""
+    return str(redact(_mask_known_text(text)))
+
+
+def _mask_known_text(text: str) -> str:
+    """Mask the credentials that this process has seen, and the matches of the site's patterns."""
     for secret in sorted(_known_secrets, key=len, reverse=True):
         text = text.replace(secret, MASK)
     for pattern in _site_text_patterns:
         text = pattern.sub(MASK, text)
-    return str(redact(text))
+    return text
 
 
 def is_masked(value: object) -> bool:

@@ -15,8 +15,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from sparkdl._security import read_security
 from sparkdl.api._filesystem import identify, resolve_filesystem
-from sparkdl.cli.command import start_session
+from sparkdl.cli.command import _apply_launch_properties, start_session
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.resources import _is_cluster_driver, _list_local_dirs
@@ -37,6 +38,8 @@ FIX = "Remove training.backend and [simulate], so that Spark reads the data"
 def prepare_to_run_without_spark(config: Config, name: str) -> Config:
     """Return a configuration whose paths work without Spark jobs. Outside a cluster's driver, that is `config` itself.
 
+    The Spark application's security settings apply in either case.
+
     Args:
         config: The job's configuration.
         name: The name of the Spark application.
@@ -46,9 +49,10 @@ def prepare_to_run_without_spark(config: Config, name: str) -> Config:
         DataError: If the data does not exist.
     """
     if not _is_cluster_driver():
+        _apply_launch_properties()
         return config
     spark = start_session(name, _settings=NO_EXECUTORS)
-    is_encrypted = str(spark.conf.get("spark.io.encryption.enabled", "false")).strip().lower() == "true"
+    is_encrypted = read_security(spark).encrypts_disks
 
     def localize(path: str | None) -> str | None:
         url: str | None = _add_default_scheme(path)

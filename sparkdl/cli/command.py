@@ -11,13 +11,14 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from sparkdl.cli.spark_install import find_conf_folder
-from sparkdl.credentials import redact, redact_text
+from sparkdl._security import apply_properties
+from sparkdl.cli.spark_install import find_conf_folder, read_spark_defaults
+from sparkdl.credentials import _mask_known_text, redact, redact_text
 from sparkdl.data.io._warnings import warn_once
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
@@ -190,6 +191,21 @@ def start_session(name: str, master: str | None = None, *, _settings: Mapping[st
     return spark
 
 
+def _apply_launch_properties() -> None:
+    """Apply the settings of spark-submit, or else of spark-defaults.conf, to a running command that has no session."""
+    properties: dict[str, str] = {}
+    if "PYSPARK_GATEWAY_PORT" in os.environ:
+        from pyspark import SparkConf, SparkContext
+
+        SparkContext._ensure_initialized()
+        properties = dict(SparkConf().getAll())
+    else:
+        with suppress(ConfigError):  # a wrong SPARK_HOME does not stop a command that needs no Spark
+            properties = read_spark_defaults()
+    if (cleanup := _command_cleanup.get(None)) is not None:
+        cleanup.enter_context(apply_properties(properties))
+
+
 def _has_unused_hive_metastore(settings: Mapping[str, str]) -> bool:
     """Start the JVM, and return whether a Hive metastore is configured while no catalog is chosen.
 
@@ -242,6 +258,13 @@ def _handle_interrupts_quietly() -> Iterator[None]:
             handler.removeFilter(is_unrelated_to_interrupt)
 
 
+class _MaskingFormatter(logging.Formatter):
+    """Masks secrets in warnings, which may quote the data and which reach YARN's diagnostics."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return _mask_known_text(super().format(record))
+
+
 def run_command_reporting_errors(
     main: Callable[[argparse.Namespace], int], args: argparse.Namespace, argv: Sequence[str] = ()
 ) -> int:
@@ -250,9 +273,9 @@ def run_command_reporting_errors(
     Returns:
         The exit code: 0 on success, 2 for an invalid configuration, 3 for invalid data, 130 after Ctrl-C, otherwise 1.
     """
-    logging.basicConfig(
-        level=logging.INFO if args.verbose else logging.WARNING, format="%(levelname)s %(name)s: %(message)s"
-    )
+    handler = logging.StreamHandler()
+    handler.setFormatter(_MaskingFormatter("%(levelname)s %(name)s: %(message)s"))
+    logging.basicConfig(level=logging.INFO if args.verbose else logging.WARNING, handlers=[handler])
     logging.getLogger("py4j").setLevel(logging.WARNING)
     if getattr(args, "allow_code", None) and os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())  # as under `python -m`; console scripts leave it out

@@ -258,6 +258,7 @@ def _translate_abfs(t: _Translator, authority: str) -> None:
         t.put("endpoint", "abfs.endpoint", f"{address}/{host.partition('.')[0]}")
     if t.decides("encryption"):
         t.reject(r"encryption\.(encoded\.client-provided-key|context\.provider\.type)")
+        t.reject("client-provided-encryption-key")  # Hadoop 3.3
 
 
 def _translate_abfs_identity(t: _Translator) -> None:

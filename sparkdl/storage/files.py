@@ -103,6 +103,9 @@ class Files(Protocol):
 
         Returns:
             The free space in bytes.
+
+        Raises:
+            ConfigError: If a setting rules out writing. Commands ask for the free space before they train.
         """
 
     def create(self, path: str, data: bytes) -> bool:

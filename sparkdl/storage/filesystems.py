@@ -10,10 +10,16 @@ from datetime import timedelta
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from sparkdl._security import find_classic_session
+from sparkdl._security import find_classic_session, get_applied_hadoop_settings
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import ConfigError
-from sparkdl.storage._hadoop_settings import S3_BASIC_OPTIONS, WRITE_OPTIONS, StoreSettings, read_store_settings
+from sparkdl.storage._hadoop_settings import (
+    S3_BASIC_OPTIONS,
+    WRITE_OPTIONS,
+    StoreSettings,
+    read_store_settings,
+    translate_store_settings,
+)
 from sparkdl.storage.files import Files, LocalFiles, to_local_path
 from sparkdl.storage.object_store import ObjectStoreFiles
 
@@ -24,6 +30,7 @@ __all__ = ["OBJECT_SCHEMES", "S3_SCHEMES", "arrow_filesystem", "is_remote", "is_
 
 S3_SCHEMES = ("s3", "s3a", "s3n")
 OBJECT_SCHEMES = (*S3_SCHEMES, "gs", "abfs", "abfss")
+INSTALL_OBSTORE = "Run pip install obstore boto3"
 RETRIES = {"max_retries": 8, "retry_timeout": timedelta(minutes=2)}
 REQUEST_TIMEOUT = timedelta(minutes=15)  # includes the download of the body, which may be a large checkpoint
 VARIABLE_PREFIXES = {"s3": "AWS_", "ab": "AZURE_", "gs": "GOOGLE_"}  # by the first letters of the scheme
@@ -87,17 +94,29 @@ def _open_filesystem(path: str, options: Mapping[str, str] | None, session: Stor
             return _create_bucket_client(root[0], tuple(settings.items()), use_profile, variables, refusal)
     from sparkdl.storage.arrow_fs import ArrowFiles
 
-    session.refuse(session.unwritable, "PyArrow")
-    if root[1] in S3_SCHEMES:
-        for name in ("AWS_SERVER_SIDE_ENCRYPTION", "AWS_PROXY_URL"):
-            if os.environ.get(name) or name.lower() in (options or {}):
-                raise ConfigError(f"PyArrow cannot apply {name} to {root[0]}. Run pip install obstore boto3")
-    return ArrowFiles(root[0], filesystem=_open_arrow_filesystem(f"{root[0]}/", options, session))
+    def describe_variable(name: str) -> str:
+        is_set = root[1] in S3_SCHEMES and (os.environ.get(name) or name.lower() in (options or {}))
+        return f"PyArrow cannot apply {name} to {root[0]}. {INSTALL_OBSTORE}." if is_set else ""
+
+    if message := describe_variable("AWS_PROXY_URL"):
+        raise ConfigError(message)
+    encryption = [session.sources[option] for option in WRITE_OPTIONS if option in session.options]
+    refusal = (
+        session.describe_refusal(session.unwritable, "PyArrow")
+        or session.describe_refusal(encryption, "PyArrow", INSTALL_OBSTORE)
+        or describe_variable("AWS_SERVER_SIDE_ENCRYPTION")
+    )
+    filesystem = _open_arrow_filesystem(f"{root[0]}/", options, session)
+    return ArrowFiles(root[0], filesystem=filesystem, write_refusal=refusal)
 
 
 def _read_session_settings(path: str, options: Mapping[str, str] | None) -> StoreSettings:
-    spark = find_classic_session() if path.partition("://")[0] in OBJECT_SCHEMES else None
-    return StoreSettings(path) if spark is None else read_store_settings(spark, path, options or ())
+    if path.partition("://")[0] not in OBJECT_SCHEMES:
+        return StoreSettings(path)
+    if (spark := find_classic_session()) is not None:
+        return read_store_settings(spark, path, options or ())
+    values = get_applied_hadoop_settings()
+    return translate_store_settings(path, values, options or ()) if values else StoreSettings(path)
 
 
 def arrow_filesystem(path: str, options: Mapping[str, str] | None = None) -> tuple[FileSystem, str]:
@@ -105,23 +124,21 @@ def arrow_filesystem(path: str, options: Mapping[str, str] | None = None) -> tup
 
     As in Hadoop, percent signs in the path are not decoded. See `open_filesystem` for the arguments and errors.
     """
-    session = _read_session_settings(path, options)
-    for option in WRITE_OPTIONS:  # callers only read
-        session.options.pop(option, None)
-    return _open_arrow_filesystem(path, options, session)
+    return _open_arrow_filesystem(path, options, _read_session_settings(path, options))
 
 
 def _open_arrow_filesystem(
     path: str, options: Mapping[str, str] | None, session: StoreSettings
 ) -> tuple[FileSystem, str]:
+    """Open a file system with the settings that reading needs."""
     from pyarrow import ArrowException, fs
 
     root = _ROOT.match(path)
     if root is None:
         return fs.LocalFileSystem(), os.path.abspath(to_local_path(path))
     session.refuse(session.unsupported, "PyArrow")
-    lost = [session.sources[option] for option in session.options if option not in S3_BASIC_OPTIONS]
-    session.refuse(lost, "PyArrow", "Run pip install obstore boto3, read data files with Spark")
+    lost = [session.sources[option] for option in session.options if option not in (*S3_BASIC_OPTIONS, *WRITE_OPTIONS)]
+    session.refuse(lost, "PyArrow", f"{INSTALL_OBSTORE}, read data files with Spark")
     try:
         if root[1] in S3_SCHEMES:
             settings = _resolve_s3_settings(root[2], {**session.options, **(options or {})})

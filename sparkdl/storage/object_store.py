@@ -22,7 +22,7 @@ class ObjectStoreFiles:
     Args:
         root: URL of the bucket, such as "s3://bucket". Every path must start with it.
         store: The obstore client for the bucket.
-        write_refusal: If not empty, every change raises ConfigError with this message.
+        write_refusal: If not empty, `room` and every change raise ConfigError with this message.
     """
 
     def __init__(self, root: str, store: Any, *, write_refusal: str = "") -> None:
@@ -42,6 +42,7 @@ class ObjectStoreFiles:
             return int(self._store.head(self._to_object_key(path))["size"])
 
     def room(self, path: str) -> int:
+        self._require_writable()
         return sys.maxsize
 
     def create(self, path: str, data: bytes) -> bool:
@@ -130,10 +131,13 @@ class ObjectStoreFiles:
                 raise
             self._writable_store.delete([self._to_object_key(source) + suffix for suffix in suffixes])
 
-    @property
-    def _writable_store(self) -> Any:
+    def _require_writable(self) -> None:
         if self._write_refusal:
             raise ConfigError(self._write_refusal)
+
+    @property
+    def _writable_store(self) -> Any:
+        self._require_writable()
         return self._store
 
     def _put_if_absent(self, path: str, data: bytes) -> bool:

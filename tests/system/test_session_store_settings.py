@@ -89,6 +89,8 @@ def test_a_setting_without_an_equivalent_is_refused_before_anything_is_written(s
     assert files.read_bytes(f"{s3.url}/old") == b"1"
     with pytest.raises(ConfigError, match=r"fs\.s3a\.acl\.default.*hadoop-aws"):
         files.create(f"{s3.url}/new", b"2")
+    with pytest.raises(ConfigError, match=r"fs\.s3a\.acl\.default"):
+        files.room(f"{s3.url}/new")  # commands ask this before they train
     configure({"encryption.algorithm": "CSE-KMS"})
     with pytest.raises(ConfigError, match=r"fs\.s3a\.encryption\.algorithm.*hadoop-aws"):
         get_session_filesystem(s3.url, spark)
@@ -97,9 +99,14 @@ def test_a_setting_without_an_equivalent_is_refused_before_anything_is_written(s
 
 def test_pyarrow_refuses_to_write_without_the_encryption(spark, s3, configure, monkeypatch):
     monkeypatch.setattr("sparkdl.storage.filesystems.find_spec", lambda _: None)
+    s3.put("old", b"1")
     configure(KMS)
-    with pytest.raises(ConfigError, match=r"fs\.s3a\.encryption\.algorithm.*obstore"):
-        get_session_filesystem(s3.url, spark)
+    files = get_session_filesystem(s3.url, spark)
+    assert files.read_bytes(f"{s3.url}/old") == b"1"
+    for ask in (files.room, files.delete, lambda path: files.write_bytes(path, b"2")):
+        with pytest.raises(ConfigError, match=r"fs\.s3a\.encryption\.algorithm.*obstore"):
+            ask(f"{s3.url}/old")
+    assert s3.read_all() == {"old": b"1"}
 
 
 def test_the_proxy_is_used(spark, s3, configure):

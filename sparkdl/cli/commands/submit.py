@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from sparkdl._security import parse_security
 from sparkdl._text import format_suggestion
 from sparkdl.cli._encoders import stage_encoders
 from sparkdl.cli._submit import driver
@@ -31,7 +32,7 @@ from sparkdl.cli._submit.shipping import ENVIRONMENT, locate_environment, merge_
 from sparkdl.cli.command import add_key_value_option, build_quiet_jvm_env_vars, create_parser
 from sparkdl.cli.spark_install import find_spark_submit, read_spark_defaults
 from sparkdl.config import find_relative_paths, load
-from sparkdl.credentials import redact_text
+from sparkdl.credentials import redact, redact_text
 from sparkdl.data._tables.opening import is_table_name
 from sparkdl.errors import ConfigError
 
@@ -77,6 +78,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Write the files to ship to a temporary folder, run spark-submit and return the command's exit code."""
+    properties = _read_spark_properties(args)
+    parse_security(properties)  # applies the site's redaction patterns
+    redact(args.conf, "options")  # registers the values that they match, so that messages mask them
     staging = Path(tempfile.mkdtemp(prefix="sparkdl-submit-"))
     keep = False
     try:
@@ -87,7 +91,6 @@ def run(args: argparse.Namespace) -> int:
         if args.dry_run:
             return 0
         env = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_DRIVER_PYTHON")}
-        properties = _read_spark_properties(args)
         if not _is_cluster_mode(properties):
             return _run_spark_submit(command, env | build_quiet_jvm_env_vars())[0]
         env |= build_logging_env_vars(staging, verbose=args.verbose)

@@ -13,6 +13,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 import sparkdl
+from sparkdl import credentials
 from sparkdl.__main__ import main
 from sparkdl.cli.commands.submit import build_command, parse_args
 from sparkdl.errors import ConfigError
@@ -128,6 +129,19 @@ def test_dry_run_masks_credentials(capsys: pytest.CaptureFixture[str]) -> None:
     output = capsys.readouterr().out
     assert "secret.key=" in output
     assert "made-up-1" not in output
+
+
+def test_dry_run_applies_the_redaction_patterns_of_the_site(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("_known_secrets", "_site_option_patterns", "_site_text_patterns"):
+        monkeypatch.setattr(credentials, name, set())
+    Path("spark-defaults.conf").write_text("spark.redaction.regex tenant\nspark.redaction.string.regex card-[0-9]+\n")
+    options = ["--conf", "spark.tenant=first, second", "--name", "card-12", "--queue", "ml"]
+    assert main(["submit", "--dry-run", "--no-package", *options, "doctor"]) == 0
+    words = shlex.split(capsys.readouterr().out)
+    assert "spark.tenant=***" in words
+    assert [value_of(words, flag) for flag in ("--name", "--queue")] == ["***", "ml"]
 
 
 def test_documented_cluster_recipes_build() -> None:

@@ -97,6 +97,7 @@ def test_settings_with_an_equivalent_are_translated(prefix, settings, options):
         ("fs.s3a.", "encryption.context", "a=b", True),
         ("fs.s3.", "enableServerSideEncryption", "true", True),
         ("fs.azure.", f"encryption.encoded.client-provided-key.{HOST}", "a2V5", False),
+        ("fs.azure.", f"client-provided-encryption-key.{HOST}", "a2V5", False),
         ("fs.azure.", "account.auth.type", "Custom", False),
         ("fs.azure.", "account.keyprovider", "ShellDecryptionKeyProvider", False),
         ("fs.gs.", "encryption.key", "a2V5", False),

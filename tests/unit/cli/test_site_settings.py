@@ -1,0 +1,71 @@
+"""A site's security settings apply to commands that start no Spark session."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from sparkdl.__main__ import main
+from sparkdl._security import get_security, parse_security
+from sparkdl.data.shards import writer
+from tests.support.s3 import run_s3_server
+from tests.support.spark_processes import environment
+
+YARN_FILTERS = ("org.apache.spark.deploy.yarn.AmIpFilter", "org.apache.hadoop.yarn.server.webproxy.amfilter.AmIpFilter")
+TRAIN = [
+    "train",
+    "--data",
+    "rows.csv",
+    "--label",
+    "y",
+    "--set",
+    "training.backend=threads",
+    "--set",
+    "training.epochs=1",
+]
+WARN = """
+import argparse, logging
+from sparkdl._security import parse_security
+from sparkdl.cli.command import run_command_reporting_errors
+parse_security({"spark.redaction.string.regex": "card-[0-9]+"})
+run_command_reporting_errors(lambda _: logging.warning("cannot parse %r", "card-12"), argparse.Namespace(verbose=False))
+"""
+
+
+@pytest.mark.parametrize("name", YARN_FILTERS)
+def test_the_filter_that_spark_adds_on_yarn_is_no_setting_of_the_site(name: str) -> None:
+    assert parse_security({"spark.ui.filters": name}).ui_guard == ""
+    assert parse_security({"spark.ui.filters": f"{name}, com.example.Login"}).ui_guard == "spark.ui.filters"
+
+
+@pytest.mark.long
+def test_a_local_backend_encrypts_as_the_defaults_say(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SPARK_CONF_DIR", str(tmp_path))
+    # Other tests may have left a session, whose settings would take precedence.
+    for module in ("_security", "storage.filesystems", "storage._session"):
+        monkeypatch.setattr(f"sparkdl.{module}.find_classic_session", lambda: None)
+    monkeypatch.setattr("sparkdl.api._filesystem.get_active_session", lambda: None)
+    Path("rows.csv").write_text("x,y\n" + "".join(f"{i},{i % 2}\n" for i in range(40)))
+    Path("spark-defaults.conf").write_text(
+        "spark.io.encryption.enabled true\n"
+        "spark.hadoop.fs.s3a.encryption.algorithm SSE-KMS\n"
+        "spark.hadoop.fs.s3a.encryption.key made-up-kms-key\n"
+    )
+    encrypted = []
+    create = writer.EncryptingWriter
+    monkeypatch.setattr(writer, "EncryptingWriter", lambda path, key: encrypted.append(path) or create(path, key))
+    with run_s3_server() as s3:
+        assert main([*TRAIN, "--output", f"{s3.url}/model"]) == 0
+        assert s3.list_kms_keys() == {"made-up-kms-key"}
+    assert encrypted
+    assert not get_security().encrypts_disks
+
+
+@pytest.mark.long
+def test_warnings_are_masked() -> None:
+    done = subprocess.run([sys.executable, "-c", WARN], env=environment(), capture_output=True, text=True, check=True)
+    assert done.stderr == "WARNING root: cannot parse '***'\n"
