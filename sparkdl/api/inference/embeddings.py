@@ -13,7 +13,7 @@ from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
-from sparkdl.nn.layers.encoders import find_encoders
+from sparkdl.nn.layers.encoders import _find_column_encoders
 from sparkdl.nn.transforms.features import remove_head
 from sparkdl.storage.tensors import select_and_strip_prefix
 
@@ -48,10 +48,9 @@ def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
         (column,) = encoders
     if column is None or column not in encoders:
         raise ConfigError(f"column must be one of the columns with an encoder, {list(encoders)}; got {column!r}.")
-    tuned = [name for name, encoder in encoders.items() if not encoder.weights]
-    if column not in tuned:
+    if encoders[column].weights:
         return encoders[column]
-    prefix = list(find_encoders(model.net, model.in_shape))[tuned.index(column)]
+    prefix, _ = _find_column_encoders(model.net, scorer.data.shape)[column]
     return encoders[column].with_weights(
         select_and_strip_prefix(prefix, {**model.layout.view_by_name(scorer.params), **model.layout.constants})
     )

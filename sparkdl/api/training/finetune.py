@@ -17,9 +17,10 @@ from sparkdl._typing import Array, Shape
 from sparkdl.api.training.linear_probe import fit_linear_probe
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
+from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Model
-from sparkdl.nn.layers.encoders import find_encoders
+from sparkdl.nn.layers.encoders import _find_column_encoders, find_encoders
 from sparkdl.nn.transforms.features import find_linear_head, remove_head
 from sparkdl.train import FitSpec, TrainState
 
@@ -53,22 +54,48 @@ def list_frozen_encoder_param_globs(net: Layer, in_shape: Shape) -> list[str]:
     return patterns
 
 
-def copy_pretrained_encoder_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> None:
-    """Copy pretrained encoder weights into the flat parameter vector, in place.
+def copy_pretrained_encoder_weights(
+    model: Model, params: Array, encoders: Sequence[Encoder], *, prefixes: Sequence[str] | None = None
+) -> None:
+    """Copy pretrained encoder weights into the flat parameter vector, in place. The model must not be frozen yet.
 
-    The encoders must be listed in network order, and the model must not be frozen yet.
+    `prefixes` begin the names of each encoder's parameters. They default to the network's encoders in forward order.
     """
-    prefixes = find_encoders(model.net, model.in_shape)
     views = model.layout.view_by_name(params)
-    if encoders and len(prefixes) != len(encoders):
-        raise ConfigError(
-            f"The network must have one encoder per fine-tuned column. {len(encoders)} columns are fine-tuned, but the "
-            f"network has {len(prefixes)} encoders. Pass each fine-tuned column to its own nn.TextEncoder or "
-            "nn.ImageEncoder, or use the 'tabular' model."
-        )
-    for prefix, encoder in zip(prefixes, encoders, strict=False):
+    for prefix, encoder in zip(prefixes or find_encoders(model.net, model.in_shape), encoders, strict=True):
         for name, value in encoder.weights.items():
+            if prefix + name not in views or views[prefix + name].shape != value.shape:
+                raise ConfigError(
+                    f"The layer {prefix.rstrip('/')!r} must have the architecture of {encoder.name!r}, but has no "
+                    f"parameter {name} of shape {value.shape}. Build it with that encoder's to_finetuning_layer."
+                )
             views[prefix + name][...] = value
+
+
+def _match_columns_to_encoders(net: Layer, info: DataInfo, is_new: bool) -> list[str]:
+    """Return the parameter prefix of the encoder layer that reads each fine-tuned column, in column order."""
+    tuned = {f.column.name: f.kind.get_encoder() for f in list_pretrained_features(info) if f.kind.is_fine_tuned}
+    readers = _find_column_encoders(net, info.shape)
+    owners = dict[str, str]()  # the first column of each layer
+    for column, encoder in tuned.items():
+        if column not in readers or (is_new and readers[column][1] != column):
+            raise ConfigError(
+                f"The fine-tuned column {column!r} must be the only input of an encoder node. List the Graph's inputs "
+                f"in the order of the features, {', '.join(info.spec.features)}, and give this one the shape "
+                f"{encoder.in_shape}."
+            )
+        first = owners.setdefault(readers[column][0], column)
+        if (tuned[first].revision, tuned[first].net) != (encoder.revision, encoder.net):
+            raise ConfigError(
+                f"The columns {first!r} and {column!r} share a layer, so they need the same encoder and pooling; got "
+                f"{tuned[first].name!r} and {encoder.name!r}. Give each column its own layer."
+            )
+    if unused := [prefix for prefix in find_encoders(net, info.shape) if prefix not in owners]:
+        raise ConfigError(
+            f"The network must have one encoder per fine-tuned column, but {unused[0].rstrip('/')!r} is an extra one. "
+            "Pass each fine-tuned column to one nn.TextEncoder or nn.ImageEncoder, or use the 'tabular' model."
+        )
+    return [readers[column][0] for column in tuned]
 
 
 def fit_output_layer(

@@ -229,7 +229,8 @@ class StartingPoint:
                     "A new network cannot reuse a fine-tuned encoder from another model's DataSpec, which lacks the "
                     "weights. Export model.get_encoder() to a folder, and name that folder as the column's encoder."
                 )
-            finetune.copy_pretrained_encoder_weights(task.model, params, tuned)
+            prefixes = finetune._match_columns_to_encoders(task.model.net, info, self.is_from_scratch)
+            finetune.copy_pretrained_encoder_weights(task.model, params, tuned, prefixes=prefixes)
             task = task if self.is_from_scratch else replace(task, info=drop_fine_tuned_encoder_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None

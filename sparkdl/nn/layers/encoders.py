@@ -12,7 +12,9 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
+from sparkdl.inputs import Inputs
+from sparkdl.nn.containers.graph import Graph
+from sparkdl.nn.containers.sequential import Container, NamedSublayer, Sequential, run_backward, run_forward
 from sparkdl.nn.gradients import add_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec
@@ -201,3 +203,25 @@ def find_encoders(net: Layer, in_shape: Shape, prefix: str = "") -> dict[str, Na
     for name, layer, shape in net.children(in_shape) if isinstance(net, Container) else ():
         encoders |= find_encoders(layer, shape, f"{prefix}{name}/")
     return encoders
+
+
+def _find_column_encoders(net: Layer, in_shape: Shape) -> dict[str, tuple[str, str]]:
+    """Map each data column that an encoder reads to the encoder's parameter prefix and the name of its graph input.
+
+    A graph splits its samples by position, so a column belongs to the graph input at the same offset.
+    """
+    prefix = ""
+    while isinstance(net, Sequential) and net.layers:
+        name, net, _ = next(net.children(in_shape))
+        prefix += f"{name}/"
+    if not isinstance(net, Graph) or not isinstance(in_shape, Inputs):
+        return {}
+    columns = {(span.start, span.stop): part.name for part, span in in_shape.iter_column_slices()}
+    encoders = find_encoders(net, in_shape)
+    found = {}
+    for part, span in Inputs(net.inputs).iter_column_slices():
+        for node in net.nodes:
+            owner = f"{node.shares or node.name}/"
+            if tuple(node.inputs) == (part.name,) and owner in encoders and (span.start, span.stop) in columns:
+                found[columns[span.start, span.stop]] = (prefix + owner, part.name)
+    return found

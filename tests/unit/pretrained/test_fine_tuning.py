@@ -1,5 +1,7 @@
 """Which weights fine-tuning changes, and how the output layer is fitted first."""
 
+from dataclasses import replace
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -72,3 +74,28 @@ def test_the_linear_probe_recovers_a_regression_and_respects_weights():
     y[:50], w[:50] = 1000, 0
     W, b = fit_linear_probe(nn.MSE(), x, y, w, 1)
     np.testing.assert_allclose([*W[:, 0], *b], [1, -2, 0.5, 7], rtol=0.01)
+
+
+@pytest.mark.long
+def test_each_column_of_a_graph_gets_its_own_encoder(tmp_path):
+    first = pretrained.load(GOLDEN / "bert")
+    second = first.with_weights({name: value[::-1] for name, value in first.weights.items()})
+    second.export(tmp_path / "second")
+    rows = pa.table({"a": TEXTS, "b": TEXTS, "label": ROWS["label"]})
+    folders = {"a": GOLDEN / "bert", "b": tmp_path / "second"}
+    columns = {name: {"kind": "text", "encoder": str(folder), "tune": "full"} for name, folder in folders.items()}
+
+    def fit_graph(inputs, layer=first.net):
+        nodes = [nn.Node(f"encoder_{name}", name, layer) for name in "ba"]
+        graph = nn.Graph(nodes, ["encoder_a", "encoder_b"], [nn.Input(name, first.in_shape) for name in inputs])
+        spec = sparkdl.DataSpec(["a", "b"], "label", columns=columns)
+        return sparkdl.fit(rows, nn.Sequential([graph, nn.Dense(2)]), spec, optimizer={"lr": 1e-12}, workers=1)
+
+    model = fit_graph("ab")
+    expected = np.hstack([first.encode(TEXTS), second.encode(TEXTS)])
+    np.testing.assert_allclose(model.embed(rows), expected, atol=1e-4)
+    np.testing.assert_allclose(np.hstack([model.get_encoder(name).encode(TEXTS) for name in "ab"]), expected, atol=1e-4)
+    with pytest.raises(ConfigError, match="in the order of the features, a, b"):
+        fit_graph("ba")
+    with pytest.raises(ConfigError, match="must have the architecture of"):
+        fit_graph("ab", replace(first.net, depth=1))
