@@ -481,6 +481,23 @@ LAYERS = [
         _indices,
         discrete=True,
     ),
+    LayerCase(
+        "text_encoder-head",
+        nn.TextEncoder(
+            vocabulary=4,
+            positions=4,
+            relative_bias=True,
+            pooling="cls+max+weightedmean+mean_sqrt_len_tokens+lasttoken",
+            prompt_tokens=1,
+            head=nn.Sequential([nn.Dense(5), nn.Tanh()]),
+            normalize=True,
+            output_dim=3,
+            **_ENCODER,
+        ),
+        (4,),
+        _indices,
+        discrete=True,
+    ),
     LayerCase("vision_transformer", nn.VisionTransformer(patch=2, pooling="cls", **_ENCODER), (4, 2, 3)),
     LayerCase(
         "vision_transformer-lora", nn.VisionTransformer(patch=1, normalize=True, lora_rank=1, **_ENCODER), (2, 2, 1)

@@ -59,6 +59,23 @@ def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array,
         np.matmul(S.transpose(0, 1, 3, 2), q[rows], out=dk[rows])
 
 
+def _biased_attention(q: Array, k: Array, v: Array, bias: Array, out: Array) -> Array:
+    """Like `attention` without masks, but add the top left corner of `bias` (h, >= T, >= S) to the scaled scores."""
+    scale = 1 / math.sqrt(q.shape[3])
+    P = q @ k.transpose(0, 1, 3, 2)
+    P += bias[:, : P.shape[2], : P.shape[3]] / scale
+    softmax_in_place(P, scale)
+    np.matmul(P, v, out=out)
+    return np.asarray(P)
+
+
+def _add_bias_grad(v: Array, P: Array, dy: Array, dbias: Array) -> None:
+    """Add the gradient of the bias of `_biased_attention` to `dbias`, in place. `attention_grad` gives the others."""
+    dS = dy @ v.transpose(0, 1, 3, 2)
+    softmax_grad_in_place(dS, P, 1.0)
+    dbias[:, : P.shape[2], : P.shape[3]] += dS.sum(axis=0)
+
+
 @dispatch_to("sparkdl.ops.fast.softmax")
 def softmax_in_place(S: Array, scale: float) -> None:
     """Replace the scores S (..., T) by softmax(scale S), in place. A fully masked row becomes zeros."""

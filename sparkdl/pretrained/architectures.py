@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+from dataclasses import replace
+from typing import Any, NamedTuple, cast
 
 from sparkdl import nn
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.encoders import TOKEN_TABLE, TextEncoder, VisionTransformer
+from sparkdl.nn.layers.packed_transformer import RELATIVE_BUCKETS
 
 __all__ = ["ARCHITECTURES", "Architecture", "TensorMapping"]
 
@@ -31,6 +33,11 @@ DISTILBERT_BLOCK = {
     "up": "ffn.lin1",
     "down": "ffn.lin2",
     "norm2": "output_layer_norm",
+}
+MPNET_BLOCK = BERT_BLOCK | {
+    "qkv": "attention.attn.q attention.attn.k attention.attn.v",
+    "out": "attention.attn.o",
+    "norm1": "attention.LayerNorm",
 }
 VIT_BLOCK = BERT_BLOCK | {
     "qkv": "attention.attention.query attention.attention.key attention.attention.value",
@@ -136,6 +143,13 @@ def _build_roberta(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
     return _build_bert(config, first_position=config.get("pad_token_id", 1) + 1)
 
 
+def _build_mpnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
+    _require_supported_options(config, relative_attention_num_buckets=RELATIVE_BUCKETS)
+    net, mappings = _build_bert({**config, "type_vocab_size": 0}, module_names=MPNET_BLOCK, first_position=2)
+    bias = TensorMapping("relative_bias", ("encoder.relative_attention_bias.weight",))
+    return replace(cast(TextEncoder, net), relative_bias=True), [*mappings, bias]
+
+
 def _build_distilbert(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
     keys = {"hidden_size": "dim", "num_hidden_layers": "n_layers", "num_attention_heads": "n_heads"}
     keys |= {"intermediate_size": "hidden_dim", "hidden_act": "activation", "hidden_dropout_prob": "dropout"}
@@ -200,6 +214,7 @@ ARCHITECTURES = {  # by the model_type in config.json
     "distilbert": Architecture("DistilBertModel", "distilbert.", "text", _build_distilbert),
     "roberta": Architecture("RobertaModel", "roberta.", "text", _build_roberta),
     "xlm-roberta": Architecture("XLMRobertaModel", "roberta.", "text", _build_roberta),
+    "mpnet": Architecture("MPNetModel", "mpnet.", "text", _build_mpnet),
     "resnet": Architecture("ResNetModel", "resnet.", "image", _build_resnet),
     "vit": Architecture("ViTModel", "vit.", "image", _build_vit),
 }

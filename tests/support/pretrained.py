@@ -14,6 +14,7 @@ GOLDEN = Path(__file__).parents[1] / "golden" / "pretrained"
 TEXTS = ["My card has not arrived", "why?", "the fee for my transfer is wrong, very wrong", "Café 東京", "how?"]
 SIZES = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 24}
 WORDS = ["my", "card", "has", "not", "the", "fee", "is", "wrong", "why", "how", "good", "bad"]
+TEXT_KINDS = ["bert", "distilbert", "roberta", "xlm-roberta", "mpnet"]
 LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789?,."
 
 
@@ -38,6 +39,10 @@ def _build_text_model(kind: str) -> tuple[Any, Any]:
         tokenizer = hf.XLMRobertaTokenizer([(token, -1.0) for token in [*specials, "▁", *LETTERS, *WORDS]])
         config = hf.XLMRobertaConfig(max_position_embeddings=34, hidden_act="gelu_new", layer_norm_eps=1e-3, **sizes)
         return hf.XLMRobertaModel(config), tokenizer
+    if kind == "mpnet":
+        tokens = ["<s>", "<pad>", "</s>", "[UNK]", "<mask>", *WORDS, *LETTERS, *(f"##{c}" for c in LETTERS)]
+        config = hf.MPNetConfig(vocab_size=len(tokens), max_position_embeddings=152, **SIZES)
+        return hf.MPNetForMaskedLM(config), hf.MPNetTokenizer({token: i for i, token in enumerate(tokens)})
     tokens = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *WORDS, *LETTERS, *(f"##{c}" for c in LETTERS)]
     vocabulary = {token: i for i, token in enumerate(tokens)}
     sizes = {"vocab_size": len(tokens), "max_position_embeddings": 32}
@@ -64,7 +69,7 @@ def write_model(kind: str, folder: Path) -> tuple[Any, Any]:
     import torch
 
     torch.manual_seed(0)
-    model, processor = _build_text_model(kind) if "bert" in kind else _build_image_model(kind)
+    model, processor = _build_text_model(kind) if kind in TEXT_KINDS else _build_image_model(kind)
     for tensor in model.state_dict().values():
         if tensor.is_floating_point():
             tensor += torch.randn_like(tensor) * (0.2 if tensor.ndim == 2 else 0.05)

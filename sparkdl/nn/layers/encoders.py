@@ -31,7 +31,7 @@ TOKEN_TABLE = "tokens/E"
 
 @dataclass(frozen=True, kw_only=True)
 class TextEncoder(PackedTransformer):
-    """A BERT, DistilBERT or RoBERTa encoder with pooling (Devlin et al. 2019). Padding tokens are skipped.
+    """A BERT, DistilBERT, RoBERTa or MPNet encoder with pooling (Devlin et al. 2019). Padding tokens are skipped.
 
     The input holds token IDs plus one, and 0 for padding. A sample without tokens gives a zero vector. The arguments
     not listed here are those of `PackedTransformer`.
@@ -41,7 +41,7 @@ class TextEncoder(PackedTransformer):
     Args:
         vocabulary: Number of tokens in the vocabulary.
         positions: Number of position embeddings.
-        first_position: Position of the first token, which is 2 in RoBERTa.
+        first_position: Position of the first token, which is 2 in RoBERTa and MPNet.
         token_types: Number of segment embeddings. The first one is added to every token. DistilBERT has none.
     """
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal, NamedTuple, get_args
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -25,12 +25,14 @@ from sparkdl.nn.layers.attention import estimate_attention_cost, split_heads
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.layer_norm import LayerNorm
-from sparkdl.ops.attention import attention, attention_grad
+from sparkdl.ops.attention import _add_bias_grad, _biased_attention, attention, attention_grad
+from sparkdl.ops.embedding import embed_grad
 from sparkdl.ops.matmul import add_matmul, matmul
 
 __all__ = ["LORA_SCALE", "PackedTransformer"]
 
-Pooling = Literal["mean", "cls", "max"]
+POOLINGS = ("mean", "cls", "max", "mean_sqrt_len_tokens", "weightedmean", "lasttoken")
+RELATIVE_BUCKETS = 32
 ACTIVATIONS: dict[str, Layer] = {"gelu": GELU(), "gelu_tanh": GELU(tanh=True), "relu": ReLU()}
 LORA_SCALE = 2.0  # alpha / rank
 CHUNK_TOKENS = 1024  # enough rows for fast matrix products, few enough for the CPU cache
@@ -48,7 +50,8 @@ class _SequenceChunk(NamedTuple):
 class PackedTransformer(Layer):
     """Base class of transformer encoders that map each sample to one vector, without computing on padding tokens.
 
-    Subclasses convert the input, such as text or an image, to token embeddings. The output has shape (N, width).
+    Subclasses convert the input, such as text or an image, to token embeddings. The output has shape (N, width),
+    unless `pooling`, `head` or `output_dim` change it.
 
     Args:
         width: Size of a token's hidden state.
@@ -58,10 +61,17 @@ class PackedTransformer(Layer):
         activation: The MLP's activation: "gelu", "gelu_tanh" or "relu".
         eps: Added to the variance in LayerNorm.
         dropout: Dropout rate on the embeddings and on the outputs of the attention and the MLP.
-        pooling: "mean" or "max" over the tokens, or "cls" for the first token.
+        pooling: "mean" or "max" over the tokens, "cls" for the first token, "lasttoken", "mean_sqrt_len_tokens" for
+            the sum over the square root of the length, or "weightedmean" for weights that grow with the position.
+            Several modes, such as "cls+mean", are concatenated.
         normalize: Whether to scale the output to unit length.
         lora_rank: If positive, each weight W of the blocks acts as `W + 2 A B`, with adapters of this rank (Hu et al.
             2021, arXiv:2106.09685). B starts at zero.
+        relative_bias: Whether all blocks add a learned bias for each head and token distance to their attention
+            scores, as in MPNet (Song et al. 2020, arXiv:2004.09297).
+        prompt_tokens: Number of leading tokens that pooling ignores. The last token is never ignored.
+        head: A layer that transforms the pooled vector, before it is normalized.
+        output_dim: If positive, the number of leading outputs to keep, after normalization.
     """
 
     pre_norm: ClassVar[bool]
@@ -73,18 +83,24 @@ class PackedTransformer(Layer):
     activation: str = "gelu"
     eps: float = 1e-12
     dropout: float = 0.0
-    pooling: Pooling = "mean"
+    pooling: str = "mean"
     normalize: bool = False
     lora_rank: int = 0
+    relative_bias: bool = False
+    prompt_tokens: int = 0
+    head: Layer | None = None
+    output_dim: int = 0
 
     def __post_init__(self) -> None:
         owner = type(self).__name__
         for name in ("width", "depth", "heads", "hidden"):
             check_positive(owner, name, getattr(self, name))
-        if self.lora_rank:
-            check_positive(owner, "lora_rank", self.lora_rank)
+        for name in ("lora_rank", "prompt_tokens", "output_dim"):
+            if getattr(self, name):
+                check_positive(owner, name, getattr(self, name))
         check_choice(owner, "activation", self.activation, tuple(ACTIVATIONS))
-        check_choice(owner, "pooling", self.pooling, get_args(Pooling))
+        for mode in str(self.pooling).split("+"):
+            check_choice(owner, "pooling", mode, POOLINGS)
         Dropout(self.dropout)  # checks the rate
         if self.width % self.heads:
             raise InvalidValueError(
@@ -121,9 +137,14 @@ class PackedTransformer(Layer):
         shapes = {"qkv": (d, 3 * d), "out": (d, d), "up": (d, hidden), "down": (hidden, d)}
         return {f"block_{i}/{name}": shape for i in range(self.depth) for name, shape in shapes.items()}
 
+    @property
+    def _pooled_shape(self) -> Shape:
+        return (self.width * len(self.pooling.split("+")),)
+
     def out_shape(self, in_shape: Shape) -> Shape:
         self._compute_max_tokens_per_sample(in_shape)
-        return (self.width,)
+        (size,) = self._pooled_shape if self.head is None else self.head.out_shape(self._pooled_shape)
+        return (min(size, self.output_dim or size),)
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         specs = self._declare_embedding_params(in_shape)
@@ -134,6 +155,10 @@ class PackedTransformer(Layer):
                 specs[f"{path}/lora_B"] = ParamSpec((self.lora_rank, outputs), Zeros())
         for path in ("norm", *(f"block_{i}/norm{j}" for i in range(self.depth) for j in (1, 2))):
             specs |= {f"{path}/{name}": spec for name, spec in LayerNorm().declare_params((self.width,)).items()}
+        if self.relative_bias:
+            specs["relative_bias"] = ParamSpec((RELATIVE_BUCKETS, self.heads), Zeros())
+        if self.head is not None:
+            specs |= {f"head/{name}": spec for name, spec in self.head.declare_params(self._pooled_shape).items()}
         return specs
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
@@ -146,8 +171,7 @@ class PackedTransformer(Layer):
         return add_memory_cost(self, in_shape, total)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array, list[_SequenceChunk]]]:
-        self._compute_max_tokens_per_sample(x.shape[1:])
-        y = np.zeros((len(x), self.width), p["norm"]["gamma"].dtype)
+        y = np.zeros((len(x), *self.out_shape(x.shape[1:])), p["norm"]["gamma"].dtype)
         lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
         for rows in _chunk_sequences_by_length(lengths):
             per_token = 8 * self.width + 3 * self.hidden + self.heads * lengths[rows]
@@ -196,6 +220,16 @@ def _chunk_sequences_by_length(lengths: Array) -> list[Array]:
     return np.split(order, np.flatnonzero(np.diff(chunk_of)) + 1) if len(order) else []
 
 
+def _bucket_distances(length: int) -> Array:
+    """Return the row of the relative bias table for each query and key, of shape (length, length).
+
+    Each direction has 16 buckets: one for each distance below 8, then two for each doubling of the distance.
+    """
+    offset = np.arange(length) - np.arange(length)[:, None]
+    far = 1 + np.frexp(offset**2)[1]  # 8 + floor(2 log2(distance / 8)), without rounding errors
+    return np.asarray(np.where(abs(offset) < 8, abs(offset), np.minimum(far, 15)) + 16 * (offset > 0))
+
+
 class _TransformerPass:
     """Runs a transformer forward and backward on part of a batch: non-empty sequences sorted by length.
 
@@ -207,10 +241,14 @@ class _TransformerPass:
         self.starts = np.cumsum(lengths) - lengths
         self.norm, self.dropout, self.activation = LayerNorm(net.eps), Dropout(net.dropout), ACTIVATIONS[net.activation]
         self.tape = list[Any]()
+        self.bias: Array | None = None  # of the attention scores (heads, T, T), for the longest sequence
+        self.dbias: Array | None = None
 
     def forward(self, p: Params, h: Array) -> Array:
         """Run the transformer blocks on the token embeddings `h` (tokens, width). Return one vector per sequence."""
         pre_norm = self.net.pre_norm
+        if self.net.relative_bias:
+            self.bias = np.asarray(p["relative_bias"]).T[:, _bucket_distances(self.lengths[-1])]
         h = self._apply_layer(self.dropout, {}, h if pre_norm else self._apply_layer(self.norm, p["norm"], h))
         for i in range(self.net.depth):
             block = p[f"block_{i}"]
@@ -219,14 +257,19 @@ class _TransformerPass:
                 y = self._apply_layer(self.dropout, {}, y)
                 y += h
                 h = y if pre_norm else self._apply_layer(self.norm, block[norm], y)
-        return self._pool_tokens(self._apply_layer(self.norm, p["norm"], h) if pre_norm else h)
+        h = self._apply_layer(self.norm, p["norm"], h) if pre_norm else h
+        return self._apply_head(p, self._pool_tokens(h))
 
     def backward(self, p: Params, dy: Array, g: Grads) -> Array:
         """Backpropagate through the transformer, adding parameter gradients to `g` in place.
 
         Return the gradient of the token embeddings, of shape (tokens, width).
         """
-        pre_norm, d = self.net.pre_norm, self._backprop_pooling(dy)
+        pre_norm = self.net.pre_norm
+        longest = self.lengths[-1]
+        if self.net.relative_bias and needs_gradient(g, "relative_bias"):
+            self.dbias = np.zeros((self.net.heads, longest, longest), dy.dtype)
+        d = self._backprop_pooling(self._backprop_head(p, dy, g))
         d = self._backprop_layer(self.norm, p["norm"], d, g["norm"]) if pre_norm else d
         for i in reversed(range(self.net.depth)):
             block, grads = p[f"block_{i}"], g[f"block_{i}"]
@@ -235,6 +278,8 @@ class _TransformerPass:
                 d = sublayer_grad(block, self._backprop_layer(self.dropout, {}, skip, {}), grads)
                 d = self._backprop_layer(self.norm, block[norm], d, grads[norm]) if pre_norm else d
                 d += skip
+        if self.dbias is not None:
+            embed_grad(g["relative_bias"], _bucket_distances(longest).ravel(), self.dbias.reshape(-1, longest**2).T)
         d = self._backprop_layer(self.dropout, {}, d, {})
         return d if pre_norm else self._backprop_layer(self.norm, p["norm"], d, g["norm"])
 
@@ -280,7 +325,8 @@ class _TransformerPass:
     def _apply_attention(self, p: Params, x: Array) -> Array:
         qkv, joined = self._apply_dense(p["qkv"], x), np.empty(x.shape, x.dtype)
         weights = [
-            attention(q, k, v, None, False, out) for q, k, v, out in self._iter_equal_length_sequences(qkv, joined)
+            attention(q, k, v, None, False, out) if self.bias is None else _biased_attention(q, k, v, self.bias, out)
+            for q, k, v, out in self._iter_equal_length_sequences(qkv, joined)
         ]
         self._save_for_backward((qkv, weights))
         return self._apply_dense(p["out"], joined)
@@ -291,6 +337,8 @@ class _TransformerPass:
         dqkv = np.empty_like(qkv)
         for P, (q, k, v, *grads) in zip(weights, self._iter_equal_length_sequences(qkv, djoined, dqkv), strict=True):
             attention_grad(q, k, v, P, *grads)
+            if self.dbias is not None:
+                _add_bias_grad(v, P, grads[0], self.dbias)
         return self._backprop_dense(p["qkv"], dqkv, g["qkv"])
 
     def _iter_equal_length_sequences(self, *packed: Array) -> Iterator[list[Array]]:
@@ -306,25 +354,53 @@ class _TransformerPass:
             start = rows.stop
 
     def _pool_tokens(self, h: Array) -> Array:
-        sequences, chosen = np.split(h, self.starts[1:]), self.starts[:, None]
-        if self.net.pooling == "max":
-            chosen = chosen + np.stack([tokens.argmax(axis=0) for tokens in sequences])
-        if self.net.pooling == "mean":
-            y = np.stack([tokens.mean(axis=0) for tokens in sequences])
-        else:
-            y = np.take_along_axis(h, chosen, axis=0)
-        norms = np.maximum(np.linalg.norm(y, axis=1, keepdims=True), MIN_NORM)
-        if self.net.normalize:
-            y /= norms
-        self._save_for_backward((y, norms, chosen))
-        return y
+        skipped = np.minimum(self.net.prompt_tokens, self.lengths - 1)
+        spans = [slice(*span) for span in zip(self.starts + skipped, self.starts + self.lengths, strict=True)]
+        parts, choices = [], []
+        for mode in self.net.pooling.split("+"):
+            if mode == "max":
+                choices.append(np.stack([span.start + h[span].argmax(axis=0) for span in spans]))
+                parts.append(np.take_along_axis(h, choices[-1], axis=0))
+            else:
+                choices.append(self._weigh_tokens(mode, skipped).astype(h.dtype))
+                parts.append(np.stack([choices[-1][span] @ h[span] for span in spans]))
+        self._save_for_backward(choices)
+        return np.hstack(parts)
+
+    def _weigh_tokens(self, mode: str, skipped: Array) -> Array:
+        """Return each token's weight in a pooling mode that is a weighted sum, ignoring `skipped` leading tokens."""
+        start, first, length = (np.repeat(each, self.lengths) for each in (self.starts, skipped, self.lengths))
+        position = np.arange(len(start)) - start
+        if mode in ("cls", "lasttoken"):
+            return np.asarray(position == (first if mode == "cls" else length - 1))
+        weights = (position >= first) * (position + 1 if mode == "weightedmean" else 1)
+        total = np.repeat(np.add.reduceat(weights, self.starts), self.lengths)
+        return np.asarray(weights / (np.sqrt(total) if mode == "mean_sqrt_len_tokens" else total))
 
     def _backprop_pooling(self, dy: Array) -> Array:
-        y, norms, chosen = self.tape.pop()
+        choices = self.tape.pop()
+        dh = np.zeros((self.lengths.sum(), self.net.width), dy.dtype)
+        for mode, choice, d in zip(self.net.pooling.split("+"), choices, np.hsplit(dy, len(choices)), strict=True):
+            if mode == "max":
+                dh[choice, np.arange(self.net.width)] += d
+            else:
+                dh += choice[:, None] * np.repeat(d, self.lengths, axis=0)
+        return dh
+
+    def _apply_head(self, p: Params, y: Array) -> Array:
+        """Transform, normalize and truncate the pooled vectors."""
+        if self.net.head is not None:
+            y = self._apply_layer(self.net.head, p.get("head", {}), y)
+        norms = np.maximum(np.linalg.norm(y, axis=1, keepdims=True), MIN_NORM)
+        y = y / norms if self.net.normalize else y
+        self._save_for_backward((y, norms))
+        return y[:, : self.net.output_dim or None]
+
+    def _backprop_head(self, p: Params, dy: Array, g: Grads) -> Array:
+        y, norms = self.tape.pop()
+        dy = np.pad(dy, ((0, 0), (0, y.shape[1] - dy.shape[1])))
         if self.net.normalize:
             dy = (dy - y * (dy * y).sum(axis=1, keepdims=True)) / norms
-        if self.net.pooling == "mean":
-            return np.repeat(dy / self.lengths[:, None].astype(dy.dtype), self.lengths, axis=0)
-        dh = np.zeros((self.lengths.sum(), self.net.width), dy.dtype)
-        np.put_along_axis(dh, chosen, dy, axis=0)
-        return dh
+        if self.net.head is None:
+            return dy
+        return self._backprop_layer(self.net.head, p.get("head", {}), dy, g.get("head", {}))

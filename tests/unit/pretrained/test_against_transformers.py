@@ -35,7 +35,9 @@ def assert_gradients_agree(encoder, values, reference, output, folder):
         assert np.abs(actual[name] - expected[name]).max() < 1e-4 * np.abs(expected[name]).max(), name
 
 
-@pytest.mark.parametrize("kind", ["bert", "distilbert", "roberta", "xlm-roberta", "resnet", "bottleneck", "vit"])
+@pytest.mark.parametrize(
+    "kind", ["bert", "distilbert", "roberta", "xlm-roberta", "mpnet", "resnet", "bottleneck", "vit"]
+)
 def test_outputs_exports_and_gradients_agree(hf, kind, tmp_path):
     reference, processor = write_model(kind, tmp_path / "model")
     encoder = pretrained.load(tmp_path / "model")

@@ -108,7 +108,7 @@ def test_a_plain_vocabulary_replaces_the_tokenizer_file(folder):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"model_type": "mpnet"}, "'mpnet' is not supported"),
+        ({"model_type": "deberta"}, "'deberta' is not supported"),
         ({"auto_map": {"AutoModel": "custom.Model"}}, "its own Python code"),
         ({"position_embedding_type": "relative_key"}, "must be 'absolute'"),
         ({"hidden_act": "mish"}, "mish"),
