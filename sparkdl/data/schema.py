@@ -30,6 +30,7 @@ from sparkdl.data.shards.records import format_column_dtypes, parse_record_layou
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype, resolve_column_encoding
 from sparkdl.data.tabular.identifiers import declare_integer_categories
+from sparkdl.data.vision._values import holds_image_files
 from sparkdl.errors import DataError
 
 __all__ = [
@@ -80,6 +81,8 @@ class StorageField:
     learnt: bool = False
     largest: float = float(np.finfo(np.float64).max)
     formats: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
+    # Whether images are decoded by the rules of sparkdl 0.2.0 and earlier.
+    _is_legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
 
     @property
     def name(self) -> str:
@@ -231,13 +234,14 @@ def _add_column_per_vector_element(spec: DataSpec, schema: pa.Schema) -> pa.Sche
 def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     kinds = [get_logical_type(schema.field(name).type) for name in spec.features]
     kind, keep = kinds[0], spec.handle_invalid == "keep"
-    if spec.image == "encoded" and not (len(kinds) == 1 and is_binary_type(kind)):
-        raise _build_type_error(spec.features[0], schema, "encoded images must be one column of bytes")
+    if spec.image == "encoded" and not (len(kinds) == 1 and holds_image_files(kind)):
+        raise _build_type_error(spec.features[0], schema, "encoded images must be one column of bytes or paths")
     if spec.image == "spark" and not (len(kinds) == 1 and is_spark_image_type(kind)):
         raise _build_type_error(
             spec.features[0], schema, 'image="spark" needs one struct column from the image data source'
         )
-    scoring_numbers = spec.label is None and not spec.columns and math.prod(spec.shape or (0,)) == len(kinds)
+    is_scored_array = spec.label is None and not spec.columns and spec.image == "none"
+    scoring_numbers = is_scored_array and math.prod(spec.shape or (0,)) == len(kinds)
     if scoring_numbers and spec.numbers is None and all(is_number(k) or is_text(k) or k == pa.null() for k in kinds):
         return _choose_scalar_column_storage(spec, kinds)
     if spec.image == "none" and (spec.columns or not (_is_single_array_column(kinds) or all(map(is_number, kinds)))):
@@ -251,7 +255,8 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
         return _choose_scalar_column_storage(spec, kinds)
     if spec.image != "none":
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
-        return StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
+        field = StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
+        return replace(field, _is_legacy=spec.defaults_version < 3)
     if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
     field = _choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)

@@ -70,8 +70,8 @@ class DataSpec:
             "04". If the label is listed, each of its strings is a class.
         target: Older name for `task`, with the values "classes" and "values". `task` takes precedence.
         shape: Shape of one sample, channels last. Defaults to the length of the first row.
-        image: "encoded" decodes PNG, JPEG and similar files and needs the `image` extra. "spark" reads the structs of
-            Spark's image data source and converts BGR to RGB.
+        image: "encoded" decodes PNG, JPEG and similar files, given as bytes, paths or {bytes, path} structs, and needs
+            the `image` extra. "spark" reads the structs of Spark's image data source and converts BGR to RGB.
         resize: How images are fitted to `shape`. "stretch" scales each axis, "crop" scales uniformly and crops the
             center, and "none" rejects other sizes.
         channels: Convert images to 1, 3 or 4 channels.

@@ -44,6 +44,7 @@ VIT_BLOCK = BERT_BLOCK | {
     "norm1": "layernorm_before",
     "norm2": "layernorm_after",
 }
+DINOV2_BLOCK = VIT_BLOCK | {"norm1": "norm1", "up": "mlp.fc1", "down": "mlp.fc2", "norm2": "norm2"}
 
 
 class TensorMapping(NamedTuple):
@@ -157,7 +158,7 @@ def _build_distilbert(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
     return _build_bert(as_bert, "transformer", DISTILBERT_BLOCK)
 
 
-def _build_vit(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
+def _build_vit(config: Config, module_names: Mapping[str, str] = VIT_BLOCK) -> tuple[nn.Layer, list[TensorMapping]]:
     _require_supported_options(config, num_channels=3)
     net = VisionTransformer(patch=config["patch_size"], pooling="cls", **_read_transformer_options(config))
     tokens, patches = 1 + (config["image_size"] // net.patch) ** 2, "embeddings.patch_embeddings.projection"
@@ -167,8 +168,21 @@ def _build_vit(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
         TensorMapping("patches/W", (f"{patches}.weight",), CHANNELS_LAST, (net.patch, net.patch, 3, net.width)),
         TensorMapping("patches/b", (f"{patches}.bias",)),
         *_map_weight_and_bias_names("norm", "layernorm"),
-        *_map_transformer_block_weight_names(net.depth, "encoder", VIT_BLOCK),
+        *_map_transformer_block_weight_names(net.depth, "encoder", module_names),
     ]
+
+
+def _build_dinov2(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
+    _require_supported_options(config, use_swiglu_ffn=False)
+    hidden = int(config["hidden_size"] * config.get("mlp_ratio", 4))
+    net, mappings = _build_vit({"layer_norm_eps": 1e-6, **config, "intermediate_size": hidden}, DINOV2_BLOCK)
+    assert isinstance(net, VisionTransformer)
+    scales = [
+        TensorMapping(f"block_{i}/{name}/scale", (f"encoder.layer.{i}.layer_scale{j}.lambda1",))
+        for i in range(net.depth)
+        for j, name in enumerate(("out", "down"), 1)
+    ]
+    return replace(net, layer_scale=True), [*mappings, *scales]
 
 
 def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
@@ -217,4 +231,5 @@ ARCHITECTURES = {  # by the model_type in config.json
     "mpnet": Architecture("MPNetModel", "mpnet.", "text", _build_mpnet),
     "resnet": Architecture("ResNetModel", "resnet.", "image", _build_resnet),
     "vit": Architecture("ViTModel", "vit.", "image", _build_vit),
+    "dinov2": Architecture("Dinov2Model", "dinov2.", "image", _build_dinov2),
 }

@@ -55,7 +55,7 @@ class Encoder:
         processor: Converts texts or images to the network's input.
         configs: The model's JSON configuration files by name, kept for `export`.
         weights: The network's parameters by name.
-        pooler: Tensors of BERT's pooler layer, which is unused and kept for `export`.
+        pooler: Unused tensors, such as those of BERT's pooler layer, kept for `export`.
     """
 
     name: str
@@ -235,7 +235,8 @@ class Encoder:
             record = json.loads(tensors["description"].tobytes())
             check_format_version(record, FORMAT_VERSION, "The stored encoder")
             net: Any = nn.decode_layer(record["net"])
-            processor = (Tokenizer if isinstance(net, TextEncoder) else ImageProcessor)(**record["processor"])
+            settings = record["processor"]
+            processor = Tokenizer(**settings) if isinstance(net, TextEncoder) else ImageProcessor._from_record(settings)
             weights: dict[str, Any] = select_and_strip_prefix("weights/", tensors)
             weights |= {
                 name: Int8Matrix.from_quantized(weights[name], scale)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import io
-from collections.abc import Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
+from sparkdl._images import convert_channels, open_image
 from sparkdl._typing import Array
 from sparkdl.errors import DataError
 from sparkdl.pretrained.source import import_optional_module
@@ -16,6 +17,7 @@ from sparkdl.pretrained.source import import_optional_module
 __all__ = ["ImageProcessor"]
 
 MAX_ASPECT_RATIO = 20  # narrower images are cropped before they are enlarged, which bounds their memory
+UNCROPPED_SIZE = 384  # from this size on, ConvNextImageProcessor stretches an image instead of cropping it
 
 
 @dataclass(frozen=True)
@@ -28,44 +30,63 @@ class ImageProcessor:
         size: Side of the result in pixels.
         shorter_side: Length to which the shorter side is scaled before the center is cropped. None stretches the image.
         resample: Number of the Pillow filter: 2 is bilinear and 3 is bicubic.
+        squash: Scale both sides to `shorter_side` before the center is cropped.
+        round_offset: Round the offset of the crop, as torchvision does. transformers rounds it down.
+        legacy: Ignore the EXIF orientation and drop transparency, as models up to sparkdl 0.2.0 expect.
     """
 
     size: int
     shorter_side: int | None = None
     resample: int = 2
+    squash: bool = field(default=False, kw_only=True)
+    round_offset: bool = field(default=False, kw_only=True)
+    legacy: bool = field(default=False, kw_only=True)
 
     def __call__(self, images: Sequence[bytes | Array | None]) -> Array:
         pixels = np.zeros((len(images), self.size, self.size, 3), np.uint8)
         for i, image in enumerate(images):
             if image is not None:
-                pixels[i] = np.asarray(self._resize(_open_rgb(image)))
+                pixels[i] = np.asarray(self._resize(_open_rgb(image, self.legacy)))
         return pixels
 
     def _resize(self, image: Any) -> Any:
         if self.shorter_side is None:
             return image.resize((self.size, self.size), self.resample)
-        shorter = min(image.size)
-        image = _crop_center(image, *(min(side, MAX_ASPECT_RATIO * shorter) for side in image.size))
-        scaled = image.resize(tuple(self.shorter_side * side // shorter for side in image.size), self.resample)
-        return _crop_center(scaled, self.size, self.size)
+        if self.squash:
+            scaled = image.resize((self.shorter_side, self.shorter_side), self.resample)
+        else:
+            shorter = min(image.size)
+            if self.legacy or shorter < self.shorter_side:
+                image = self._crop_center(image, *(min(side, MAX_ASPECT_RATIO * shorter) for side in image.size))
+            scaled = image.resize(tuple(self.shorter_side * side // shorter for side in image.size), self.resample)
+        return self._crop_center(scaled, self.size, self.size)
+
+    def _crop_center(self, image: Any, width: int, height: int) -> Any:
+        to_integer = round if self.round_offset else math.floor
+        left = to_integer((image.width - width) / 2)
+        top = to_integer((image.height - height) / 2)
+        return image.crop((left, top, left + width, top + height))
+
+    @classmethod
+    def _from_record(cls, record: Mapping[str, Any]) -> ImageProcessor:
+        """Rebuild a stored processor. Releases up to 0.2.0 did not store `legacy`."""
+        return cls(**{"legacy": True, **record})
+
+    def _to_legacy(self) -> ImageProcessor:
+        """Return the processor that sparkdl 0.2.0 built for the same model."""
+        shorter_side = self.shorter_side if self.size < UNCROPPED_SIZE else None
+        return ImageProcessor(self.size, shorter_side, self.resample, legacy=True)
 
 
-def _crop_center(image: Any, width: int, height: int) -> Any:
-    left, top = (image.width - width) // 2, (image.height - height) // 2
-    return image.crop((left, top, left + width, top + height))
-
-
-def _open_rgb(value: bytes | Array) -> Any:
+def _open_rgb(value: bytes | Array, legacy: bool) -> Any:
     """Convert an image file or a pixel array to an RGB Pillow image."""
     pillow = import_optional_module("PIL.Image")
     if isinstance(value, np.ndarray):
         if value.dtype != np.uint8 or value.ndim < 2 or value.shape[2:] not in ((), (1,), (3,), (4,)) or not value.size:
             raise DataError(f"Pixels must be uint8 of shape (H, W) or (H, W, C); got {value.dtype} {value.shape}.")
-        return pillow.fromarray(value[:, :, 0] if value.shape[2:] == (1,) else value).convert("RGB")
+        image = pillow.fromarray(value[:, :, 0] if value.shape[2:] == (1,) else value)
+        return convert_channels(image, 3, legacy=legacy)
     try:
-        with pillow.open(io.BytesIO(value)) as image:
-            if image.mode.startswith("I"):  # Pillow would clip 16-bit pixels at 255 instead of scaling them
-                return pillow.fromarray((np.asarray(image) >> 8).astype(np.uint8)).convert("RGB")
-            return image.convert("RGBA").convert("RGB") if image.mode == "P" else image.convert("RGB")
-    except Exception as e:  # Pillow's decoders raise nearly anything on damaged bytes
-        raise DataError(f"An image encoder takes the bytes of an image file; cannot decode {value!r:.40}.") from e
+        return open_image(value, 3, legacy=legacy)
+    except ValueError as e:
+        raise DataError(f"An image encoder takes the bytes of an image file, and cannot decode these: {e}.") from e

@@ -10,22 +10,20 @@ from typing import Any
 
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
-from sparkdl.pretrained import timm
+from sparkdl.pretrained import _dinov2, timm
+from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
 from sparkdl.pretrained.architectures import ARCHITECTURES
 from sparkdl.pretrained.encoder import CONFIG, Encoder
-from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.pretrained.source import ModelSource, import_optional_module
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import from_transformers
 
 __all__ = ["load"]
 
-PREPROCESSOR, SENTENCE_CONFIG = "preprocessor_config.json", "sentence_bert_config.json"
+SENTENCE_CONFIG = "sentence_bert_config.json"
 TOKENIZER_CONFIG, MODULES = "tokenizer_config.json", "modules.json"
 POOLING_MODES = {"mean_tokens": "mean", "cls_token": "cls", "max_tokens": "max"}
 MIN_LENGTH = 3  # two special tokens and one of the text
-MAX_IMAGE_SIZE = 2048
-UNCROPPED_SIZE = 384  # from this size on, transformers stretches a ResNet's input instead of cropping it
 
 
 def load(
@@ -34,7 +32,7 @@ def load(
     max_length: int | None = None,
     image_size: int | None = None,
 ) -> Encoder:
-    """Load a BERT, DistilBERT, RoBERTa, XLM-RoBERTa, ResNet or ViT model as an encoder.
+    """Load a BERT, DistilBERT, RoBERTa, XLM-RoBERTa, ResNet, ViT or DINOv2 model as an encoder.
 
     Only JSON, vocabulary and safetensors files are read. No code of the model is run.
 
@@ -43,7 +41,7 @@ def load(
             such as "sentence-transformers/all-MiniLM-L6-v2".
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
         max_length: Token count at which text is truncated. Defaults to the model's own limit.
-        image_size: Side in pixels to which a ResNet's images are resized. Defaults to its training size.
+        image_size: Side in pixels of the images of a ResNet or DINOv2. Defaults to the model's own size.
 
     Returns:
         The encoder, with its weights and preprocessing.
@@ -67,7 +65,7 @@ def _load_from_source(source: ModelSource, max_length: int | None, image_size: i
 
 def _load_encoder(source: ModelSource, max_length: int | None, image_size: int | None) -> Encoder:
     """Load an encoder, validating its configuration first so that unsupported weights are never downloaded."""
-    configs = _read_config(source)
+    configs = _read_config(source, image_size)
     architecture = ARCHITECTURES[configs[CONFIG]["model_type"]]
     body, _ = architecture.build(configs[CONFIG])
     option, value = ("image_size", image_size) if architecture.modality == "text" else ("max_length", max_length)
@@ -77,14 +75,18 @@ def _load_encoder(source: ModelSource, max_length: int | None, image_size: int |
         net = replace(body, **_read_pooling_options(source, configs))
         encoder = Encoder(source.name, "", net, _read_tokenizer(source, configs, net, max_length), configs)
     else:
-        processor = _read_image_processor(source, configs, image_size)
-        image_net = ImageEncoder(body, processor.size, *_read_pixel_statistics(configs[PREPROCESSOR]))
+        configs[PREPROCESSOR] = configs.get(PREPROCESSOR) or source.read_json(PREPROCESSOR)
+        processor, mean, std = read_image_settings(configs[CONFIG], configs[PREPROCESSOR], image_size)
+        image_net = ImageEncoder(body, processor.size, mean, std)
+        image_net.out_shape((processor.size, processor.size, 3))  # checks the size
         encoder = Encoder(source.name, "", image_net, processor, configs)
     tensors = {
         _normalize_tensor_name(name, architecture.prefix): value for name, value in source.read_weights().items()
     }
+    if configs[CONFIG]["model_type"] == "dinov2":
+        _dinov2.adapt_to_image_size(configs[CONFIG], tensors, encoder.in_shape[0])
     weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.declare_params(encoder.in_shape))
-    pooler = {name: value for name, value in tensors.items() if name.startswith("pooler.")}
+    pooler = {name: value for name, value in tensors.items() if name.startswith(("pooler.", _dinov2.MASK_TOKEN))}
     return replace(encoder, revision=source.revision, weights=weights, pooler=pooler)
 
 
@@ -97,12 +99,12 @@ def _normalize_tensor_name(name: str, prefix: str) -> str:
     return re.sub(r"\.beta$", ".bias", re.sub(r"\.gamma$", ".weight", name))
 
 
-def _read_config(source: ModelSource) -> dict[str, Any]:
+def _read_config(source: ModelSource, image_size: int | None) -> dict[str, Any]:
     """Read config.json, check that the architecture is supported, and return the configurations by file name."""
     if (config := source.read_json(CONFIG)) is None:
         raise InvalidValueError(f"the model has no {CONFIG}. Check the model's name or folder")
-    if config.get("architecture") in timm.RESNETS and not config.get("model_args"):
-        return dict(zip((CONFIG, PREPROCESSOR), timm.convert_config(config), strict=True))
+    if config.get("architecture") in timm.RESNETS:
+        return dict(zip((CONFIG, PREPROCESSOR), timm.convert_config(config, image_size=image_size), strict=True))
     if config.get("model_type") not in ARCHITECTURES:
         raise InvalidValueError(
             f"the architecture {config.get('architecture') or config.get('model_type')!r} is not supported. Choose a "
@@ -173,35 +175,3 @@ def _build_tokenizer_json_from_vocab(source: ModelSource, options: dict[str, Any
         strip_accents=options.get("strip_accents"),
     )
     return json.loads(tokenizer.to_str())
-
-
-def _read_image_processor(source: ModelSource, configs: dict[str, Any], image_size: int | None) -> ImageProcessor:
-    """Build the image processor, and add its configuration to `configs`."""
-    config, options = configs[CONFIG], configs.get(PREPROCESSOR) or source.read_json(PREPROCESSOR)
-    if options is None:
-        raise InvalidValueError(
-            f"the model has no {PREPROCESSOR}. Write one with the image processor's save_pretrained method"
-        )
-    if options.get("do_center_crop"):
-        raise InvalidValueError(f"do_center_crop in {PREPROCESSOR} is not supported. Choose another model")
-    configs[PREPROCESSOR] = options
-    if config["model_type"] == "vit":
-        if image_size not in (None, config["image_size"]):
-            raise InvalidValueError(f"image_size must be {config['image_size']} for this ViT; got {image_size}")
-        return ImageProcessor(config["image_size"], None, options.get("resample", 2))
-    size = options["size"] if image_size is None else image_size
-    size = size["shortest_edge"] if isinstance(size, dict) else size
-    if not isinstance(size, int) or not 1 <= size <= MAX_IMAGE_SIZE:
-        raise InvalidValueError(f"image_size must be an integer from 1 to {MAX_IMAGE_SIZE}; got {size!r}")
-    options["size"] = {"shortest_edge": size}
-    shorter_side = int(size / (options.get("crop_pct") or 0.875)) if size < UNCROPPED_SIZE else None
-    return ImageProcessor(size, shorter_side, options.get("resample", 3))
-
-
-def _read_pixel_statistics(options: dict[str, Any]) -> list[tuple[float, ...]]:
-    """Return each channel's mean and standard deviation, for pixels from 0 to 255."""
-    scale = options.get("rescale_factor", 1 / 255) if options.get("do_rescale", True) else 1.0
-    statistics = [options.get(key, [0.5] * 3) for key in ("image_mean", "image_std")]
-    if not options.get("do_normalize", True):
-        statistics = [[0.0] * 3, [1.0] * 3]
-    return [(red / scale, green / scale, blue / scale) for red, green, blue in statistics]

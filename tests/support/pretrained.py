@@ -58,6 +58,11 @@ def _build_image_model(kind: str) -> tuple[Any, Any]:
     if kind == "vit":
         config = hf.ViTConfig(image_size=16, patch_size=4, **SIZES)
         return hf.ViTForImageClassification(config), hf.ViTImageProcessorPil(size={"height": 16, "width": 16})
+    if kind == "dinov2":
+        config = hf.Dinov2Config(
+            image_size=16, patch_size=4, hidden_size=16, num_hidden_layers=2, num_attention_heads=2
+        )
+        return hf.Dinov2ForImageClassification(config), hf.BitImageProcessorPil(size=19, crop_size=16)
     block, widths = ("basic", [8, 16]) if kind == "resnet" else ("bottleneck", [32, 48])
     config = hf.ResNetConfig(embedding_size=8, hidden_sizes=widths, depths=[2, 1], layer_type=block)
     processor = hf.ConvNextImageProcessorPil(size={"shortest_edge": 16}, image_mean=[0.3, 0.4, 0.5])
@@ -87,7 +92,7 @@ def run_transformers(model: Any, processor: Any, values: list[Any], max_length: 
             1
         )
     output = model(**processor([Image.open(io.BytesIO(v)).convert("RGB") for v in values], return_tensors="pt"))
-    return output.last_hidden_state[:, 0] if model.config.model_type == "vit" else output.pooler_output.flatten(1)
+    return output.last_hidden_state[:, 0] if model.config.model_type != "resnet" else output.pooler_output.flatten(1)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.session_zone import list_columns_with_time_zone, restore_session_time_zone
 from sparkdl.api.inference.spark import create_scoring_udf, is_case_sensitive, match_column_name_case
 from sparkdl.data.io.arrow import is_ml_vector_type, is_spark_image_type
+from sparkdl.data.vision._values import is_file_struct_type
 from sparkdl.errors import ConfigError, DataError
 
 __all__ = ["create_sql_function"]
@@ -55,7 +56,9 @@ def _build_batch_from_arguments(
 ) -> pa.RecordBatch:
     """Build a feature batch from positional UDF arguments or from a single struct argument."""
     dtype = columns[0].type
-    if len(columns) == 1 and pa.types.is_struct(dtype) and not (is_ml_vector_type(dtype) or is_spark_image_type(dtype)):
+    is_file = is_file_struct_type(dtype) and not {*names} <= {"bytes", "path"}
+    is_one_value = is_ml_vector_type(dtype) or is_spark_image_type(dtype) or is_file
+    if len(columns) == 1 and pa.types.is_struct(dtype) and not is_one_value:
         fields = match_column_name_case([field.name for field in dtype], names, case_sensitive)
         return pa.RecordBatch.from_arrays(columns[0].flatten(), fields)
     _check_argument_count(names, len(columns))

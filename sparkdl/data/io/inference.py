@@ -97,7 +97,7 @@ def derive_column_type_hints(spec: DataSpec, info: DataInfo | None) -> dict[str,
     roles |= {name: "unused" for name in spec.key if name not in spec.features}
     encoder = info.preprocess if info is not None and isinstance(info.preprocess, TableEncoder) else None
     if info is not None and encoder is None:
-        roles |= dict.fromkeys(info.spec.features, "number")
+        roles |= dict.fromkeys(info.spec.features, "number" if info.spec.image == "none" else "text")
     sources = {} if encoder is None else {column.name: column.source for column in encoder.columns}
     kinds = spec.columns if encoder is None else encoder.column_kinds
     roles |= {name: role for name, kind in kinds.items() if (role := kind._choose_role(sources.get(name)))}

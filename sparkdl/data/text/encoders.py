@@ -77,7 +77,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
                 f"Column {name!r} was trained with revision {feature.revision} of {feature.kind.encoder}, but the "
                 f"encoder now has revision {encoder.revision}. Restore its files, or train from scratch."
             )
-        encoders[name] = encoder
+        encoders[name] = feature._restore_image_processor(encoder) if tensors is None else encoder
     return _attach_pretrained_encoders(info, encoders)
 
 

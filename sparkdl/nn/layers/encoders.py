@@ -20,6 +20,7 @@ from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.embedding import Embedding
+from sparkdl.nn.layers.layer_norm import LayerNorm
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.ops.embedding import embed_grad
 
@@ -100,11 +101,13 @@ class VisionTransformer(PackedTransformer):
 
     Args:
         patch: Side of a patch in pixels. It must divide H and W.
+        layer_scale: Whether a learned vector scales the output of each attention and MLP, as in DINOv2.
     """
 
     pre_norm = True
 
     patch: int = 16
+    layer_scale: bool = False
 
     def _compute_max_tokens_per_sample(self, in_shape: Shape) -> int:
         check_positive("VisionTransformer", "patch", self.patch)
@@ -124,6 +127,8 @@ class VisionTransformer(PackedTransformer):
             "positions": (self._compute_max_tokens_per_sample(in_shape), self.width),
         }
         specs = {name: ParamSpec(shape, EMBEDDING_INIT) for name, shape in shapes.items()}
+        scaled = [path for path in self.dense_weight_shapes if self.layer_scale and path.endswith(("out", "down"))]
+        specs |= {f"{path}/scale": LayerNorm().declare_params((self.width,))["gamma"] for path in scaled}
         projection = Dense(self.width).declare_params((self.patch**2 * in_shape[2],))
         return specs | {f"patches/{name}": spec for name, spec in projection.items()}
 

@@ -17,7 +17,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice, check_positive
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
-from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator, needs_gradient
+from sparkdl.nn.gradients import add_gradient, add_product_to_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import LecunUniform, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.activation import GELU, ReLU
@@ -296,15 +296,21 @@ class _TransformerPass:
         return layer.backward(p, self.tape.pop(), dy, g, self.ctx)
 
     def _apply_dense(self, p: Params, x: Array) -> Array:
-        """Apply a dense layer and its LoRA adapter, if it has one."""
+        """Apply a dense layer with its LoRA adapter and its output scale, if it has them."""
         y = self._apply_layer(Dense(len(p["b"])), p, x)
         if self.net.lora_rank:
             low = LORA_SCALE * matmul(x, p["lora_A"])
             add_matmul(low, p["lora_B"], y)
             self._save_for_backward((x, low))
+        if "scale" in p:
+            self._save_for_backward(y)
+            return np.asarray(y * p["scale"])
         return y
 
     def _backprop_dense(self, p: Params, dy: Array, g: Grads) -> Array:
+        if "scale" in p:
+            add_gradient(get_accumulator(g, "scale"), np.einsum("td,td->d", dy, self.tape.pop()))
+            dy = dy * p["scale"]
         adapter = self.tape.pop() if self.net.lora_rank else None
         dx = self._backprop_layer(Dense(len(p["b"]), bias=needs_gradient(g, "b")), p, dy, g)
         if adapter is not None:

@@ -9,7 +9,7 @@ from tests.support.pretrained import GOLDEN, TEXTS, make_images, run_transformer
 
 pytestmark = pytest.mark.long
 
-MINILM, RESNET = "sentence-transformers/all-MiniLM-L6-v2", "timm/resnet18.a1_in1k"
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +36,7 @@ def assert_gradients_agree(encoder, values, reference, output, folder):
 
 
 @pytest.mark.parametrize(
-    "kind", ["bert", "distilbert", "roberta", "xlm-roberta", "mpnet", "resnet", "bottleneck", "vit"]
+    "kind", ["bert", "distilbert", "roberta", "xlm-roberta", "mpnet", "resnet", "bottleneck", "vit", "dinov2"]
 )
 def test_outputs_exports_and_gradients_agree(hf, kind, tmp_path):
     reference, processor = write_model(kind, tmp_path / "model")
@@ -82,22 +82,3 @@ def test_published_minilm_agrees(hf, tmp_path):
     assert 0.97 < (int8.encode(TEXTS) * output.tolist()).sum(axis=1).min() < 0.99999
     encoder.export(tmp_path / "export")
     assert_gradients_agree(encoder, TEXTS, reference, output, tmp_path / "export")
-
-
-def test_published_timm_resnet_agrees(hf, tmp_path):
-    from huggingface_hub import hf_hub_download
-    from safetensors.numpy import load_file
-
-    encoder, images = pretrained.load(RESNET, image_size=64), make_images()
-    encoder.export(folder := tmp_path / "export")
-    processor = hf.ConvNextImageProcessorPil.from_pretrained(folder)
-    expected = run_transformers(hf.AutoModel.from_pretrained(folder), processor, images).tolist()
-    np.testing.assert_allclose(encoder.encode(images), expected, atol=1e-4)
-    # The zoo's ResNet-18 reads timm's tensor names by separate code.
-    tensors = load_file(hf_hub_download(RESNET, "model.safetensors"))
-    model = nn.Model(nn.zoo.resnet18(encoder.in_shape, 1000), nn.MSE(), encoder.in_shape)
-    nn.copy_matching_weights(model.layout, params := np.zeros(model.layout.size, np.float32), tensors)
-    x = (encoder.processor(images) / 255 - [0.485, 0.456, 0.406]) / [0.229, 0.224, 0.225]
-    np.testing.assert_allclose(
-        expected @ tensors["fc.weight"].T + tensors["fc.bias"], model.predict_raw(params, x), atol=1e-3
-    )

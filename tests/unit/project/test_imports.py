@@ -23,6 +23,7 @@ CORE = {"ops", "nn", "optim", "comm", "data", "storage", "train", "pretrained"}
 RUNTIME = {*CORE, "simulate", "backends", "distributed", "strategies", "samplers", "config", "tasks"}
 MAY_IMPORT: dict[str, set[str]] = {
     "_compat": set(),
+    "_images": set(),
     "_security": set(),
     "_text": set(),
     "_typing": set(),
@@ -65,6 +66,7 @@ MAY_IMPORT: dict[str, set[str]] = {
 }
 SHARED = {
     "_compat",
+    "_images",
     "_security",
     "_text",
     "_typing",
@@ -110,7 +112,7 @@ LIBRARIES = {
     "cryptography": {"comm", "storage"},
     "tomli": {"versions"},
     "matplotlib": {"_plotting", "api", "lake", "train", "planner"},
-    "PIL": {"data"},
+    "PIL": {"_images"},
     "python_calamine": {"data"},
     "onnx": {"nn"},
     "optuna": {"samplers"},

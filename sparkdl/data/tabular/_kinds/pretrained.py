@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
@@ -13,13 +13,14 @@ import pyarrow.compute as pc
 from typing_extensions import Self
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import fits_int64, is_binary_type, is_spark_image_type, is_text
+from sparkdl.data.io.arrow import fits_int64, is_spark_image_type, is_text
 from sparkdl.data.io.normalize import to_numpy_vector, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular._kinds import base
 from sparkdl.data.tabular._kinds.base import ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.text.ngrams import hash_ngrams, split_words
 from sparkdl.data.text.values import Payloads, VariableLengthKind
+from sparkdl.data.vision._values import describe_image_value, holds_image_files, load_image_value
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
@@ -160,7 +161,7 @@ class Text(PretrainedKind):
 
 @dataclass(frozen=True)
 class Image(PretrainedKind):
-    """Image files as bytes, or Spark image structs, of any size. A pretrained model encodes them.
+    """Images of any size, as bytes, paths, {bytes, path} structs or Spark image structs, for a pretrained encoder.
 
     Args:
         encoder: Hugging Face model name or local folder. Required.
@@ -185,25 +186,33 @@ class Image(PretrainedKind):
         return {"image_size": self.size or None}
 
     def _infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
-        if is_binary_type(arrow_type) or is_spark_image_type(arrow_type):
+        if holds_image_files(arrow_type) or is_spark_image_type(arrow_type):
             return "image"
-        raise base.build_type_error(name, arrow_type, "image files as bytes, or Spark image structs")
+        raise base.build_type_error(name, arrow_type, "image files as bytes or paths, or Spark image structs")
+
+    def _choose_role(self, trained: base.ColumnSource | None) -> base.Role:
+        return "text"
+
+    def _fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        feature = cast(PretrainedFeatureEncoder, super()._fit(column, stats))
+        return replace(feature, image_processor=asdict(self.get_encoder().processor))
 
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         encoder = self.get_encoder()
+        values = trim_and_mask_missing(values, missing) if is_text(values.type) else values
         payloads, identities = [b""] * len(values), [b""] * len(values)
         for start in range(0, len(values), self._batch_rows):
             pixels = {}
             for row, value in enumerate(values.slice(start, self._batch_rows).to_pylist(), start):
-                if not value:
-                    continue
                 try:
-                    is_file = isinstance(value, bytes)
-                    image: Any = value if is_file else spark_image_to_array(value, 3)
+                    if (content := load_image_value(value)) is None:
+                        continue
+                    is_file = isinstance(content, bytes)
+                    image: Any = content if is_file else spark_image_to_array(content, None)
                     pixels[row] = encoder.processor([image])[0]
-                    identities[row] = value if is_file else value["data"]
+                    identities[row] = content if is_file else content["data"]
                 except (DataError, TypeError, ValueError) as e:
-                    problems.add(name, "not an image", np.array([row]), str(e))
+                    problems.add(name, "not an image", np.array([row]), f"{describe_image_value(value)}: {e}")
             if pixels:
                 x = np.stack(list(pixels.values()))
                 results = x if self.is_fine_tuned else encoder.embed_preprocessed(x).astype(np.float32)
@@ -250,6 +259,7 @@ class PretrainedFeatureEncoder(Feature):
         truncated: Number of training rows whose text was too long.
         mean: Training mean of each output of a frozen encoder.
         std: Root mean square of the outputs' standard deviations. One common scale preserves distances.
+        image_processor: How images were decoded and resized. None for text, and in models up to sparkdl 0.2.0.
     """
 
     revision: str
@@ -257,6 +267,7 @@ class PretrainedFeatureEncoder(Feature):
     truncated: int = 0
     mean: list[float] | None = None
     std: float = 1.0
+    image_processor: dict[str, Any] | None = field(default=None, kw_only=True)
 
     @property
     def kind(self) -> PretrainedKind:
@@ -283,7 +294,17 @@ class PretrainedFeatureEncoder(Feature):
         return f"{type(kind).__name__.lower()}, encoder {kind.encoder} at {self.revision[:12]}, tune {kind.tune!r}"
 
     def export_fitted_state(self) -> dict[str, Any]:
-        return {f.name: getattr(self, f.name) for f in fields(self) if f.name != "column"}
+        omitted = ("column",) if self.image_processor else ("column", "image_processor")
+        return {f.name: getattr(self, f.name) for f in fields(self) if f.name not in omitted}
+
+    def _restore_image_processor(self, encoder: Encoder) -> Encoder:
+        """Give an encoder that was loaded anew the image preprocessing that the model was trained with."""
+        from sparkdl.pretrained import ImageProcessor
+
+        if not isinstance(encoder.processor, ImageProcessor):
+            return encoder
+        stored = self.image_processor
+        return replace(encoder, processor=ImageProcessor(**stored) if stored else encoder.processor._to_legacy())
 
 
 def select_pretrained(kinds: Mapping[str, Kind]) -> dict[str, PretrainedKind]:

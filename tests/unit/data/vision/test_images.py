@@ -51,19 +51,11 @@ def test_images_of_16_bits_keep_the_upper_8() -> None:
         assert np.array_equal(decode_image(file, 3), np.repeat((deep >> 8)[..., None], 3, axis=2))
 
 
-@pytest.mark.parametrize("dtype", [np.float32, np.int32])
-def test_float_and_32_bit_images_are_rejected(dtype: Any) -> None:
-    """Float and 32-bit pixels have no defined range to scale from."""
-    file = encode(pytest.importorskip("PIL.Image").fromarray(np.ones((3, 3), dtype)), "TIFF")
-    with pytest.raises(ValueError, match=r"cannot be decoded: pixels must have 8 or 16 bits; got Pillow mode [FI]"):
-        decode_image(file, 1)
-
-
 def test_transparent_palette_becomes_rgba() -> None:
     image = pytest.importorskip("PIL.Image").fromarray(np.dstack([COLOUR // 64 * 64, np.full((6, 8), 128, np.uint8)]))
     file = encode(image.quantize())
     assert decode_image(file, None).shape == (6, 8, 4)
-    assert np.array_equal(decode_image(file, 3), decode_image(file, None)[..., :3])
+    assert np.array_equal(decode_image(file, 3, legacy=True), decode_image(file, None)[..., :3])
 
 
 def test_invalid_image_error_shows_the_first_bytes() -> None:

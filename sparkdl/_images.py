@@ -1,0 +1,133 @@
+"""The image decoder that image features and pretrained encoders share.
+
+With `legacy`, the functions follow the rules that models up to sparkdl 0.2.0 were trained with: the EXIF orientation is
+ignored, and transparency is dropped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.errors import DataError, InvalidValueError, _require_package
+
+MODES = {1: "L", 3: "RGB", 4: "RGBA"}
+OWN_CHANNELS = {"1": 1, "L": 1, "LA": 4, "RGBA": 4}  # by Pillow mode; all other modes become RGB
+EXCERPT = 12  # bytes of an invalid file shown in a message
+BITS_TAG = 258
+PHOTOMETRIC_TAG = 262
+ORIENTATION_TAG = 274
+WHITE_IS_ZERO = 0
+# EXIF orientation -> the Pillow operation that turns the image upright.
+TRANSPOSITIONS = {
+    2: "FLIP_LEFT_RIGHT",
+    3: "ROTATE_180",
+    4: "FLIP_TOP_BOTTOM",
+    5: "TRANSPOSE",
+    6: "ROTATE_270",
+    7: "TRANSVERSE",
+    8: "ROTATE_90",
+}
+OVERSHOOT = 0.1  # by which resampled floats may leave the range from 0 to 1
+MIN_BRIGHTNESS = 1 / 16  # of a guessed range, below which the image would be nearly black
+
+
+def open_image(data: bytes, channels: int | None, *, legacy: bool = False) -> Any:
+    """Decode the first frame of an image file to an upright 8-bit Pillow image with 1, 3, 4 or its own channels.
+
+    Raises:
+        ValueError: If the data is not an image, is damaged, or has pixels without a recognizable range.
+        DataError: If Pillow is not installed.
+    """
+    pillow = import_pillow()
+    try:
+        with pillow.Image.open(io.BytesIO(data)) as file:
+            file.load()  # for TIFF, this applies the orientation and removes its tag
+            image = convert_channels(_to_8_bit(file, legacy), channels, legacy=legacy)
+            return image if legacy else _turn_upright(image, file)
+    except pillow.UnidentifiedImageError:
+        raise InvalidValueError(
+            f"not an image file: it begins with {data[:EXCERPT]!r}; expected PNG, JPEG or similar"
+        ) from None
+    except Exception as e:  # Pillow's decoders raise nearly anything on damaged bytes
+        raise InvalidValueError(f"the image cannot be decoded: {e}") from e
+
+
+def convert_channels(image: Any, channels: int | None, *, legacy: bool = False) -> Any:
+    """Convert an 8-bit Pillow image to 1, 3 or 4 channels. With fewer than 4, transparent areas get a background."""
+    if image.mode == "P" and "transparency" in image.info:
+        image = image.convert("RGBA")
+    mode = MODES[channels or OWN_CHANNELS.get(image.mode, 3)]
+    is_transparent = image.mode in ("LA", "PA", "RGBA", "RGBa") or "transparency" in image.info
+    if is_transparent and mode != "RGBA" and not legacy:
+        image = _add_background(image.convert("RGBA"))
+    if image.mode == "LAB":  # Pillow converts it only to RGB
+        image = image.convert("RGB")
+    return image.convert(mode)
+
+
+def import_pillow() -> Any:
+    """Return the package PIL, or raise DataError with the command that installs it."""
+    with _require_package("Pillow", "Decoding images", DataError):
+        import PIL
+        import PIL.Image
+        import PIL.ImageOps
+    return PIL
+
+
+def _add_background(image: Any) -> Any:
+    """Put an RGBA image on white, or on black if it is a white drawing, which would vanish."""
+    pillow = import_pillow().Image
+    on_white = pillow.alpha_composite(pillow.new("RGBA", image.size, "white"), image)
+    is_blank = all(darkest == 255 for darkest, _ in on_white.getextrema())
+    if is_blank and image.getextrema()[3][1]:
+        return pillow.alpha_composite(pillow.new("RGBA", image.size, "black"), image)
+    return on_white
+
+
+def _turn_upright(image: Any, file: Any) -> Any:
+    operation = None
+    with contextlib.suppress(Exception):  # damaged metadata does not spoil the pixels
+        operation = TRANSPOSITIONS.get(file.getexif().get(ORIENTATION_TAG))
+    return image if operation is None else image.transpose(import_pillow().Image.Transpose[operation])
+
+
+def _to_8_bit(file: Any, legacy: bool) -> Any:
+    """Reduce an image to 8 bits per channel. Pillow's own conversion would clip at 255 instead of scaling."""
+    if not file.mode.startswith(("I", "F")):
+        return file
+    values = np.asarray(file)
+    tags = {} if legacy else getattr(file, "tag_v2", {})
+    if file.mode.startswith("I;16") or (file.mode == "I" and file.format in ("PNG", "PPM")):
+        bits = tags.get(BITS_TAG, (16,))[0]
+        holds_8_bits = values.max() <= 255 and not legacy  # scaling would leave solid black
+        gray = (values if holds_8_bits else values >> (bits - 8)).astype(np.uint8)
+    else:
+        gray = _scale_from_guessed_range(values)
+    if tags.get(PHOTOMETRIC_TAG) == WHITE_IS_ZERO:  # Pillow inverts only up to 8 bits
+        gray = 255 - gray
+    if "transparency" in file.info and not legacy:
+        alpha = np.where(values == file.info["transparency"], 0, 255).astype(np.uint8)
+        return import_pillow().Image.fromarray(np.dstack([gray, alpha]))
+    return import_pillow().Image.fromarray(gray)
+
+
+def _scale_from_guessed_range(values: Array) -> Array:
+    """Convert floats or signed or 32-bit integers, whose file does not say which value is white, to uint8."""
+    low = float(values.min())
+    high = float(values.max())
+    is_float = values.dtype.kind == "f"
+    if is_float and low >= -OVERSHOOT and high <= 1 + OVERSHOOT:
+        return np.asarray(np.rint(255 * values.clip(0, 1)), np.uint8)
+    if low >= 0 and high < 256 and (high >= 256 * MIN_BRIGHTNESS or not is_float):
+        return values.astype(np.uint8)
+    if low >= 0 and 65536 * MIN_BRIGHTNESS <= high < 65536:
+        return np.asarray(values // 256, np.uint8)
+    raise InvalidValueError(
+        f"float, signed and 32-bit pixels must span 0 to 1, 0 to 255 or 0 to 65535; got {low:g} to {high:g}. Rescale "
+        "the image"
+    )
