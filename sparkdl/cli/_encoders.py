@@ -33,7 +33,7 @@ def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
         files: dict[str, bytes] = {}
         try:
             source = ModelSource(name, revision, _contents=files)
-            _load_from_source(source, None, None)
+            _load_from_source(source)
         except (ConfigError, MissingDependencyError) as e:
             if is_folder and isinstance(e, ConfigError):
                 raise

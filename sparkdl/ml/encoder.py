@@ -38,7 +38,7 @@ __all__ = ["PretrainedEncoder"]
 
 ENCODER_FILE = "encoder.safetensors"
 CHECKSUM_FILE = "checksum.json"
-LOAD_PARAMS = ("encoder", "revision", "maxLength", "imageSize", "int8")
+LOAD_PARAMS = ("encoder", "revision", "maxLength", "imageSize", "int8", "prompt")
 INPUT_TYPES: dict[str, type[T.DataType]] = {"text": T.StringType, "image": T.BinaryType}
 
 
@@ -56,6 +56,7 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
         maxLength: Token count at which text is truncated. Defaults to the model's limit.
         imageSize: Side in pixels to which a ResNet's images are resized. Defaults to its training size.
         int8: Whether to quantize a transformer's weights for speed.
+        prompt: Text to put before each value, such as "query: " for E5. Defaults to the model's default prompt.
     """
 
     nested = ()  # StageWriter saves no inner stages
@@ -65,6 +66,7 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
     maxLength = Param(Params._dummy(), "maxLength", "token count at which text is truncated", TypeConverters.toInt)
     imageSize = Param(Params._dummy(), "imageSize", "side in pixels of a ResNet's input", TypeConverters.toInt)
     int8 = Param(Params._dummy(), "int8", "whether to quantize the weights to int8", TypeConverters.toBoolean)
+    prompt = Param(Params._dummy(), "prompt", "text to put before each value", TypeConverters.toString)
 
     _input_kwargs: dict[str, Any]
 
@@ -79,6 +81,7 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
         maxLength: int | None = None,
         imageSize: int | None = None,
         int8: bool = False,
+        prompt: str | None = None,
     ) -> None:
         super().__init__()
         self._loaded = dict[tuple[Any, ...], pretrained.Encoder]()  # by the values of LOAD_PARAMS
@@ -110,11 +113,11 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
 
     def _load_encoder(self) -> pretrained.Encoder:
         """Load the encoder, unless the one in memory matches the current params."""
-        key = name, revision, max_length, image_size, int8 = self._get_encoder_load_arguments()
+        key = name, revision, max_length, image_size, int8, prompt = self._get_encoder_load_arguments()
         if name is None:
             raise ConfigError("PretrainedEncoder needs a model. Set encoder to a Hub name or a local folder.")
         if key not in self._loaded:
-            encoder = pretrained.load(name, revision, max_length, image_size)
+            encoder = pretrained.load(name, revision, max_length, image_size, prompt=prompt)
             self._loaded = {key: encoder.quantized() if int8 else encoder}
         return self._loaded[key]
 

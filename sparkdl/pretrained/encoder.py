@@ -21,11 +21,13 @@ from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.transforms.quantize import quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.pretrained._sentence_config import build_head
+from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
 from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
-from sparkdl.pretrained.weights import merge_lora_adapters, to_transformers
+from sparkdl.pretrained.weights import _get_folder, merge_lora_adapters, to_transformers
 from sparkdl.storage._location import Location
 from sparkdl.storage._session import open_session_filesystem
 from sparkdl.storage.files import LocalFiles
@@ -87,7 +89,8 @@ class Encoder:
         """The mapping from the network's parameters to the tensors of a Hugging Face checkpoint."""
         config, prefix = self.configs[CONFIG], "" if self.modality == "text" else "body/"
         _, mappings = ARCHITECTURES[config["model_type"]].build(config)
-        return [mapping._replace(parameter=prefix + mapping.parameter) for mapping in mappings]
+        _, head = build_head(self.configs)
+        return [mapping._replace(parameter=prefix + mapping.parameter) for mapping in (*mappings, *head)]
 
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
@@ -185,6 +188,8 @@ class Encoder:
     def export(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
         """Write a folder that `transformers.AutoModel.from_pretrained` and `sparkdl.pretrained.load` can read.
 
+        sentence-transformers reads a text encoder too, with its pooling, Dense modules and prompt.
+
         Args:
             path: Local path or URL of the folder.
             overwrite: Replace an existing exported model, once the new one is completely written.
@@ -200,11 +205,17 @@ class Encoder:
         config = {key: value for key, value in self.configs[CONFIG].items() if key not in ("dtype", "torch_dtype")}
         config["architectures"] = [ARCHITECTURES[config["model_type"]].model_class]
         configs = {**self.configs, CONFIG: config}
+        if isinstance(self.processor, Tokenizer):  # a stored encoder may have been trained without these options
+            applied = {key: getattr(self.processor, key) for key in ("truncation_side", "split_special_tokens")}
+            configs[TOKENIZER_CONFIG] = configs[TOKENIZER_CONFIG] | applied
         contents = {name: json.dumps(value, indent=2).encode() for name, value in configs.items()}
         if isinstance(self.processor, Tokenizer):
             contents["tokenizer.json"] = self.processor.definition.encode()
         tensors = {**to_transformers(self._dequantize_weights(), self.tensor_mappings), **self.pooler}
-        publish_folder(files, path, contents | {WEIGHTS: save(tensors, metadata={"format": "pt"})}, overwrite)
+        for folder in set(map(_get_folder, tensors)):
+            own = {name.removeprefix(folder): value for name, value in tensors.items() if _get_folder(name) == folder}
+            contents[folder + WEIGHTS] = save(own, metadata={"format": "pt"})
+        publish_folder(files, path, contents, overwrite)
 
     def to_tensors(self) -> dict[str, Array]:
         """Return the whole encoder as named arrays, to be stored in a safetensors file."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from dataclasses import replace
@@ -10,19 +9,17 @@ from typing import Any
 
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder
-from sparkdl.pretrained import _dinov2, timm
+from sparkdl.pretrained import _dinov2, _sentence_config, timm
 from sparkdl.pretrained._image_config import PREPROCESSOR, read_image_settings
+from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG, build_definition, build_legacy_definition
 from sparkdl.pretrained.architectures import ARCHITECTURES
 from sparkdl.pretrained.encoder import CONFIG, Encoder
-from sparkdl.pretrained.source import ModelSource, import_optional_module
+from sparkdl.pretrained.source import ModelSource
 from sparkdl.pretrained.tokenizer import Tokenizer
-from sparkdl.pretrained.weights import from_transformers
+from sparkdl.pretrained.weights import _get_folder, from_transformers
 
 __all__ = ["load"]
 
-SENTENCE_CONFIG = "sentence_bert_config.json"
-TOKENIZER_CONFIG, MODULES = "tokenizer_config.json", "modules.json"
-POOLING_MODES = {"mean_tokens": "mean", "cls_token": "cls", "max_tokens": "max"}
 MIN_LENGTH = 3  # two special tokens and one of the text
 
 
@@ -31,8 +28,10 @@ def load(
     revision: str | None = None,
     max_length: int | None = None,
     image_size: int | None = None,
+    *,
+    prompt: str | None = None,
 ) -> Encoder:
-    """Load a BERT, DistilBERT, RoBERTa, XLM-RoBERTa, ResNet, ViT or DINOv2 model as an encoder.
+    """Load a BERT, DistilBERT, RoBERTa, XLM-RoBERTa, MPNet, ResNet, ViT or DINOv2 model as an encoder.
 
     Only JSON, vocabulary and safetensors files are read. No code of the model is run.
 
@@ -42,6 +41,8 @@ def load(
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
         max_length: Token count at which text is truncated. Defaults to the model's own limit.
         image_size: Side in pixels of the images of a ResNet or DINOv2. Defaults to the model's own size.
+        prompt: Text to put before each text, such as "query: " for E5. Defaults to the model's default prompt, if it
+            has one. "" adds none.
 
     Returns:
         The encoder, with its weights and preprocessing.
@@ -50,30 +51,32 @@ def load(
         ConfigError: If the model is unknown, unsupported or damaged, or cannot be downloaded.
         MissingDependencyError: If the `pretrained` extra is not installed.
     """
-    return _load_from_source(ModelSource(os.fspath(name), revision), max_length, image_size)
+    return _load_from_source(ModelSource(os.fspath(name), revision), max_length, image_size, prompt)
 
 
-def _load_from_source(source: ModelSource, max_length: int | None, image_size: int | None) -> Encoder:
+def _load_from_source(
+    source: ModelSource, max_length: int | None = None, image_size: int | None = None, prompt: str | None = None
+) -> Encoder:
     try:
-        return _load_encoder(source, max_length, image_size)
+        return _load_encoder(source, max_length, image_size, prompt)
     except ConfigError:
         raise
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, OSError) as e:
         problem = f"its configuration has no {e}" if isinstance(e, KeyError) else str(e).rstrip(".")
-        raise ConfigError(f"Cannot use the encoder {source.name!r}: {problem}.") from e
+        raise ConfigError(f"Cannot use the encoder {source.name!r}: {problem}.{source._describe_offline_gaps()}") from e
 
 
-def _load_encoder(source: ModelSource, max_length: int | None, image_size: int | None) -> Encoder:
+def _load_encoder(source: ModelSource, max_length: int | None, image_size: int | None, prompt: str | None) -> Encoder:
     """Load an encoder, validating its configuration first so that unsupported weights are never downloaded."""
     configs = _read_config(source, image_size)
     architecture = ARCHITECTURES[configs[CONFIG]["model_type"]]
     body, _ = architecture.build(configs[CONFIG])
-    option, value = ("image_size", image_size) if architecture.modality == "text" else ("max_length", max_length)
-    if value is not None:
-        raise InvalidValueError(f"{option} does not apply to {architecture.modality} models")
+    text_options = {"max_length": max_length, "prompt": prompt}
+    for option, value in ({"image_size": image_size} if architecture.modality == "text" else text_options).items():
+        if value is not None:
+            raise InvalidValueError(f"{option} does not apply to {architecture.modality} models")
     if isinstance(body, TextEncoder):
-        net = replace(body, **_read_pooling_options(source, configs))
-        encoder = Encoder(source.name, "", net, _read_tokenizer(source, configs, net, max_length), configs)
+        encoder = _read_text_encoder(source, configs, body, max_length, prompt)
     else:
         configs[PREPROCESSOR] = configs.get(PREPROCESSOR) or source.read_json(PREPROCESSOR)
         processor, mean, std = read_image_settings(configs[CONFIG], configs[PREPROCESSOR], image_size)
@@ -83,10 +86,13 @@ def _load_encoder(source: ModelSource, max_length: int | None, image_size: int |
     tensors = {
         _normalize_tensor_name(name, architecture.prefix): value for name, value in source.read_weights().items()
     }
+    for folder in sorted({_get_folder(mapping.sources[0]) for mapping in encoder.tensor_mappings} - {""}):
+        tensors |= {folder + name: value for name, value in source.read_weights(folder=folder).items()}
     if configs[CONFIG]["model_type"] == "dinov2":
         _dinov2.adapt_to_image_size(configs[CONFIG], tensors, encoder.in_shape[0])
     weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.declare_params(encoder.in_shape))
     pooler = {name: value for name, value in tensors.items() if name.startswith(("pooler.", _dinov2.MASK_TOKEN))}
+    source._warn_of_offline_gaps()
     return replace(encoder, revision=source.revision, weights=weights, pooler=pooler)
 
 
@@ -117,61 +123,45 @@ def _read_config(source: ModelSource, image_size: int | None) -> dict[str, Any]:
     return {CONFIG: config}
 
 
-def _read_pooling_options(source: ModelSource, configs: dict[str, Any]) -> dict[str, Any]:
-    """Return the pooling arguments of a sentence-transformers model, and add its files to `configs`."""
-    arguments = dict[str, Any]()
-    if (modules := source.read_json(MODULES)) is None:
-        return arguments
-    configs |= {MODULES: modules, SENTENCE_CONFIG: source.read_json(SENTENCE_CONFIG) or {}}
-    for module in modules:
-        kind, filename = module["type"].rpartition(".")[2], f"{module['path']}/{CONFIG}"
-        if kind == "Pooling":
-            options = configs[filename] = source.read_json(filename) or {}
-            flags = [key.removeprefix("pooling_mode_") for key in options if "pooling_mode_" in key and options[key]]
-            mode = str(options.get("pooling_mode") or " and ".join(POOLING_MODES.get(flag, flag) for flag in flags))
-            if mode not in POOLING_MODES.values():
-                raise InvalidValueError(f"{filename} must select one of mean, cls and max pooling; got {mode!r}")
-            arguments["pooling"] = mode
-        elif kind == "Normalize":
-            arguments["normalize"] = True
-        elif kind != "Transformer":
-            raise InvalidValueError(f"the sentence-transformers module {kind} is not supported. Choose another model")
-    return arguments
-
-
-def _read_tokenizer(
-    source: ModelSource, configs: dict[str, Any], net: TextEncoder, max_length: int | None
-) -> Tokenizer:
-    """Build the tokenizer, and add its configuration to `configs`."""
-    options, sentence = source.read_json(TOKENIZER_CONFIG) or {}, configs.get(SENTENCE_CONFIG, {})
-    limit = net.positions - net.first_position
-    if max_length is None:
-        max_length = int(min(sentence.get("max_seq_length") or options.get("model_max_length") or limit, limit))
-    if not isinstance(max_length, int) or not MIN_LENGTH <= max_length <= limit:
-        raise InvalidValueError(f"max_length must be an integer from {MIN_LENGTH} to {limit}; got {max_length!r}")
-    configs[TOKENIZER_CONFIG], sentence["max_seq_length"] = options | {"model_max_length": max_length}, max_length
-    definition = source.read_json("tokenizer.json") or _build_tokenizer_json_from_vocab(source, options)
-    if (normalizer := definition.get("normalizer")) and normalizer["type"] == "BertNormalizer":
-        normalizer["lowercase"] = options.get("do_lower_case", normalizer["lowercase"])  # as transformers does
-    tokenizer = Tokenizer(json.dumps(definition), max_length, bool(sentence.get("do_lower_case")))
-    if (size := tokenizer.vocabulary_size) > net.vocabulary:
+def _read_text_encoder(
+    source: ModelSource, configs: dict[str, Any], body: TextEncoder, max_length: int | None, prompt: str | None
+) -> Encoder:
+    """Build a text encoder without weights, and add the files of its tokenizer and pooling to `configs`."""
+    configs |= _sentence_config.read_configs(source)
+    prompt = _sentence_config.choose_prompt(configs, prompt, body.width)
+    tokenizer = _read_tokenizer(source, configs, body.positions - body.first_position, max_length)
+    tokenizer = replace(tokenizer, prompt=prompt)
+    if (size := tokenizer.vocabulary_size) > body.vocabulary:
         raise InvalidValueError(
-            f"the tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}. The tokenizer and the "
+            f"the tokenizer has {size:,} tokens, but the model embeds only {body.vocabulary:,}. The tokenizer and the "
             "weights must come from the same model"
         )
-    return tokenizer
+    net = replace(body, **_sentence_config.build_output_arguments(configs, tokenizer._count_prompt_tokens()))
+    return Encoder(source.name, "", net, tokenizer, configs)
 
 
-def _build_tokenizer_json_from_vocab(source: ModelSource, options: dict[str, Any]) -> Any:
-    """Build the content of tokenizer.json for an older BERT model that has only vocab.txt."""
-    is_wordpiece = re.fullmatch(r"(Distil)?BertTokenizer(Fast)?", options.get("tokenizer_class") or "BertTokenizer")
-    if not is_wordpiece or (data := source.read("vocab.txt")) is None:
-        raise InvalidValueError(
-            "the model has no tokenizer.json. Write one with the tokenizer's save_pretrained method"
-        )
-    tokenizer = import_optional_module("tokenizers").BertWordPieceTokenizer(
-        {line.decode(): i for i, line in enumerate(data.splitlines())},
-        handle_chinese_chars=options.get("tokenize_chinese_chars", True),
-        strip_accents=options.get("strip_accents"),
+def _read_tokenizer(source: ModelSource, configs: dict[str, Any], limit: int, max_length: int | None) -> Tokenizer:
+    """Build the tokenizer for texts of at most `limit` tokens, and add its configuration to `configs`."""
+    options = configs[TOKENIZER_CONFIG] = source.read_json(TOKENIZER_CONFIG) or {}
+    sentence = configs.get(_sentence_config.SENTENCE_CONFIG, {})
+    lengths = [sentence.get("max_seq_length"), options.get("model_max_length")]
+    if not source._is_legacy:
+        overrides = sentence.pop("tokenizer_args", sentence.pop("processor_kwargs", None)) or {}
+        options |= overrides
+        lengths = [overrides.get("model_max_length"), *lengths, options.get("max_len")]
+    if max_length is None:
+        max_length = int(min(next(filter(None, lengths), limit), limit))
+    if not isinstance(max_length, int) or not MIN_LENGTH <= max_length <= limit:
+        raise InvalidValueError(f"max_length must be an integer from {MIN_LENGTH} to {limit}; got {max_length!r}")
+    options["model_max_length"] = sentence["max_seq_length"] = max_length
+    lowercase = bool(sentence.get("do_lower_case"))
+    if source._is_legacy:
+        return Tokenizer(build_legacy_definition(source, options), max_length, lowercase)
+    definition = build_definition(source, options, configs[CONFIG], lowercase)
+    return Tokenizer(
+        definition,
+        max_length,
+        truncation_side=options["truncation_side"],
+        split_special_tokens=bool(options.get("split_special_tokens")),
+        version=2,
     )
-    return json.loads(tokenizer.to_str())

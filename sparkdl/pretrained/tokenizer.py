@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import DataError, InvalidValueError
+from sparkdl.fields import check_choice
 from sparkdl.pretrained.source import import_optional_module
 
 __all__ = ["Tokenizer", "Tokens"]
@@ -53,11 +54,23 @@ class Tokenizer:
         definition: Content of the model's tokenizer.json.
         max_length: Largest token count of a text, including special tokens.
         lowercase: Whether to convert text to lower case first.
+        prompt: Text that is put before each text. Missing and blank texts stay missing.
+        truncation_side: The end from which a long text loses tokens, "right" or "left".
+        split_special_tokens: Whether a special token inside a text, such as "[SEP]", is treated as ordinary text.
+        version: The rules by which the model's files were read. Version 1, up to sparkdl 0.2.0, ignored some options.
     """
 
     definition: str = field(repr=False)
     max_length: int
     lowercase: bool = False
+    _: KW_ONLY
+    prompt: str = ""
+    truncation_side: str = "right"
+    split_special_tokens: bool = False
+    version: int = 1
+
+    def __post_init__(self) -> None:
+        check_choice("Tokenizer", "truncation_side", self.truncation_side, ("right", "left"))
 
     def __call__(self, texts: Iterable[str | None]) -> Array:
         return self.tokenize(texts).to_padded_matrix(self.max_length)
@@ -65,7 +78,23 @@ class Tokenizer:
     @property
     def vocabulary_size(self) -> int:
         """Number of distinct tokens."""
-        return int(_build_tokenizer(self.definition, self.max_length).get_vocab_size())
+        return int(self._backend.get_vocab_size())
+
+    @property
+    def _backend(self) -> Any:
+        return _build_tokenizer(self.definition, self.max_length, self.truncation_side, self.split_special_tokens)
+
+    def _count_prompt_tokens(self) -> int:
+        """Count the prompt's tokens and the special tokens before them."""
+        if not self.prompt:
+            return 0
+        encoding = self._backend.encode(self.prompt)
+        if len(encoding.ids) >= self.max_length:
+            raise InvalidValueError(
+                f"the prompt must leave room for text; got {self.prompt!r}, which fills all {self.max_length} tokens. "
+                "Shorten it or raise max_length"
+            )
+        return len(encoding.ids) - int(sum(encoding.special_tokens_mask[-1:]))
 
     def tokenize(self, texts: Iterable[str | None]) -> Tokens:
         """Convert texts to token IDs, ignoring surrounding whitespace.
@@ -81,13 +110,15 @@ class Tokenizer:
         Raises:
             DataError: If a value is not a string.
         """
-        tokenizer, max_chars = _build_tokenizer(self.definition, self.max_length), MAX_CHARS_PER_TOKEN * self.max_length
+        tokenizer = self._backend
+        max_chars = MAX_CHARS_PER_TOKEN * self.max_length
         ids, lengths, truncated = list[int](), list[int](), list[bool]()
         for value in texts:  # one by one, since encode_batch would use the cores of other Spark tasks
             if not isinstance(value, str | None):
                 raise DataError(f"A text encoder takes strings or None; got {type(value).__name__}.")
             text = (value or "").strip()
-            encoding = tokenizer.encode(text[:max_chars].lower() if self.lowercase else text[:max_chars])
+            kept = self.prompt + (text[:max_chars] if self.truncation_side == "right" else text[-max_chars:])
+            encoding = tokenizer.encode(kept.lower() if self.lowercase else kept)
             row = encoding.ids if text else []
             ids += row
             lengths.append(len(row))
@@ -95,13 +126,18 @@ class Tokenizer:
         return Tokens(np.array(ids, np.int32) + 1, np.array(lengths, np.int64), np.array(truncated, bool))
 
 
-@functools.lru_cache(maxsize=4)
-def _build_tokenizer(definition: str, max_length: int) -> Any:
+def _parse_definition(definition: str) -> Any:
     library = import_optional_module("tokenizers")
     try:
-        tokenizer = library.Tokenizer.from_str(definition)
+        return library.Tokenizer.from_str(definition)
     except Exception as e:  # the library raises plain Exception
         raise InvalidValueError(f"tokenizer.json cannot be read: {e}") from e
+
+
+@functools.lru_cache(maxsize=4)
+def _build_tokenizer(definition: str, max_length: int, truncation_side: str, split_special_tokens: bool) -> Any:
+    tokenizer = _parse_definition(definition)
     tokenizer.no_padding()
-    tokenizer.enable_truncation(max_length)
+    tokenizer.enable_truncation(max_length, direction=truncation_side)
+    tokenizer.encode_special_tokens = split_special_tokens
     return tokenizer

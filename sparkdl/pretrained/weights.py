@@ -62,3 +62,8 @@ def merge_lora_adapters(weights: Mapping[str, Array]) -> dict[str, Array]:
     for path in [name.removesuffix("lora_A") for name in merged if name.endswith("/lora_A")]:
         merged[f"{path}W"] = merged[f"{path}W"] + LORA_SCALE * merged.pop(f"{path}lora_A") @ merged.pop(f"{path}lora_B")
     return merged
+
+
+def _get_folder(tensor_name: str) -> str:
+    """Return the subfolder, such as "2_Dense/", with which a tensor's name begins, or "" for the main model."""
+    return tensor_name[: tensor_name.rfind("/") + 1]

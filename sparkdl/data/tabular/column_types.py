@@ -57,6 +57,8 @@ def kind_to_json(kind: Kind) -> dict[str, Any]:
     for key in ("format", "markers"):
         if key in values and not values[key]:  # earlier releases reject the key
             del values[key]
+    if values.get("prompt", "") is None:
+        del values["prompt"]
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
 
 

@@ -68,7 +68,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
     for number, feature in enumerate(list_pretrained_features(info)):
         name = feature.column.name
         encoder = (
-            _load_column_encoder(name, feature.kind, feature.revision)
+            _load_column_encoder(name, feature.kind, feature.revision, is_legacy=feature.tokenizer_version == 1)
             if tensors is None
             else _load_encoder_from_tensors(number, tensors)
         )
@@ -92,10 +92,12 @@ def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:
     )
 
 
-def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str) -> Encoder:
-    from sparkdl import pretrained
+def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str, is_legacy: bool = False) -> Encoder:
+    from sparkdl.pretrained.loading import _load_from_source
+    from sparkdl.pretrained.source import ModelSource
 
-    encoder = pretrained.load(column_kind.encoder, revision=revision or None, **column_kind._get_load_options())
+    source = ModelSource(column_kind.encoder, revision or None, _is_legacy=is_legacy)
+    encoder = _load_from_source(source, **column_kind._get_load_options())
     if encoder.modality != (expected := type(column_kind).__name__.lower()):
         raise ConfigError(
             f'Column {column!r} has the kind "{expected}", but {column_kind.encoder} encodes {encoder.modality} '

@@ -9,8 +9,6 @@ from tests.support.pretrained import GOLDEN, TEXTS, make_images, run_transformer
 
 pytestmark = pytest.mark.long
 
-MINILM = "sentence-transformers/all-MiniLM-L6-v2"
-
 
 @pytest.fixture(scope="module")
 def hf():
@@ -70,15 +68,3 @@ def test_sharded_bfloat16_weights_load(hf, tmp_path):
     assert len(list(tmp_path.glob("*.safetensors"))) > 1
     expected = run_transformers(reference.float(), tokenizer, TEXTS).tolist()
     np.testing.assert_allclose(pretrained.load(tmp_path).encode(TEXTS), expected, atol=1e-5)
-
-
-def test_published_minilm_agrees(hf, tmp_path):
-    encoder, reference = pretrained.load(MINILM), hf.AutoModel.from_pretrained(MINILM)
-    assert (len(encoder.revision), encoder.in_shape, encoder.dim) == (40, (256,), 384)
-    output = run_transformers(reference, hf.AutoTokenizer.from_pretrained(MINILM), TEXTS)
-    output = output / output.norm(dim=1, keepdim=True)
-    np.testing.assert_allclose(encoder.encode(TEXTS), output.tolist(), atol=2e-6)
-    int8 = pretrained.Encoder.from_tensors(encoder.quantized().to_tensors())
-    assert 0.97 < (int8.encode(TEXTS) * output.tolist()).sum(axis=1).min() < 0.99999
-    encoder.export(tmp_path / "export")
-    assert_gradients_agree(encoder, TEXTS, reference, output, tmp_path / "export")

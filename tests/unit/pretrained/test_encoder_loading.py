@@ -4,12 +4,17 @@ import hashlib
 import json
 import shutil
 import threading
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
-from sparkdl import pretrained
+import sparkdl
+from sparkdl import nn, pretrained
+from sparkdl.data.tabular.column_types import Text
+from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.pretrained.source import import_optional_module
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
@@ -79,6 +84,100 @@ def test_hub_errors_are_clear_and_a_cached_model_loads_offline(hub):
         pretrained.load("tiny/other")
 
 
+def go_offline(hub, monkeypatch):
+    hub.shutdown()
+    hub.server_close()
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+
+
+def test_a_cache_that_another_library_filled_works_offline(hub, monkeypatch, caplog):
+    from huggingface_hub import hf_hub_download
+
+    for name in ("config.json", "model.safetensors"):
+        hf_hub_download("tiny/bert", name)
+    with monkeypatch.context() as offline:
+        offline.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+        with pytest.raises(ConfigError, match=r"the cache of 'tiny/bert' lacks .*tokenizer\.json"):
+            pretrained.load("tiny/bert")
+    for name in ("tokenizer.json", "tokenizer_config.json"):
+        hf_hub_download("tiny/bert", name)
+    go_offline(hub, monkeypatch)
+    for revision in (None, COMMIT):
+        encoder = pretrained.load("tiny/bert", revision)
+        assert encoder.revision == COMMIT
+        np.testing.assert_allclose(encoder.encode(TEXTS), EXPECTED["bert"], atol=1e-5)
+    assert "lacks modules.json" in caplog.text
+    with pytest.raises(ConfigError, match="HF_HUB_OFFLINE is set"):
+        pretrained.load("tiny/bert", "other-branch")
+
+
+@pytest.mark.long
+def test_a_fit_resumes_offline_and_the_model_cache_alone_is_enough(hub, monkeypatch, tmp_path, caplog):
+    rows = pa.table({"text": TEXTS * 2, "label": ["a", "b"] * 5})
+    spec = sparkdl.DataSpec(["text"], "label", columns={"text": {"kind": "text", "encoder": "tiny/bert"}})
+    options = {"checkpoints": str(tmp_path / "checkpoints"), "workers": 1}
+    sparkdl.fit(rows, "mlp", spec, training={"epochs": 1}, **options)
+    go_offline(hub, monkeypatch)
+    assert sparkdl.fit(rows, "mlp", spec, training={"epochs": 2}, **options).data.encoders["text"].revision == COMMIT
+    assert "may differ" not in caplog.text
+    shutil.rmtree(tmp_path / "HF_ASSETS_CACHE")
+    assert pretrained.load("tiny/bert").revision == COMMIT
+
+
+def test_a_cache_that_cannot_be_written_is_named(hub, folder, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(folder / "config.json" / "cache"))
+    with pytest.raises(ConfigError, match=r"config\.json/cache.* cannot be used .* Set HF_HOME"):
+        pretrained.load("tiny/bert")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("tune", ["frozen", "lora"])
+def test_a_column_applies_its_prompt_and_keeps_the_end_of_long_text(folder, tmp_path, tune):
+    options = folder / "tokenizer_config.json"
+    options.write_bytes(json.dumps(json.loads(options.read_bytes()) | {"truncation_side": "left"}).encode())
+    texts = ["my card", "good " * 1000 + "bad fee", None, "why"]
+    rows = pa.table({"text": texts * 2, "label": ["a", "b"] * 4})
+    column = {"kind": "text", "encoder": str(folder), "tune": tune, "prompt": "how "}
+    spec = sparkdl.DataSpec(["text"], "label", columns={"text": column}, valid_fraction=0)
+    sparkdl.fit(rows, [nn.Dense(2)], spec, training={"epochs": 1}, workers=1).save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    encoder = model.get_encoder()
+    plain = replace(encoder, processor=replace(encoder.processor, prompt=""))
+    expected = plain.encode(["how my card", "good " * 28 + "bad fee", None, "how why"])
+    np.testing.assert_allclose(encoder.encode(texts), expected, atol=1e-5)
+    (feature,) = model.data.preprocess.features
+    present = [0, 1, 3]
+    actual = model.embed(rows)[present] * feature.std + (feature.mean or 0)
+    np.testing.assert_allclose(actual, expected[present], atol=1e-4)
+
+
+def test_an_earlier_checkpoint_reloads_its_encoder_by_the_earlier_rules(folder):
+    modules = [
+        {"path": path, "type": f"sentence_transformers.models.{path or 'Transformer'}"} for path in ("", "Pooling")
+    ]
+    files = {
+        "modules.json": modules,
+        "Pooling/config.json": {"pooling_mode_mean_tokens": True},
+        "tokenizer_config.json": {"truncation_side": "left"},
+        "config_sentence_transformers.json": {"prompts": {"q": "why "}, "default_prompt_name": "q"},
+    }
+    (folder / "Pooling").mkdir()
+    for name, content in files.items():
+        (folder / name).write_bytes(json.dumps(content).encode())
+    rows = pa.table({"text": TEXTS * 2, "label": ["a", "b"] * 5})
+    spec = sparkdl.DataSpec(["text"], "label", columns={"text": {"kind": "text", "encoder": str(folder)}})
+    info = sparkdl.fit(rows, [nn.Dense(2)], spec, training={"epochs": 1}, workers=1).data
+    assert restore_encoders(info, None).encoders["text"].processor.prompt == "why "
+    hashed = ["config.json", *list(files)[:3], "tokenizer.json", "model.safetensors"]
+    revision = "sha256:" + hashlib.sha256(b"".join((folder / name).read_bytes() for name in hashed)).hexdigest()
+    feature = replace(info.preprocess.features[0], revision=revision, tokenizer_version=1)
+    earlier = restore_encoders(replace(info, preprocess=replace(info.preprocess, features=(feature,))), None)
+    texts = [*TEXTS, "good " * 40 + "bad"]
+    np.testing.assert_array_equal(
+        earlier.encoders["text"].encode(texts), pretrained.load(GOLDEN / "bert").encode(texts)
+    )
+
+
 @pytest.mark.parametrize(("kind", "values"), [("bert", TEXTS), ("resnet", make_images())])
 def test_stored_and_exported_encoders_give_the_outputs_of_transformers(kind, values, tmp_path):
     encoder = pretrained.Encoder.from_tensors(
@@ -140,6 +239,10 @@ def test_invalid_arguments_and_values_are_rejected(folder):
         (ConfigError, "existing local folder", lambda: pretrained.load(folder / "absent")),
         (ConfigError, "from 3 to 32; got 33", lambda: pretrained.load(folder, max_length=33)),
         (ConfigError, "image_size does not apply", lambda: pretrained.load(folder, image_size=8)),
+        (ConfigError, "prompt does not apply", lambda: pretrained.load(GOLDEN / "resnet", prompt="a")),
+        (ConfigError, "prompt must be a string", lambda: pretrained.load(folder, prompt=1)),
+        (ConfigError, "leave room for text", lambda: pretrained.load(folder, prompt="why " * 30)),
+        (ValueError, "prompt applies to a pretrained model", lambda: Text(prompt="query: ")),
         (ConfigError, "needs a transformer", lambda: image.to_finetuning_layer("lora")),
         (ConfigError, "exists", lambda: text.export(folder)),
         (ConfigError, "exists", lambda: text.export(folder.parent, overwrite=True)),

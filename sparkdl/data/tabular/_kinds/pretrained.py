@@ -27,7 +27,7 @@ from sparkdl.fields import COUNT, NATURAL
 from sparkdl.inputs import Input
 
 if TYPE_CHECKING:
-    from sparkdl.pretrained import Encoder
+    from sparkdl.pretrained import Encoder, Tokenizer
 
 MAX_WORDS = 1000  # default max_length for n-grams
 CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token before it is tokenized
@@ -120,16 +120,36 @@ class Text(PretrainedKind):
         max_length: Number of leading tokens to keep. 0 means the encoder's limit, or 1,000 words for n-grams.
         hash: Number of hash buckets for n-grams.
         dim: Embedding dimension of n-grams. 0 lets the network choose.
+        prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
+            default prompt, if it has one. "" adds none.
     """
 
     max_length: int = field(default=0, metadata=NATURAL)
     hash: int = field(default=1 << 17, metadata=COUNT)
     dim: int = field(default=0, metadata=NATURAL)
+    prompt: str | None = field(default=None, kw_only=True)
 
     _tuned_dtype = "int32"
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.prompt and not self.encoder:
+            raise InvalidValueError(
+                f"The Text argument prompt applies to a pretrained model, but none is set; got {self.prompt!r}. Name "
+                "one in encoder, or remove prompt."
+            )
+
+    def _fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        feature = super()._fit(column, stats)
+        if isinstance(feature, PretrainedFeatureEncoder):
+            return replace(feature, tokenizer_version=self._get_tokenizer().version)
+        return feature
+
+    def _get_tokenizer(self) -> Tokenizer:
+        return cast("Tokenizer", self.get_encoder().processor)
+
     def _get_load_options(self) -> dict[str, Any]:
-        return {"max_length": self.max_length or None}
+        return {"max_length": self.max_length or None, "prompt": self.prompt}
 
     def _infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
         if is_text(arrow_type) or fits_int64(arrow_type):
@@ -142,15 +162,16 @@ class Text(PretrainedKind):
     def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
         limit = self.get_encoder().in_shape[0] if self.encoder else self.max_length or MAX_WORDS
         full = trim_and_mask_missing(values, missing).fill_null("")
-        texts = pc.utf8_slice_codeunits(full, 0, CHARS_PER_TOKEN * limit).to_pylist()
+        keeps_end = self.encoder and self._get_tokenizer().truncation_side == "left"
+        kept = (-CHARS_PER_TOKEN * limit,) if keeps_end else (0, CHARS_PER_TOKEN * limit)
+        texts = pc.utf8_slice_codeunits(full, *kept).to_pylist()
         result = self._tokenize_or_embed(texts) if self.encoder else _serialize_normalized_words(texts, limit)
         was_cut = to_numpy_vector(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
         return result._replace(truncated=result.truncated | was_cut)
 
     def _tokenize_or_embed(self, texts: Sequence[str]) -> Payloads:
         encoder = self.get_encoder()
-        assert hasattr(encoder.processor, "tokenize")
-        tokens = encoder.processor.tokenize(texts)
+        tokens = self._get_tokenizer().tokenize(texts)
         ids = [row.tobytes() for row in np.split(tokens.ids.astype(np.int32), np.cumsum(tokens.lengths)[:-1])]
         if self.is_fine_tuned:
             return Payloads(ids, ids, tokens.truncated)
@@ -260,6 +281,7 @@ class PretrainedFeatureEncoder(Feature):
         mean: Training mean of each output of a frozen encoder.
         std: Root mean square of the outputs' standard deviations. One common scale preserves distances.
         image_processor: How images were decoded and resized. None for text, and in models up to sparkdl 0.2.0.
+        tokenizer_version: `Tokenizer.version` of a text column, with which a checkpoint reloads the encoder.
     """
 
     revision: str
@@ -268,6 +290,7 @@ class PretrainedFeatureEncoder(Feature):
     mean: list[float] | None = None
     std: float = 1.0
     image_processor: dict[str, Any] | None = field(default=None, kw_only=True)
+    tokenizer_version: int = field(default=1, kw_only=True)
 
     @property
     def kind(self) -> PretrainedKind:
@@ -294,7 +317,7 @@ class PretrainedFeatureEncoder(Feature):
         return f"{type(kind).__name__.lower()}, encoder {kind.encoder} at {self.revision[:12]}, tune {kind.tune!r}"
 
     def export_fitted_state(self) -> dict[str, Any]:
-        omitted = ("column",) if self.image_processor else ("column", "image_processor")
+        omitted = ["column", *(f.name for f in fields(self) if f.kw_only and getattr(self, f.name) == f.default)]
         return {f.name: getattr(self, f.name) for f in fields(self) if f.name not in omitted}
 
     def _restore_image_processor(self, encoder: Encoder) -> Encoder:

@@ -1,0 +1,146 @@
+"""Downloads from the Hugging Face Hub, and use of its cache without a connection."""
+
+from __future__ import annotations
+
+import errno
+import json
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from sparkdl.errors import ConfigError
+from sparkdl.pretrained._extra import import_optional_module
+
+TIMEOUT_S = 30
+FIRST_FILE = "config.json"
+CACHE_ERRORS = (errno.EACCES, errno.EROFS, errno.ENOTDIR, errno.ENOSPC, errno.EDQUOT)
+
+
+class HubModel:
+    """The files of one commit of a model on the Hub.
+
+    The Hub's listing decides whether a file exists. Download errors cannot decide that, because mirrors report missing
+    files in different ways. The listing is saved for offline use. Without one, the cached files stand in for it.
+
+    Attributes:
+        gaps: The requested files that are not cached and may exist on the Hub, which cannot be asked.
+    """
+
+    def __init__(self, name: str, revision: str | None) -> None:
+        self.name = name
+        self.gaps = list[str]()
+        self._requested = revision
+        self._failure: Exception | None = None  # why the Hub cannot be asked
+
+    @property
+    def commit(self) -> str:
+        """The commit that the requested revision refers to."""
+        return str(self._listing["commit"])
+
+    @property
+    def folder(self) -> Path:
+        """The model's folder in the cache."""
+        return Path(_get_constants().HF_HUB_CACHE, f"models--{self.name.replace('/', '--')}")
+
+    def is_available(self, filename: str) -> bool:
+        """Return whether the file exists and can be had. Record it in `gaps` if only a connection could give it."""
+        files = self._listing["files"]
+        if files is not None and (filename not in files or self._failure is None):
+            return filename in files
+        cached = self._look_up(filename, self.commit)
+        if cached is None:  # as opposed to a path, or the marker of a file that does not exist
+            self.gaps.append(filename)
+        return isinstance(cached, str)
+
+    def download(self, filename: str) -> Path | None:
+        """Return the file's path in the cache, or None if the model has no such file."""
+        if not self.is_available(filename):
+            if self._failure is not None and filename in (self._listing["files"] or ()):
+                raise self._build_error(filename, self._failure) from self._failure
+            return None
+        if self._failure is not None:
+            return Path(self._look_up(filename, self.commit))
+        download = import_optional_module("huggingface_hub").hf_hub_download
+        try:
+            if filename == FIRST_FILE:
+                # This records the branch's commit in the cache, which then works offline without the saved listing.
+                with suppress(OSError):
+                    download(self.name, filename, revision=self._requested)
+            return Path(download(self.name, filename, revision=self.commit))
+        except Exception as e:
+            raise self._build_error(filename, e) from e
+
+    def describe_gaps(self) -> str:
+        """Explain which files could not be looked for, and how to get them."""
+        return (
+            f"The Hugging Face Hub is offline or unreachable, and the cache of {self.name!r} lacks "
+            f"{', '.join(self.gaps)}. Load the encoder once with a connection to complete the cache."
+        )
+
+    @cached_property
+    def _listing(self) -> dict[str, Any]:
+        """The model's commit, and its file names if they are known."""
+        hub = import_optional_module("huggingface_hub")
+        try:
+            info = hub.HfApi().model_info(self.name, revision=self._requested, timeout=TIMEOUT_S)
+        except Exception as e:  # the types of network errors depend on the version of huggingface_hub
+            self._failure = e
+            with suppress(OSError, ValueError):
+                if listing := self._find_cached_listing():
+                    return listing
+            raise self._build_error("the file list", e) from e
+        listing = {"commit": info.sha, "files": [file.rfilename for file in info.siblings]}
+        with suppress(OSError):  # the cache may be read-only
+            for revision in (self._requested or "main", info.sha):
+                saved = self._get_listing_path(revision)
+                saved.parent.mkdir(parents=True, exist_ok=True)
+                saved.write_bytes(json.dumps(listing).encode())
+        return listing
+
+    def _find_cached_listing(self) -> dict[str, Any] | None:
+        revision = self._requested or "main"
+        for saved_as in (revision, "main"):  # earlier releases did not save a listing under its commit
+            with suppress(OSError, ValueError):
+                listing = dict(json.loads(self._get_listing_path(saved_as).read_bytes()))
+                if revision in (saved_as, listing["commit"]) and self._look_up(FIRST_FILE, listing["commit"]):
+                    return listing
+        path = self._look_up(FIRST_FILE, revision)
+        return {"commit": Path(path).parent.name, "files": None} if isinstance(path, str) else None
+
+    def _get_listing_path(self, revision: str) -> Path:
+        return Path(_get_constants().HF_ASSETS_CACHE, "sparkdl", quote(f"{self.name}@{revision}", safe="") + ".json")
+
+    def _look_up(self, filename: str, revision: str) -> Any:
+        return import_optional_module("huggingface_hub").try_to_load_from_cache(self.name, filename, revision=revision)
+
+    def _build_error(self, filename: str, error: Exception) -> ConfigError:
+        causes = (error, error.__cause__)
+        revision = f" at revision {self._requested!r}" if self._requested else ""
+        if {getattr(getattr(e, "response", None), "status_code", None) for e in causes} & {401, 403, 404}:
+            return ConfigError(
+                f"The encoder {self.name!r} is not a local folder and was not found on the Hugging Face Hub{revision}. "
+                "Check the name, or set HF_TOKEN for a private or gated model."
+            )
+        problem = f"Cannot download {filename} of the encoder {self.name!r}{revision} from the Hugging Face Hub"
+        alternative = "or pass a folder with the model, on this machine or on shared storage such as HDFS."
+        cache = _get_constants().HF_HUB_CACHE
+        if local := next((e for e in causes if isinstance(e, OSError) and e.errno in CACHE_ERRORS), None):
+            return ConfigError(
+                f"{problem}, because {local.filename or cache} cannot be used ({local.strerror}). Set HF_HOME to a "
+                f"writable folder with free space on the driver, {alternative}"
+            )
+        if _get_constants().HF_HUB_OFFLINE:
+            return ConfigError(
+                f"{problem}, because HF_HUB_OFFLINE is set, and {cache} has no copy. Load the encoder once without "
+                f"HF_HUB_OFFLINE, set HF_HOME to a cache that has it, {alternative}"
+            )
+        return ConfigError(  # the cause's text may hold a signed URL
+            f"{problem} ({type(error.__cause__ or error).__name__}). Check the driver's connection and try again, "
+            + alternative
+        )
+
+
+def _get_constants() -> Any:
+    return import_optional_module("huggingface_hub.constants")
