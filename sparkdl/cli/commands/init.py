@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from sparkdl.cli._image_columns import label_by_subfolder
 from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import create_parser, start_session
 from sparkdl.config import DataConfig
@@ -32,7 +33,11 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--output", default="sparkdl.toml", metavar="FILE", help="default: sparkdl.toml")
     parser.add_argument("--overwrite", action="store_true", help="replace an existing configuration file")
     parser.add_argument("--master", metavar="URL", help="read the data with Spark on this master")
-    return parser.parse_args(argv)
+    args = parser.parse_args(argv)
+    label_by_subfolder(args)
+    if not args.label:
+        parser.error("the following arguments are required: --label")
+    return args
 
 
 def run(args: argparse.Namespace) -> int:

@@ -173,6 +173,7 @@ def _score_without_spark(args: argparse.Namespace, output: PredictionOutputOptio
 def _score_on_spark(args: argparse.Namespace, output: PredictionOutputOptions) -> dict[str, float]:
     from sparkdl.api.inference.spark import transform
     from sparkdl.cli.predicting import read_with_training_schema, write_predictions
+    from sparkdl.data.spark._image_files import CONTENT_KEY
 
     spark = start_session("sparkdl predict", args.master)
     in_place = _is_in_place(args, spark)
@@ -181,6 +182,8 @@ def _score_on_spark(args: argparse.Namespace, output: PredictionOutputOptions) -
     rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
     scored = transform(rows, _create_scorer(args, model, rows.columns, is_table=is_table)).drop(UNSEEN_COLUMN)
     unseen = model.measure_unseen_categories(rows)
+    if output.keep is None:  # the paths identify the images of a folder
+        output = replace(output, keep=[field.name for field in rows.schema if CONTENT_KEY not in field.metadata])
     write_predictions(scored, rows.columns, output, input_rows=rows, in_place=in_place)
     return unseen
 

@@ -1,9 +1,11 @@
 """Train a model, evaluate it on the test set if there is one, and save it.
 
   sparkdl train --data train.csv --label income --output model
+  sparkdl train --data pictures/ --output model
   sparkdl train config.toml --set training.epochs=20
 
-Without a configuration file, every column except the label is a feature.
+Without a configuration file, every column except the label is a feature. A folder of images has one subfolder per
+class.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import TYPE_CHECKING
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
+from sparkdl.cli._image_columns import label_by_subfolder
 from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
@@ -40,6 +43,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     add_config_options(parser)
     add_master_option(parser)
     args = parser.parse_args(argv)
+    if args.conf is None:
+        label_by_subfolder(args)
     if args.conf is None and (missing := [name for name in ("data", "label", "output") if not getattr(args, name)]):
         parser.error(f"pass a configuration file, or all of --data, --label and --output (--{missing[0]} is missing)")
     if args.conf is not None and (args.features or args.exclude or args.task):
@@ -85,7 +90,11 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     check_output_paths(draft.output)
     inferred = infer_config(args, spark, draft.data)
     defaults = inferred.to_dict()
-    if any(override.partition("=")[0].strip() == "data.task" for override in args.set):
+    keys = {override.partition("=")[0].strip() for override in args.set}
+    if "data.image" in keys:  # the network reads the pixels, without an encoder
+        defaults["data"].pop("columns", None)
+        defaults["model"]["name"] = "cnn"
+    if "data.task" in keys:
         defaults.pop("loss", None)  # the task selects its own
     config = load(None, args.set, args.allow_code, defaults=defaults)
     spec = config.data.spec

@@ -40,7 +40,7 @@ UNREADABLE = {
     rb"MATLAB \d\.\d MAT-file": ("a MATLAB file", f"Read it with scipy.io.loadmat, {CONVERT}"),
     rb"(?i:(%[^\n]*\n|\s)*@relation\s)": ("an ARFF file", f"Read it with scipy.io.arff.loadarff, {CONVERT}"),
     rb"%PDF-\d": ("a PDF document", "Export the table as CSV from the program that wrote it."),
-    rb"\x89PNG\r\n|\xff\xd8\xff": ("an image", "Pass a table that has a column of images, and set data.image."),
+    rb"\x89PNG\r\n|\xff\xd8\xff": ("an image", "Give it the extension of its format, such as .jpg, and set no format."),
     rb"(\xef\xbb\xbf)?\s*(?i:<!doctype html|<html[\s>][^,\t]*\n)": (
         "an HTML page",
         f"If a download failed, fetch the raw file. Otherwise read it with pandas.read_html, {CONVERT}",

@@ -28,7 +28,7 @@ from sparkdl.data._tables.opening import (
 )
 from sparkdl.data._tables.scans import TableSource, run_scan, sum_file_row_counts
 from sparkdl.data.info import DataInfo
-from sparkdl.data.io import decoding
+from sparkdl.data.io import _image_files, decoding
 from sparkdl.data.io._excel import convert_workbook_to_csv
 from sparkdl.data.io._signatures import guess_text_format
 from sparkdl.data.io._unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
@@ -51,9 +51,11 @@ from sparkdl.data.io.options import (
 from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResult
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.vision._values import IMAGE_NAME
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage._location import Location, find_nested_table
-from sparkdl.storage.filesystems import arrow_filesystem, open_filesystem
+from sparkdl.storage.files import to_local_path
+from sparkdl.storage.filesystems import arrow_filesystem, is_remote, open_filesystem
 
 __all__ = [
     "FileDataset",
@@ -68,6 +70,7 @@ __all__ = [
 log = get_reader_logger(__name__)
 
 BATCH_ROWS = 10_000
+IMAGE_BATCH_ROWS = 256  # paths, which grow when they are decoded
 BATCH_BYTES = 16 << 20  # bounds batches of wide rows, such as images
 READ_BYTES = 64 << 10  # read buffer per column; without one, PyArrow loads whole row groups
 REMOTE_READ_BYTES = 4 << 20  # larger, because each read is a request
@@ -131,6 +134,7 @@ class FileDataset:
     _read: Callable[[_DataFile, Sequence[str]], Iterator[pa.RecordBatch]]
     # The columns to which `read_files` gives another type on Spark.
     _spark_types: Mapping[str, pa.DataType] = dataclasses.field(default_factory=dict)
+    _resolve_paths: Callable[[pa.RecordBatch], pa.RecordBatch] | None = None
 
     def require_columns(self, names: Collection[str], path: str | os.PathLike[str]) -> None:
         """Raise DataError, naming `path`, unless the files have all of the named columns."""
@@ -146,7 +150,8 @@ class FileDataset:
         for file in self._files:
             with _convert_io_errors_to_data_error(file.name):
                 for batch in self._read(file, [name for name in self.schema.names if name not in file.partitions]):
-                    yield cast_batch_to_schema(batch, self.schema, file.partitions, file.name)
+                    rows = cast_batch_to_schema(batch, self.schema, file.partitions, file.name)
+                    yield rows if self._resolve_paths is None else self._resolve_paths(rows)
 
 
 def read_path(
@@ -155,7 +160,8 @@ def read_path(
     """Read Parquet, Feather, CSV, JSON or Excel files as a stream of Arrow batches.
 
     Columns are matched by name and widened to a type that holds the values of all files. A column is null for the rows
-    of a file that lacks it. Folders named `key=value` become columns, as in Spark.
+    of a file that lacks it. Folders named `key=value` become columns, as in Spark. A folder of images gives their
+    paths as `image` and their subfolders as `label`.
 
     Args:
         path: File, folder or object-store URL. Use `DataFiles` to add reader options.
@@ -208,6 +214,10 @@ def open_file_dataset(
     sheet, options = split_sheet_option(source.options)
     files = [replace(file, sheet=sheet) for file in _list_files(os.fspath(source), source.format)]
     file_format = _choose_format(files, source.format)
+    if file_format == _image_files.IMAGE_FOLDER:
+        is_training = info is None and (spec is not None or bool(expected_columns))
+        names = _image_files.name_folder_columns(spec, info)
+        return _open_image_folder(source, files, names, columns, is_training)
     choices = like.choices if isinstance(like, FileDataset) else like
     reader = CsvJsonReader(
         file_format,
@@ -226,10 +236,15 @@ def open_file_dataset(
     files = [file for file in files if file.name not in backups]
     partitions = infer_partition_types([file.partitions for file in files], reader.text_columns)
     if file_format == "parquet":
-        return _open_columnar_files(files, columns, partitions, _read_parquet_schema, _read_parquet_file)
-    if file_format == "feather":
-        return _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file)
-    return _open_text_files(files, reader, partitions, name)
+        dataset = _open_columnar_files(files, columns, partitions, _read_parquet_schema, _read_parquet_file)
+    elif file_format == "feather":
+        dataset = _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file)
+    else:
+        dataset = _open_text_files(files, reader, partitions, name)
+    if not (images := _image_files.list_image_columns(spec, info)):
+        return dataset
+    folder = _image_files.find_table_folder(os.fspath(source))
+    return replace(dataset, _resolve_paths=partial(_image_files.resolve_paths, folder, images))
 
 
 def find_format(path: str | os.PathLike[str]) -> str:
@@ -242,6 +257,8 @@ def find_format(path: str | os.PathLike[str]) -> str:
 
 def _choose_format(files: Sequence[_DataFile], declared: str | None) -> str:
     """Return the declared format, or that of a folder's extensions, or that of the first file's content."""
+    if declared is None and _is_image_folder(files):
+        return _image_files.IMAGE_FOLDER
     named = detect_format([file.path for file in files], declared)
     if declared is not None:
         named = NOT_ON_SPARK.get(declared.lower(), named)
@@ -251,11 +268,17 @@ def _choose_format(files: Sequence[_DataFile], declared: str | None) -> str:
     return "csv" if named == "excel" else named or "parquet"
 
 
+def _is_image_folder(files: Sequence[_DataFile]) -> bool:
+    return _image_files.is_image_folder([file.path for file in files])
+
+
 def _find_format_that_spark_lacks(files: Sequence[_DataFile]) -> str | None:
     """Return the format or packing, such as "excel" or "zip", if Spark cannot read the files.
 
     Of a folder, only the first file is opened.
     """
+    if _is_image_folder(files):
+        return _image_files.IMAGE_FOLDER
     files = [file for file in files if not is_backup_file(file.path)] or files
     file = next((file for file in files if file.extension in NOT_ON_SPARK), files[0])
     with file.open() as content:
@@ -285,6 +308,31 @@ def _open_table_dataset(source: TableSource, columns: Collection[str] | None) ->
     schema = pa.schema([(field.name, get_logical_type(to_plain_type(field.type))) for field in selected])
     whole_table = _DataFile(str(source), fs.LocalFileSystem(), "", {})
     return FileDataset(schema, reader.schema.names, SavedReaderSettings(), [whole_table], read_batches)
+
+
+def _open_image_folder(
+    source: DataFiles,
+    files: Sequence[_DataFile],
+    names: tuple[str, str],
+    columns: Collection[str] | None,
+    is_training: bool,
+) -> FileDataset:
+    """List the paths and the classes of images under the two `names`. The files are read when they are decoded."""
+    if source.options:
+        raise ConfigError(f"A folder of images has no reader options; got {', '.join(source.options)}. Remove them.")
+    path = os.fspath(source).rstrip("/")
+    name = redact(path)
+    root = path if is_remote(path) else os.path.abspath(to_local_path(path))
+    by_path = {file.name[len(name) + 1 :] or file.name.rpartition("/")[2]: file for file in files}
+    labels = _image_files.label_images(name, list(by_path), is_training=is_training)
+    table = pa.table({names[0]: [root + by_path[relative].name[len(name) :] for relative in labels]})
+    if any(labels.values()):
+        table = table.append_column(names[1], pa.array(labels.values(), pa.string()))
+    schema = pa.schema([field for field in table.schema if columns is None or field.name in columns])
+    first = replace(files[0], partitions={})
+    return FileDataset(
+        schema, table.column_names, SavedReaderSettings(), [first], lambda *_: iter(table.to_batches(IMAGE_BATCH_ROWS))
+    )
 
 
 def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, object]) -> None:
@@ -436,8 +484,13 @@ def _list_files(path: str, declared_format: str | None) -> list[_DataFile]:
     files = [
         _DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
         for parts, full_path in relative
-        if not any(map(_is_hidden, parts)) and not re.fullmatch(NEVER_DATA, parts[-1])
+        if not any(map(_is_hidden, parts[:-1])) and not re.fullmatch(NEVER_DATA, parts[-1])
     ]
+    visible = [file for file in files if not _is_hidden(file.path.rpartition("/")[2])]
+    # Cameras write names such as _DSC0001.JPG.
+    photos = [file for file in files if re.search(r"/_[^/=]*$", file.path) and IMAGE_NAME.fullmatch(file.path)]
+    has_photos = not visible or any(IMAGE_NAME.fullmatch(file.path) for file in visible)
+    files = [*visible, *photos] if has_photos else visible
     nested = find_nested_table(name, ("/".join(parts) for parts, _ in relative))
     if nested is not None and nested.path != name:
         reject_table_files(name, nested, declared_format)

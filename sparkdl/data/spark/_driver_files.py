@@ -1,4 +1,4 @@
-"""Reading on the driver, for the files that Spark has no reader for: Excel, Feather, zip and xz."""
+"""Reading on the driver, for the files that Spark has no reader for: Excel, Feather, zip, xz and lists of images."""
 
 from __future__ import annotations
 
@@ -11,7 +11,13 @@ from pyspark.sql import DataFrame, SparkSession
 from sparkdl.credentials import redact
 from sparkdl.data.io._unpacking import NOT_ON_SPARK
 from sparkdl.data.io.arrow import _to_spark_compatible_type
-from sparkdl.data.io.files import FileDataset, _choose_format, _find_format_that_spark_lacks, _list_files
+from sparkdl.data.io.files import (
+    FileDataset,
+    _choose_format,
+    _find_format_that_spark_lacks,
+    _is_image_folder,
+    _list_files,
+)
 from sparkdl.data.io.options import EXTENSIONS, detect_format
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.errors import DataError
@@ -43,7 +49,7 @@ def inspect_files(
         except DataError:  # Spark reports empty folders and nested tables
             files = []
         is_columnar = not is_file and detect_format(file.path for file in files) in ("parquet", "orc", "avro")
-        if files and not is_columnar:
+        if files and (not is_columnar or _is_image_folder(files)):
             chosen = _choose_format(files, declared)
             return chosen if is_file else named or chosen, _find_format_that_spark_lacks(files) is not None
     for path in paths:

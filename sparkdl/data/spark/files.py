@@ -27,6 +27,7 @@ from sparkdl.credentials import redact
 from sparkdl.data._tables.opening import COLUMNAR_FORMATS, find_table_source, is_table_name, reject_table_files
 from sparkdl.data._tables.scans import TableSource
 from sparkdl.data.info import DataInfo
+from sparkdl.data.io._image_files import list_image_columns
 from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
 from sparkdl.data.io.files import cast_batch_to_schema, open_file_dataset
@@ -54,6 +55,7 @@ from sparkdl.data.io.text_table import (
 )
 from sparkdl.data.spark._driver_files import create_dataframe_on_driver, inspect_files
 from sparkdl.data.spark._file_options import check_file_options
+from sparkdl.data.spark._image_files import read_image_folder, resolve_path_columns
 from sparkdl.data.spark._input_plan import InputPlan, name_reader
 from sparkdl.data.spark._location import find_catalog_table, is_in_catalog_namespace, locate
 from sparkdl.data.spark._tables import get_provider, read_catalog_table, read_table
@@ -135,8 +137,15 @@ def read_files(
         return rows if is_scored else _store_reader_options_in_metadata(rows, files.choices, label)
     _, options = split_sheet_option(options)
     try:
-        if not file_format:
-            file_format = detect_format(map(unquote, _load_raw_lines(spark, paths, listing).inputFiles())) or "parquet"
+        file_format = file_format or detect_format(map(unquote, _load_raw_lines(spark, paths, listing).inputFiles()))
+        if len(paths) == 1 and (file_format or "binaryFile").lower() == "binaryfile" and options == listing:
+            is_training = info is None and (spec is not None or bool(expected_columns))
+            images = read_image_folder(
+                spark, paths[0], listing, spec, info, is_declared=bool(file_format), is_training=is_training
+            )
+            if images is not None:
+                return images
+        file_format = file_format or "parquet"
         check_file_options(
             spark, file_format, [key for key in options if key.lower() not in _list_own_options(file_format)]
         )
@@ -152,7 +161,8 @@ def read_files(
             text_columns=text_columns,
         )
         if file_format not in TEXT_FORMATS:
-            return _read_self_describing_format(spark, paths, reader, options, format)
+            rows = _read_self_describing_format(spark, paths, reader, options, format)
+            return resolve_path_columns(rows, paths[0], list_image_columns(spec, info))
         lines = _load_raw_lines(spark, paths, listing)
         uris = lines.inputFiles()
         backups = _find_backup_files(uris, paths)
@@ -172,6 +182,7 @@ def read_files(
                 "`sparkdl submit` or spark-submit, or set spark.jars.packages."
             ) from error
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
+    rows = resolve_path_columns(rows, paths[0], list_image_columns(spec, info))
     return (
         rows
         if spec is None and info is not None

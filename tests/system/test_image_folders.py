@@ -1,0 +1,141 @@
+"""From a folder of photos, or a table that holds or names them, to predictions with two commands."""
+
+import csv
+import io
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from PIL import Image
+
+import sparkdl
+from sparkdl.__main__ import main
+from sparkdl.cli import autoconfig
+from sparkdl.data import read_path
+from sparkdl.data.spark.files import read_files
+from sparkdl.errors import DataError
+from tests.support.pretrained import GOLDEN
+
+CLASSES = {"red, dark": 0, "sky blue": 2}  # the bright channel of each
+
+
+@pytest.fixture(autouse=True)
+def pictures(tmp_path, monkeypatch):
+    """Write pictures/CLASS/N.jpg to the working directory, and choose a tiny default encoder."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(autoconfig, "DEFAULT_ENCODER", str(GOLDEN / "resnet"))
+    rng = np.random.default_rng(0)
+    for name, channel in CLASSES.items():
+        Path("pictures", name).mkdir(parents=True)
+        for k in range(12):
+            pixels = rng.integers(0, 60, (20 + k, 30, 3), np.uint8)
+            pixels[..., channel] += 190
+            Image.fromarray(pixels).save(f"pictures/{name}/{k}.{'JPG' if k % 2 else 'png'}")
+    return sorted(Path("pictures").glob("*/*"))
+
+
+def run(command):
+    assert main(command.split()) == 0
+
+
+def predict(arguments):
+    run(f"predict model {arguments} {Path.cwd()}/out.csv --overwrite")
+    return list(csv.DictReader(io.StringIO(Path("out.csv").read_text())))
+
+
+def assert_all_right(rows, count=24):
+    assert len(rows) == count
+    assert [row["prediction"] for row in rows] == [row["label"] for row in rows]
+
+
+@pytest.fixture
+def without_spark(monkeypatch):
+    """Run commands as if the tests had no Spark session."""
+    monkeypatch.setattr("sparkdl.cli._engine.get_active_session", lambda: None)
+
+
+def write_tables(pictures):
+    with open("pictures/table.csv", "w", newline="") as file:
+        csv.writer(file).writerows([("file", "label"), *((p.relative_to("pictures"), p.parent.name) for p in pictures)])
+    images = [{"bytes": path.read_bytes(), "path": path.name} for path in pictures]
+    pq.write_table(pa.table({"photo": images, "label": [path.parent.name for path in pictures]}), "rows.parquet")
+
+
+@pytest.mark.long
+def test_folder_is_trained_on_scored_and_evaluated(without_spark, pictures, capsys):
+    shutil.copy(pictures[0], pictures[0].with_name("_DSC1.png"))
+    Path("pictures/sky blue/._0.png").write_bytes(b"resource fork")
+    Path("pictures/notes.csv").write_text("a,b\n1,2\n")
+    run("train --data pictures/ --output model")
+    rows = predict("pictures")
+    assert_all_right(rows, 25)
+    assert {Path(row["image"]).parent.name for row in rows} == {*CLASSES}
+    capsys.readouterr()
+    run("evaluate model pictures")
+    assert "accuracy 1\n" in capsys.readouterr().out
+    shutil.copytree("pictures/sky blue", "new")
+    assert [row["prediction"] for row in predict("new") + predict("new/0.png")] == ["sky blue"] * 13
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("table", ["pictures/table.csv", "rows.parquet"])
+def test_paths_and_hugging_face_structs_are_recognized(without_spark, pictures, table):
+    write_tables(pictures)
+    run(f"train --data {table} --label label --output model")
+    assert_all_right(predict("pictures/table.csv" if table.endswith("csv") else "pictures"))
+
+
+def test_binary_files_are_trained_on_by_content(spark, tmp_path):
+    run(f"train --data {tmp_path}/pictures --format binaryFile --output {tmp_path}/model")
+    assert sparkdl.load("model").data.spec.features == ("content",)
+    # Spark lists a pattern, as it lists a folder in a store.
+    rows = predict(f"{tmp_path}/pict*s")
+    assert_all_right(rows)
+    assert "content" not in rows[0]
+
+
+def test_spark_reads_the_same_paths_and_labels(spark, pictures, tmp_path):
+    expected = [(str(tmp_path / path), path.parent.name) for path in pictures]
+    assert sorted(map(tuple, read_files(spark, tmp_path / "pictures").collect())) == sorted(expected)
+    write_tables(pictures)
+    spec = sparkdl.DataSpec("file", "label", image="encoded")
+    assert list(map(tuple, read_files(spark, tmp_path / "pictures/table.csv", spec=spec).collect())) == expected
+    run(f"init --data {tmp_path}/rows.parquet --label label --master local")
+    assert sparkdl.config.load("sparkdl.toml").data.spec.columns["photo"].encoder
+
+
+@pytest.mark.long
+def test_folder_trains_a_network_from_scratch(without_spark):
+    settings = ("data.image=encoded", "data.shape=[8,8,3]", "data.resize=crop", "training.epochs=1")
+    run("train --data pictures --output model --set " + " --set ".join(settings))
+    assert not sparkdl.load("model").data.encoders
+    assert len(predict("pictures")) == 24
+
+
+@pytest.mark.long
+def test_init_writes_the_encoder():
+    run("init --data pictures")
+    assert sparkdl.config.load("sparkdl.toml").data.spec.columns["image"].encoder == str(GOLDEN / "resnet")
+
+
+def test_unusable_layouts_are_explained():
+    spec = sparkdl.DataSpec("image", "label", columns={"image": {"kind": "image", "encoder": GOLDEN / "resnet"}})
+    with pytest.raises(DataError, match="one subfolder per class"):
+        sparkdl.fit("pictures/sky blue", "tabular", spec)
+    with pytest.raises(DataError, match="'image' needs an encoding"):
+        sparkdl.fit("pictures", "tabular", sparkdl.DataSpec("image", "label"))
+    shutil.copytree("pictures", "splits/train")
+    shutil.copytree("pictures", "splits/test")
+    with pytest.raises(DataError, match="got the splits test, train"):
+        sparkdl.fit("splits", "tabular", spec)
+
+
+def test_plots_beside_a_table_are_not_an_image_folder(pictures):
+    Path("table").mkdir()
+    pq.write_table(pa.table({"x": [1]}), "table/part.parquet")
+    for name in ("_a.png", "_b.png"):
+        shutil.copy(pictures[0], f"table/{name}")
+    assert next(read_path("table")).to_pylist() == [{"x": 1}]
