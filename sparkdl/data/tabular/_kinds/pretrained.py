@@ -117,7 +117,7 @@ class Text(PretrainedKind):
         encoder: Hugging Face model name or local folder. Without it, n-grams are used and nothing is downloaded.
         tune: "frozen" encodes each row once. "lora" trains small adapters in the encoder, and "full" all its weights.
         revision: Branch, tag or commit of the encoder. Defaults to the latest.
-        max_length: Number of leading tokens to keep. 0 means the encoder's limit, or 1,000 words for n-grams.
+        max_length: Number of tokens to keep. 0 means the encoder's limit, or 1,000 words for n-grams.
         hash: Number of hash buckets for n-grams.
         dim: Embedding dimension of n-grams. 0 lets the network choose.
         prompt: Text that the encoder reads before each value, such as "query: " for E5. Defaults to the encoder's
