@@ -2,6 +2,7 @@
 
 python bench/text.py speed                     # embedding, int8 and fine-tuning against onnxruntime and transformers
 python bench/text.py ngrams frozen lora full   # test accuracy; lora and full take about 8 minutes each
+python bench/text.py pairs                     # nearest-neighbor accuracy before and after fine-tuning on pairs
 python bench/text.py memory                    # peak memory of a worker process in full fine-tuning
 python bench/text.py images                    # a pretrained ResNet-18 against training from scratch
 """
@@ -83,6 +84,33 @@ def measure_accuracy(tune: str) -> None:
     """Train MiniLM on Banking77 with the default settings."""
     train = partial(fit, read("banking77", "train"), "text", {"encoder": MINILM, "tune": tune})
     report_accuracy(f"MiniLM, {tune}", train, read("banking77", "test"))
+
+
+def make_pairs(table: pa.Table) -> pa.Table:
+    """Pair the texts of each label at random, using each text at most once."""
+    shuffled = table.take(np.random.default_rng(0).permutation(len(table)))
+    groups = shuffled.group_by("label", use_threads=False).aggregate([("text", "list")])["text_list"].to_pylist()
+    pairs = [pair for texts in groups for pair in zip(texts[::2], texts[1::2], strict=False)]
+    return pa.Table.from_pylist([{"query": query, "positive": positive} for query, positive in pairs])
+
+
+def report_neighbors(name: str, encoder: pretrained.Encoder, train: pa.Table, test: pa.Table) -> None:
+    """Print how often the training texts nearest to a test text have its label. MiniLM's vectors have unit length."""
+    similarities = encoder.encode(test["text"].to_pylist()) @ encoder.encode(train["text"].to_pylist()).T
+    nearest = np.argsort(-similarities, axis=1)[:, :10]
+    is_right = train["label"].to_numpy()[nearest] == test["label"].to_numpy()[:, None]
+    print(f"{name}: nearest neighbor {is_right[:, 0].mean():.4f}, 10 nearest {is_right.mean():.4f}", flush=True)
+
+
+def compare_pairs() -> None:
+    """Compare MiniLM's nearest neighbors on Banking77 before and after fine-tuning on pairs with the defaults."""
+    train = read("banking77", "train")
+    test = read("banking77", "test")
+    column = {"kind": "text", "encoder": MINILM, "tune": "full"}
+    spec = sparkdl.DataSpec(["query", "positive"], task="text_pairs", columns={"query": column})
+    model = sparkdl.fit(make_pairs(train), "tabular", spec, workers=1)
+    report_neighbors("adapted", model.get_encoder("query"), train, test)
+    report_neighbors("frozen", pretrained.load(MINILM), train, test)
 
 
 def sort_into_batches(encoder: pretrained.Encoder, count: int) -> list[list[str]]:
@@ -198,6 +226,7 @@ def compare_images() -> None:
 
 
 PARTS = {"speed": compare_speed, "memory": measure_memory, "ngrams": compare_ngrams, "images": compare_images}
+PARTS["pairs"] = compare_pairs
 PARTS |= {tune: partial(measure_accuracy, tune) for tune in ("frozen", "lora", "full")}
 
 

@@ -198,6 +198,10 @@ def _values(*shape: int) -> Callable[[np.random.Generator, int], nn.Array]:
     return lambda rng, rows: 2 * rng.standard_normal((rows, *shape))
 
 
+def _text_ids(rng: np.random.Generator, rows: int) -> nn.Array:
+    return rng.integers((1, 1, 0), 12, (rows, 3)).astype(float)
+
+
 def _distributions(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.dirichlet(np.ones(4), rows)
 
@@ -729,6 +733,7 @@ LOSSES = [
     LossCase("binary_hinge-squared", nn.BinaryHinge(2.0, squared=True), (3,), _binary(3)),
     LossCase("triplet", nn.Triplet(), (6,), _values()),
     LossCase("triplet-squared", nn.Triplet(0.5, squared=True), (3, 2), _values()),
+    LossCase("in_batch_contrastive", nn.InBatchContrastive(5.0), (3, 4), _text_ids),
     LossCase("cosine_distance", nn.CosineDistance(), (3,), _values(3)),
     LossCase("cosine_distance-image", nn.CosineDistance(eps=1e-3), (2, 3), _values(2, 3)),
     LossCase("reconstruction", nn.Reconstruction(), (6,), _values(), constant=3),
@@ -926,6 +931,7 @@ METRICS = [
     MetricCase("auc", metrics.AUC(), _SOFTMAX, (2,), _binary()),
     MetricCase("auc-logit", metrics.AUC(bins=64), _LOGIT, (1,), _binary()),
     MetricCase("recall_at_k", metrics.RecallAtK(2), _SOFTMAX, (4,), _labels),
+    MetricCase("match_accuracy", metrics.MatchAccuracy(), nn.InBatchContrastive(), (3, 4), _text_ids),
     MetricCase("rmse", metrics.RootMeanSquaredError(), _MSE, (2,), _values(2)),
     MetricCase("pinball", metrics.Pinball(), nn.Quantile(0.9), (1,), _values()),
     MetricCase("coverage", metrics.Coverage(), nn.Quantile(0.9), (1,), _counts()),

@@ -26,6 +26,7 @@ from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Sampler, Space, SuccessiveHalving
 from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, Strategy, check_compatibility
+from sparkdl.tasks._registry import lacks_label
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.config import Training
@@ -75,7 +76,7 @@ class DataConfig:
     synthetic: Count | None = None
 
     def __post_init__(self) -> None:
-        if self.spec.label is None:
+        if lacks_label(self.spec):
             raise InvalidValueError("label is required: a string naming the column to predict.")
         split_keys = [name for name in ("valid_fraction", "valid_column") if getattr(self.spec, name)]
         if self.valid is not None and split_keys:
@@ -312,6 +313,8 @@ class Config:
     def __post_init__(self) -> None:
         if self.data.train is None and self.data.synthetic is None and self.lake is None:
             raise InvalidValueError("data.train is required: a path. Alternatively, set data.synthetic or add [lake].")
+        if self.lake is not None and self.data.spec.label is None:
+            raise InvalidValueError("[lake] needs data.label, by which retraining compares versions. Remove [lake].")
         check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
 
     def get_user_specified_section(self, section: str) -> Any:

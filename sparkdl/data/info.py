@@ -114,6 +114,7 @@ class DataInfo:
         return replace(
             self.scoring_spec,
             label=spec.label,
+            task=spec.task,
             weight=spec.weight,
             text=text,
             standardize=False,

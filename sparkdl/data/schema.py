@@ -149,7 +149,7 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
     """
     require_columns_exactly_once(spec.required_columns, schema.names)
     features = _choose_feature_storage(spec, _add_column_per_vector_element(spec, schema))
-    label = None if spec.label is None else _choose_target_storage(spec, schema)
+    label = _choose_target_storage(spec, schema) if _has_targets(spec) else None
     if spec.weight is not None and not is_number(get_logical_type(schema.field(spec.weight).type)):
         raise _build_type_error(
             spec.weight, schema, "a weight must be a number", "Cast it, or name another column in data.weight."
@@ -169,6 +169,11 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
                 name, schema, "a key must be a number, a string, bytes, a date or a time", PARTS_REMEDY
             )
     return RowStorageSpec(spec, features, label)
+
+
+def _has_targets(spec: DataSpec) -> bool:
+    """Return whether rows are read for training or evaluation, as opposed to prediction."""
+    return spec.label is not None or spec._target_maker is not None
 
 
 def require_columns_exactly_once(wanted: Iterable[str], names: Sequence[str]) -> None:
@@ -240,7 +245,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
         raise _build_type_error(
             spec.features[0], schema, 'image="spark" needs one struct column from the image data source'
         )
-    is_scored_array = spec.label is None and not spec.columns and spec.image == "none"
+    is_scored_array = not _has_targets(spec) and not spec.columns and spec.image == "none"
     scoring_numbers = is_scored_array and math.prod(spec.shape or (0,)) == len(kinds)
     if scoring_numbers and spec.numbers is None and all(is_number(k) or is_text(k) or k == pa.null() for k in kinds):
         return _choose_scalar_column_storage(spec, kinds)
@@ -289,7 +294,7 @@ def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> S
             ((n, k) for n, k in zip(spec.features, arrow_types, strict=True) if not is_number(k)), ("", None)
         )
         cause = f"column {name!r} has type {kind}" if name else "the features are tabular"
-        if name and spec.label is None:  # predicting with a model that was trained on numeric arrays
+        if name and not _has_targets(spec):  # predicting with a model that was trained on numeric arrays
             raise DataError(f"{cause}, but the model was trained on numbers. Cast it to a numeric type.")
         raise DataError(
             f"{cause}, but data.{conflicts[0]} applies only to numeric arrays. Remove that option, and configure "
@@ -357,6 +362,10 @@ def _max_float(dtype: str) -> float:
 
 def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     """Choose how to read and store the targets: one column, several columns, or a list column for multi-label."""
+    if spec._target_maker is not None:
+        no_rows = pa.RecordBatch.from_pylist([], pa.schema(map(schema.field, spec.required_columns)))
+        made = tuple(spec._target_maker.make_targets(no_rows, spec).schema.names)
+        return StorageField(made, "scalars", "float64", (len(made),), largest=_max_float(spec.dtype))
     names = spec.label_columns
     kinds = [get_logical_type(schema.field(name).type) for name in names]
     if spec.tags:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal, Protocol, TypeVar
 
 import numpy as np
+import pyarrow as pa
 
 from sparkdl.codec import Schema
 from sparkdl.data.tabular.column_types import Kind, Number, parse_column_kind
@@ -27,6 +28,10 @@ class _NamedTask(Protocol):
     """A `sparkdl.tasks.Task`. `fit` and `load` put it in place of its name, so that executors need no registry."""
 
     name: ClassVar[str]
+    needs_label: ClassVar[bool]
+
+    def make_targets(self, rows: pa.RecordBatch, spec: DataSpec) -> pa.RecordBatch:
+        """Compute the targets of rows that have no label."""
 
 
 class _InferredTaskName(str):
@@ -53,11 +58,13 @@ class DataSpec:
 
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns.
-        label: Target column, or several numeric or boolean columns. Required for training and evaluation.
+        label: Target column, or several numeric or boolean columns. Required for training and evaluation,
+            unless the task needs none.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags from lists of strings.
-        task: "classification" (the default), "regression", "multilabel", "quantile" or the name of a custom
-            `sparkdl.tasks.Task`. It selects the default loss. The first two yield to the task that a loss implies.
+        task: "classification" (the default), "regression", "multilabel", "quantile", "text_pairs" or the name of a
+            custom `sparkdl.tasks.Task`. It selects the default loss. The first two yield to the task that a loss
+            implies.
         columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
@@ -184,6 +191,11 @@ class DataSpec:
         name = self.task if isinstance(self.task, str | None) else self.task.name
         return None if name in TARGETS else name
 
+    @property
+    def _target_maker(self) -> _NamedTask | None:
+        """The attached task if it computes the targets in place of a label column, and otherwise None."""
+        return None if isinstance(self.task, str | None) or self.task.needs_label else self.task
+
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""
         scaling = ("mean", "std", "target_mean", "target_std", "target_center", "target_width")
@@ -308,7 +320,7 @@ class DataSpec:
         Raises:
             ConfigError: If the label is not set, `num_shards` is below 1, or validation data is specified twice.
         """
-        if self.label is None:
+        if self.label is None and self._target_maker is None:
             raise ConfigError("data.label is required to train or evaluate. Set it to the target column.")
         if num_shards < 1:
             raise ConfigError(f"The number of shards must be at least 1; got {num_shards}.")
@@ -320,7 +332,8 @@ class DataSpec:
 
     def for_scoring(self) -> DataSpec:
         """Return a copy that reads only the features, without label, weight, key or validation split."""
-        return replace(self, label=None, weight=None, key=(), text=(), valid_fraction=0.0, valid_column=None)
+        spec = self if self._target_maker is None else replace(self, task=None)
+        return replace(spec, label=None, weight=None, key=(), text=(), valid_fraction=0.0, valid_column=None)
 
 
 def _to_tuple(value: Any) -> tuple[Any, ...]:

@@ -85,6 +85,7 @@ from sparkdl.nn.layers.tabular import TableEmbedding
 from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens
 from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.layout import Layout, ParameterSegment
+from sparkdl.nn.losses._contrastive import InBatchContrastive
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
@@ -163,6 +164,7 @@ __all__ = [
     "Hinge",
     "Huber",
     "ImageEncoder",
+    "InBatchContrastive",
     "Initializer",
     "Input",
     "Inputs",

@@ -45,7 +45,7 @@ from sparkdl.nn.layers import (
     tokens,
     transformer,
 )
-from sparkdl.nn.losses import basic, joint, margin, regression, standardized, vector
+from sparkdl.nn.losses import _contrastive, basic, joint, margin, regression, standardized, vector
 from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_loss", "encode"]
@@ -148,6 +148,7 @@ LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     margin.BinaryHinge,
     margin.Hinge,
     margin.Triplet,
+    _contrastive.InBatchContrastive,
     batch_ensemble.MemberMean,
     regression.Poisson,
     regression.Quantile,

@@ -225,6 +225,8 @@ class _SyntheticShardReader(ShardReader):
         super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)
         shape = model.loss.infer_prediction_shape(model.out_shape)
+        if task.info.spec._target_maker is not None:
+            shape = task.info.target_shape
         self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if task.info.classes else rng.random((rows, *shape))
 
     def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:

@@ -406,7 +406,10 @@ def _count_training_rows(config: Config, data: Any) -> int:
             count = data.count()
     else:
         path = str(data_config.train if data is None else data)
-        count = sum(batch.num_rows for batch in read_path(path, list(data_config.spec.label_columns)))
+        count = sum(
+            batch.num_rows
+            for batch in read_path(path, list(data_config.spec.label_columns or data_config.spec.features[:1]))
+        )
     return round(int(count) * (1 - data_config.spec.valid_fraction))
 
 

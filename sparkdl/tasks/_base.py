@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, ClassVar
 
 import numpy as np
+import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec
@@ -35,12 +36,14 @@ class Task(ABC):
         primary_metric: The metric for the promotion gate and feature importance. With the default loss, the "tabular"
             network also stops early on it.
         is_classification: Whether the task belongs to `NeuralNetworkClassifier` instead of `NeuralNetworkRegressor`.
+        needs_label: Whether the data has a label column. If not, `make_targets` supplies the targets of the loss.
     """
 
     name: ClassVar[str]
     default_loss: ClassVar[Loss]
     primary_metric: ClassVar[Metric]
     is_classification: ClassVar[bool] = False
+    needs_label: ClassVar[bool] = True
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}()"
@@ -82,6 +85,30 @@ class Task(ABC):
             The examples, on Spark if and only if `data` is. By default each row is one example.
         """
         return data
+
+    def make_targets(self, rows: pa.RecordBatch, spec: DataSpec) -> pa.RecordBatch:
+        """Compute the targets of a task that needs no label. It runs on the workers, as the examples are read.
+
+        Args:
+            rows: N examples, possibly none, with the columns that `spec` names.
+            spec: The result of `adapt_spec`.
+
+        Returns:
+            T numeric columns, which the loss receives as an array (N, T). A null makes its row invalid, and errors
+                name its column. By default there is one column of zeros, for a loss that ignores its targets.
+        """
+        return pa.record_batch({"target": np.zeros(rows.num_rows)})
+
+    def build_network(self, data: DataInfo) -> Layer | None:
+        """Build the network that replaces the default model, "tabular".
+
+        Args:
+            data: Description of the training data.
+
+        Returns:
+            The network, or by default None to keep the tabular network and its hyperparameters.
+        """
+        return None
 
     def count_outputs(self, loss: Loss, data: DataInfo) -> int:
         """Count the outputs that a network builder is asked for.
@@ -161,7 +188,8 @@ class Task(ABC):
             w: Sample weights (N,).
 
         Returns:
-            One flat prediction for all rows. By default it is the weighted mean of the targets.
+            One flat prediction for all rows, or an empty array if the task has no baseline. By default it is the
+                weighted mean of the targets.
         """
         return np.asarray(np.average(y.reshape(len(y), -1), axis=0, weights=w))
 

@@ -14,6 +14,7 @@ from sparkdl.tasks._classification import Classification
 from sparkdl.tasks._multilabel import MultiLabel
 from sparkdl.tasks._quantile import QuantileRegression
 from sparkdl.tasks._regression import Regression
+from sparkdl.tasks._text_pairs import TextPairs
 from sparkdl.train import Metric
 
 CLASSIFICATION = Classification()
@@ -21,7 +22,8 @@ MULTILABEL = MultiLabel()
 REGRESSION = Regression()
 # The first of these that accepts a model's loss is its task, so saved models need no name for them.
 IMPLIED_BY_LOSS = (CLASSIFICATION, MULTILABEL, QuantileRegression(), REGRESSION)
-TASKS: dict[str, Task] = {task.name: task for task in IMPLIED_BY_LOSS}
+BUILT_IN = (TextPairs(), *IMPLIED_BY_LOSS)
+TASKS: dict[str, Task] = {task.name: task for task in BUILT_IN}
 
 _TaskType = TypeVar("_TaskType", bound=type[Task])
 
@@ -54,7 +56,7 @@ def register_task(cls: _TaskType) -> _TaskType:
             f"A task must subclass Classification if and only if its loss takes class labels; {cls.__name__} has "
             f"{type(cls.default_loss).__name__}. Change its base class or its default_loss."
         )
-    if TASKS.get(cls.name) in IMPLIED_BY_LOSS:
+    if TASKS.get(cls.name) in BUILT_IN:
         raise ConfigError(f"{cls.name!r} is the name of a built-in task. Give {cls.__name__} another name.")
     TASKS[cls.name] = cls()
     return cls
@@ -77,7 +79,7 @@ def find_named_task(spec: DataSpec) -> Task | None:
 
 def find_implied_task(loss: Loss) -> Task:
     """Return the built-in task that a loss implies."""
-    return next((task for task in IMPLIED_BY_LOSS if task.accepts_loss(loss)), REGRESSION)
+    return next((task for task in BUILT_IN if task.accepts_loss(loss)), REGRESSION)
 
 
 def choose_task(spec: DataSpec, loss: Loss | None) -> Task:
@@ -115,6 +117,12 @@ def check_loss_suits_labels(spec: DataSpec, loss: Loss | None) -> None:
             f'{type(loss).__name__} cannot predict several labels per row. Use the loss "binary_cross_entropy" for '
             'tags and 0/1 columns, or "mse" for several numeric columns.'
         )
+
+
+def lacks_label(spec: DataSpec) -> bool:
+    """Return whether `spec` names no label although its task needs one. An unregistered task is not judged."""
+    task = spec.task if isinstance(spec.task, Task) else TASKS.get(spec._task_name or CLASSIFICATION.name)
+    return spec.label is None and task is not None and task.needs_label
 
 
 def attach_task(spec: DataSpec, task: Task) -> DataSpec:

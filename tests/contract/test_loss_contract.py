@@ -14,6 +14,8 @@ from sparkdl.nn.codec import decode_loss, encode
 from tests.catalogue import LOSSES, LossCase
 
 ROWS = 6
+ROW_WISE = [case for case in LOSSES if case.loss._compared_rows is None]
+each_row_wise_loss = pytest.mark.parametrize("case", ROW_WISE, ids=lambda case: case.id)
 each_loss = pytest.mark.parametrize("case", LOSSES, ids=lambda case: case.id)
 
 
@@ -35,7 +37,7 @@ def test_dz_is_the_gradient_of_the_sum(case: LossCase, weighted: bool) -> None:
     assert abs(numeric - analytic) <= 1e-6 * max(1.0, abs(numeric)), f"numeric {numeric!r}, analytic {analytic!r}"
 
 
-@each_loss
+@each_row_wise_loss
 def test_sums_add_up_over_parts(case: LossCase) -> None:
     z, y, w = batch(case)
     loss, weight, dz = case.loss(z, y, w)
@@ -53,7 +55,7 @@ def test_empty_batch_gives_zero_sums(case: LossCase) -> None:
         assert (loss, weight, dz.shape) == (0.0, 0.0, (0, *case.out_shape))
 
 
-@each_loss
+@each_row_wise_loss
 def test_integer_weight_equals_repeating_the_row(case: LossCase) -> None:
     z, y, _ = batch(case)
     times = np.array([0, 1, 2, 3, 1, 0])

@@ -19,6 +19,8 @@ from sparkdl.train.metrics import Metric, MetricSet, decode_metric, encode_metri
 from tests.catalogue import METRICS, MetricCase
 
 ROWS = 40
+ROW_WISE = [case for case in METRICS if case.loss._compared_rows is None]
+each_row_wise_metric = pytest.mark.parametrize("case", ROW_WISE, ids=lambda case: case.id)
 each_metric = pytest.mark.parametrize("case", METRICS, ids=lambda case: case.id)
 
 
@@ -45,7 +47,7 @@ def test_every_metric_is_in_the_catalogue_and_registry() -> None:
     assert {type(case.metric) for case in METRICS} == public == set(REGISTRY.values())
 
 
-@each_metric
+@each_row_wise_metric
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("weighted", [True, False])
 def test_shard_sums_add_up_to_the_total(case: MetricCase, seed: int, weighted: bool) -> None:
@@ -69,7 +71,7 @@ def test_empty_batch_gives_empty_results(case: MetricCase) -> None:
     assert np.all(np.isfinite(case.metric.result(np.zeros(len(acc) - 3))))
 
 
-@each_metric
+@each_row_wise_metric
 def test_integer_weight_equals_repeating_the_row(case: MetricCase) -> None:
     z, y, _ = batch(case)
     times = np.random.default_rng(1).integers(0, 4, ROWS)
@@ -80,7 +82,7 @@ def test_integer_weight_equals_repeating_the_row(case: MetricCase) -> None:
     assert (weighted[rows], repeated[rows]) == (ROWS, times.sum())
 
 
-@each_metric
+@each_row_wise_metric
 def test_zero_weight_rows_are_ignored(case: MetricCase) -> None:
     z, y, w = batch(case)
     w[::3] = 0
@@ -115,7 +117,7 @@ def test_results_are_finite_python_numbers(case: MetricCase) -> None:
     assert not math.isnan(np.sum(results[case.metric.name]))
 
 
-@each_metric
+@each_row_wise_metric
 def test_perfect_and_wrong_predictions_score_differently(case: MetricCase) -> None:
     """Every metric distinguishes perfect predictions from inverted ones."""
     z, y, w = batch(case)

@@ -1,4 +1,4 @@
-"""Every registered task, and one from outside the package, through training, storage, scoring and retraining."""
+"""Every task with labels, and one from outside the package, through training, storage, scoring and retraining."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def train(name, epochs=6, **options):
     )
 
 
-@pytest.fixture(scope="module", params=list(TASKS))
+@pytest.fixture(scope="module", params=[name for name, task in TASKS.items() if task.needs_label])
 def name(request):
     return request.param
 
@@ -289,6 +289,29 @@ def test_examples_are_made_once_wherever_labelled_rows_are_read(monkeypatch, tmp
     config = make_retraining_config("doubled_rating", tmp_path)
     registry = Registry.at(config.registry.path, config.registry.name)
     assert run_night(config, registry, Tables({1: rows, 2: rows}), 2).record["evaluation"]["score"]["rows"] == 7
+
+
+class Summing(Task):
+    name = "summing"
+    default_loss = nn.MSE()
+    primary_metric = TASKS["regression"].primary_metric
+    needs_label = False
+
+    def make_targets(self, rows, spec):
+        return pa.record_batch({"sum": pc.add(rows["x"], rows["z"])})
+
+    def create_decoder(self, loss, data, shape):
+        return TASKS["regression"].create_decoder(loss, data, shape)
+
+
+def test_a_task_without_a_label_makes_its_own_targets(monkeypatch, tmp_path):
+    monkeypatch.setitem(TASKS, "summing", Summing())
+    rows = make_rows("regression").drop_columns("y")
+    sparkdl.fit(rows, build_network, DataSpec(["x", "z"], task="summing"), **OPTIONS).save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    error = np.mean((loaded.predict(rows)[:, 0] - pc.add(rows["x"], rows["z"]).to_numpy()) ** 2)
+    assert loaded.evaluate(rows, workers=1)["mse"] == pytest.approx(error, rel=1e-3)
+    assert error < 0.01
 
 
 def test_a_model_of_an_unregistered_task_names_the_remedy(tmp_path, monkeypatch):

@@ -59,6 +59,8 @@ def _sum_over_examples(
 ) -> tuple[Array, int]:
     info = scorer.data
     spec = info.evaluation_spec
+    if scorer.model.loss._compared_rows:
+        workers = 1  # the boundaries of further shards would change which rows are compared
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import rename_inputs_to_training_names
         from sparkdl.data.spark._parallelism import count_evaluation_tasks
@@ -111,9 +113,8 @@ def _evaluate_data_shard(
     counts = np.zeros(2 + len(scorer.categorical_input_slices))
 
     def read_batches() -> Batches:
-        for x, y, w in reader.iter_training_batches(
-            min(scorer.max_rows_per_chunk, scorer.model.choose_inference_batch_size(scorer.params.dtype))
-        ):
+        most = min(scorer.max_rows_per_chunk, scorer.model.choose_inference_batch_size(scorer.params.dtype))
+        for x, y, w in reader.iter_training_batches(scorer.model.loss._compared_rows or most):
             keep = y < num_classes if num_classes else np.ones(len(y), bool)
             counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]
             yield (x, y, w) if keep.all() else (x[keep], y[keep], None if w is None else w[keep])

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Label
 from sparkdl.api.sources import Master
+from sparkdl.api.training._loss_groups import fill_groups
 from sparkdl.api.training.resume import CheckpointPlan
-from sparkdl.api.training.settings import FitSettings, resolve_component
+from sparkdl.api.training.settings import FitSettings, resolve_component, resolve_loss
 from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataSpec
@@ -52,11 +53,14 @@ def resolve_arguments(
 ) -> FitRequest:
     """Convert the names and dicts among the arguments of `fit` to objects. Raise ConfigError if two conflict."""
     chosen = resolve_component("strategy", strategy) or Auto()
+    data_spec = convert_argument_to_config(DataSpec, spec, "spec")
+    if (loss := resolve_loss(data_spec, settings.loss)) is not None:
+        settings = replace(settings, training=fill_groups(settings.training, loss, chosen))
     check_compatibility(chosen, settings.training, optimizer=settings.resolved_components.optimizer, net=settings.net)
     return FitRequest(
         data=data,
         valid=valid,
-        spec=convert_argument_to_config(DataSpec, spec, "spec"),
+        spec=data_spec,
         settings=settings,
         strategy=chosen,
         classes=None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes],

@@ -42,10 +42,13 @@ def add_verdict(
     """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged."""
     if trained.stop_reason == INTERRUPTED:
         return trained
+    recorded = _find_recorded_metrics(trained, task, callbacks)
+    if task.model.loss._compared_rows and not recorded:
+        return trained  # in a sample, the groups of rows would depend on the shards
     signals = TrainState(np.zeros(0))
     try:
         with stop_on_interrupt(signals), np.errstate(all="ignore"):
-            verdict = _compute_verdict(trained, task, _find_recorded_metrics(trained, task, callbacks), shards, backend)
+            verdict = _compute_verdict(trained, task, recorded, shards, backend)
     except Exception as e:
         log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
         return trained

@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
+from sparkdl.api.training._loss_groups import check_groups
 from sparkdl.api.training.defaults._large_batch import scale_to_large_batches
 from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
 from sparkdl.api.training.defaults.selection import choose_default_hyperparameters_and_network
@@ -162,17 +163,19 @@ class FitSettings:
             has_validation_set: Whether there is a separate validation set.
 
         Raises:
-            ConfigError: If no label column is named.
+            ConfigError: If the task needs a label column and none is named, or the reverse.
         """
         loss = self.resolved_components.loss or choose_task(spec, None).default_loss
         task = choose_task(spec, loss)
         spec = replace(
             spec, target=loss.target, dtype=self.training.dtype, unlabelled=getattr(loss, "ignore_index", None)
         )
+        if spec.label is not None and not task.needs_label:
+            raise ConfigError(f"The task {task.name!r} takes no label; got {spec.label!r}. Remove data.label.")
         spec = task.adapt_spec(attach_task(spec, task), has_validation_set)
         if self.hyperparameter_preset is not None:
             spec = self.hyperparameter_preset.apply_preprocessing_defaults(spec, has_validation_set)
-        if spec.label is None:
+        if spec.label is None and task.needs_label:
             raise ConfigError("Training needs targets: name their column in DataSpec.label (data.label).")
         return spec
 
@@ -215,6 +218,7 @@ class FitSettings:
         _, optimizer, schedule, training, callbacks = chosen
         assert optimizer is not None
         assert schedule is not None
+        check_groups(training, model.loss)
         workers = training.virtual_workers or workers
         if self.scale_lr and workers > 1:
             optimizer = apply_overrides("optimizer", optimizer, {"lr": optimizer.lr * workers})

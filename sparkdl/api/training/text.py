@@ -90,8 +90,9 @@ def check_network_supports_columns(net: nn.Layer, info: DataInfo) -> None:
     while isinstance(net, nn.Sequential) and net.layers:
         net = net.layers[0]
     nodes: Sequence[nn.Node] = net.nodes if isinstance(net, nn.Graph) else ()
+    layers = {node.name: node.layer for node in nodes}
     for name, layer in _build_input_layers_by_column(info).items():
-        readers = [node.layer for node in nodes if name in node.inputs]
+        readers = [layers[node.shares or node.name] for node in nodes if name in node.inputs]
         if not readers or not all(isinstance(reader, type(layer)) for reader in readers):
             raise ConfigError(
                 f'This network cannot read column {name!r}. Use "tabular", "mlp", a list of layers, or a Graph that '

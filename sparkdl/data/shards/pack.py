@@ -260,6 +260,8 @@ class _ShardFormatConverter:
     def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
         name = self.label.name
         missing = self.spec.missing
+        if (task := self.spec._target_maker) is not None:
+            batch = task.make_targets(batch, self.spec)
         if self.label.kind == "tags":
             return _to_fixed_binary(encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing))
         if self.label.kind in ("list", "vector", "scalars"):

@@ -332,9 +332,9 @@ def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: RowStora
         return _suggest_shape_mismatch_fix(packing, features.name)
     if (features.name, "wrong length") in problems:
         return 'Correct data.shape or the data, or drop such rows with data.handle_invalid = "skip".'
-    if packing.spec.label is None:
+    if packing.label is None:
         return "Fix the data, or use model.with_invalid_rows_allowed() (--skip-invalid) to predict null for such rows."
-    if spec.handle_invalid != "keep" or any(column in spec.label_columns for column, _ in problems):
+    if spec.handle_invalid != "keep" or any(column in packing.label.columns for column, _ in problems):
         return 'Fix the data, or drop such rows with data.handle_invalid = "skip".'
     if not features.has_declared_shape and (features.name, "null") in problems:
         return "Set data.shape, so that a null sample can be filled with NaN."

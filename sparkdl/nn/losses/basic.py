@@ -60,6 +60,11 @@ class Loss(ABC):
             check_interface_implemented(cls, Loss, ("target",))
             return super().__new__(cls)
 
+    @property
+    def _compared_rows(self) -> int | None:
+        """Number of rows to pass in one call if the loss compares them with each other, and otherwise None."""
+        return None
+
     @abstractmethod
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         """Compute the summed loss of a batch and its gradient.

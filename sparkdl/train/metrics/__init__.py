@@ -1,5 +1,6 @@
 """Classification and regression metrics, accumulated as sums that can be added across workers."""
 
+from sparkdl.train.metrics._matching import MatchAccuracy
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
     AUC,
@@ -42,6 +43,7 @@ __all__ = [
     "Coverage",
     "Deviance",
     "LogLoss",
+    "MatchAccuracy",
     "MeanAbsoluteError",
     "MeanSquaredError",
     "Metric",

@@ -14,8 +14,9 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import AsinhScaled, BinaryCrossEntropy, Loss, Standardized, unwrap_loss
+from sparkdl.nn import AsinhScaled, BinaryCrossEntropy, InBatchContrastive, Loss, Standardized, unwrap_loss
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
+from sparkdl.train.metrics._matching import MatchAccuracy
 from sparkdl.train.metrics.base import Metric
 from sparkdl.train.metrics.classification import (
     AUC,
@@ -53,6 +54,7 @@ METRICS: dict[str, type[Metric]] = {
     "f1": F1,
     "log_loss": LogLoss,
     "mae": MeanAbsoluteError,
+    "match_accuracy": MatchAccuracy,
     "mse": MeanSquaredError,
     "pinball": Pinball,
     "precision": Precision,
@@ -109,6 +111,8 @@ def default_metrics(loss: Loss) -> tuple[Metric, ...]:
     """
     if not loss.comparable:
         return ()
+    if isinstance(loss, InBatchContrastive):
+        return (MatchAccuracy(),)
     if isinstance(unwrap_loss(loss), Quantile):
         return Pinball(), Coverage()
     if isinstance(unwrap_loss(loss), LogLinkLoss):
@@ -163,6 +167,11 @@ class MetricSet:
                 "Remove the metrics."
             )
         for metric in self.metrics:
+            if isinstance(metric, MatchAccuracy) != isinstance(self.loss, InBatchContrastive):
+                raise InvalidValueError(
+                    f"{metric.name} cannot measure a model with {type(_unwrap_loss(self.loss)).__name__}. Use a metric "
+                    f"such as {' or '.join(m.name for m in default_metrics(self.loss))}."
+                )
             fits = _predicts_probabilities(self.loss) if metric.target == "classes" else self.loss.target == "values"
             if not fits:
                 kind = "probabilities of classes" if metric.target == "classes" else "values"

@@ -287,10 +287,9 @@ class ShardWorker:
         model = self.task.model
         acc = metrics.create_accumulator()
         outputs = outputs or partial(self.threads.compute_model_outputs, model, params)
+        rows = model.loss._compared_rows or model.choose_inference_batch_size(params.dtype)
         with np.errstate(all="ignore"):
-            for x, y, w in self.reader.iter_validation_batches(
-                model.choose_inference_batch_size(params.dtype), self.share.valid
-            ):
+            for x, y, w in self.reader.iter_validation_batches(rows, self.share.valid):
                 metrics.update(acc, outputs(x), y, w)
         return PartialResult(np.zeros(0, params.dtype), acc)
 

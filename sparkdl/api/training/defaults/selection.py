@@ -20,6 +20,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.optim.rule import Rule
+from sparkdl.tasks._registry import get_task
 
 __all__ = ["choose_default_hyperparameters_and_network"]
 
@@ -29,9 +30,15 @@ def choose_default_hyperparameters_and_network(
 ) -> tuple[FitComponents, Any]:
     """Return the hyperparameters and the network builder of the default model.
 
-    Data with a fine-tuned encoder, or with nothing but text, images and sparse vectors, gets a shallow network and
-    its own hyperparameters. Other data gets those of `preset`. Whatever the user set in `components` is kept.
+    A task may build the network. Otherwise, data with a fine-tuned encoder, or with nothing but text, images and
+    sparse vectors, gets a shallow network and its own hyperparameters. Other data gets those of `preset`. Whatever the
+    user set in `components` is kept.
     """
+    task = get_task(info, components.loss)
+    if (own := task.build_network(info)) is not None:
+        if preset._sizes_network:
+            raise ConfigError(f"The task {task.name!r} builds its own network; got {dict(preset.args)}. Remove them.")
+        return fill_finetuning_defaults(own, info, components), own
     if preset.args.get("bags", 1) != 1 and (columns := list(_build_input_layers_by_column(info))):
         raise ConfigError(
             f"model.bags must be 1 with n-grams, sparse vectors or a fine-tuned encoder; got {preset.args['bags']} "
