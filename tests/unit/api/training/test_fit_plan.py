@@ -96,10 +96,12 @@ def test_large_image_set_uses_every_slot_with_enough_rows_for_batch_norm():
     ("rows", "batch_size"), [(100_000, 512), (130_000, 1024), (400_000, 4096), (8_500_000, 65_536)]
 )
 def test_table_batch_size_grows_with_the_rows(rows, batch_size):
-    task = plan("table", rows, 2).task
+    planned = plan("table", rows, 2)
+    task = planned.task
     assert task.training.batch_size == batch_size
-    assert isinstance(task.optimizer, optim.Muon) == (rows > 100_000)
-    assert task.training.ema_decay == (0.98 if batch_size in (1024, 4096) else None)
+    assert isinstance(task.optimizer, optim.Muon)
+    assert planned.bags == (1 if rows > 100_000 else 5)
+    assert task.training.ema_decay == {512: 0.99, 1024: 0.98, 4096: 0.98}.get(batch_size)
 
 
 @pytest.mark.parametrize(
