@@ -62,7 +62,14 @@ def copy_pretrained_encoder_weights(
     `prefixes` begin the names of each encoder's parameters. They default to the network's encoders in forward order.
     """
     views = model.layout.view_by_name(params)
-    for prefix, encoder in zip(prefixes or find_encoders(model.net, model.in_shape), encoders, strict=True):
+    prefixes = prefixes or list(find_encoders(model.net, model.in_shape))
+    if encoders and len(prefixes) != len(encoders):
+        raise ConfigError(
+            f"The network must have one encoder per fine-tuned column. {len(encoders)} columns are fine-tuned, but the "
+            f"network has {len(prefixes)} encoders. Pass each fine-tuned column to its own nn.TextEncoder or "
+            "nn.ImageEncoder, or use the 'tabular' model."
+        )
+    for prefix, encoder in zip(prefixes, encoders, strict=False):
         for name, value in encoder.weights.items():
             if prefix + name not in views or views[prefix + name].shape != value.shape:
                 raise ConfigError(
@@ -72,19 +79,28 @@ def copy_pretrained_encoder_weights(
             views[prefix + name][...] = value
 
 
-def _match_columns_to_encoders(net: Layer, info: DataInfo, is_new: bool) -> list[str]:
+def _match_columns_to_encoders(net: Layer, info: DataInfo) -> list[str]:
     """Return the parameter prefix of the encoder layer that reads each fine-tuned column, in column order."""
     tuned = {f.column.name: f.kind.get_encoder() for f in list_pretrained_features(info) if f.kind.is_fine_tuned}
     readers = _find_column_encoders(net, info.shape)
     owners = dict[str, str]()  # the first column of each layer
     for column, encoder in tuned.items():
-        if column not in readers or (is_new and readers[column][1] != column):
+        if column not in readers:
             raise ConfigError(
                 f"The fine-tuned column {column!r} must be the only input of an encoder node. List the Graph's inputs "
                 f"in the order of the features, {', '.join(info.spec.features)}, and give this one the shape "
                 f"{encoder.in_shape}."
             )
-        first = owners.setdefault(readers[column][0], column)
+        prefix, input_name = readers[column]
+        if input_name != column:
+            log.warning(
+                "the Graph's input %r receives the column %r and its encoder, because inputs are matched by position. "
+                "List them in the order of the features, %s",
+                input_name,
+                column,
+                ", ".join(info.spec.features),
+            )
+        first = owners.setdefault(prefix, column)
         if (tuned[first].revision, tuned[first].net) != (encoder.revision, encoder.net):
             raise ConfigError(
                 f"The columns {first!r} and {column!r} share a layer, so they need the same encoder and pooling; got "
@@ -96,6 +112,27 @@ def _match_columns_to_encoders(net: Layer, info: DataInfo, is_new: bool) -> list
             "Pass each fine-tuned column to one nn.TextEncoder or nn.ImageEncoder, or use the 'tabular' model."
         )
     return [readers[column][0] for column in tuned]
+
+
+def _keep_checkpoint_pairing(
+    net: Layer, info: DataInfo, matched: list[str], recorded: Sequence[str] | None
+) -> list[str]:
+    """Return the prefixes with which a checkpoint was trained, and warn if a column has another's encoder.
+
+    Checkpoints omit frozen weights, so each layer must get the same ones again. Up to sparkdl 0.2.0, no prefixes were
+    recorded, and the columns were paired with the layers in forward order.
+    """
+    used = list(recorded or find_encoders(net, info.shape))
+    if used == matched or sorted(used) != sorted(matched):
+        return matched
+    revisions = [feature.revision for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned]
+    if dict(zip(used, revisions, strict=True)) != dict(zip(matched, revisions, strict=True)):
+        log.warning(
+            "the checkpoint's run gave a fine-tuned column the pretrained weights of another column, because the "
+            "Graph's nodes are in another order than the features. It continues with them; train from scratch to "
+            "correct this"
+        )
+    return used
 
 
 def fit_output_layer(

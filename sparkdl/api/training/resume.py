@@ -222,6 +222,7 @@ class StartingPoint:
             )
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
         _initialize_output_bias(task, params)
+        prefixes = list[str]()
         if tuned := list_finetuned_encoders(info):
             frozen = [*finetune.list_frozen_encoder_param_globs(task.model.net, info.shape), *frozen]
             if self.weights is None and not all(encoder.weights for encoder in tuned):
@@ -229,7 +230,10 @@ class StartingPoint:
                     "A new network cannot reuse a fine-tuned encoder from another model's DataSpec, which lacks the "
                     "weights. Export model.get_encoder() to a folder, and name that folder as the column's encoder."
                 )
-            prefixes = finetune._match_columns_to_encoders(task.model.net, info, self.is_from_scratch)
+            prefixes = finetune._match_columns_to_encoders(task.model.net, info)
+            if self.checkpoint is not None:
+                recorded = self.checkpoint.get_run_metadata("encoders")
+                prefixes = finetune._keep_checkpoint_pairing(task.model.net, info, prefixes, recorded)
             finetune.copy_pretrained_encoder_weights(task.model, params, tuned, prefixes=prefixes)
             task = task if self.is_from_scratch else replace(task, info=drop_fine_tuned_encoder_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
@@ -254,6 +258,7 @@ class StartingPoint:
             "data": info.to_json(),
             "resume": self.plan.resume,
             **({"bags": _bags} if _bags > 1 else {}),
+            **({"encoders": prefixes} if prefixes else {}),
         }
         writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:

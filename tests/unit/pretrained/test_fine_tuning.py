@@ -76,26 +76,58 @@ def test_the_linear_probe_recovers_a_regression_and_respects_weights():
     np.testing.assert_allclose([*W[:, 0], *b], [1, -2, 0.5, 7], rtol=0.01)
 
 
+FIRST = GOLDEN / "bert"
+TWO_TEXTS = pa.table({"a": TEXTS, "b": TEXTS[::-1], "label": ROWS["label"]})
+
+
+@pytest.fixture
+def second(tmp_path):
+    """The folder of an encoder with the architecture of FIRST and other weights."""
+    first = pretrained.load(FIRST)
+    first.with_weights({name: value[::-1] for name, value in first.weights.items()}).export(tmp_path / "second")
+    return tmp_path / "second"
+
+
+def fit_graph(second, inputs="ab", tune="full", depth=2, **options):
+    """Fit a Graph whose nodes are in the reverse order of the features, without changing the weights."""
+    first = pretrained.load(FIRST)
+    nodes = [nn.Node(f"encoder_{name}", name, replace(first.to_finetuning_layer(tune), depth=depth)) for name in "ba"]
+    graph = nn.Graph(nodes, [f"encoder_{name}" for name in inputs], [nn.Input(name, first.in_shape) for name in inputs])
+    folders = {"a": FIRST, "b": second}
+    columns = {name: {"kind": "text", "encoder": str(folder), "tune": tune} for name, folder in folders.items()}
+    spec = sparkdl.DataSpec(["a", "b"], "label", columns=columns)
+    net = nn.Sequential([graph, nn.Dense(2)])
+    return sparkdl.fit(TWO_TEXTS, net, spec, optimizer={"lr": 1e-12}, schedule="constant", workers=1, **options)
+
+
+def embed_columns(a, b):
+    return np.hstack([a.encode(TEXTS), b.encode(TEXTS[::-1])])
+
+
 @pytest.mark.long
-def test_each_column_of_a_graph_gets_its_own_encoder(tmp_path):
-    first = pretrained.load(GOLDEN / "bert")
-    second = first.with_weights({name: value[::-1] for name, value in first.weights.items()})
-    second.export(tmp_path / "second")
-    rows = pa.table({"a": TEXTS, "b": TEXTS, "label": ROWS["label"]})
-    folders = {"a": GOLDEN / "bert", "b": tmp_path / "second"}
-    columns = {name: {"kind": "text", "encoder": str(folder), "tune": "full"} for name, folder in folders.items()}
+@pytest.mark.parametrize("inputs", ["ab", "ba"])
+def test_each_column_of_a_graph_gets_its_own_encoder(second, inputs, caplog):
+    model = fit_graph(second, inputs)
+    expected = embed_columns(pretrained.load(FIRST), pretrained.load(second))
+    np.testing.assert_allclose(model.embed(TWO_TEXTS), expected, atol=1e-4)
+    np.testing.assert_allclose(embed_columns(*map(model.get_encoder, "ab")), expected, atol=1e-4)
+    assert ("input 'b' receives the column 'a'" in caplog.text) == (inputs == "ba")
 
-    def fit_graph(inputs, layer=first.net):
-        nodes = [nn.Node(f"encoder_{name}", name, layer) for name in "ba"]
-        graph = nn.Graph(nodes, ["encoder_a", "encoder_b"], [nn.Input(name, first.in_shape) for name in inputs])
-        spec = sparkdl.DataSpec(["a", "b"], "label", columns=columns)
-        return sparkdl.fit(rows, nn.Sequential([graph, nn.Dense(2)]), spec, optimizer={"lr": 1e-12}, workers=1)
 
-    model = fit_graph("ab")
-    expected = np.hstack([first.encode(TEXTS), second.encode(TEXTS)])
-    np.testing.assert_allclose(model.embed(rows), expected, atol=1e-4)
-    np.testing.assert_allclose(np.hstack([model.get_encoder(name).encode(TEXTS) for name in "ab"]), expected, atol=1e-4)
-    with pytest.raises(ConfigError, match="in the order of the features, a, b"):
-        fit_graph("ba")
+def test_an_encoder_layer_of_another_architecture_is_rejected(second):
     with pytest.raises(ConfigError, match="must have the architecture of"):
-        fit_graph("ab", replace(first.net, depth=1))
+        fit_graph(second, depth=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_a_checkpoint_keeps_the_frozen_weights_of_each_layer(second, tmp_path, is_recorded, caplog, monkeypatch):
+    options = {"tune": "lora", "checkpoints": tmp_path / "checkpoints"}
+    with monkeypatch.context() as earlier:
+        if not is_recorded:  # as in earlier releases, which then pair columns and layers by position
+            earlier.setattr("sparkdl.api.training.finetune._match_columns_to_encoders", lambda net, info: [])
+        expected = fit_graph(second, training={"epochs": 1}, **options).embed(TWO_TEXTS)
+    for epochs in (2, 3):
+        resumed = fit_graph(second, training={"epochs": epochs}, **options)
+        np.testing.assert_allclose(resumed.embed(TWO_TEXTS), expected, atol=1e-4)
+    assert ("weights of another column" in caplog.text) != is_recorded
