@@ -23,9 +23,13 @@ ROBERTA_TOKENS = {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>",
 ROBERTA_TOKENS |= {"pad_token": "<pad>", "cls_token": "<s>", "mask_token": "<mask>"}
 CLASSES: dict[str, tuple[str | None, Options]] = {  # the type of the vocabulary, and the default special tokens
     "BertTokenizer": ("WordPiece", BERT_TOKENS),
+    "ConvBertTokenizer": ("WordPiece", BERT_TOKENS),
     "DistilBertTokenizer": ("WordPiece", BERT_TOKENS),
     "ElectraTokenizer": ("WordPiece", BERT_TOKENS),
+    "MobileBertTokenizer": ("WordPiece", BERT_TOKENS),
+    "SqueezeBertTokenizer": ("WordPiece", BERT_TOKENS),
     "MPNetTokenizer": ("WordPiece", ROBERTA_TOKENS | {"unk_token": "[UNK]"}),
+    "BartTokenizer": ("BPE", ROBERTA_TOKENS),
     "RobertaTokenizer": ("BPE", ROBERTA_TOKENS),
     "XLMRobertaTokenizer": ("Unigram", ROBERTA_TOKENS),
     "PreTrainedTokenizer": (None, {}),

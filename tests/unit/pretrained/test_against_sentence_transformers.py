@@ -75,6 +75,7 @@ def set_truncation(definition):
 
 
 ADDED = {"added_tokens_decoder": {"16": {"content": "bad", "normalized": False}, "10": {"content": "fee"}}}
+BERT_ALIASES = ["ConvBert", "MobileBert", "SqueezeBert"]
 CASES = {
     **{kind: (kind, {}) for kind in [*TEXT_KINDS, "dense"]},
     "cased": ("bert", {TOKENIZER: {"do_lower_case": False, "strip_accents": True, "tokenize_chinese_chars": False}}),
@@ -90,6 +91,8 @@ CASES = {
     "added tokens": ("bert", {TOKENIZER: ADDED}),
     "added tokens file": ("bert", {"added_tokens.json": {"fee": 10}}),
     "generic class": ("bert", {TOKENIZER: {"tokenizer_class": "PreTrainedTokenizerFast", "do_lower_case": False}}),
+    **{name: ("bert", {TOKENIZER: {"tokenizer_class": f"{name}Tokenizer"}}) for name in BERT_ALIASES},
+    "Bart": ("roberta", {TOKENIZER: {"tokenizer_class": "BartTokenizer"}}),
     "max_len": ("bert", {TOKENIZER: {"model_max_length": ..., "max_len": 7}}),
     "keys without effect": (
         "bert",
