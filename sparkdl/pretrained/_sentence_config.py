@@ -85,6 +85,17 @@ def choose_prompt(configs: Options, prompt: str | None, width: int) -> str:
     return prompt
 
 
+def name_prompts(configs: Mapping[str, Any], prompts: Mapping[str, str], default: str, width: int) -> Options:
+    """Return a copy of `configs` whose export has `prompts` under their names, and `default` as its default prompt."""
+    if MODULES not in configs and not any(prompts.values()):
+        return dict(configs)
+    named = dict(configs) if MODULES in configs else {**configs, **_describe_mean_pooling(width)}
+    options = named.get(MODEL_CONFIG, {})
+    named[MODEL_CONFIG] = options | {"prompts": {**options.get("prompts", {}), **prompts}}
+    choose_prompt(named, default, width)
+    return named
+
+
 def build_output_arguments(configs: Mapping[str, Any], prompt_tokens: int) -> Options:
     """Return the arguments of `TextEncoder` for pooling and the later modules."""
     arguments: Options = {"output_dim": configs.get(MODEL_CONFIG, {}).get("truncate_dim") or 0}

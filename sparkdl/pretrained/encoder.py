@@ -21,7 +21,7 @@ from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.transforms.quantize import quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
-from sparkdl.pretrained._sentence_config import build_head
+from sparkdl.pretrained._sentence_config import build_head, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
 from sparkdl.pretrained.images import ImageProcessor
@@ -261,6 +261,12 @@ class Encoder:
     @property
     def _rows_per_batch(self) -> int:
         return BATCH_TEXTS if self.modality == "text" else max(1, BATCH_PIXELS // self.in_shape[0] ** 2)
+
+    def _with_named_prompts(self, prompts: Mapping[str, str]) -> Encoder:
+        """Return an encoder that also exports these prompts, by their names in sentence-transformers."""
+        if not (prompts and isinstance(self.processor, Tokenizer)):
+            return self
+        return replace(self, configs=name_prompts(self.configs, prompts, self.processor.prompt, self.dim))
 
     def _require_weights(self) -> Mapping[str, Any]:
         if not self.weights:

@@ -211,6 +211,10 @@ class Task(ABC):
         """Return default metrics that depend on the labels and replace those of `choose_metrics`, if any."""
         return ()
 
+    def _name_prompts(self, data: DataInfo) -> dict[str, str]:
+        """Return the prompts that a fine-tuned encoder exports besides its own, by name."""
+        return {}
+
     def _compute_initial_bias(self, data: DataInfo) -> Array | None:
         """Return the initial bias (outputs,) of a new network's output layer, or None to keep the layer's own."""
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import replace
+from typing import cast
 
 import numpy as np
 import pyarrow as pa
@@ -82,6 +83,10 @@ class TextPairs(Task):
 
     def predict_baseline(self, loss: nn.Loss, data: DataInfo, y: Array, w: Array) -> Array:
         return np.empty(0)
+
+    def _name_prompts(self, data: DataInfo) -> dict[str, str]:
+        query, positive = (cast(Text, data.spec.columns[name])._get_tokenizer() for name in data.spec.features[:2])
+        return {"query": query.prompt, "document": positive.prompt}
 
     def _encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
         return y, np.ones(len(y), bool)  # float32 would merge IDs

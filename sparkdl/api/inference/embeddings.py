@@ -51,6 +51,5 @@ def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
     if encoders[column].weights:
         return encoders[column]
     prefix, _ = _find_column_encoders(model.net, scorer.data.shape)[column]
-    return encoders[column].with_weights(
-        select_and_strip_prefix(prefix, {**model.layout.view_by_name(scorer.params), **model.layout.constants})
-    )
+    weights = select_and_strip_prefix(prefix, {**model.layout.view_by_name(scorer.params), **model.layout.constants})
+    return encoders[column].with_weights(weights)._with_named_prompts(scorer._task._name_prompts(scorer.data))

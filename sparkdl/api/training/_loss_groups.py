@@ -6,15 +6,17 @@ Each group is the share of one virtual worker in a minibatch.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import replace
 
 from sparkdl.errors import ConfigError
 from sparkdl.fields import OverridableDefaultInt
 from sparkdl.nn import Loss
 from sparkdl.strategies import Strategy, check_compatibility
-from sparkdl.train import Training
+from sparkdl.train import FitSpec, History, Training
 
 DEFAULT_GROUPS = 4  # per minibatch, and thus the most workers that the default batch size can use
+MIN_GROUP_ROWS = 4  # with fewer, chance alone picks a third of the positives
 
 
 def fill_groups(training: Training, loss: Loss, strategy: Strategy) -> Training:
@@ -53,3 +55,28 @@ def check_groups(training: Training, loss: Loss) -> None:
             f"{rule}, which training.microbatch_size = {training.microbatch_size} would split. Remove it, and lower "
             "loss.group_size to save memory."
         )
+
+
+def list_group_warnings(task: FitSpec, history: History) -> Iterator[str]:
+    """Yield a warning for each split whose groups held no negatives, or too few rows for a meaningful loss."""
+    if (size := task.model.loss._compared_rows) is None or not history:
+        return
+    groups = task.training.virtual_workers or 1
+    splits = (
+        ("training", "loss", task.info.train_rows, "the model learned"),
+        ("validation", "val_loss", task.info.valid_rows, "the validation metrics say"),
+    )
+    for split, key, rows, subject in splits:
+        is_zero = {record[key] for record in history if key in record} == {0}
+        if groups > 1 and 0 < rows < groups * min(size, MIN_GROUP_ROWS):
+            yield (
+                f"the {rows} {split} rows are compared in {groups} groups, which leaves each query few negatives or "
+                f"none, so {subject} {'nothing' if is_zero else 'little'}. Add rows, or set training.batch_size = "
+                f"{size} for one group"
+            )
+        elif is_zero:
+            yield (
+                f"the {split} loss is 0, so {subject} nothing. A query needs negatives: other rows in its group with "
+                f"another query and another positive, or a hard negative. Add such rows, or raise loss.group_size from "
+                f"{size}"
+            )

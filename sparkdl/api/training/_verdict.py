@@ -14,6 +14,7 @@ from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training._baseline import choose_scoring_stride, score_baseline
 from sparkdl.api.training._leaks import find_leaks, list_leak_candidates
+from sparkdl.api.training._loss_groups import list_group_warnings
 from sparkdl.api.training._sample import Rows, SplitSample, collect_samples
 from sparkdl.backends import Backend, Shards
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, TrainState
@@ -42,6 +43,9 @@ def add_verdict(
     """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged."""
     if trained.stop_reason == INTERRUPTED:
         return trained
+    group_warnings = tuple(list_group_warnings(task, trained.history))
+    for warning in group_warnings:
+        log.warning("%s", warning)
     recorded = _find_recorded_metrics(trained, task, callbacks)
     if task.model.loss._compared_rows and not recorded:
         return trained  # in a sample, the groups of rows would depend on the shards
@@ -56,7 +60,7 @@ def add_verdict(
         run.signal = run.signal or signals.signal  # `fit` propagates it, together with the model
     for warning in verdict.warnings:
         log.warning("%s", warning)
-    return replace(trained, verdict=verdict)
+    return replace(trained, verdict=replace(verdict, warnings=(*group_warnings, *verdict.warnings)))
 
 
 def _find_recorded_metrics(trained: TrainedModel, task: FitSpec, callbacks: Sequence[Callback]) -> dict[str, Any]:

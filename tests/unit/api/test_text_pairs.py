@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 import shutil
 
 import numpy as np
@@ -125,6 +126,7 @@ def test_the_adapted_encoder_retrieves_the_answers(model):
     assert measure(pretrained.load(BERT)) < 0.3
     assert measure(model.get_encoder("query")) > 0.7
     assert model.verdict.metrics["match_accuracy"] > 0.7
+    assert not model.verdict.warnings
 
 
 @pytest.mark.long
@@ -173,6 +175,40 @@ def test_each_column_keeps_its_prompt():
     expected = [fitted.get_encoder(name).encode(PAIRS[name].to_pylist()) for name in columns]
     np.testing.assert_allclose(fitted.embed(PAIRS), np.hstack(expected), atol=1e-5)
     assert not np.allclose(*(fitted.get_encoder(name).encode(["card"]) for name in columns), atol=1e-3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("tune", "prompts"), [("lora", ("why ", "how ")), ("full", ("why ", ""))])
+def test_sentence_transformers_embeds_queries_and_documents_as_they_were_trained(tune, prompts, tmp_path):
+    st = pytest.importorskip("sentence_transformers")
+    names = ("query", "answer")
+    columns = {name: TUNED | {"tune": tune, "prompt": prompt} for name, prompt in zip(names, prompts, strict=True)}
+    fitted = train(spec={"columns": columns})
+    expected = dict(zip(names, np.hsplit(fitted.embed(PAIRS), 2), strict=True))
+    texts = PAIRS.to_pydict()
+    assert not np.allclose(pretrained.load(BERT, prompt="why ").encode(texts["query"]), expected["query"], atol=1e-3)
+    for name in names:
+        fitted.get_encoder(name).export(tmp_path / name)
+        exported = st.SentenceTransformer(str(tmp_path / name), device="cpu")
+        np.testing.assert_allclose(exported.encode_query(texts["query"]), expected["query"], atol=2e-5)
+        np.testing.assert_allclose(exported.encode_document(texts["answer"]), expected["answer"], atol=2e-5)
+        np.testing.assert_allclose(exported.encode(texts[name]), expected[name], atol=2e-5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"data": PAIRS[:3]}, "3 training rows are compared in 4 groups.*learned nothing.*size = 8"),
+        ({"data": PAIRS.take(np.arange(0, 120, 10))}, "12 training rows .* learned little"),
+        ({"data": PAIRS[:10], "training": {"batch_size": 8}}, "training loss is 0"),  # one positive for all
+        ({"valid": PAIRS.take([0, 10])}, "2 validation rows are compared in 4 groups"),
+    ],
+)
+def test_groups_without_negatives_are_reported(options, message, caplog):
+    (warning,) = train(**options).verdict.warnings
+    assert re.search(message, warning)
+    assert warning in caplog.text
 
 
 @pytest.mark.long
