@@ -50,6 +50,8 @@ def open_image(data: bytes, channels: int | None, *, legacy: bool = False) -> An
             image = convert_channels(_to_8_bit(file, legacy), channels, legacy=legacy)
             return image if legacy else _turn_upright(image, file)
     except pillow.UnidentifiedImageError:
+        if data[4:11] in (b"ftyphei", b"ftypmif"):
+            raise InvalidValueError("Pillow cannot decode HEIC files. Convert them to JPEG") from None
         raise InvalidValueError(
             f"not an image file: it begins with {data[:EXCERPT]!r}; expected PNG, JPEG or similar"
         ) from None

@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 
 from sparkdl._compat import upgrade_keys
+from sparkdl.cli._image_columns import DEFAULT_ENCODER
 from sparkdl.config.load import _apply_override, _parse_file
 from sparkdl.errors import ConfigError, MissingDependencyError
 from sparkdl.pretrained._shipped import ShippedModel, write_archive
@@ -51,4 +52,6 @@ def _list_encoders(job: argparse.Namespace) -> list[tuple[str, str | None]]:
     columns = table["data"].get("columns") if isinstance(table.get("data"), dict) else None
     kinds = [kind for kind in columns.values() if isinstance(kind, dict)] if isinstance(columns, dict) else []
     named = [(str(kind["encoder"]), str(kind.get("revision", "")) or None) for kind in kinds if kind.get("encoder")]
+    if getattr(job, "is_image_folder", False) and not named and "image" not in table["data"]:
+        return [(DEFAULT_ENCODER, None)]
     return list(dict.fromkeys(named))

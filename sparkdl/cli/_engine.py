@@ -20,10 +20,17 @@ from sparkdl.data.io.files import (
     _choose_format,
     _DataFile,
     _find_format_that_spark_lacks,
+    _is_image_folder,
     _list_files,
     open_file_dataset,
 )
-from sparkdl.data.io.options import FORMAT_NAMES, TEXT_FORMATS, ReaderOptions, split_sheet_option
+from sparkdl.data.io.options import (
+    FORMAT_NAMES,
+    TEXT_FORMATS,
+    ReaderOptions,
+    is_file_listing_option,
+    split_sheet_option,
+)
 from sparkdl.errors import DataError
 
 MAX_LOCAL_BYTES = 32 << 20  # per data set, on disk
@@ -96,6 +103,8 @@ def needs_spark_to_read(path: str, file_format: str | None, options: Mapping[str
         files = _list_files(path, file_format)
     except DataError:  # an empty folder or a nested table, which Spark's reader explains
         return True
+    if _is_image_folder(files) and any(map(is_file_listing_option, options)):
+        return True  # they may select a table among the images
     if _find_format_that_spark_lacks(files):
         return False  # at any size, since only the driver could read them for Spark
     if sum(os.path.getsize(file.path) for file in files) > MAX_LOCAL_BYTES:

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 
 from sparkdl.data.io._image_files import LABEL, find_table_folder
-from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type
+from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type, is_text
 from sparkdl.data.io.files import _is_image_folder, _list_files
 from sparkdl.data.vision._values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files
 from sparkdl.errors import DataError
+from sparkdl.resources import _is_cluster_driver
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -25,25 +26,41 @@ log = logging.getLogger(__name__)
 DEFAULT_ENCODER = "facebook/dinov2-small"
 SAMPLE_VALUES = 50
 HEAD_BYTES = 16
+IDENTIFIER_NAME = re.compile(r"(?i:(.*[_ .])?(id|uuid|key|index)|_c0|Unnamed: 0|__index_level_0__)|.*[a-z]I[dD]")
 FILE_METADATA = ("path", "modificationTime", "length")  # the columns of Spark's binaryFile source beside `content`
 
 
 def label_by_subfolder(args: argparse.Namespace) -> None:
-    """If `--data` is a folder of images, set the defaults of `--label` and `--task` in place."""
-    is_folder = (args.format or "").lower() in ("binaryfile", "image")
-    if args.data and not args.format and os.path.isdir(args.data):
+    """If `--data` is a folder of images, set `is_image_folder` and the defaults of `--label` and `--task`."""
+    args.is_image_folder = (args.format or "").lower() in ("binaryfile", "image")
+    may_select_table = args.option and args.label  # as pathGlobFilter does
+    if args.data and not args.format and not may_select_table and os.path.isdir(args.data):
         try:
-            is_folder = _is_image_folder(_list_files(args.data, None))
+            args.is_image_folder = _is_image_folder(_list_files(args.data, None))
         except DataError:  # reading the data reports it
             return
-        args.task = args.task or ("classification" if is_folder else None)
-    if is_folder:
+        args.task = args.task or ("classification" if args.is_image_folder else None)
+    if args.is_image_folder:
         args.label = args.label or [LABEL]
 
 
-def find_image_columns(sample: pa.Table, names: Sequence[str], table_path: str) -> dict[str, str | None]:
-    """Map each column with images to None, and each column that only describes their files to that reason."""
+def find_image_columns(
+    sample: pa.Table, names: Sequence[str], table_path: str, *, are_requested: bool
+) -> dict[str, str | None]:
+    """Map each column with images to None, and each column that only describes their files to that reason.
+
+    Beside other features, paths stay strings unless they `are_requested`, since such a table trains without the files.
+    """
     forms = {name: _find_form(sample[name], table_path) for name in names}
+    has_features = any(form is None and not _is_identifier(name, sample[name]) for name, form in forms.items())
+    if has_features and not are_requested and "content" not in forms.values():
+        for name in [name for name, form in forms.items() if form == "path"]:
+            log.warning(
+                "column %r names images, but is read as strings because there are other features. To train on the "
+                "images too, list all features in --features",
+                name,
+            )
+            del forms[name]
     found: dict[str, str | None] = {name: None for name, form in forms.items() if form in ("content", "path")}
     if "content" in forms.values():
         found |= {name: "it names the image files" for name, form in forms.items() if form in ("path", "name")}
@@ -58,6 +75,20 @@ def find_image_columns(sample: pa.Table, names: Sequence[str], table_path: str) 
     if {*FILE_METADATA, "content"} <= {*sample.column_names}:
         found |= dict.fromkeys(FILE_METADATA, "it describes the file instead of its content")
     return found
+
+
+def warn_unless_shipped(column: str, encoder: str, revision: str) -> None:
+    """On a cluster's driver, say how to ship the default encoder, which `sparkdl submit` could not foresee."""
+    if encoder != DEFAULT_ENCODER or not _is_cluster_driver():
+        return
+    from sparkdl.pretrained._shipped import find_shipped_model
+
+    if find_shipped_model(encoder, revision or None) is None:
+        log.warning(
+            "the driver must download %s. If it has no connection, submit with --set %s, which ships the encoder",
+            encoder,
+            f"data.columns.{column}.encoder={encoder}",
+        )
 
 
 def shorten_binary_columns(rows: DataFrame) -> DataFrame:
@@ -77,6 +108,11 @@ def shorten_binary_columns(rows: DataFrame) -> DataFrame:
                     field.name, column.withField(part.name, F.substring(column[part.name], 1, HEAD_BYTES))
                 )
     return rows
+
+
+def _is_identifier(name: str, column: pa.ChunkedArray) -> bool:
+    is_scalar = pa.types.is_integer(column.type) or is_text(column.type)
+    return bool(is_scalar and IDENTIFIER_NAME.fullmatch(name) and len(column.unique()) == len(column))
 
 
 def _find_form(column: pa.ChunkedArray, table_path: str) -> str | None:

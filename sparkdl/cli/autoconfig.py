@@ -114,7 +114,7 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
     names = [name for name in args.features or sample.column_names if name not in excluded]
     features = {}
     skipped = {}
-    images = find_image_columns(sample, names, data.train or "")
+    images = find_image_columns(sample, names, data.train or "", are_requested=bool(args.features))
     for name in names:
         column_type = _infer_column_type(name, sample[name], is_only_feature=len(names) == 1)
         if name in images and images[name] is None:

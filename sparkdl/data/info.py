@@ -65,6 +65,8 @@ class DataInfo:
     csv: Mapping[str, Any] = field(default_factory=dict)
     detected: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     vectors: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    # The image columns that held paths in training, and may therefore do so in requests.
+    _path_columns: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
     _label_summary: LabelSummary = field(default=LabelSummary(), kw_only=True, compare=False, repr=False)
     # Targets (N, K) of some training rows, from which a task chooses their encoding. They are not saved.
     _target_sample: Array | None = field(default=None, kw_only=True, compare=False, repr=False)
@@ -180,6 +182,7 @@ class DataInfo:
             "csv": dict(self.csv),
             "detected": dict(self.detected),
             "vectors": dict(self.vectors),
+            **({"path_columns": list(self._path_columns)} if self._path_columns else {}),
         }
 
     @classmethod
@@ -214,6 +217,7 @@ class DataInfo:
             dict(data.get("csv", {})),
             detected=dict(data.get("detected", {})),
             vectors=dict(data.get("vectors", {})),
+            _path_columns=tuple(data.get("path_columns", ())),
         )
 
 

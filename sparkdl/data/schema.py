@@ -125,6 +125,7 @@ class RowStorageSpec:
     label: StorageField | None
     learns_vocabularies: bool = dataclasses.field(default=True, kw_only=True)
     _corrections: Corrections = dataclasses.field(default=Corrections(), kw_only=True, repr=False)
+    _path_columns: tuple[str, ...] = dataclasses.field(default=(), kw_only=True, repr=False)  # images given as paths
 
     @property
     def validation_spec(self) -> DataSpec:
@@ -168,7 +169,9 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
             raise _build_type_error(
                 name, schema, "a key must be a number, a string, bytes, a date or a time", PARTS_REMEDY
             )
-    return RowStorageSpec(spec, features, label)
+    images = features.columns if features.kind == "image" else [c.name for c in features.table if c.source == "image"]
+    paths = tuple(name for name in images if is_text(get_logical_type(schema.field(name).type)))
+    return RowStorageSpec(spec, features, label, _path_columns=paths)
 
 
 def _has_targets(spec: DataSpec) -> bool:

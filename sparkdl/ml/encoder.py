@@ -29,6 +29,8 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark._parallelism import split_for_scoring
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
+from sparkdl.data.vision._values import describe_image_value, load_image_value
+from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.ml.persistence import StageReader, StageWriter
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
@@ -39,7 +41,7 @@ __all__ = ["PretrainedEncoder"]
 ENCODER_FILE = "encoder.safetensors"
 CHECKSUM_FILE = "checksum.json"
 LOAD_PARAMS = ("encoder", "revision", "maxLength", "imageSize", "int8", "prompt")
-INPUT_TYPES: dict[str, type[T.DataType]] = {"text": T.StringType, "image": T.BinaryType}
+INPUT_TYPES = {"text": "a string column", "image": "a column of bytes, paths, {bytes, path} or Spark images"}
 
 
 class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLReadable[Any]):
@@ -50,11 +52,11 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
 
     Args:
         encoder: Name on the Hugging Face Hub, or a folder on the driver.
-        inputCol: A string column or, for an image encoder, a binary column with image files.
+        inputCol: A string column. Images are bytes, paths, {bytes, path} structs or Spark's image structs.
         outputCol: Name of the new column. Defaults to "embedding".
         revision: Branch, tag or commit on the Hub. Defaults to the main branch.
         maxLength: Token count at which text is truncated. Defaults to the model's limit.
-        imageSize: Side in pixels to which a ResNet's images are resized. Defaults to its training size.
+        imageSize: Side in pixels of the images of a ResNet or DINOv2. Defaults to the model's own size.
         int8: Whether to quantize a transformer's weights for speed.
         prompt: Text to put before each value, such as "query: " for E5. Defaults to the model's default prompt.
     """
@@ -135,10 +137,10 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
             raise DataError(f"Output column {output!r} already exists. Drop it, or choose another outputCol.")
         encoder = self._load_encoder()
         actual = dataset.schema[columns.index(source)].dataType
-        if not isinstance(actual, expected := INPUT_TYPES[encoder.modality]):
+        if not (_holds_images(actual) if encoder.modality == "image" else isinstance(actual, T.StringType)):
             raise DataError(
-                f"The {encoder.modality} encoder {encoder.name!r} takes a {expected.typeName()} column, but {source!r} "
-                f"is {actual.simpleString()}."
+                f"The {encoder.modality} encoder {encoder.name!r} takes {INPUT_TYPES[encoder.modality]}, but "
+                f"{source!r} is {actual.simpleString()}."
             )
         encode = create_udf(partial(_encode_batches, broadcast_cached(spark, encoder)), T.ArrayType(T.FloatType()))
         size = {"ml_attr": {"num_attrs": encoder.dim}}  # spares later stages a job to find the vector size
@@ -146,12 +148,29 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
         return dataset.select("*", array_to_vector(encode(quote_column(source))).alias(output, metadata=size))
 
 
+def _holds_images(kind: T.DataType) -> bool:
+    if not isinstance(kind, T.StructType):
+        return isinstance(kind, T.BinaryType | T.StringType)
+    return {*kind.names} == {"bytes", "path"} or {*kind.names} >= {"height", "width", "mode", "data"}
+
+
+def _load_image(value: Any) -> Any:
+    """Return the file content or the pixels of an image in any of its forms, or None for a missing one."""
+    try:
+        content = load_image_value(value)
+        return spark_image_to_array(content, None) if isinstance(content, dict) else content
+    except ValueError as e:
+        raise DataError(f"The image {describe_image_value(value)} cannot be read: {e}.") from e
+
+
 def _encode_batches(
     broadcast_encoder: SharedValue[pretrained.Encoder], batches: Iterator[tuple[pa.Array, ...]]
 ) -> Iterator[pa.Array]:
     retain_freed_memory(USUAL)
-    for (values,) in batches:
-        vectors = broadcast_encoder.value.encode(value.as_py() for value in values)
+    encoder = broadcast_encoder.value
+    for (column,) in batches:
+        values = (value.as_py() for value in column)
+        vectors = encoder.encode(map(_load_image, values) if encoder.modality == "image" else values)
         yield pa.ListArray.from_arrays(np.arange(len(vectors) + 1, dtype=np.int32) * vectors.shape[1], vectors.ravel())
 
 

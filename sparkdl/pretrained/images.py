@@ -49,6 +49,9 @@ class ImageProcessor:
                 pixels[i] = np.asarray(self._resize(_open_rgb(image, self.legacy)))
         return pixels
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(vars(self._from_record(state)))
+
     def _resize(self, image: Any) -> Any:
         if self.shorter_side is None:
             return image.resize((self.size, self.size), self.resample)
@@ -89,4 +92,4 @@ def _open_rgb(value: bytes | Array, legacy: bool) -> Any:
     try:
         return open_image(value, 3, legacy=legacy)
     except ValueError as e:
-        raise DataError(f"An image encoder takes the bytes of an image file, and cannot decode these: {e}.") from e
+        raise DataError(f"The encoder cannot decode an image: {e}.") from e

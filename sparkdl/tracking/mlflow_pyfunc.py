@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
+from sparkdl.api.inference._image_requests import decode_base64_images, reject_image_paths
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.session_zone import (
     find_task_time_zone,
@@ -19,6 +20,7 @@ from sparkdl.api.inference.session_zone import (
     restore_session_time_zone,
 )
 from sparkdl.api.sources import read_rows
+from sparkdl.data.io._image_files import list_image_columns
 from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 
@@ -44,7 +46,7 @@ class MlflowModel:
         """Predict labels, probabilities or regression values.
 
         Args:
-            rows: Raw feature columns, or an array of samples.
+            rows: Raw feature columns, or an array of samples. Images are bytes or base64 text.
             params: `{"probability": True}` returns class probabilities (N, K) instead of labels.
 
         Returns:
@@ -54,6 +56,9 @@ class MlflowModel:
             DataError: If a column is missing or a row is invalid.
         """
         model = self.model
+        if list_image_columns(None, model.data) and hasattr(rows, "assign") and len(rows):
+            rows = decode_base64_images(rows, model.data)
+            rows = pa.Table.from_batches(reject_image_paths(read_rows(rows, model.data), model.data))
         zone = find_task_time_zone()
         if zone is not None and len(rows) and (zoned := list_columns_with_time_zone(model.data)):
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))

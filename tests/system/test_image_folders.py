@@ -12,11 +12,14 @@ import pytest
 from PIL import Image
 
 import sparkdl
+from sparkdl import pretrained
 from sparkdl.__main__ import main
-from sparkdl.cli import autoconfig
+from sparkdl.cli import _encoders, _engine, _image_columns, autoconfig
+from sparkdl.cli.commands import train
 from sparkdl.data import read_path
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
+from sparkdl.ml import PretrainedEncoder
 from tests.support.pretrained import GOLDEN
 
 CLASSES = {"red, dark": 0, "sky blue": 2}  # the bright channel of each
@@ -139,3 +142,51 @@ def test_plots_beside_a_table_are_not_an_image_folder(pictures):
     for name in ("_a.png", "_b.png"):
         shutil.copy(pictures[0], f"table/{name}")
     assert next(read_path("table")).to_pylist() == [{"x": 1}]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("other", "flags", "is_image"), [("price", "", False), ("price", "--features file,price", True), ("id", "", True)]
+)
+def test_file_names_beside_other_features_are_images_only_on_request(pictures, other, flags, is_image):
+    rows = [{"file": str(path), other: k, "label": path.parent.name} for k, path in enumerate(pictures)]
+    pq.write_table(pa.Table.from_pylist(rows), "rows.parquet")
+    run(f"init --data rows.parquet --label label {flags}")
+    assert ("encoder =" in Path("sparkdl.toml").read_text()) == is_image
+
+
+def test_a_filter_selects_the_table_among_images(pictures):
+    write_tables(pictures)
+    args = train.parse_args(
+        ["--data", "pictures", "--label", "price", "--output", "m", "--option", "pathGlobFilter=*.csv"]
+    )
+    assert args.task is None
+    assert _engine.needs_spark_to_read(args.data, None, args.option)
+
+
+def test_the_default_encoder_is_shipped_or_its_download_explained(monkeypatch, caplog):
+    def list_shipped(flags):
+        return _encoders._list_encoders(train.parse_args(f"--data s3a://b/pictures --output m {flags}".split()))
+
+    default = _image_columns.DEFAULT_ENCODER
+    assert list_shipped("--format binaryFile") == [(default, None)]
+    assert list_shipped(f"--label label --set data.columns.image.encoder={default}") == [(default, None)]
+    assert list_shipped("--format binaryFile --set data.image=encoded") == list_shipped("--label label") == []
+    monkeypatch.setenv("SPARK_YARN_STAGING_DIR", "hdfs:///staging")
+    monkeypatch.setenv("PYSPARK_GATEWAY_PORT", "1")
+    _image_columns.warn_unless_shipped("image", default, "")
+    assert f"--set data.columns.image.encoder={default}" in caplog.text
+
+
+def test_pipeline_stage_embeds_every_form(spark, pictures, tmp_path):
+    path = tmp_path / pictures[0]
+    rows = spark.read.format("image").load(str(shutil.copy(path, tmp_path / "one.png")))
+    rows = rows.crossJoin(spark.createDataFrame([(str(path), path.read_bytes())], "path string, bytes binary"))
+    rows = rows.selectExpr("*", "struct(bytes, path) as file")
+    forms = ("image", "path", "file")
+    for name in forms:
+        rows = PretrainedEncoder(encoder=str(GOLDEN / "resnet"), inputCol=name, outputCol=f"{name}_").transform(rows)
+    (expected,) = pretrained.load(GOLDEN / "resnet").encode([path.read_bytes()])
+    row = rows.first()
+    for name in forms:
+        np.testing.assert_allclose(row[f"{name}_"].toArray(), expected, atol=1e-5)

@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.api.inference._image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
@@ -36,7 +37,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         frame = _convert_dicts_to_dataframe(x)
         if not len(frame.columns):  # Arrow would lose the rows
             require_columns_exactly_once(info.scoring_spec.required_columns, ())
-        return read_rows(frame, info)
+        return reject_image_paths(read_rows(frame, info), info)
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
     try:

@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
-from sparkdl.cli._image_columns import label_by_subfolder
+from sparkdl.cli._image_columns import label_by_subfolder, warn_unless_shipped
 from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config, load
+from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.tasks._registry import MULTILABEL, choose_task
 from sparkdl.train import INTERRUPTED
 
@@ -91,7 +92,8 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     inferred = infer_config(args, spark, draft.data)
     defaults = inferred.to_dict()
     keys = {override.partition("=")[0].strip() for override in args.set}
-    if "data.image" in keys:  # the network reads the pixels, without an encoder
+    images = [name for name, column in inferred.features.items() if "encoder" in column]
+    if images and "data.image" in keys:  # the network reads the pixels, without an encoder
         defaults["data"].pop("columns", None)
         defaults["model"]["name"] = "cnn"
     if "data.task" in keys:
@@ -100,6 +102,10 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     spec = config.data.spec
     task = choose_task(spec, config.loss)
     print(f"task: {task._family} of {spec.label!r} from {len(spec.features)} feature column(s)", flush=True)
+    for name, kind in select_pretrained(spec.columns).items():
+        if name in images:
+            print(f"column {name!r} is read as images, with the encoder {kind.encoder}", flush=True)
+            warn_unless_shipped(name, kind.encoder, kind.revision)
     if task is MULTILABEL and isinstance(spec.label, str) and inferred.multilabel:
         print("each label is read as a list of tags; for strings, --task classification makes each one a class")
     return config

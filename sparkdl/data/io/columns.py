@@ -24,7 +24,7 @@ from sparkdl.data.io.normalize import (
 )
 from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.records import parse_record_layout
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.stats.invalid_rows import NOT_AN_IMAGE, InvalidRowCollector
 from sparkdl.data.vision._values import describe_image_value, load_image_value
 from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.limits import MAX_LABEL_BYTES
@@ -236,7 +236,7 @@ def _decode_image_column(
         try:
             pixels = read(load_image_value(data) or b"", field.channels, size, field.resize, legacy=field._is_legacy)
         except (TypeError, ValueError) as e:
-            problems.add(field.name, "not an image", np.array([row]), f"{describe_image_value(data)}: {e}")
+            problems.add(field.name, NOT_AN_IMAGE, np.array([row]), f"{describe_image_value(data)}: {e}")
             continue
         if shape is None:
             shape, x = pixels.shape, np.zeros((len(values), pixels.size), np.uint8)

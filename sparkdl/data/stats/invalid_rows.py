@@ -14,6 +14,7 @@ __all__ = ["Array", "Found", "InvalidRowCollector", "InvalidRowSummary", "Sizes"
 # An optional input column of ascending values partition * PARTITION_ROWS + row, like monotonically_increasing_id.
 POSITION = "_sparkdl_position"
 PARTITION_ROWS = 1 << 33
+NOT_AN_IMAGE = "not an image"
 EXCERPT = 80  # characters of a value that a message shows
 
 
@@ -73,7 +74,8 @@ class InvalidRowCollector:
             self.bad[rows] = True
         example_value = example_value.item() if isinstance(example_value, np.generic) else example_value
         excerpt = example_value if isinstance(example_value, str) else repr(example_value)
-        excerpt = excerpt if len(excerpt) <= EXCERPT else excerpt[: EXCERPT - 3] + "..."
+        limit = 2 * EXCERPT if reason == NOT_AN_IMAGE else EXCERPT  # it has both the path and the cause
+        excerpt = excerpt if len(excerpt) <= limit else excerpt[: limit - 3] + "..."
         finding = InvalidRowSummary(len(rows), *self._locate(int(rows[0])), excerpt)
         merge_invalid_row_counts(self.found, {(column, reason): finding})
 

@@ -15,6 +15,7 @@ from sparkdl.data.io.arrow import is_binary_type, is_text
 from sparkdl.errors import InvalidValueError, SparkdlError
 from sparkdl.storage.filesystems import arrow_filesystem
 
+NAME_CHARS = 64
 IMAGE_NAME = re.compile(r"(?is).*\.(jpe?g|jfif|a?png|gif|bmp|tiff?|webp|avif|hei[cf]|jp2|p[bgnp]m)")
 # The first bytes of PNG, JPEG, GIF, TIFF, BMP, WebP, AVIF, HEIF, JPEG 2000 and Netpbm files.
 IMAGE_SIGNATURE = re.compile(
@@ -39,16 +40,24 @@ def load_image_value(value: bytes | str | Mapping[str, Any] | None) -> Any:
     Raises:
         ValueError: If a path does not lead to an image file.
     """
-    if isinstance(value, Mapping) and "bytes" in value:
-        value = value["bytes"] or value["path"]
-    return (_read_image_file(value) if isinstance(value, str) and value else value) or None
+    return _read_image_file(_unwrap(value)) if is_image_path(value) else _unwrap(value) or None
+
+
+def is_image_path(value: object) -> bool:
+    """Return whether `load_image_value` would open a file for this value."""
+    return isinstance(inner := _unwrap(value), str) and bool(inner)
 
 
 def describe_image_value(value: bytes | str | Mapping[str, Any]) -> str:
-    """Name an image in a message."""
+    """Name an image in a message. Of a long path, only the end is kept."""
     if isinstance(value, bytes):
         return f"{len(value)} bytes"
-    return str(redact(value if isinstance(value, str) else value.get("origin") or value.get("path") or "an image"))
+    name = str(redact(value if isinstance(value, str) else value.get("origin") or value.get("path") or "an image"))
+    return name if len(name) <= NAME_CHARS else f"...{name[3 - NAME_CHARS :]}"
+
+
+def _unwrap(value: Any) -> Any:
+    return value["bytes"] or value["path"] if isinstance(value, Mapping) and "bytes" in value else value
 
 
 def _read_image_file(path: str) -> bytes:

@@ -15,7 +15,7 @@ from typing_extensions import Self
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import fits_int64, is_spark_image_type, is_text
 from sparkdl.data.io.normalize import to_numpy_vector, trim_and_mask_missing
-from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.stats.invalid_rows import NOT_AN_IMAGE, InvalidRowCollector
 from sparkdl.data.tabular._kinds import base
 from sparkdl.data.tabular._kinds.base import ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.text.ngrams import hash_ngrams, split_words
@@ -233,7 +233,8 @@ class Image(PretrainedKind):
                     pixels[row] = encoder.processor([image])[0]
                     identities[row] = content if is_file else content["data"]
                 except (DataError, TypeError, ValueError) as e:
-                    problems.add(name, "not an image", np.array([row]), f"{describe_image_value(value)}: {e}")
+                    cause = e.__cause__ if isinstance(e.__cause__, InvalidValueError) else e
+                    problems.add(name, NOT_AN_IMAGE, np.array([row]), f"{describe_image_value(value)}: {cause}")
             if pixels:
                 x = np.stack(list(pixels.values()))
                 results = x if self.is_fine_tuned else encoder.embed_preprocessed(x).astype(np.float32)

@@ -1,10 +1,13 @@
 """Image files as cameras, scanners and drawing programs write them, read by image features and by encoders."""
 
+import base64
 import io
 import json
+import pickle
 from dataclasses import replace
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pytest
 from PIL import Image, ImageOps
@@ -15,6 +18,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.data.vision.decode import decode_image
 from sparkdl.errors import DataError
+from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 from tests.support.pretrained import GOLDEN
 
 GRAY = np.arange(0, 256, 4, dtype=np.uint8).reshape(8, 8)
@@ -91,8 +95,8 @@ def test_pixels_without_a_recognizable_range_are_rejected(values):
         pretrained.ImageProcessor(8)([file])
 
 
-def fit(**spec):
-    rows = pa.table({"image": [save(np.roll(GRAY, k)) for k in range(8)], "label": [0, 1] * 4})
+def fit(images=None, **spec):
+    rows = pa.table({"image": images or [save(np.roll(GRAY, k)) for k in range(8)], "label": [0, 1] * 4})
     net = "tabular" if "columns" in spec else nn.Sequential((nn.Flatten(), nn.Dense(2)))
     return sparkdl.fit(rows, net, sparkdl.DataSpec("image", "label", **spec), training={"epochs": 1}, workers=1)
 
@@ -138,6 +142,7 @@ def test_stored_encoders_and_checkpoints_keep_their_decoding():
 @pytest.mark.parametrize("spec", [ENCODED, ENCODER], ids=["encoded", "encoder"])
 def test_paths_and_hugging_face_structs_are_read_like_bytes(spec, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SPARKDL_IMAGE_PATHS", "1")
     (tmp_path / "a 1%20.png").write_bytes(SIDEWAYS)
     (tmp_path / "notes.png").write_text("private words")
     model = fit(**spec)
@@ -150,3 +155,55 @@ def test_paths_and_hugging_face_structs_are_read_like_bytes(spec, tmp_path, monk
         with pytest.raises(DataError, match=f"{path}: {message}") as error:
             model.predict({"image": [path]})
         assert "private" not in str(error.value)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("spec", [ENCODED, ENCODER], ids=["encoded", "encoder"])
+def test_requests_open_paths_only_if_training_or_the_operator_allows(spec, tmp_path, monkeypatch):
+    paths = [str(tmp_path / f"{k}.png") for k in range(8)]
+    for k, path in enumerate(paths):
+        Image.fromarray(np.roll(GRAY, k)).save(path)
+    fit(paths, **spec).save(tmp_path / "model")
+    on_paths = sparkdl.load(tmp_path / "model")
+    on_bytes = fit(**spec)
+
+    def serve(model, value):
+        return MlflowModel(model).predict(pd.DataFrame({"image": [value]}), {"probability": True})
+
+    for model, setting in ((on_bytes, ""), (on_paths, "0")):
+        monkeypatch.setenv("SPARKDL_IMAGE_PATHS", setting)
+        for value in (paths[0], {"bytes": None, "path": paths[0]}, {"bytes": paths[0], "path": None}):
+            with pytest.raises(DataError, match="SPARKDL_IMAGE_PATHS=1"):
+                model.predict([{"image": value}])
+            with pytest.raises(DataError, match="SPARKDL_IMAGE_PATHS=1"):
+                serve(model, value)
+        expected = model.predict(pa.table({"image": paths[:1]}))
+        np.testing.assert_array_equal(serve(model, base64.encodebytes(save(GRAY)).decode()), expected)
+    for model, setting in ((on_bytes, "1"), (on_paths, "")):
+        monkeypatch.setenv("SPARKDL_IMAGE_PATHS", setting)
+        expected = model.predict({"image": save(GRAY)})
+        np.testing.assert_array_equal(model.predict({"image": paths[0]}), expected)
+        np.testing.assert_array_equal(serve(model, paths[0]), expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("spec", [ENCODED, ENCODER], ids=["encoded", "encoder"])
+def test_damaged_file_in_a_deep_folder_is_named_with_the_cause(spec, tmp_path):
+    path = tmp_path / ("holiday " * 20) / "broken.jpg"
+    path.parent.mkdir()
+    path.write_bytes(save(GRAY, "JPEG")[:-4])
+    with pytest.raises(DataError, match=r"/broken.jpg: the image cannot be decoded: image file is truncated"):
+        fit([str(path)] * 8, **spec)
+
+
+def test_heic_is_explained():
+    with pytest.raises(ValueError, match="Convert them to JPEG"):
+        decode_image(b"\0\0\0\x18ftypheic\0\0\0\0mif1heic", 3)
+
+
+def test_pickled_processors_keep_their_decoding():
+    processor = pretrained.ImageProcessor(8, 9, round_offset=True)
+    assert pickle.loads(pickle.dumps(processor)) == processor
+    for name in ("squash", "round_offset", "legacy"):  # which sparkdl 0.2.0 did not have
+        del vars(processor)[name]
+    assert pickle.loads(pickle.dumps(processor)) == pretrained.ImageProcessor(8, 9, legacy=True)

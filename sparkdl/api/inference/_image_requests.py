@@ -1,0 +1,55 @@
+"""Images in requests, which may come from callers who must not read the files of the server."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+
+from sparkdl.data import DataInfo
+from sparkdl.data.io._image_files import list_image_columns
+from sparkdl.data.vision._values import IMAGE_SIGNATURE, is_image_path
+from sparkdl.errors import ConfigError, DataError
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+VARIABLE = "SPARKDL_IMAGE_PATHS"
+
+
+def reject_image_paths(batches: Iterable[pa.RecordBatch], info: DataInfo) -> Iterator[pa.RecordBatch]:
+    """Yield the batches, but raise DataError for a path in an image column that must not open files."""
+    closed = [name for name in list_image_columns(None, info) if not _allows_paths(name, info)]
+    for batch in batches:
+        for name, column in zip(batch.schema.names, batch.columns, strict=True):
+            if name in closed and any(map(is_image_path, column.to_pylist())):
+                raise DataError(
+                    f"Column {name!r} must hold the content of image files; got a path or other text. Pass bytes, or "
+                    f"base64 to MLflow. To let requests open files, set the environment variable {VARIABLE}=1."
+                )
+        yield batch
+
+
+def decode_base64_images(rows: pd.DataFrame, info: DataInfo) -> pd.DataFrame:
+    """Replace the base64 text in which JSON and CSV requests carry image files by their bytes."""
+    names = [name for name in list_image_columns(None, info) if name in rows.columns]
+    return rows.assign(**{name: rows[name].map(_decode_base64_image) for name in names})
+
+
+def _allows_paths(name: str, info: DataInfo) -> bool:
+    setting = os.environ.get(VARIABLE, "")
+    if setting not in ("", "0", "1"):
+        raise ConfigError(f"{VARIABLE} must be 0 or 1; got {setting!r}. Correct or unset it.")
+    return setting == "1" if setting else name in info._path_columns
+
+
+def _decode_base64_image(value: object) -> object:
+    if isinstance(value, str):
+        with suppress(ValueError):
+            if IMAGE_SIGNATURE.match(content := base64.b64decode(value)):
+                return content
+    return value
