@@ -59,8 +59,9 @@ run: ## run a job with spark-submit: JOB=train, CONF=conf/digits.toml, MASTER=lo
 test: test-env ## run the quick tests: ARGS="-k name" selects some, ARGS="-n 0" uses one process
 	@$(PYTEST) $(LONG) $(ARGS)
 
+# Many long tests wait for Spark or for a deadline, so a third process keeps two cores busy.
 test-long: test-env ## run the long tests; some skip without root or .ci/heavy_packages
-	@$(PYTEST) -m long $(ARGS)
+	@$(PYTEST) -n 3 -m long $(ARGS)
 
 test-connectors: test-env ## test against Spark's Delta and Iceberg connectors; needs Maven
 	@bash scripts/test_connectors.sh $(ARGS)

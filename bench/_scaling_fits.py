@@ -38,8 +38,9 @@ class Problem(NamedTuple):
 
 
 def measure_income_cpu_s(slots: int) -> float:
-    """Return the CPU time of the whole machine during `sparkdl train conf/income.toml` on local[slots]."""
+    """Return the CPU time of the whole machine for one network of conf/income.toml on local[slots]."""
     command = [sys.executable, "-m", "sparkdl", "train", ROOT / "conf/income.toml", "--master", f"local[{slots}]"]
+    command += ["--set", "model.bags=1"]
     with tempfile.TemporaryDirectory() as folder:
         before = psutil.cpu_times()  # Spark's Python workers are not reaped by this process
         subprocess.run([*command, "--set", f"output.model={folder}/model"], check=True, capture_output=True)
