@@ -74,9 +74,11 @@ class StoreSettings:
 
     def describe_refusal(self, names: Collection[str], client: str, advice: str = "") -> str:
         """Return the error message for settings that `client` cannot apply, or "" if there are none."""
+        if not names:
+            return ""
         advice = advice or f"Add {CONNECTORS[self.root[:2]]} to the session"
         listed = ", ".join(dict.fromkeys(names))
-        return listed and (
+        return (
             f"The Spark session sets {listed}, which {client} cannot apply to {redact(self.root)}. "
             f"{advice}, or remove the setting."
         )
