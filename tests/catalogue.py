@@ -502,7 +502,11 @@ LAYERS = [
         _indices,
         discrete=True,
     ),
-    LayerCase("vision_transformer-scaled", nn.VisionTransformer(patch=2, layer_scale=True, **_ENCODER), (2, 2, 3)),
+    LayerCase(
+        "vision_transformer-scaled",
+        nn.VisionTransformer(patch=2, layer_scale=True, relative_bias=True, head=nn.Dense(3), **_ENCODER),
+        (2, 2, 3),
+    ),
     LayerCase("vision_transformer", nn.VisionTransformer(patch=2, pooling="cls", **_ENCODER), (4, 2, 3)),
     LayerCase(
         "vision_transformer-lora", nn.VisionTransformer(patch=1, normalize=True, lora_rank=1, **_ENCODER), (2, 2, 1)

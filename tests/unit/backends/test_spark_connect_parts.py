@@ -61,7 +61,7 @@ def test_small_values_are_embedded_in_the_reference() -> None:
         assert str(shared.value) == str(value)
         shared.destroy()
         assert shared.inline_payload_size == 0
-    with pytest.raises(AttributeError, match="addArtifacts"):
+    with pytest.raises(AttributeError, match="NoneType"):
         broadcast_via_connect(session, np.arange(400), 1000)
 
 
