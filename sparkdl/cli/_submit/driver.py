@@ -51,8 +51,8 @@ def format_outcome(code: int, writes: Iterable[Write], limit: int) -> str:
     while True:
         packed = base64.b64encode(zlib.compress(json.dumps(_take_last(writes, chars)).encode(), 9)).decode()
         line = f"sparkdl exited with code {code}.{reason} [output:{packed}]"
-        if len(line) <= limit:
-            return line
+        if len(line) <= limit or not chars:
+            return line[:limit]
         chars = chars * 9 // 10
 
 

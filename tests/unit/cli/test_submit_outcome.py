@@ -90,3 +90,7 @@ def caused_by(cause: Exception) -> Exception:
 )
 def test_only_cluster_failures_deserve_another_attempt(code: int, error: Exception | None, expected: bool) -> None:
     assert is_cluster_failure(code, error) is expected
+
+
+def test_a_limit_below_the_summary_cuts_the_line():
+    assert format_outcome(3, [("stderr", "error: no such column\n")], 27) == "sparkdl exited with code 3."
