@@ -73,7 +73,7 @@ def convert_channels(image: Any, channels: int | None, *, legacy: bool = False) 
 
 
 def import_pillow() -> Any:
-    """Return the package PIL, or raise DataError with the command that installs it."""
+    """Import Pillow. If the package is missing, raise DataError with the install command."""
     with _require_package("Pillow", "Decoding images", DataError):
         import PIL
         import PIL.Image

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 def stage_encoders(job: argparse.Namespace, staging_dir: Path) -> str | None:
-    """Write the encoders that are local folders or Hub names to an archive. Return its URI, or None without any.
+    """Archive the job's local and Hub encoders. Return the archive's URI, or None if the job has no such encoder.
 
     The driver reads encoders on shared storage itself.
 

@@ -25,7 +25,7 @@ FORMATS = (DECIMAL_POINT, DECIMAL_COMMA)
 
 @dataclass
 class FormatEvidence:
-    """What the labels of one data set show about their number format.
+    """Evidence for the number format of a data set's text labels, such as a decimal comma.
 
     Attributes:
         rows: For each format, the number of labels that fit only that one.

@@ -1,4 +1,4 @@
-"""The archive in which pretrained models travel to a driver in cluster deploy mode.
+"""The archive that ships pretrained models to a driver in cluster deploy mode.
 
 It is a zip file with one numbered folder per model, and an index that says what each folder holds.
 """

@@ -54,7 +54,7 @@ CONNECTORS = {"s3": "hadoop-aws", "ab": "hadoop-azure", "gs": "Hadoop's GCS conn
 
 @dataclass
 class StoreSettings:
-    """What a session's Hadoop configuration means for another client of one bucket.
+    """A session's Hadoop settings for one bucket, translated for a client such as obstore.
 
     Attributes:
         root: URL of the bucket.

@@ -120,7 +120,7 @@ def check_loss_suits_labels(spec: DataSpec, loss: Loss | None) -> None:
 
 
 def lacks_label(spec: DataSpec) -> bool:
-    """Return whether `spec` names no label although its task needs one. An unregistered task is not judged."""
+    """Return whether `spec` names no label although its task needs one. An unregistered task gives False."""
     task = spec.task if isinstance(spec.task, Task) else TASKS.get(spec._task_name or CLASSIFICATION.name)
     return spec.label is None and task is not None and task.needs_label
 

@@ -1,4 +1,4 @@
-"""What a packed environment must contain, from sparkdl's own metadata and the cluster's Spark version."""
+"""The requirements of a packed environment, from sparkdl's metadata and the cluster's Spark version."""
 
 from __future__ import annotations
 

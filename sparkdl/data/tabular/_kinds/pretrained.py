@@ -322,7 +322,7 @@ class PretrainedFeatureEncoder(Feature):
         return {f.name: getattr(self, f.name) for f in fields(self) if f.name not in omitted}
 
     def _restore_image_processor(self, encoder: Encoder) -> Encoder:
-        """Give an encoder that was loaded anew the image preprocessing that the model was trained with."""
+        """Give a reloaded encoder the image preprocessing that the model was trained with."""
         from sparkdl.pretrained import ImageProcessor
 
         if not isinstance(encoder.processor, ImageProcessor):

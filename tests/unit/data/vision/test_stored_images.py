@@ -130,7 +130,7 @@ def test_stored_encoders_and_checkpoints_keep_their_decoding():
     )
     np.testing.assert_array_equal(released.encode([SIDEWAYS, DRAWING]), encoder.encode([save(GRAY), save(BLACK)]))
     assert pretrained.Encoder.from_tensors(tensors).processor == encoder.processor
-    # A checkpoint has only the description of the data, and its encoder is loaded anew.
+    # A checkpoint has only the description of the data, and its encoder is reloaded.
     info = DataInfo.from_json(json.loads(json.dumps(info.to_json())))
     assert restore_encoders(info, None).encoders["image"].processor == encoder.processor
     features = (replace(info.preprocess.features[0], image_processor=None),)
