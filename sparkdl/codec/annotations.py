@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import types
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -149,10 +150,15 @@ def is_variable_length_sequence(annotation: Any) -> bool:
     return get_origin(annotation) is not tuple or get_args(annotation)[-1] is Ellipsis
 
 
+@functools.lru_cache(maxsize=1024)
+def _resolve_annotations(cls: type) -> Mapping[str, Any]:
+    return get_type_hints(cls, include_extras=True)
+
+
 def _iter_dataclass_config_keys(
     cls: type, path: tuple[str, ...], prefix: str, inline: FlattenKeysMarker | None
 ) -> Iterator[tuple[str, ConfigKey]]:
-    hints = get_type_hints(cls, include_extras=True)
+    hints = _resolve_annotations(cls)
     for f in fields(cls):
         if not f.init or (inline and f.name in inline.without):
             continue

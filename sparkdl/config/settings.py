@@ -82,9 +82,8 @@ def flatten_settings(**sections: Any) -> Settings:
         JSON-serializable values by dotted configuration key, such as "optimizer.lr".
     """
     entries = (entry for name, value in sections.items() for entry in _flatten_to_dotted_keys(name, value))
-    return {
-        key: value for key, value in entries if not any(f"{key}.".startswith(f"{skip}.") for skip in IGNORED_ON_RESUME)
-    }
+    ignored = tuple(f"{key}." for key in IGNORED_ON_RESUME)
+    return {key: value for key, value in entries if not f"{key}.".startswith(ignored)}
 
 
 def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:
