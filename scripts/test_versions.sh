@@ -37,6 +37,7 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
   DIST_EXTRA_CONFIG=$PWD/scripts/wheels.cfg "$venv/bin/python" -m pip install -qq --no-compile --upgrade \
     --disable-pip-version-check --prefer-binary -c "$venv/constraints.txt" -e '.[delta,iceberg,image,onnx,plot]' \
     pyspark obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' onnxruntime pytest pytest-timeout scipy
+  "$venv/bin/python" scripts/compile_pyspark_zip.py
   "$venv/bin/python" -c 'import platform, pyspark; print("Python", platform.python_version(), "Spark", pyspark.__version__)'
   # Old PySpark leaves sockets to the garbage collector, and calls deprecated functions of its own dependencies.
   # shellcheck disable=SC2046

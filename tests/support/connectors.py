@@ -16,7 +16,7 @@ import pyspark
 from sparkdl import nn
 from sparkdl.__main__ import main
 from tests.support.commands import require_success
-from tests.support.spark_processes import PLAIN_JVM, ROOT, environment
+from tests.support.spark_processes import PLAIN_JVM, PRELOADED_WORKERS, ROOT, environment
 
 ROWS = "SELECT CAST(id AS double) x, id % 2 = 0 y, CAST(id % 3 + 1 AS int) day FROM range(0, 300, 1, 2)"
 ALLOW_CODE = ["--allow-code", "tests.support.connectors"]
@@ -75,6 +75,7 @@ def build_settings(warehouse):
         "spark.sql.shuffle.partitions": "1",
         "spark.driver.extraJavaOptions": PLAIN_JVM,
         "spark.ui.enabled": "false",
+        **PRELOADED_WORKERS,
     }
 
 

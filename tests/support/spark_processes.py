@@ -7,10 +7,16 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-# These JVMs run for only seconds, too briefly to benefit from the C2 compiler or a concurrent collector.
-PLAIN_JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+# These JVMs spend most of their short lives loading classes. They compile only hot methods, and only with C1; they do
+# not verify classes (and do not warn about that); and they do not collect garbage merely because classes were loaded.
+PLAIN_JVM = (
+    "-XX:TieredStopAtLevel=1 -XX:CompileThresholdScaling=4 -XX:+UseSerialGC -XX:MetaspaceSize=256m"
+    " -XX:-PrintWarnings -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
+)
 # The class archive built by `make test`. The JVM ignores a missing or incompatible archive.
 JVM = f'{PLAIN_JVM} -Xlog:disable -XX:SharedArchiveFile="{ROOT}/.venv/spark.jsa"'
+# For sessions that start many Python workers.
+PRELOADED_WORKERS = {"spark.python.daemon.module": "tests.support.worker_daemon"}
 
 
 def environment(**extra: str) -> dict[str, str]:

@@ -3,6 +3,7 @@
 A test is long if it is marked `long`, or if it uses Spark and is not marked `smoke`.
 """
 
+import functools
 import re
 
 import pytest
@@ -24,3 +25,21 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if "spark" in item.fixturenames and not item.get_closest_marker("smoke"):
             item.add_marker(pytest.mark.long)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config, log):
+    """Send all files with `smoke` tests to one process in a quick run, so that Spark starts only once."""
+    if config.option.markexpr != QUICK_ONLY or config.option.dist != "loadfile":
+        return None
+    from xdist.scheduler import LoadFileScheduling
+
+    @functools.cache
+    def choose_group(file):
+        return "spark" if "mark.smoke" in (config.rootpath / file).read_text(encoding="utf-8") else file
+
+    class SparkInOneProcess(LoadFileScheduling):
+        def _split_scope(self, nodeid):
+            return choose_group(super()._split_scope(nodeid))
+
+    return SparkInOneProcess(config, log)

@@ -1,0 +1,15 @@
+"""Spark's Python daemon, with the large libraries loaded once instead of in every worker that it forks.
+
+It does not load sparkdl, so workers import that as they do on a cluster. Tests that submit jobs use Spark's own daemon.
+"""
+
+import importlib
+
+from numba.core.registry import cpu_target
+from pyspark import daemon
+
+if __name__ == "__main__":
+    for name in ("pandas", "pyspark.ml", "pyspark.worker"):
+        importlib.import_module(name)
+    cpu_target.target_context.refresh()  # numba does this before it loads its first kernel
+    daemon.manager()
