@@ -12,13 +12,17 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support.spark_processes import JVM, ROOT
+from tests.support.one_core import one_core as one_core
+from tests.support.spark_processes import JVM, PRELOADED_WORKERS, ROOT
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
 
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ[_name] = "1"  # set before NumPy is imported, for deterministic results
+
+# Full garbage collections are rare, because each one visits all collected tests and all cached syntax trees.
+gc.set_threshold(*gc.get_threshold()[:2], 200)
 
 TESTS = ROOT / "tests"
 
@@ -81,7 +85,7 @@ def spark(tmp_path_factory: pytest.TempPathFactory, spark_settings: dict[str, st
         "spark.ui.showConsoleProgress": False,
     }
     builder = SparkSession.builder.master("local[2,2]").appName("sparkdl tests")
-    for key, value in (settings | spark_settings).items():
+    for key, value in (settings | PRELOADED_WORKERS | spark_settings).items():
         builder = builder.config(key, str(value).lower() if isinstance(value, bool) else str(value))
     session = builder.getOrCreate()
     yield session

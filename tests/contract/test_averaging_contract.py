@@ -22,6 +22,8 @@ from sparkdl.train import Callback, Training, TrainState
 from tests.catalogue import workers_of
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(features=("features",), label="label", dtype="float64")  # a row's shard depends on its bytes
 LABELS = LabelMap((0, 1, 2))
 LR, BATCH, EPOCHS, WORKERS = 0.1, 16, 2, 3

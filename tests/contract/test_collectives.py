@@ -35,6 +35,8 @@ from tests.catalogue import COLLECTIVES
 from tests.support.ranks import SOON_S, group
 from tests.support.ranks import run as on_threads
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 16)
 DTYPES = ("float64", "float32", "float16", "int64", "int32")
 NAMED = (

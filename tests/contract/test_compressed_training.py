@@ -21,7 +21,7 @@ from sparkdl.train import Callback, Training, TrainState
 from tests.catalogue import COMPRESSORS
 from tests.support.reference import Array, blobs, mlp
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 SPEC = DataSpec(features=("x",), label="y", weight="w", dtype="float64", target="values")
 OUTPUTS, LR, EPOCHS = 5, 0.5, 5

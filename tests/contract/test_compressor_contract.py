@@ -15,6 +15,8 @@ from sparkdl.comm.compress import Compressor, compressed_allreduce, create_messa
 from tests.catalogue import COMPRESSORS, CompressorCase
 from tests.support.ranks import group, run
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SIZES = (1, 2, 3, 4, 7)
 
 

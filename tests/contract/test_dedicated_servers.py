@@ -20,7 +20,7 @@ from sparkdl.strategies import AllReduce, ParameterServer
 from sparkdl.train import Callback, TrainState
 from tests.support.reference import blobs, lasting_threads, mlp
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 WAYS: list[Any] = [
     pytest.param({"consistency": "bsp"}, id="bsp"),

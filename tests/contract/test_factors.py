@@ -22,7 +22,7 @@ from sparkdl.train import Callback
 from tests.catalogue import LAYERS
 from tests.support.reference import blobs, mlp
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 # Matrices of 24 x 40 and 40 x 3: with 2 or 3 rows a worker the first goes as factors, the second does not.
 WIDE = mlp(40)

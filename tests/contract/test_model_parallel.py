@@ -27,6 +27,8 @@ from sparkdl.train.metrics import Accuracy, LogLoss, TopKAccuracy
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, lasting_threads
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
 DEEP = nn.Sequential([layer for units in (9, 8, 7, 6) for layer in (nn.Dense(units), nn.Tanh())] + [nn.Dense(3)])
 EACH = range(1, 9)

@@ -31,6 +31,8 @@ from tests.support.callbacks import Does
 from tests.support.ranks import group, on_ranks
 from tests.support.reference import blobs, lasting_threads, mlp
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(features=("features",), label="label")
 VALID = DataSpec(features=("features",), label="label", valid_fraction=0.25)
 HERE = threading.local()  # .rank: that of the thread

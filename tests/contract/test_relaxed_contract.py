@@ -19,7 +19,7 @@ from sparkdl.strategies import Gossip, ModelAveraging
 from tests.catalogue import RELAXED, StrategyCase
 from tests.support.reference import Array, blobs, sgd_by_hand
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 CASES = [pytest.param(c, id=c.id) for c in RELAXED]
 

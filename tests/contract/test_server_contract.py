@@ -21,7 +21,7 @@ from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
 from sparkdl.train import Callback
 from tests.support.reference import blobs, mlp
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3])

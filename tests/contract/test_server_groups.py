@@ -21,7 +21,7 @@ from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
 from tests.support.reference import blobs, lasting_threads, mlp
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 
 @pytest.fixture(autouse=True)

@@ -28,6 +28,8 @@ from tests.support.callbacks import Does
 from tests.support.ranks import SOON_S
 from tests.support.reference import Array, blobs, lasting_threads
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SMALL = 3e-4  # MiB of a bucket, so that each layer has its own
 SHARED = [(2, 1, 1), (1, 1, 2), (2, 2, 1), (1, 2, 2), (3, 2, 1), (2, 1, 3), (2, 2, 2), (4, 1, 2), (8, 1, 1), (1, 1, 8)]
 GRIDS = pytest.mark.parametrize(("replicas", "stages", "slices"), SHARED)

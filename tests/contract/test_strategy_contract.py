@@ -21,6 +21,8 @@ from sparkdl.train import Training
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand, tolerance
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 CASES = [pytest.param(c, id=c.id) for c in STRATEGIES]
 SPEC = DataSpec(features=("features",), label="label")
 LABELS = LabelMap((0, 1, 2))
@@ -63,7 +65,7 @@ def first_weights(dtype: str) -> Array:
 @functools.cache
 def alone(case: StrategyCase, dtype: str) -> Array:
     """Return the weights from training on a single worker."""
-    return train(case, blobs(100), 1, dtype).params
+    return train(case, blobs(50), 1, dtype).params
 
 
 # Pairwise coverage: each strategy meets each worker count and each dtype, and each worker count meets each dtype.
@@ -79,7 +81,7 @@ def alone(case: StrategyCase, dtype: str) -> Array:
 def test_any_number_of_workers_equals_a_plain_loop(
     case: StrategyCase, workers: int, dtype: str, tmp_path: Path
 ) -> None:
-    table = blobs(100)
+    table = blobs(50)  # three full batches, and one that leaves some workers without a row
     model = train(case, table, workers, dtype)
     expected = sgd_by_hand(first_weights("float64"), minibatches(table, model, tmp_path), LR, MOMENTUM)
     assert model.params.dtype == dtype

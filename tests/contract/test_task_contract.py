@@ -31,6 +31,8 @@ from tests.support import alerting_task, rating_task
 from tests.support.commands import require_success
 from tests.support.lakes import TABLES, Tables, run_night
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 # A label for each task from a signal around 0, and the prediction column that belongs to a model's predictions.
 LABELS = {
     "classification": lambda s: np.array(["low", "mid", "high"])[np.digitize(s, (-0.5, 0.5))],

@@ -20,6 +20,8 @@ from sparkdl.comm.gossip import (
 from tests.catalogue import TOPOLOGIES, TopologyCase
 from tests.support.ranks import group, run
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 16, 17, 31, 64)
 STEPS = range(7)
 

@@ -23,6 +23,8 @@ from sparkdl.train.deterministic.batched_pass import BatchedForwardBackward
 from sparkdl.train.deterministic.tree_sum import TreeSum, find_locally_summable_subtrees
 from tests.support.reference import Array, blobs, mlp, tolerance
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
 VIRTUAL = 8
 ROWS = blobs(150)  # some 112 to train on: 4 updates an epoch, the last one small

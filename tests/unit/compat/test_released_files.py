@@ -14,6 +14,8 @@ import sparkdl
 from tests.support import releases
 from tests.support.releases import EPOCHS, GOLDEN, STOP_STEP, predict, train
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 CASES = [(path.parts[-3], path.parts[-2]) for path in sorted(GOLDEN.glob("*/*/model"))]
 
 

@@ -16,6 +16,8 @@ from sparkdl.strategies import LBFGS
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, mlp
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROWS = blobs(1500, weights=True)  # more than one chunk on one worker
 THROUGH = pytest.mark.parametrize("through", ["peers", "driver"])
 

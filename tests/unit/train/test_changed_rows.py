@@ -35,6 +35,8 @@ from sparkdl.train.sparse.embedding_tables import SparseEmbeddingGroup, SparseEm
 from tests.support.callbacks import Does
 from tests.support.case_groups import within
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SHAPES = {"a/W": (2, 3), "ids/E": (900, 3), "b/W": (4,), "words/E": (500, 1), "words/b": (500,)}
 LAYOUT = Layout({n: ParamSpec(s, Zeros()) for n, s in SHAPES.items()} | {"mean": ParamSpec((5,), Zeros(), False)})
 TABLES = SparseEmbeddings(

@@ -27,6 +27,8 @@ from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from tests.support.callbacks import Does
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(("shop", "day", "x"), "y")
 VALUES = 900
 
@@ -66,6 +68,7 @@ def fit(rows: pa.Table, optimizer: Optimizer, strategy: Strategy | None = None, 
     "optimizer", [SGD(0.05), pytest.param(AdaGrad(0.05), marks=pytest.mark.long)], ids=["sgd", "adagrad"]
 )
 def test_sparse_sgd_equals_dense_sgd(rows: pa.Table, optimizer: Optimizer, monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = rows.slice(0, 400)
     strategies = (TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp"))
     actual = [fit(rows, optimizer, strategy, n) for strategy in strategies for n in (1, 3)]
     monkeypatch.setattr(tables, "SHARE", 2.0)

@@ -23,6 +23,8 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.validation.statistics import group_columns_by_type
 from sparkdl.tuning import search
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 DAYS = pd.date_range("2018-01-07", periods=60, freq="5D")
 AMOUNTS = 1000 + 125.5 * np.arange(60)
 GERMAN = [f"{x:,.2f}".translate(str.maketrans(",.", ".,")) for x in AMOUNTS]

@@ -10,6 +10,8 @@ import sparkdl
 from sparkdl import DataSpec, nn
 from sparkdl.tuning import ensemble
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 RNG = np.random.default_rng(0)
 X = RNG.uniform(0, 10, 600)
 NOISE = RNG.normal(size=600)

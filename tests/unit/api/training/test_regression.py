@@ -15,6 +15,8 @@ from sparkdl import DataSpec, Training, nn
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.tuning import distill, ensemble
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 X = np.random.default_rng(0).normal(size=(300, 3))
 ARRAY = DataSpec(("x",), "y", key=("id",))  # which gives the rows the same order, whatever the values
 SMALL = TabularModelPreset({"members": 2, "hidden": 16, "dim": 4})

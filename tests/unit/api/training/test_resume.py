@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,8 @@ from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import AllReduce, ModelAveraging
 from sparkdl.train import Callback, EarlyStopping, StopAtValue, Training, TrainState
+
+pytestmark = pytest.mark.usefixtures("one_core")
 
 SPEC = sparkdl.DataSpec(features=("x",), label="y", standardize=True)
 
@@ -41,6 +44,14 @@ def fit(data: pa.Table | None = None, epochs: int = 3, **options: Any) -> sparkd
 @pytest.fixture
 def plan(tmp_path: Path) -> CheckpointPlan:
     return CheckpointPlan(str(tmp_path / "checkpoints"))
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The checkpoint folder of a finished default fit."""
+    folder = tmp_path_factory.mktemp("finished") / "checkpoints"
+    fit(checkpoints=CheckpointPlan(str(folder)))
+    return folder
 
 
 def test_repeating_a_finished_fit_warns_and_trains_nothing(
@@ -79,9 +90,9 @@ def test_repeating_a_finished_fit_warns_and_trains_nothing(
     ids=lambda value: "-".join(value) if isinstance(value, dict) else "",
 )
 def test_checkpoint_of_a_different_run_is_rejected(
-    plan: CheckpointPlan, changes: dict[str, Any], message: str, tmp_path: Path
+    plan: CheckpointPlan, changes: dict[str, Any], message: str, finished: Path, tmp_path: Path
 ) -> None:
-    fit(checkpoints=plan)
+    shutil.copytree(finished, plan.folder)
     before = sorted(tmp_path.rglob("*"))
     with pytest.raises(ConfigError) as e:
         fit(checkpoints=plan, **changes)

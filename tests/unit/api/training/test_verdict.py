@@ -24,6 +24,8 @@ from sparkdl.tuning import distill, search
 from tests.support.browser import opened
 from tests.support.rating_task import Rating
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 MARKUP = "<img src=x>"
 
 

@@ -30,6 +30,8 @@ from sparkdl.train import TrainState
 from tests.support.lakes import ROWS, TABLES, Findings, Tables, day, run_night
 from tests.support.stores import Killed
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 PHASES = ["3: listing the lake's partitions", "checking the new rows", "comparing the versions", "publishing"]
 
 
