@@ -19,6 +19,7 @@ from sparkdl.comm import compress, gossip
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import zoo
+from sparkdl.nn._operators.program import Argument, Step, Variable
 from sparkdl.optim import DiLoCo
 from sparkdl.strategies import (
     LBFGS,
@@ -178,6 +179,10 @@ class MetricCase:
     make_targets: Callable[[np.random.Generator, int], nn.Array]
 
 
+def _log_cosh(z: nn.Array, y: nn.Array) -> nn.Array:
+    return np.log(np.cosh(z - y))
+
+
 def _labels(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.integers(0, 4, rows)
 
@@ -324,7 +329,19 @@ _SCORES = nn.Graph(
 _BOTTLENECK = nn.Sequential([nn.Conv2D(3, 1), nn.Tanh(), nn.Conv2D(4, 3)])
 
 _ENCODER = {"width": 4, "depth": 1, "heads": 2, "hidden": 5, "eps": 1e-3}
+_OPERATORS = nn.OperatorGraph(
+    [Argument("x", (3,))],
+    [Argument("y", (3,))],
+    [Variable("W", (2, 3))],
+    [
+        Step("h", "linear", ("%x", "%W", None)),
+        Step("a", "tanh", ("%h",)),
+        Step("y", "matmul", ("%a", "%W")),
+    ],
+    cost=(12, 26, 6),
+)
 LAYERS = [
+    LayerCase("operator_graph", _OPERATORS, (3,)),
     LayerCase("dense", nn.Dense(4), (3,)),
     LayerCase("dense-no-bias", nn.Dense(4, bias=False), (3,)),
     LayerCase("dense-sequence", nn.Dense(2), _SEQUENCE),
@@ -719,6 +736,9 @@ LOSSES = [
     LossCase("softmax_cross_entropy-weights", nn.SoftmaxCrossEntropy(class_weights=_CLASS_WEIGHTS), (4,), _labels),
     LossCase("softmax_cross_entropy-smoothing", nn.SoftmaxCrossEntropy(label_smoothing=0.1), (4,), _labels),
     LossCase("softmax_cross_entropy-all", nn.SoftmaxCrossEntropy(-1, _CLASS_WEIGHTS, 0.2), (4,), _labels_or_ignored),
+    LossCase("function", nn.FunctionLoss.from_function(_log_cosh), (3,), _values(3)),
+    LossCase("focal", nn.Focal(), (4,), _labels),
+    LossCase("focal-weights", nn.Focal(0.5, _CLASS_WEIGHTS), (4,), _labels),
     LossCase("binary_cross_entropy", nn.BinaryCrossEntropy(), (1,), _binary()),
     LossCase("binary_cross_entropy-multi-label", nn.BinaryCrossEntropy(), (3,), _binary(3)),
     LossCase("mse", nn.MSE(), (1,), _values()),

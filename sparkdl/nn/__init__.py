@@ -6,7 +6,11 @@ from sparkdl._typing import Array, Shape
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn import initializers
 from sparkdl.nn._aliases import build_attribute_error
+from sparkdl.nn._autodiff.layers import apply_layer
+from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn._torch.importing import from_torch
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
+from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph, Node
 from sparkdl.nn.containers.sequential import Concat, Container, NamedSublayer, Residual, Sequential
@@ -86,6 +90,8 @@ from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens
 from sparkdl.nn.layers.transformer import TransformerBlock
 from sparkdl.nn.layout import Layout, ParameterSegment
 from sparkdl.nn.losses._contrastive import InBatchContrastive
+from sparkdl.nn.losses._focal import Focal
+from sparkdl.nn.losses._function import FunctionLoss
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
@@ -100,7 +106,7 @@ from sparkdl.nn.losses.standardized import (
 from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
 from sparkdl.nn.model import BatchLossTotals, Model
 from sparkdl.nn.summary import format_parameter_table, summary
-from sparkdl.nn.testing import check_layer
+from sparkdl.nn.testing import check_layer, check_loss
 from sparkdl.nn.transforms.fold import fuse_for_inference
 from sparkdl.nn.transforms.torchvision import from_torchvision
 from sparkdl.nn.transforms.transfer import WeightLoadReport, copy_matching_weights, freeze, replace_head, unfreeze
@@ -152,6 +158,8 @@ __all__ = [
     "Expand",
     "FeatureTokens",
     "Flatten",
+    "Focal",
+    "FunctionLoss",
     "GlobalAvgPool",
     "GlorotNormal",
     "GlorotUniform",
@@ -194,6 +202,7 @@ __all__ = [
     "NamedSublayer",
     "Node",
     "Ones",
+    "OperatorGraph",
     "Orthogonal",
     "PReLU",
     "Pad",
@@ -239,7 +248,9 @@ __all__ = [
     "ZeroPad2D",
     "Zeros",
     "adapt_to_target_scale",
+    "apply_layer",
     "check_layer",
+    "check_loss",
     "config_name_of",
     "copy_matching_weights",
     "decode_layer",
@@ -247,11 +258,13 @@ __all__ = [
     "encode",
     "format_parameter_table",
     "freeze",
+    "from_torch",
     "from_torchvision",
     "fuse_for_inference",
     "has_affine_output",
     "initializers",
     "replace_head",
+    "stop_gradient",
     "summary",
     "unfreeze",
     "unwrap_loss",

@@ -17,7 +17,8 @@ from sparkdl.codec import ClassRegistry, ConfigLocation, Schema
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input
 from sparkdl.nn import initializers
-from sparkdl.nn.containers import checkpointed, graph, sequential
+from sparkdl.nn._operators import program as _program
+from sparkdl.nn.containers import _operator_graph, checkpointed, graph, sequential
 from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
 from sparkdl.nn.layers import (
     activation,
@@ -45,7 +46,7 @@ from sparkdl.nn.layers import (
     tokens,
     transformer,
 )
-from sparkdl.nn.losses import _contrastive, basic, joint, margin, regression, standardized, vector
+from sparkdl.nn.losses import _contrastive, _focal, _function, basic, joint, margin, regression, standardized, vector
 from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_loss", "encode"]
@@ -94,6 +95,7 @@ LAYERS: dict[str, type[Layer]] = _map_config_names_to_classes(
     encoders.TextEncoder,
     encoders.VisionTransformer,
     graph.Graph,
+    _operator_graph.OperatorGraph,
     layer_norm.GroupNorm,
     layer_norm.LayerNorm,
     layer_norm.RMSNorm,
@@ -145,6 +147,8 @@ LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     basic.MAE,
     basic.MSE,
     basic.SoftmaxCrossEntropy,
+    _focal.Focal,
+    _function.FunctionLoss,
     margin.BinaryHinge,
     margin.Hinge,
     margin.Triplet,
@@ -175,7 +179,9 @@ INITIALIZERS: dict[str, type[Any]] = _map_config_names_to_classes(
 )
 
 # Other dataclasses that appear in layer fields.
-PARTS: dict[str, type[Any]] = _map_config_names_to_classes(Input, graph.Node)
+PARTS: dict[str, type[Any]] = _map_config_names_to_classes(
+    Input, graph.Node, _program.Step, _program.Variable, _program.Argument
+)
 BUILT_IN = {**LAYERS, **LOSSES, **INITIALIZERS, **PARTS}
 
 # The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.

@@ -15,7 +15,6 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidTypeError, InvalidValueError
-from sparkdl.nn.layer import Grads
 from sparkdl.ops.matmul import add_matmul, matmul
 
 __all__ = [
@@ -30,6 +29,9 @@ __all__ = [
     "needs_gradient",
     "zero_untouched_gradients",
 ]
+
+
+Grads = MutableMapping[str, Any]  # same structure as Params; accumulated in place: g["W"] += ...
 
 
 class LazilyZeroedGradient:

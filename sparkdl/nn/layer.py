@@ -11,7 +11,7 @@ import inspect
 import math
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from operator import attrgetter
@@ -23,7 +23,10 @@ from typing_extensions import Self
 from sparkdl._compat import accept_deprecated_arguments, add_deprecated_property, warn_deprecated
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
+from sparkdl.nn._autodiff.passes import ParamTree, TracedPass, iter_parameters
+from sparkdl.nn._autodiff.traced import Traced
 from sparkdl.nn.cost import Cost
+from sparkdl.nn.gradients import Grads
 
 __all__ = [
     "Array",
@@ -44,7 +47,6 @@ __all__ = [
 
 Initializer = Callable[[np.random.Generator, Shape], Array]
 Params = Mapping[str, Any]  # name -> array, or name of a sublayer -> Params
-Grads = MutableMapping[str, Any]  # same structure as Params; accumulated in place: g["W"] += ...
 
 
 class ParamSpec(NamedTuple):
@@ -187,8 +189,9 @@ for _old, _new in _DEPRECATED_HOOKS.items():
 class Layer(ABC):
     """Base class for layers: differentiable functions with named parameters.
 
-    Subclass it as a frozen dataclass and implement `out_shape`, `forward` and `backward`, plus `declare_params` if the
-    layer has parameters. There is no autograd; `check_layer` verifies a backward pass numerically.
+    Subclass it as a frozen dataclass and implement `forward` with NumPy functions, plus `declare_params` if the layer
+    has parameters. The backward pass and the output shape follow from `forward`. A hand-written `backward` can be
+    faster, and `check_layer` verifies one numerically.
 
     Arrays are batch-first and channels-last. The shapes in `out_shape` and `declare_params` exclude the batch axis.
 
@@ -197,14 +200,8 @@ class Layer(ABC):
         >>> from sparkdl import nn
         >>> @dataclass(frozen=True)
         ... class Square(nn.Layer):
-        ...     def out_shape(self, in_shape):
-        ...         return in_shape
-        ...
         ...     def forward(self, p, x, ctx):
-        ...         return x * x, x
-        ...
-        ...     def backward(self, p, cache, dy, g, ctx):
-        ...         return 2 * cache * dy
+        ...         return x * x
         >>> nn.check_layer(Square(), (3,))
     """
 
@@ -215,9 +212,14 @@ class Layer(ABC):
             check_interface_implemented(cls, Layer)
             return super().__new__(cls)
 
-    @abstractmethod
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        forward = cls.forward
+        if cls.backward is Layer.backward and forward is not Layer.forward and not hasattr(forward, "_is_traced"):
+            cls.forward = _trace_calls(forward)  # type: ignore[method-assign]
+
     def out_shape(self, in_shape: Shape) -> Shape:
-        """Infer the layer's output shape from its input shape.
+        """Infer the layer's output shape from its input shape. The default runs `forward` on zeros.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
@@ -228,6 +230,12 @@ class Layer(ABC):
         Raises:
             ValueError: If the layer does not support `in_shape`.
         """
+        p = ParamTree()
+        for name, spec in self.declare_params(in_shape).items():
+            p.set_by_path(name, np.zeros(spec.shape, np.float32))
+        with np.errstate(all="ignore"):
+            y, _ = self.forward(p, np.zeros((2, *in_shape), np.float32), Ctx(keep=False))
+        return tuple(y.shape[1:])
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         """Declare the name, shape and initializer of each of the layer's parameters.
@@ -252,15 +260,18 @@ class Layer(ABC):
             ctx: Options of this pass, such as training mode and the random generator.
 
         Returns:
-            The output of shape (N, *out_shape), and a cache of the values that `backward` needs.
+            The output of shape (N, *out_shape), and a cache of the values that `backward` needs. A layer that
+                defines no `backward` may return the output alone; its callers still receive both values.
         """
 
-    @abstractmethod
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
         """Accumulate the parameter gradients into `g` in place, and return the input gradient.
 
         For a trainable parameter, add the sum of the per-sample gradients. For a buffer, add `N * new_value`. Training
         sums both over all workers and then divides by the total sample weight or row count, respectively.
+
+        The default differentiates the NumPy operations of `forward`. Only layers called through `apply_layer` then
+        update buffers.
 
         Args:
             p: The parameters, by name.
@@ -272,6 +283,8 @@ class Layer(ABC):
         Returns:
             The gradient of shape (N, *in_shape). It is ignored if `ctx.dx` is False.
         """
+        trace: TracedPass = cache
+        return trace.backpropagate(dy, g, ctx.dx)
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         """Declare which input columns the layer uses as embedding indices, to enable sparse updates.
@@ -307,6 +320,33 @@ class Layer(ABC):
             The number of multiply-adds, which equals `estimate_cost(in_shape).madds`.
         """
         return self.estimate_cost(in_shape).madds
+
+
+def _trace_calls(forward: Callable[..., Any]) -> Callable[..., tuple[Array, Any]]:
+    """Wrap the forward pass of a layer without a backward pass, so that its cache is a trace."""
+
+    @functools.wraps(forward)
+    def call(self: Layer, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+        return _run_traced(forward, self, p, x, ctx)
+
+    vars(call)["_is_traced"] = True
+    return call
+
+
+def _run_traced(forward: Callable[..., Any], layer: Layer, p: Params, x: Any, ctx: Ctx) -> tuple[Array, Any]:
+    values = [value for _, value, _ in iter_parameters(p)]
+    is_nested = any(isinstance(value, Traced) for value in (x, *values))
+    if is_nested or type(layer).backward is not Layer.backward:  # a subclass may add a backward pass
+        result = forward(layer, p, x, ctx)
+        return result if isinstance(result, tuple) else (result, None)
+    trace = TracedPass()
+    result = (
+        forward(layer, trace.trace_parameters(p), trace.trace_input(x), ctx) if ctx.keep else forward(layer, p, x, ctx)
+    )
+    y = trace.finish(result[0] if isinstance(result, tuple) else result)
+    # A float64 constant must not change the precision of the later layers.
+    dtype = (values[0] if values else x).dtype
+    return y.astype(dtype, copy=False) if dtype.kind == "f" else y, trace
 
 
 def check_interface_implemented(cls: type, base: type, constants: tuple[str, ...] = ()) -> None:

@@ -13,6 +13,7 @@ from numpy.typing import DTypeLike
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_PARAMETERS
+from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.initializers import initialize_in_place
 from sparkdl.nn.layer import Params, ParamSpec
 from sparkdl.ops.int8 import Int8Matrix
@@ -144,12 +145,14 @@ class Layout:
         Returns:
             Views of `vec` and the frozen parameters, nested by layer, as in `tree["dense_0"]["W"]`.
         """
-        nodes = [root := _ParamTree()]
+        nodes = [root := ParamTree()]
         for parent, key, segment in self._tree_entries:
             if segment is None:
-                nodes.append(nodes[parent].setdefault(key, _ParamTree()))
+                nodes.append(nodes[parent].setdefault(key, ParamTree()))
             else:
                 nodes[parent][key] = vec[segment.start : segment.stop].reshape(segment.shape)
+                if not segment.trainable:
+                    nodes[parent].buffers |= {key}
         for name, value in self.constants.items():
             root.set_by_path(name, value).constants |= {name.rpartition("/")[2]}
         return root
@@ -191,21 +194,6 @@ class Layout:
         return {s.name: s.shape for s in self.segments}
 
 
-class _ParamTree(dict[str, Any]):
-    """A nested dict of a layer's parameters that also records which parameters are frozen."""
-
-    constants: frozenset[str] = frozenset()
-
-    def set_by_path(self, name: str, value: Array) -> _ParamTree:
-        """Store a parameter under a path such as "dense_0/W", and return the innermost dict on that path."""
-        *path, leaf = name.split("/")
-        node = self
-        for part in path:
-            node = node.setdefault(part, _ParamTree())
-        node[leaf] = value
-        return node
-
-
 def has_frozen_parameter(p: Params, *names: str) -> bool:
     """Return whether any of the named parameters in a layer's parameter dict `p` is frozen (not trained)."""
-    return isinstance(p, _ParamTree) and not p.constants.isdisjoint(names)
+    return isinstance(p, ParamTree) and not p.constants.isdisjoint(names)

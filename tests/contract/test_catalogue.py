@@ -22,7 +22,7 @@ from tests.catalogue import GOLDEN, golden_layers
 
 def import_submodules(package: Any) -> list[Any]:
     infos = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
-    return [importlib.import_module(info.name) for info in infos]
+    return [importlib.import_module(info.name) for info in infos if "._torch." not in info.name]  # needs PyTorch
 
 
 def public_classes(package: Any, base: type) -> set[type]:
@@ -30,7 +30,7 @@ def public_classes(package: Any, base: type) -> set[type]:
     exported = (
         value for module in import_submodules(package) for name, value in vars(module).items() if name[0] != "_"
     )
-    return {c for c in exported if inspect.isclass(c) and issubclass(c, base) and not inspect.isabstract(c)}
+    return {c for c in exported if inspect.isclass(c) and issubclass(c, base) and not inspect.isabstract(c)} - {base}
 
 
 def inner_layers(layer: nn.Layer, in_shape: nn.Shape) -> Iterable[nn.Layer]:

@@ -12,7 +12,8 @@ import numpy as np
 from typing_extensions import Self
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.errors import InvalidValueError
+from sparkdl.errors import InvalidTypeError, InvalidValueError
+from sparkdl.nn._autodiff.losses import differentiate_loss
 from sparkdl.nn.layer import check_interface_implemented
 from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, resolve_class_weights, validate_class_weights
 from sparkdl.ops.activation import sigmoid
@@ -33,13 +34,15 @@ __all__ = [
 ]
 
 
-class Loss(ABC):
+class Loss(ABC):  # noqa: B024 - a subclass implements one of two methods
     """Base class for losses. Subclass it as a frozen dataclass.
 
-    A loss returns sums over the batch. Training adds them up over all workers and minimizes `loss_sum / weight_sum`.
+    Implement `forward` with NumPy functions, or else `__call__` with a hand-written gradient, which `check_loss`
+    verifies. A call returns sums over the batch. Training adds them up over all workers and minimizes
+    `loss_sum / weight_sum`.
 
     Attributes:
-        target: "classes" if targets are class indices, or "values" if they are real numbers. Subclasses must set it.
+        target: "classes" if targets are class indices, or by default "values" if they are real numbers.
         from_logits: Whether the loss applies a softmax or sigmoid itself, so that the network must output logits.
         comparable: Whether predictions can be compared with the targets. If False, no metrics are available.
         of_errors: Whether the loss depends only on `output - target` and uses the raw output as its
@@ -47,7 +50,7 @@ class Loss(ABC):
         unit: Factor that converts the mean loss to the data's units for reporting. See `Standardized`.
     """
 
-    target: ClassVar[Literal["classes", "values"]]
+    target: ClassVar[Literal["classes", "values"]] = "values"
     from_logits: ClassVar[bool] = False
     comparable: ClassVar[bool] = True
     of_errors: ClassVar[bool] = False
@@ -56,8 +59,12 @@ class Loss(ABC):
     if not TYPE_CHECKING:  # type checkers should use the subclass's constructor signature
 
         def __new__(cls, *_: Any, **__: Any) -> Self:
-            """Raise TypeError listing any required methods or attributes that the subclass has not defined."""
-            check_interface_implemented(cls, Loss, ("target",))
+            """Raise TypeError listing any required methods that the subclass has not defined."""
+            check_interface_implemented(cls, Loss)
+            if cls.forward is Loss.forward and cls.__call__ is Loss.__call__:
+                raise InvalidTypeError(
+                    f"{cls.__name__} lacks def forward(self, z, y). See help(sparkdl.nn.Loss) for the interface."
+                )
             return super().__new__(cls)
 
     @property
@@ -65,7 +72,21 @@ class Loss(ABC):
         """Number of rows to pass in one call if the loss compares them with each other, and otherwise None."""
         return None
 
-    @abstractmethod
+    def forward(self, z: Array, y: Array) -> Array:
+        """Compute the unweighted losses of a batch with NumPy functions, which `__call__` differentiates.
+
+        Args:
+            z: Network outputs of shape (N, ...).
+            y: Class indices (N,), or target values (N, ...) in the dtype of z.
+
+        Returns:
+            One loss per row (N,), or several (N, ...), which are averaged.
+
+        Raises:
+            NotImplementedError: If the loss implements `__call__` instead.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no forward method. Call the loss as loss(z, y, w).")
+
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         """Compute the summed loss of a batch and its gradient.
 
@@ -78,8 +99,13 @@ class Loss(ABC):
             `(loss_sum, weight_sum, dz)`, where dz is the gradient of loss_sum in z's shape and dtype. Both sums are 0
                 for an empty batch.
         """
+        name = type(self).__name__
+        if len(y) != len(z):
+            raise InvalidValueError(f"{name} needs one target for each row; got {len(y)} for {len(z)} rows.")
+        if self.target == "values":
+            y = y.astype(z.dtype, copy=False)
+        return differentiate_loss(self.forward, name, z, y, resolve_sample_weights(w, len(z)))
 
-    @abstractmethod
     def to_predictions(self, z: Array) -> Array:
         """Convert network outputs to predictions: class probabilities or regression values.
 
@@ -87,8 +113,12 @@ class Loss(ABC):
             z: Raw network outputs (N, ...), such as logits.
 
         Returns:
-            An array with one prediction per sample.
+            An array with one prediction per sample. By default it is the softmax of z for classes. For values it is z,
+                or its sigmoid if `from_logits` is set.
         """
+        if self.target == "classes":
+            return softmax(z)
+        return sigmoid(z) if self.from_logits else z
 
     def infer_prediction_shape(self, out_shape: Shape) -> Shape:
         """Return the shape of one prediction, given the shape of one network output.
@@ -101,9 +131,10 @@ class Loss(ABC):
         """
         return out_shape
 
-    @abstractmethod
     def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         """Check that the network's output shape suits this loss and the targets.
+
+        By default, classes need one output each, and values are not checked.
 
         Args:
             out_shape: Shape of the network's output for one sample.
@@ -113,6 +144,8 @@ class Loss(ABC):
         Raises:
             ValueError: If the output shape does not match the loss, the number of classes or the target shape.
         """
+        if self.target == "classes":
+            check_classification_shapes(type(self).__name__, out_shape, classes, target_shape)
 
     def with_resolved_class_weights(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
         """Return the loss with label-dependent options, such as class weights, resolved for a dataset.
@@ -179,9 +212,6 @@ class SoftmaxCrossEntropy(Loss):
         loss, weight, dz[kept] = self._compute_loss_and_grad(z[kept], y[kept], w[kept])
         return loss, weight, dz
 
-    def to_predictions(self, z: Array) -> Array:
-        return softmax(z)
-
     def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         check_classification_shapes("SoftmaxCrossEntropy", out_shape, classes, target_shape)
         if self.class_weights not in (None, BALANCED) and len(self.class_weights) != out_shape[0]:
@@ -224,8 +254,6 @@ class ElementwiseLoss(Loss):
 
     Outputs and targets have the same shape (N, ...). Targets of shape (N,) also match outputs (N, 1).
     """
-
-    target = "values"
 
     @abstractmethod
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
@@ -275,9 +303,6 @@ class BinaryCrossEntropy(ElementwiseLoss):
             )
         return np.maximum(z, 0) - z * y + np.log1p(np.exp(-np.abs(z))), sigmoid(z) - y
 
-    def to_predictions(self, z: Array) -> Array:
-        return sigmoid(z)
-
 
 @dataclass(frozen=True)
 class MSE(ElementwiseLoss):
@@ -292,9 +317,6 @@ class MSE(ElementwiseLoss):
         r = z - y
         return r * r, 2 * r
 
-    def to_predictions(self, z: Array) -> Array:
-        return z
-
 
 @dataclass(frozen=True)
 class MAE(ElementwiseLoss):
@@ -308,9 +330,6 @@ class MAE(ElementwiseLoss):
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         r = z - y
         return np.abs(r), np.sign(r)
-
-    def to_predictions(self, z: Array) -> Array:
-        return z
 
 
 @dataclass(frozen=True)
@@ -337,9 +356,6 @@ class Huber(ElementwiseLoss):
         r = z - y
         c = np.clip(r, -self.delta, self.delta)
         return c * (r - c / 2), c
-
-    def to_predictions(self, z: Array) -> Array:
-        return z
 
 
 def apply_sample_weights(loss: Array, dz: Array, w: Array | None) -> tuple[float, float, Array]:

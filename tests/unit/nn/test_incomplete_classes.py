@@ -14,9 +14,6 @@ from sparkdl import nn
 
 @dataclass(frozen=True)
 class Double(nn.Layer):
-    def forward(self, p: Any, x: Any, ctx: Any) -> Any:
-        return 2 * x, None
-
     def backward(self, p: Any, cache: Any, dy: Any, g: Any, ctx: Any) -> Any:
         return 2 * dy
 
@@ -25,23 +22,16 @@ class Double(nn.Layer):
 class Absolute(nn.Loss):
     scale: float = 1.0
 
-    def __call__(self, z: Any, y: Any, w: Any) -> Any:
-        raise NotImplementedError
-
 
 def test_missing_methods_are_listed() -> None:
     with pytest.raises(TypeError) as layer:
         Double()  # type: ignore[abstract]
     assert str(layer.value) == (
-        "Double lacks def out_shape(self, in_shape). See help(sparkdl.nn.Layer) for the interface."
+        "Double lacks def forward(self, p, x, ctx). See help(sparkdl.nn.Layer) for the interface."
     )
     with pytest.raises(TypeError) as loss:
         Absolute(2.0)  # type: ignore[abstract]
-    assert str(loss.value) == (
-        "Absolute lacks target = ..., def to_predictions(self, z), "
-        "def check_shapes(self, out_shape, classes, target_shape). "
-        "See help(sparkdl.nn.Loss) for the interface."
-    )
+    assert str(loss.value) == ("Absolute lacks def forward(self, z, y). See help(sparkdl.nn.Loss) for the interface.")
 
 
 def test_complete_classes_can_be_copied_and_pickled() -> None:

@@ -115,6 +115,7 @@ LIBRARIES = {
     "PIL": {"_images"},
     "python_calamine": {"data"},
     "onnx": {"nn"},
+    "torch": {"nn"},
     "optuna": {"samplers"},
     "pandas": {"tracking", "api", "tuning"},
     "deltalake": {"data", "lake"},

@@ -1,0 +1,58 @@
+"""Layers with a hand-written backward pass as operations of a traced forward pass."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from sparkdl.nn._autodiff.passes import is_buffer, iter_parameters, map_parameters
+from sparkdl.nn._autodiff.traced import Traced, record_jointly, stop_gradient
+from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
+from sparkdl.nn.layer import Ctx, Layer, Params
+
+
+def apply_layer(layer: Layer, p: Params, x: Any, ctx: Ctx) -> Any:
+    """Call another layer from the forward pass of an automatically differentiated layer.
+
+    The called layer keeps its own backward pass and its compiled kernels.
+
+    Args:
+        layer: The layer to call.
+        p: The parameters of that layer, by name. They may be computed from other parameters.
+        x: Input batch of shape (N, ...).
+        ctx: The options that the calling layer received.
+
+    Returns:
+        The output of the layer.
+    """
+    entries = list(iter_parameters(p))
+    inputs = [x, *(value for _, value, _ in entries)]
+    values = [stop_gradient(value) for value in inputs[1:]]
+    plain = map_parameters(p, iter(values))
+    if ctx.clock is not None or ctx.exchange.ready is not None or ctx.exchange.outer is not None:
+        # The calling layer is the one that is timed, and whose gradients become ready.
+        ctx = replace(ctx, clock=None, exchange=replace(ctx.exchange, ready=None, outer=None))
+    y, cache = layer.forward(plain, stop_gradient(x), ctx)
+    traced = next((value for value in inputs if isinstance(value, Traced)), None)
+    if traced is None:
+        return y
+    rows = len(x)
+    buffers = [is_buffer(path, parent) for path, _, parent in entries]
+    updates = traced.tape.buffer_updates
+
+    def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
+        grads = [np.empty(value.shape, value.dtype) for value in values]
+        for grad, need, has_update in zip(grads, needs[1:], buffers, strict=True):
+            grad.flags.writeable = need or has_update  # a read-only gradient marks a frozen parameter
+        g = Gradients(map_parameters(plain, iter(grads)))
+        dx = layer.backward(plain, cache, np.ascontiguousarray(dys[0]), g, ctx.for_sublayer("", needs[0]))
+        zero_untouched_gradients(g)
+        for value, grad, has_update in zip(values, grads, buffers, strict=True):
+            if has_update and rows:
+                updates.setdefault(id(value), []).append(grad / rows)
+        return [dx, *grads]
+
+    return record_jointly([y], inputs, backward)[0]

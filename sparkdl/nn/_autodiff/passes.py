@@ -1,0 +1,120 @@
+"""A traced forward pass over a layer's parameters and input, and the backward pass that follows from the trace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, MutableMapping
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.nn._autodiff import elementwise, rearranging, reducing  # noqa: F401 - they register the rules
+from sparkdl.nn._autodiff.tape import Tape
+from sparkdl.nn._autodiff.traced import Traced
+from sparkdl.nn.gradients import FrozenGradientPlaceholder, LazilyZeroedGradient, add_gradient, get_accumulator
+
+Path = tuple[str, ...]
+
+
+class ParamTree(dict[str, Any]):
+    """A nested dict of a layer's parameters that also records which parameters are frozen and which are buffers."""
+
+    constants: frozenset[str] = frozenset()
+    buffers: frozenset[str] = frozenset()
+
+    def set_by_path(self, name: str, value: Any) -> ParamTree:
+        """Store a parameter under a path such as "dense_0/W", and return the innermost dict on that path."""
+        *path, leaf = name.split("/")
+        node = self
+        for part in path:
+            node = node.setdefault(part, ParamTree())
+        node[leaf] = value
+        return node
+
+
+def iter_parameters(p: Mapping[str, Any], path: Path = ()) -> Iterator[tuple[Path, Any, Mapping[str, Any]]]:
+    """Yield the path and the value of each parameter, and the innermost dict that holds the parameter."""
+    for name, value in p.items():
+        if isinstance(value, Mapping):
+            yield from iter_parameters(value, (*path, name))
+        else:
+            yield (*path, name), value, p
+
+
+def map_parameters(p: Mapping[str, Any], values: Iterator[Any]) -> ParamTree:
+    """Copy nested parameters, with `values` in the order of `iter_parameters`."""
+    tree = ParamTree({k: map_parameters(v, values) if isinstance(v, Mapping) else next(values) for k, v in p.items()})
+    if isinstance(p, ParamTree):
+        vars(tree).update(vars(p))
+    return tree
+
+
+def is_buffer(path: Path, parent: Mapping[str, Any]) -> bool:
+    """Return whether a parameter from `iter_parameters` is a buffer that is not frozen."""
+    return isinstance(parent, ParamTree) and path[-1] in parent.buffers
+
+
+class TracedPass:
+    """The trace of one forward pass, which serves as the cache of an automatically differentiated layer.
+
+    Attributes:
+        new_buffers: The values that the forward pass gave to buffers, by path. Other buffers keep their values.
+    """
+
+    def __init__(self) -> None:
+        self.new_buffers: dict[Path, Array] = {}
+        self._tape = Tape()
+        self._parameters: dict[Path, int] = {}
+        self._buffers: dict[Path, Array] = {}
+        self._input: int | None = None
+        self._output: int | None = None
+        self._zero_dx = np.zeros(0)
+
+    def trace_parameters(self, p: Mapping[str, Any]) -> ParamTree:
+        """Return a copy of `p` in which the trainable parameters are traced."""
+        values = []
+        for path, value, parent in iter_parameters(p):
+            if is_buffer(path, parent):
+                self._buffers[path] = value
+            elif path[-1] not in getattr(parent, "constants", ()):
+                value = Traced(value, self._tape)
+                self._parameters[path] = value.index
+            values.append(value)
+        return map_parameters(p, iter(values))
+
+    def trace_input(self, x: Array) -> Any:
+        """Return x, traced if it is a floating-point array."""
+        self._zero_dx = np.broadcast_to(np.zeros((), x.dtype), x.shape)
+        if x.dtype.kind != "f":
+            return x
+        traced = Traced(x, self._tape)
+        self._input = traced.index
+        return traced
+
+    def finish(self, y: Any) -> Array:
+        """Mark y as the output, and return its plain value."""
+        if not isinstance(y, Traced):
+            return np.asarray(y)
+        self._output = y.index
+        return y.value
+
+    def backpropagate(self, dy: Array, g: MutableMapping[str, Any], needs_dx: bool) -> Array:
+        """Add the parameter gradients and the buffer sums to `g`, in place, and return the input gradient."""
+        accumulators = {}
+        for path, index in self._parameters.items():
+            if not isinstance(accumulator := _find_accumulator(g, path), FrozenGradientPlaceholder):
+                accumulators[index] = accumulator
+        dx = None
+        if needs_dx and self._input is not None:
+            dx = accumulators[self._input] = LazilyZeroedGradient(np.empty_like(self._zero_dx, order="C"))
+        self._tape.backpropagate([] if self._output is None else [(self._output, dy)], accumulators)
+        for path, old in self._buffers.items():
+            updates = self._tape.buffer_updates.get(id(old)) or [self.new_buffers.get(path, old)]
+            add_gradient(_find_accumulator(g, path), len(self._zero_dx) / len(updates) * sum(updates[1:], updates[0]))
+        return self._zero_dx if dx is None else dx.get_initialized_array()
+
+
+def _find_accumulator(g: MutableMapping[str, Any], path: Path) -> Any:
+    for name in path[:-1]:
+        g = g[name]
+    return get_accumulator(g, path[-1])

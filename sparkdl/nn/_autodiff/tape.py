@@ -1,0 +1,116 @@
+"""The record of a forward pass, and backpropagation through that record.
+
+A backward function returns one gradient per input: an array, None, or a function that adds the gradient to an
+accumulator. The last form lets slices, embeddings and matrix products write a gradient without a temporary array.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.nn.gradients import LazilyZeroedGradient, add_gradient
+
+CONSTANT = -1  # the node index of an input that is not traced
+
+# Takes the gradient of each output (None if unused), and whether each input needs a gradient.
+Backward = Callable[[Sequence[Any], Sequence[bool]], Sequence[Any]]
+
+
+class Node(NamedTuple):
+    """One traced array. An operation with several outputs has consecutive nodes, and the first holds `backward`."""
+
+    shape: Shape
+    dtype: np.dtype[Any]
+    parents: Sequence[int] = ()
+    backward: Backward | None = None
+    outputs: int = 1
+
+
+class Tape:
+    """The operations of one forward pass. Each pass has its own tape, so that threads do not interfere.
+
+    Attributes:
+        nodes: The traced arrays in order of creation.
+        buffer_updates: The new values that layers gave their buffers in the last backward pass, by `id` of the buffer.
+    """
+
+    def __init__(self) -> None:
+        self.nodes: list[Node] = []
+        self.buffer_updates: dict[int, list[Array]] = {}
+
+    def backpropagate(self, seeds: Iterable[tuple[int, Array]], accumulators: Mapping[int, Any]) -> None:
+        """Add the gradients of the nodes in `accumulators` to those accumulators, in place.
+
+        `seeds` pairs output nodes with their gradients, which are not modified.
+        """
+        nodes = self.nodes
+        needed = self._find_dependents(accumulators)
+        grads: list[Any] = [None] * len(nodes)
+        for index, accumulator in accumulators.items():
+            grads[index] = _wrap_initialized(accumulator) if isinstance(accumulator, np.ndarray) else accumulator
+        self.buffer_updates.clear()
+        for index, dy in seeds:
+            if needed[index]:
+                grads[index] = _add(grads[index], dy, nodes[index])
+        for index in range(len(nodes) - 1, -1, -1):
+            _, _, parents, backward, outputs = nodes[index]
+            if backward is None:
+                continue
+            dys = [g.array if isinstance(g, LazilyZeroedGradient) else g for g in grads[index : index + outputs]]
+            if all(dy is None for dy in dys):
+                continue
+            grads[index : index + outputs] = [None] * outputs
+            needs = [needed[parent] for parent in parents]
+            for parent, is_needed, dx in zip(parents, needs, backward(dys, needs), strict=True):
+                if is_needed and dx is not None:
+                    grads[parent] = _add(grads[parent], dx, nodes[parent])
+
+    def _find_dependents(self, sources: Iterable[int]) -> list[bool]:
+        """Mark the nodes that depend on a source. An extra last entry, False, serves the index CONSTANT."""
+        needed = [False] * (len(self.nodes) + 1)
+        for index in sources:
+            needed[index] = True
+        for index, node in enumerate(self.nodes):
+            for parent in node.parents:
+                if needed[parent]:
+                    needed[index] = True
+                    break
+        return needed
+
+
+def _add(total: Any, dx: Any, node: Node) -> Any:
+    """Add dx to a node's gradient. Only an accumulator is updated in place, because an array may be shared."""
+    if callable(dx):
+        if total is None:
+            total = LazilyZeroedGradient(np.empty(node.shape, node.dtype))
+        elif not isinstance(total, LazilyZeroedGradient):
+            total = _wrap_initialized(np.array(total, order="C"))
+        dx(total)
+        return total
+    if dx.shape != node.shape:
+        dx = _sum_to_shape(dx, node.shape)
+    dx = np.asarray(dx, node.dtype)
+    if total is None:
+        return dx
+    if isinstance(total, LazilyZeroedGradient):
+        add_gradient(total, dx)
+        return total
+    return np.asarray(total + dx)
+
+
+def _wrap_initialized(array: Array) -> LazilyZeroedGradient:
+    accumulator = LazilyZeroedGradient(array)
+    accumulator.empty = False
+    return accumulator
+
+
+def _sum_to_shape(dx: Array, shape: Shape) -> Array:
+    """Sum a gradient over the axes along which an array of `shape` was broadcast."""
+    extra = dx.ndim - len(shape)
+    axes = (*range(extra), *(extra + i for i, n in enumerate(shape) if n == 1))
+    total: Array = dx.sum(axis=axes).reshape(shape)
+    return total

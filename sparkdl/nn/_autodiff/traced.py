@@ -1,0 +1,274 @@
+"""The array type that records NumPy operations on a tape.
+
+Only floating-point values that depend on a parameter or an input are traced. Masks, indices and constants stay plain
+arrays. Backward functions hold plain arrays only, so that a tape is freed without the garbage collector.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidTypeError
+from sparkdl.nn._autodiff.tape import CONSTANT, Backward, Node, Tape
+from sparkdl.ops.embedding import embed_grad
+
+RULES: dict[Any, Callable[..., Any]] = {}  # NumPy function or ufunc -> its traced version
+UFUNC_REDUCTIONS = {np.add: np.sum, np.multiply: np.prod, np.maximum: np.max, np.minimum: np.min}
+REMEDY = "Use other NumPy functions, call other layers through nn.apply_layer, or write the gradient by hand."
+
+
+def _make_operator(ufunc: Any, is_reflected: bool = False) -> Callable[..., Any]:
+    if is_reflected:
+        return lambda self, other: ufunc(other, self)
+    return lambda *operands: ufunc(*operands)
+
+
+def _make_method(function: Any) -> Callable[..., Any]:
+    return lambda *args, **kwargs: function(*args, **kwargs)
+
+
+class Traced:
+    """An array whose operations are recorded. It has the operators and the common methods of `numpy.ndarray`."""
+
+    __slots__ = ("index", "tape", "value")
+
+    def __init__(self, value: Array, tape: Tape, node: Node | None = None) -> None:
+        self.value = value
+        self.tape = tape
+        self.index = len(tape.nodes)
+        tape.nodes.append(node or Node(value.shape, value.dtype))
+
+    shape = property(lambda self: self.value.shape)
+    ndim = property(lambda self: self.value.ndim)
+    size = property(lambda self: self.value.size)
+    dtype = property(lambda self: self.value.dtype)
+    T = property(lambda self: np.transpose(self))
+    mT = property(lambda self: np.swapaxes(self, -1, -2))
+
+    __add__ = _make_operator(np.add)
+    __sub__ = _make_operator(np.subtract)
+    __mul__ = _make_operator(np.multiply)
+    __truediv__ = _make_operator(np.divide)
+    __floordiv__ = _make_operator(np.floor_divide)
+    __mod__ = _make_operator(np.remainder)
+    __pow__ = _make_operator(np.power)
+    __matmul__ = _make_operator(np.matmul)
+    __radd__ = _make_operator(np.add, True)
+    __rsub__ = _make_operator(np.subtract, True)
+    __rmul__ = _make_operator(np.multiply, True)
+    __rtruediv__ = _make_operator(np.divide, True)
+    __rfloordiv__ = _make_operator(np.floor_divide, True)
+    __rmod__ = _make_operator(np.remainder, True)
+    __rpow__ = _make_operator(np.power, True)
+    __rmatmul__ = _make_operator(np.matmul, True)
+    __neg__ = _make_operator(np.negative)
+    __pos__ = _make_operator(np.positive)
+    __abs__ = _make_operator(np.absolute)
+    __lt__ = _make_operator(np.less)
+    __le__ = _make_operator(np.less_equal)
+    __gt__ = _make_operator(np.greater)
+    __ge__ = _make_operator(np.greater_equal)
+    __eq__ = _make_operator(np.equal)
+    __ne__ = _make_operator(np.not_equal)
+    __hash__ = None  # type: ignore[assignment]
+
+    all = _make_method(np.all)
+    any = _make_method(np.any)
+    argmax = _make_method(np.argmax)
+    argmin = _make_method(np.argmin)
+    argsort = _make_method(np.argsort)
+    cumsum = _make_method(np.cumsum)
+    diagonal = _make_method(np.diagonal)
+    dot = _make_method(np.dot)
+    flatten = _make_method(np.ravel)
+    max = _make_method(np.max)
+    mean = _make_method(np.mean)
+    min = _make_method(np.min)
+    prod = _make_method(np.prod)
+    ravel = _make_method(np.ravel)
+    repeat = _make_method(np.repeat)
+    round = _make_method(np.round)
+    squeeze = _make_method(np.squeeze)
+    std = _make_method(np.std)
+    sum = _make_method(np.sum)
+    swapaxes = _make_method(np.swapaxes)
+    take = _make_method(np.take)
+    trace = _make_method(np.trace)
+    var = _make_method(np.var)
+
+    def __repr__(self) -> str:
+        return f"Traced({self.value!r})"
+
+    def __len__(self) -> int:
+        return len(self.value)
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+    def __iter__(self) -> Iterator[Any]:
+        return (self[i] for i in range(len(self)))
+
+    def __array__(self, *_: Any, **__: Any) -> Array:
+        raise InvalidTypeError(
+            f"A differentiated array of shape {self.shape} cannot become a plain array or number, because its gradient "
+            "would be lost. Replace np.array with np.stack, np.zeros with np.zeros_like, and SciPy or math functions "
+            "with those of NumPy. Call other layers through nn.apply_layer, and use nn.stop_gradient for a constant."
+        )
+
+    __float__ = __int__ = item = __array__
+
+    def __array_ufunc__(self, ufunc: Any, method: str, *inputs: Any, out: Any = None, **kwargs: Any) -> Any:
+        if out is not None:
+            raise InvalidTypeError(
+                f"np.{ufunc.__name__} cannot write a differentiated value into an existing array. Write `a = a + b` "
+                "instead of `a += b` or `out=a`."
+            )
+        if method == "reduce" and ufunc in UFUNC_REDUCTIONS:
+            return UFUNC_REDUCTIONS[ufunc](*inputs, **{"axis": 0, **kwargs})  # type: ignore[operator]
+        if method == "__call__" and not kwargs and ufunc in RULES:
+            return RULES[ufunc](*inputs)
+        name = ufunc.__name__ if method == "__call__" else f"{ufunc.__name__}.{method}"
+        return _call_without_gradient(getattr(ufunc, method), name, inputs, kwargs)
+
+    def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
+        if function in RULES:
+            return RULES[function](*args, **kwargs)
+        return _call_without_gradient(function, function.__name__, args, kwargs)
+
+    def __getitem__(self, key: Any) -> Any:
+        return record(self.value[key], (self, lambda dy: lambda total: _add_at(total.get_initialized_array(), key, dy)))
+
+    def __setitem__(self, key: Any, new: Any) -> None:
+        if self.value.base is not None or not self.tape.nodes[self.index].backward:
+            raise InvalidTypeError(
+                f"An input, a parameter or a view of shape {self.shape} cannot be assigned to while it is "
+                "differentiated. Assign to its copy(), or use np.where."
+            )
+        result = assign(self, key, new)
+        self.value = result.value
+        self.index = result.index
+
+    def reshape(self, *shape: Any) -> Any:
+        """Return the array in another shape."""
+        before = self.value.shape
+        return record(self.value.reshape(*shape), (self, lambda dy: dy.reshape(before)))
+
+    def transpose(self, *axes: Any) -> Any:
+        """Permute the axes, or reverse them by default."""
+        order = axes[0] if len(axes) == 1 and not isinstance(axes[0], int) else axes or None
+        if order is None:
+            return record(self.value.transpose(), (self, np.transpose))
+        inverse = invert_permutation([axis % self.ndim for axis in order])
+        return record(self.value.transpose(order), (self, lambda dy: dy.transpose(inverse)))
+
+    def astype(self, dtype: Any, *, copy: bool = True) -> Any:
+        """Convert the values. Integers and booleans are not traced."""
+        value = self.value.astype(dtype, copy=copy)
+        return record(value, (self, pass_through)) if value.dtype.kind == "f" else value
+
+    def copy(self) -> Any:
+        """Return a copy, which may be assigned to."""
+        return self.astype(self.dtype)
+
+    def clip(self, min: Any = None, max: Any = None) -> Any:
+        """Limit the values to an interval."""
+        return np.clip(self, min, max)
+
+
+def stop_gradient(x: Any) -> Any:
+    """Treat an array as a constant in an automatically differentiated layer or loss, like `Tensor.detach` in PyTorch.
+
+    Args:
+        x: An array that the forward pass received or computed.
+
+    Returns:
+        The values of x as a plain NumPy array, without a copy.
+    """
+    return x.value if type(x) is Traced else x
+
+
+def pass_through(dy: Array) -> Array:
+    """Return the gradient of the identity."""
+    return dy
+
+
+def invert_permutation(order: Sequence[int]) -> Shape:
+    """Return the axes that undo a transpose by `order`."""
+    return tuple(sorted(range(len(order)), key=order.__getitem__))
+
+
+def record(y: Any, *rules: tuple[Any, Callable[[Array], Any]]) -> Any:
+    """Trace the result y of an operation. Each rule is an input and the function from dy to that input's gradient.
+
+    A gradient may have the broadcast shape. If no input is traced, y is returned as a plain array.
+    """
+    traced = [rule for rule in rules if type(rule[0]) is Traced]
+    y = np.asarray(y)
+    if not traced:
+        return y
+    functions = [function for _, function in traced]
+
+    def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
+        return [function(dys[0]) if need else None for function, need in zip(functions, needs, strict=True)]
+
+    return Traced(y, traced[0][0].tape, Node(y.shape, y.dtype, [x.index for x, _ in traced], backward))
+
+
+def record_jointly(ys: Sequence[Array], inputs: Sequence[Any], backward: Backward) -> Sequence[Any]:
+    """Trace the results of an operation whose gradients are computed together."""
+    tape = next((x.tape for x in inputs if type(x) is Traced), None)
+    if tape is None:
+        return ys
+    parents = [x.index if type(x) is Traced else CONSTANT for x in inputs]
+    return [
+        Traced(y, tape, Node(y.shape, y.dtype, parents, None if i else backward, len(ys))) for i, y in enumerate(ys)
+    ]
+
+
+def assign(x: Any, key: Any, new: Any) -> Any:
+    """Return a copy of x after `x[key] = new`."""
+    y = np.array(stop_gradient(x))
+    y[key] = stop_gradient(new)
+    if y.dtype.kind != "f":
+        return y
+    ndim = np.ndim(new)
+
+    def zero_assigned(dy: Array) -> Array:
+        dx = dy.copy()
+        dx[key] = 0
+        return dx
+
+    def select_assigned(dy: Array) -> Array:
+        dnew: Array = dy[key]
+        return dnew.reshape((1,) * (ndim - dnew.ndim) + dnew.shape)
+
+    return record(y, (x, zero_assigned), (new, select_assigned))
+
+
+def _add_at(dx: Array, key: Any, dy: Array) -> None:
+    """Compute dx[key] += dy in place, counting repeated indices."""
+    parts = key if isinstance(key, tuple) else (key,)
+    if not any(isinstance(part, np.ndarray | list | tuple | range) for part in parts):
+        dx[key] += dy
+    elif isinstance(key, np.ndarray) and key.dtype.kind == "i" and dx.ndim == 2:
+        embed_grad(dx, key.reshape(-1).astype(np.intp) % len(dx), dy.reshape(key.size, dx.shape[1]))
+    else:
+        np.add.at(dx, key, dy)
+
+
+def _call_without_gradient(function: Any, name: str, args: Any, kwargs: Any) -> Any:
+    """Call a function that has no rule, such as `np.argmax`. Raise TypeError if its result would need a gradient."""
+    result = function(*_strip_tracing(args), **{key: _strip_tracing(value) for key, value in kwargs.items()})
+    parts = result if isinstance(result, tuple | list) else [result]
+    if result is None or any(np.asarray(part).dtype.kind in "fc" for part in parts):
+        options = f" with {', '.join(kwargs)}" if kwargs else ""
+        raise InvalidTypeError(f"Automatic differentiation does not support {name}{options}. {REMEDY}")
+    return result
+
+
+def _strip_tracing(value: Any) -> Any:
+    return type(value)(map(_strip_tracing, value)) if type(value) in (tuple, list) else stop_gradient(value)

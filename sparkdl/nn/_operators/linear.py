@@ -1,0 +1,216 @@
+"""Matrix products, attention and convolutions."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.nn._autodiff.layers import apply_layer
+from sparkdl.nn._autodiff.traced import invert_permutation, record, record_jointly, stop_gradient
+from sparkdl.nn._operators.registry import (
+    OPERATORS,
+    Run,
+    apply_channels_last,
+    expand_option,
+    find_memory_order,
+    register,
+)
+from sparkdl.nn.gradients import add_product_to_gradient
+from sparkdl.nn.layer import Layer
+from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
+from sparkdl.nn.layers.conv1d import Conv1D, Conv1DTranspose
+from sparkdl.nn.layers.conv3d import Conv3D
+from sparkdl.ops.attention import attention, attention_grad, softmax_grad_in_place, softmax_in_place
+from sparkdl.ops.matmul import matmul
+from sparkdl.ops.norm import channel_sum
+
+CONVOLUTIONS: dict[int, Any] = {1: Conv1D, 2: Conv2D, 3: Conv3D}
+TRANSPOSED_CONVOLUTIONS: dict[int, Any] = {1: Conv1DTranspose, 2: Conv2DTranspose}
+
+
+@register()
+def _layer(x: Any, layer: Layer, names: Sequence[str], values: Sequence[Any], *, run: Run) -> Any:
+    """Apply any layer, with the parameters `names` taken from `values`."""
+    p: dict[str, Any] = {}
+    for name, value in zip(names, values, strict=True):
+        *path, leaf = name.split("/")
+        functools.reduce(lambda node, key: node.setdefault(key, {}), path, p)[leaf] = value
+    return apply_layer(layer, p, x, run.ctx)
+
+
+@register()
+def _linear(x: Any, weight: Any, bias: Any) -> Any:
+    if weight.ndim == 1 or (bias is not None and bias.shape != weight.shape[:1]):
+        return x @ weight.T + (0 if bias is None else bias)
+    order = (*(axis for axis in find_memory_order(x) if axis != x.ndim - 1), x.ndim - 1)
+    if order != tuple(range(x.ndim)):  # such as (T, N, D) over batch-first memory, which needs no copy this way
+        return _multiply_rows(x.transpose(order), weight, bias).transpose(invert_permutation(order))
+    return _multiply_rows(x, weight, bias)
+
+
+def _multiply_rows(x: Any, weight: Any, bias: Any) -> Any:
+    """Compute x W^T + b for x (..., D) and W (units, D), with the kernels of `Dense`."""
+    W = stop_gradient(weight)
+    leading = x.shape[:-1]
+    rows = np.ascontiguousarray(stop_gradient(x), W.dtype).reshape(math.prod(leading), W.shape[1])
+
+    def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
+        dy = np.ascontiguousarray(dys[0]).reshape(len(rows), len(W))
+        dx = matmul(dy, W).reshape(*leading, W.shape[1]) if needs[0] else None
+        return [dx, lambda total: add_product_to_gradient(total, dy.T, rows), channel_sum(dy) if needs[2] else None]
+
+    y = matmul(rows, W.T, bias=stop_gradient(bias)).reshape(*leading, len(W))
+    return record_jointly([y], [x, weight, bias], backward)[0]
+
+
+@register()
+def _matmul(x: Any, other: Any) -> Any:
+    return x @ other
+
+
+@register("bmm")
+def _mm(x: Any, mat2: Any) -> Any:
+    return x @ mat2
+
+
+@register()
+def _einsum(equation: str, tensors: Sequence[Any], path: Any) -> Any:
+    return np.einsum(equation, *tensors, optimize=True)
+
+
+@register()
+def _tensordot(x: Any, other: Any, dims_self: Sequence[int], dims_other: Sequence[int]) -> Any:
+    return np.tensordot(x, other, (dims_self, dims_other))
+
+
+@register()
+def _bilinear(x: Any, input2: Any, weight: Any, bias: Any) -> Any:
+    partial = _linear(input2, weight.reshape(-1, weight.shape[2]), None).reshape(*x.shape[:-1], *weight.shape[:2])
+    return (partial * x[..., None, :]).sum(-1) + (0 if bias is None else bias)
+
+
+@register()
+def _scaled_dot_product_attention(
+    query: Any,
+    key: Any,
+    value: Any,
+    attn_mask: Any,
+    dropout_p: float,
+    is_causal: bool,
+    scale: float | None,
+    enable_gqa: bool,
+    *,
+    run: Run,
+) -> Any:
+    if enable_gqa:
+        key, value = (np.repeat(x, query.shape[-3] // x.shape[-3], -3) for x in (key, value))
+    if scale is not None and not math.isclose(scale, query.shape[-1] ** -0.5, rel_tol=1e-12):
+        query = query * (scale * math.sqrt(query.shape[-1]))
+    if not dropout_p and query.ndim == 4 and key.shape == value.shape and key.shape[:2] == query.shape[:2]:
+        keep = None if attn_mask is None else _to_key_mask(attn_mask, (*query.shape[:3], key.shape[2]))
+        if attn_mask is None or keep is not None:
+            return _attend(query, key, value, keep, is_causal)
+    scores = query @ key.swapaxes(-1, -2)
+    if is_causal:
+        attn_mask = np.tri(*scores.shape[-2:], dtype=bool)
+    if attn_mask is not None and attn_mask.dtype == bool:
+        scores = scores + np.where(attn_mask, run.dtype.type(0), run.dtype.type(-np.inf))
+    elif attn_mask is not None:
+        scores = scores + attn_mask * math.sqrt(query.shape[-1])
+    return OPERATORS["dropout"](_softmax_scores(scores, query.shape[-1] ** -0.5), dropout_p, True, run=run) @ value
+
+
+def _to_key_mask(mask: Any, shape: Sequence[int]) -> Array | None:
+    """Return which keys (N, S) are visible, or None unless the mask only hides keys from all heads and queries."""
+    if not isinstance(mask, np.ndarray) or not all(shape):
+        return None
+    first = np.broadcast_to(mask, shape)[:, :1, :1]
+    keep = first if mask.dtype == bool else first == 0
+    hides_keys = (mask == first).all() and (mask.dtype == bool or (keep | np.isneginf(first)).all())
+    return keep[:, 0, 0] if hides_keys else None
+
+
+def _attend(query: Any, key: Any, value: Any, keep: Array | None, is_causal: bool) -> Any:
+    """Run the fused kernel. Each result has the memory order of its input, so that merging the heads needs no copy."""
+    q, k, v = (_make_rows_contiguous(stop_gradient(x)) for x in (query, key, value))
+    y = np.empty_like(q)
+    P = attention(q, k, v, keep, is_causal, y)
+
+    def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
+        grads = [np.empty_like(x) for x in (q, k, v)]
+        attention_grad(q, k, v, P, _make_rows_contiguous(dys[0]), *grads)
+        return grads
+
+    return record_jointly([y], [query, key, value], backward)[0]
+
+
+def _make_rows_contiguous(x: Array) -> Array:
+    return x if x.strides[-1] == x.itemsize and min(x.strides) > 0 else np.ascontiguousarray(x)
+
+
+def _softmax_scores(scores: Any, scale: float) -> Any:
+    """Compute softmax(scale * scores). A fully masked row gives zeros, as in PyTorch's attention."""
+    shape = scores.shape
+    blocks = (math.prod(shape[:-2]), 1, *shape[-2:])
+    P = np.array(stop_gradient(scores), order="C").reshape(blocks)
+    softmax_in_place(P, scale)
+
+    def backpropagate(dy: Array) -> Array:
+        dscores = np.array(dy, order="C").reshape(blocks)
+        softmax_grad_in_place(dscores, P, scale)
+        return dscores.reshape(shape)
+
+    return record(P.reshape(shape), (scores, backpropagate))
+
+
+@functools.lru_cache(maxsize=1024)
+def _build_convolution(cls: Any, axes: int, filters: int, groups: int, bias: bool, **window: Any) -> Any:
+    options = {name: v if isinstance(v, str) else expand_option(v, axes) for name, v in window.items()}
+    return cls(filters, groups=groups, bias=bias, **options)
+
+
+def _convolve(layer: Layer, x: Any, W: Any, bias: Any, run: Run) -> Any:
+    """Apply a convolution with the channels-last weights W to x, whose batch axis is optional."""
+    p = {"W": record(np.ascontiguousarray(stop_gradient(W)), (W, lambda dW: dW))}
+    if bias is not None:
+        p["b"] = bias
+    if x.ndim < W.ndim:
+        return apply_channels_last(layer, p, x[None], run.ctx)[0]
+    return apply_channels_last(layer, p, x, run.ctx)
+
+
+@register("conv1d", "conv3d")
+def _conv2d(x: Any, weight: Any, bias: Any, stride: Any, padding: Any, dilation: Any, groups: int, *, run: Run) -> Any:
+    axes = weight.ndim - 2
+    window = {"kernel": weight.shape[2:], "stride": stride, "padding": padding, "dilation": dilation}
+    layer = _build_convolution(CONVOLUTIONS[axes], axes, len(weight), groups, bias is not None, **window)
+    return _convolve(layer, x, weight.transpose(*range(2, weight.ndim), 1, 0), bias, run)
+
+
+@register("conv_transpose1d")
+def _conv_transpose2d(
+    x: Any,
+    weight: Any,
+    bias: Any,
+    stride: Any,
+    padding: Any,
+    output_padding: Any,
+    groups: int,
+    dilation: Any,
+    *,
+    run: Run,
+) -> Any:
+    channels, group_filters, *kernel = weight.shape
+    axes = len(kernel)
+    window = {"stride": stride, "padding": padding, "output_padding": output_padding, "dilation": dilation}
+    cls = TRANSPOSED_CONVOLUTIONS[axes]
+    filters = groups * group_filters
+    layer = _build_convolution(cls, axes, filters, groups, bias is not None, kernel=tuple(kernel), **window)
+    grouped = weight.reshape(groups, channels // groups, group_filters, *kernel)
+    W = grouped.transpose(*range(3, 3 + axes), 1, 0, 2).reshape(*kernel, channels // groups, filters)
+    return _convolve(layer, x, W, bias, run)

@@ -1,0 +1,151 @@
+"""Capture of a module's ATen graph with `torch.export`, and errors that point to the user's source line."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import io
+import logging
+import os
+import re
+import traceback
+import warnings
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves
+
+from sparkdl.errors import InvalidValueError
+
+BATCH_SIZE = 7
+MIN_BATCH_LIMIT = 1 << 15  # PyTorch's own choices of kernels set higher limits on the batch size
+# Frames in these places are not the user's.
+LIBRARIES = (
+    os.path.dirname(torch.__file__) + os.sep,
+    os.path.dirname(__file__) + os.sep,
+    contextlib.__file__,
+    "<frozen",
+    "<eval_with_key",
+)
+FRAME = re.compile(r'File "([^"]+)", line (\d+), in [^\n]*\n *([^\n]*)')
+
+
+class UnsupportedModuleError(InvalidValueError):
+    """A module cannot be imported with any inputs."""
+
+
+class _Wrapper(torch.nn.Module):  # type: ignore[misc]
+    """Flattens a module's outputs, and rejects backward passes that the exported graph would lose."""
+
+    def __init__(self, module: Any) -> None:
+        super().__init__()
+        self.module = module
+
+    def forward(self, inputs: Sequence[Any]) -> list[Any]:
+        outputs = [leaf for leaf in tree_leaves(self.module(*inputs)) if isinstance(leaf, torch.Tensor)]
+        _reject_custom_gradients(outputs)
+        return outputs
+
+
+def capture(module: Any, examples: Sequence[Any], train: bool) -> Any:
+    """Export a module in one mode, with a dynamic batch axis. Raise ValueError if that fails."""
+    inputs = [x.new_zeros(BATCH_SIZE, *x.shape[1:]) for x in examples]
+    dynamic = [{0: torch.export.Dim.DYNAMIC} for _ in inputs]
+    try:
+        with _set_mode(module, train), _prepare_torch():
+            program = torch.export.export(_Wrapper(module), (inputs,), dynamic_shapes=(dynamic,), strict=False)
+    except UnsupportedModuleError:
+        raise
+    except Exception as error:  # the user's code may raise anything
+        raise _explain_failure(module, inputs, error) from error
+    for symbol, bounds in program.range_constraints.items():
+        if str(symbol).startswith("s") and symbol.is_Symbol and (bounds.lower > 2 or bounds.upper < MIN_BATCH_LIMIT):
+            raise UnsupportedModuleError(
+                f"{type(module).__name__} must run the same operations for any batch size; its graph holds only for "
+                f"{bounds.lower} to {bounds.upper} rows. Remove the condition on the batch size{_locate_class(module)}"
+            )
+    return program
+
+
+def locate(stack: str | None) -> str:
+    """Format the innermost frame of the user's code in a stack trace, as the end of an error message."""
+    frames = [frame for frame in FRAME.findall(stack or "") if not frame[0].startswith(LIBRARIES)]
+    return '\n  File "{}", line {}\n    {}'.format(*frames[-1]) if frames else ""
+
+
+def _locate_class(owner: Any) -> str:
+    function = inspect.unwrap(owner.forward)
+    code = getattr(function, "__code__", None)
+    return "." if code is None else f'.\n  File "{code.co_filename}", line {code.co_firstlineno}'
+
+
+def _explain_failure(module: Any, inputs: Sequence[Any], error: Exception) -> InvalidValueError:
+    name = type(module).__name__
+    where = locate("".join(traceback.format_tb(error.__traceback__)))
+    variables = (value for frame, _ in traceback.walk_tb(error.__traceback__) for value in frame.f_locals.values())
+    if any(type(value) is torch.nn.utils.rnn.PackedSequence for value in variables):
+        return UnsupportedModuleError(
+            f"{name} uses packed sequences, which torch.export cannot capture. Run the recurrent layer on the padded "
+            f"batch, and select each row's last step, as in output[torch.arange(output.shape[0]), lengths - 1].{where}"
+        )
+    if "DataDependent" in type(error).__name__ or "data-dependent" in str(error):
+        return UnsupportedModuleError(
+            f"{name} must run the same operations for any data, but its control flow depends on the values of a "
+            f"tensor. Use torch.where or a mask instead of the branch, loop or item().{where}"
+        )
+    given = ", ".join(f"{str(x.dtype).removeprefix('torch.')} {('N', *x.shape[1:])}".replace("'", "") for x in inputs)
+    if "specialized" in str(error):
+        return InvalidValueError(
+            f"{name} must accept any batch size N, but it fixes N for the inputs {given}. Check the shapes of the "
+            f"inputs, and write x.shape[0] instead of len(x) or a number{_locate_class(module)}"
+        )
+    reason = str(error).strip().partition("\n")[0].rstrip(".")
+    return InvalidValueError(
+        f"{name} must be exportable with torch.export; for the inputs {given}, it raised {type(error).__name__}: "
+        f"{reason}. Check that the inputs have the shapes and the types that forward expects.{where}"
+    )
+
+
+def _reject_custom_gradients(outputs: Sequence[Any]) -> None:
+    pending = [y.grad_fn for y in outputs]
+    seen = {None}
+    while pending:
+        if (function := pending.pop()) in seen:
+            continue
+        seen.add(function)
+        if (cls := getattr(function, "_forward_cls", None)) is not None:
+            raise UnsupportedModuleError(
+                f"The module uses the torch.autograd.Function {cls.__name__}, whose backward pass cannot be exported. "
+                "Write the gradient with detach() instead; for example, (2 * x).detach() - x reverses it"
+                + _locate_class(cls)
+            )
+        pending += [parent for parent, _ in function.next_functions]
+
+
+@contextlib.contextmanager
+def _set_mode(module: Any, train: bool) -> Iterator[None]:
+    modes = [(part, part.training) for part in module.modules()]
+    try:
+        if not (train and module.training):
+            module.train(train)
+        yield
+    finally:
+        for part, mode in modes:
+            part.training = mode
+
+
+@contextlib.contextmanager
+def _prepare_torch() -> Iterator[None]:
+    """Turn off fused inference paths, checks of values and diagnostics, none of which belong in the graph."""
+    distribution = torch.distributions.Distribution
+    with contextlib.ExitStack() as restore, warnings.catch_warnings(), torch.enable_grad():
+        warnings.simplefilter("ignore")
+        restore.callback(torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled())
+        restore.callback(distribution.set_default_validate_args, distribution._validate_args)
+        restore.callback(logging.disable, logging.root.manager.disable)
+        restore.enter_context(contextlib.redirect_stderr(io.StringIO()))  # a failed export prints its partial graph
+        torch.backends.mha.set_fastpath_enabled(False)
+        distribution.set_default_validate_args(False)
+        logging.disable(logging.ERROR)
+        yield

@@ -1,0 +1,252 @@
+"""A network as a sequence of tensor operators over named parameters, as importers produce."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+from typing_extensions import Self
+
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import InvalidValueError
+from sparkdl.inputs import Input, Inputs
+from sparkdl.nn._autodiff.passes import TracedPass
+from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn._operators.lookups import ROWS, Lookup, LookupTracer
+from sparkdl.nn._operators.program import REFERENCE, Argument, Interpreter, Step, Variable
+from sparkdl.nn._operators.registry import Run
+from sparkdl.nn.cost import Cost
+from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec
+
+UPDATE = "new:"  # a step named "new:x" computes the next value of the buffer x
+NORMALIZATIONS = ("batch_norm", "instance_norm")  # their arguments 3 and 5 are the running mean and the mode
+
+
+@dataclass(frozen=True, repr=False)
+class OperatorGraph(Layer):
+    """An imported network, which runs tensor operators on named parameters and is differentiated automatically.
+
+    `from_torch` creates such a network. Parameters keep the names and the shapes of the source model, and start at its
+    values. Several inputs, and several outputs, are flattened and concatenated as in `Graph`.
+
+    Args:
+        inputs: The name, sample shape and type of each input.
+        outputs: The same for each output.
+        variables: The parameters, buffers and constants.
+        steps: The operator calls in evaluation mode.
+        training_steps: The operator calls in training mode, if they differ.
+        cost: The multiply-adds, all operations and the activations moved, per sample.
+    """
+
+    inputs: Sequence[Argument]
+    outputs: Sequence[Argument]
+    variables: Sequence[Variable]
+    steps: Sequence[Step]
+    training_steps: Sequence[Step] = field(default=(), kw_only=True)
+    cost: Sequence[int] = field(default=(0, 0, 0), kw_only=True)
+
+    def __post_init__(self) -> None:
+        for name in ("inputs", "outputs", "variables", "steps", "training_steps", "cost"):
+            object.__setattr__(self, name, tuple(getattr(self, name)))
+        self._get_interpreter(False, frozenset())  # rejects unknown operators
+
+    def __repr__(self) -> str:
+        inputs = ", ".join(f"{x.name}: {x.dtype}{list(x.shape)}" for x in self.inputs)
+        return f"OperatorGraph({inputs}; {len(self.steps)} operators)"
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name not in ("_interpreters", "_constants")}
+
+    @property
+    def in_shape(self) -> Shape:
+        """The shape of one sample for `Model`: that of a single float input, or else all inputs side by side."""
+        if len(self.inputs) == 1 and self.inputs[0].dtype == "float":
+            return self.inputs[0].shape
+        return Inputs(Input(x.name.removeprefix("input:"), x.shape) for x in self.inputs)
+
+    def _with_initial_values(self, values: Mapping[str, Array]) -> Self:
+        """Return an equal network whose initializers give these values, by parameter name. They are never saved."""
+        result = copy.copy(self)
+        vars(result)["_initial_values"] = values
+        return result
+
+    def _list_constant_names(self) -> list[str]:
+        """Name the entries of the parameter vector that never change, which a fit should freeze."""
+        return [v.name for v in self.variables if v.role == "constant" and not v.data]
+
+    def to_state_dict(self, params: Mapping[str, Array]) -> dict[str, Array]:
+        """Arrange parameters as the `state_dict` of the source model, with tied and integer entries.
+
+        Args:
+            params: The parameter arrays by name, as from `Layout.view_by_name`.
+
+        Returns:
+            A new array for each key of the state, in its original type.
+        """
+        state: dict[str, Array] = {}
+        for variable in self.variables:
+            value = variable.decode() if variable.data else params[variable.name]
+            state |= {key: _cast(value, variable.dtype).copy() for key in variable.keys}
+        return state
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        if math.prod(in_shape) != sum(math.prod(x.shape) for x in self.inputs):
+            raise InvalidValueError(
+                f"The imported network takes samples of the shapes {[x.shape for x in self.inputs]}, flattened and "
+                f"concatenated; got {tuple(in_shape)}. Import the model again with inputs of the right shape."
+            )
+        if len(self.outputs) == 1:
+            return self.outputs[0].shape or (1,)
+        return (sum(math.prod(y.shape) for y in self.outputs),)
+
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        values = vars(self).get("_initial_values", {})
+        return {
+            v.name: ParamSpec(v.shape, partial(_initialize, v.name, values.get(v.name)), v.role == "parameter")
+            for v in self.variables
+            if not v.data
+        }
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, TracedPass]:
+        dtype = next(iter(p.values())).dtype if p else np.result_type(x.dtype, np.float32)
+        trace = TracedPass()
+        values = self._constants | (trace.trace_parameters(p) if ctx.keep else dict(p))
+        for variable in self._variables_to_convert:
+            values[variable.name] = _cast(stop_gradient(values[variable.name]), _resolve(variable.dtype, dtype))
+        values |= self._split_inputs(trace.trace_input(x) if ctx.keep else x, dtype)
+        if not ctx.train and ctx.rng is None and self._is_random_in_evaluation:
+            ctx = replace(ctx, rng=np.random.default_rng(0))
+        self._get_interpreter(ctx.train, getattr(p, "constants", frozenset())).run(values, Run(ctx, dtype))
+        for name in self._buffer_names:
+            if UPDATE + name in values:
+                trace.new_buffers[name,] = stop_gradient(values[UPDATE + name]).astype(dtype)
+        ys = [values[y.name].astype(dtype, copy=False) for y in self.outputs]
+        if len(ys) == 1:
+            return trace.finish(ys[0].reshape(len(x), *self.outputs[0].shape or (1,))), trace
+        flat = [y.reshape(len(x), math.prod(y.shape[1:])) for y in ys]
+        return trace.finish(np.concatenate(flat, axis=1)), trace
+
+    def backward(self, p: Params, cache: TracedPass, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        with np.errstate(all="ignore"):
+            return cache.backpropagate(dy, g, ctx.dx)
+
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+        return {name: lookup.positions for name, lookup in self._lookups.items() if not any(lookup.offsets)}
+
+    def estimate_cost(self, in_shape: Shape) -> Cost:
+        madds, work, moved = self.cost
+        size = sum(math.prod(v.shape) for v in self.variables if not v.data)
+        return Cost(madds, work, len(self.steps), moved + size, size)
+
+    def _split_inputs(self, x: Any, dtype: np.dtype[Any]) -> dict[str, Any]:
+        self.out_shape(x.shape[1:])
+        flat = x.reshape(len(x), math.prod(x.shape[1:]))
+        parts = {}
+        start = 0
+        for argument in self.inputs:
+            stop = start + math.prod(argument.shape)
+            part = (flat if len(self.inputs) == 1 else flat[:, start:stop]).reshape(len(x), *argument.shape)
+            parts[argument.name] = part.astype(_resolve(argument.dtype, dtype), copy=False)
+            if argument.dtype != "float" and (is_wrong := parts[argument.name] != stop_gradient(part)).any():
+                raise InvalidValueError(
+                    f"The input {argument.name!r} takes values of the type {argument.dtype}; got "
+                    f"{stop_gradient(part)[is_wrong][0]}. Convert the values, or import the model with a float input."
+                )
+            start = stop
+        return parts
+
+    def _get_interpreter(self, train: bool, frozen: frozenset[str]) -> Interpreter:
+        interpreters = vars(self).setdefault("_interpreters", {})
+        if (train, frozen) not in interpreters:
+            steps = [_use_frozen_statistics(step, frozen) for step in (train and self.training_steps) or self.steps]
+            interpreters[train, frozen] = Interpreter(steps, self._list_results())
+        interpreter: Interpreter = interpreters[train, frozen]
+        return interpreter
+
+    def _list_results(self) -> list[str]:
+        return [y.name for y in self.outputs] + [UPDATE + name for name in self._buffer_names]
+
+    @cached_property
+    def _buffer_names(self) -> list[str]:
+        return [v.name for v in self.variables if v.role == "buffer"]
+
+    @cached_property
+    def _constants(self) -> dict[str, Any]:
+        return {v.name: v.decode() for v in self.variables if v.data}
+
+    @cached_property
+    def _variables_to_convert(self) -> list[Variable]:
+        return [v for v in self.variables if v.role != "parameter"]
+
+    @cached_property
+    def _is_random_in_evaluation(self) -> bool:
+        return any(map(_is_random, self.steps))
+
+    @cached_property
+    def _is_stochastic(self) -> bool:
+        """Whether a training pass draws random numbers or uses the statistics of its batch."""
+        steps = self.training_steps or self.steps
+        return any(_is_random(step) or (step.operator == "batch_norm" and step.args[5]) for step in steps)
+
+    @cached_property
+    def _lookups(self) -> dict[str, Lookup]:
+        """The embedding tables that allow sparse updates, including those whose indices get a constant offset."""
+        width = sum(math.prod(x.shape) for x in self.inputs)
+        ends = np.cumsum([math.prod(x.shape) for x in self.inputs])
+        parts = np.split(np.tile(np.arange(width), (ROWS, 1)), ends[:-1], axis=1)
+        codes = {x.name: part.reshape(ROWS, *x.shape) for x, part in zip(self.inputs, parts, strict=True)}
+        steps = self.training_steps or self.steps
+        if not any(step.operator.startswith("embedding") for step in steps):
+            return {}
+        tracer = LookupTracer(dict(self._constants), codes)
+        tracer.trace(steps, self._list_results())
+        names = {v.name for v in self.variables if not v.data}
+        tracer.other_uses |= tracer.tables.keys() - names  # a table that is computed from parameters
+        return tracer.list_lookups()
+
+
+RANDOM_OPERATORS = ("rand", "bernoulli", "uniform", "normal", "exponential")  # prefixes of their names
+# Whether an operator with dropout draws random numbers, given its arguments.
+USES_DROPOUT: dict[str, Callable[[Sequence[Any]], Any]] = {
+    **dict.fromkeys(("dropout", "feature_dropout"), lambda args: args[1] and args[2]),
+    **dict.fromkeys(("lstm", "gru", "rnn_tanh", "rnn_relu"), lambda args: args[5] and args[6]),
+    "scaled_dot_product_attention": lambda args: args[4],
+    "layer": lambda args: True,
+}
+
+
+def _is_random(step: Step) -> bool:
+    if step.operator in USES_DROPOUT:
+        return bool(USES_DROPOUT[step.operator](step.args))
+    return step.operator.startswith(RANDOM_OPERATORS)
+
+
+def _use_frozen_statistics(step: Step, frozen: frozenset[str]) -> Step:
+    """Switch a normalization with frozen running statistics to evaluation mode, as `BatchNorm` does."""
+    if step.operator in NORMALIZATIONS and str(step.args[3]).removeprefix(REFERENCE) in frozen:
+        return replace(step, args=(*step.args[:5], False, *step.args[6:]))
+    return step
+
+
+def _resolve(name: str, dtype: np.dtype[Any]) -> np.dtype[Any]:
+    return dtype if name.startswith("float") else np.dtype(name)
+
+
+def _cast(value: Array, dtype: Any) -> Array:
+    """Convert an array. A counter is rounded, because training averages the buffers of the workers."""
+    is_counter = value.dtype.kind == "f" and np.dtype(dtype).kind != "f"
+    return np.asarray(np.rint(value) if is_counter else value, dtype)
+
+
+def _initialize(name: str, value: Array | None, rng: np.random.Generator, shape: Shape) -> Array:
+    """Return the imported value. A network that was rebuilt without its values gets PyTorch's usual initialization."""
+    if value is not None:
+        return value
+    if len(shape) > 1:
+        return rng.uniform(-1, 1, shape) / math.sqrt(math.prod(shape[1:]) or 1)
+    return np.full(shape, float(name.endswith(("weight", "running_var"))))
