@@ -25,7 +25,7 @@ LR, MOMENTUM = 1e-4, 0.9  # a higher rate memorizes the batch, and the gradients
 
 
 class Side:
-    """A process that runs training steps on request, for "ours" or a PyTorch mode such as "compile+bfloat16"."""
+    """A process that runs training steps on request, for "ours", "imported" or a PyTorch mode such as "compile"."""
 
     def __init__(self, kind: str, net: str, threads: int) -> None:
         self.pipe, theirs = multiprocessing.get_context("spawn").Pipe()
@@ -67,7 +67,7 @@ def _serve(pipe: Connection, kind: str, net: str, threads: int) -> None:
     x = entry.draw_inputs(rng, (entry.batch, *entry.in_shape)).astype(np.float32)
     y = rng.integers(entry.classes, size=entry.batch)
     before = _megabytes()
-    step = _ours(entry, x, y, threads) if kind == "ours" else _torch(entry, x, y, kind)
+    step = _ours(entry, x, y, threads, kind) if kind in ("ours", "imported") else _torch(entry, x, y, kind)
     for _ in range(2):  # compiles
         step()
     pipe.send(0.0)
@@ -83,13 +83,17 @@ def _megabytes() -> float:
     return int(kib) / 1024  # ru_maxrss would include the parent's peak
 
 
-def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
-    """Build a sparkdl training step that matches a worker's."""
+def _ours(entry: Any, x: Any, y: Any, threads: int, kind: str) -> Callable[[], object]:
+    """Build a sparkdl training step that matches a worker's, on the native network or the imported PyTorch module."""
 
     memory.retain_freed_memory()
     shared = MinibatchThreadPool(threads)
     net, loss = entry.ours(), nn.SoftmaxCrossEntropy()
     model = nn.Model(net, nn.MemberMean(loss) if len(net.out_shape(entry.in_shape)) > 1 else loss, entry.in_shape)
+    if kind == "imported":
+        x = np.ascontiguousarray(x.transpose(0, 3, 1, 2)) if x.ndim == 4 else x
+        imported = nn.from_torch(entry.rival(), x)
+        model = nn.Model(imported, loss, imported.in_shape)
     layout, rng = model.layout, np.random.default_rng(0)
     optimizer = optim.AdamW(LR) if entry.adamw else optim.SGD(LR, MOMENTUM)
     params, n = model.init(rng), layout.num_trainable

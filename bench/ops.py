@@ -1,12 +1,14 @@
 """Compare training throughput (forward, backward and update) with PyTorch's fastest mode on the same CPU.
 
-python bench/ops.py [NET ...] [--threads 1] [--seconds 8] [--quick] [--eager] [--as-set] [--json FILE]
+python bench/ops.py [NET ...] [--threads 1] [--seconds 8] [--quick] [--eager] [--imported] [--as-set] [--json FILE]
 
 Both libraries train the same networks on the same batches in separate processes, alternating every few steps. sparkdl
 retains freed memory as a worker does, and uses compiled kernels if they are ready (SPARKDL_COMPILED=0 selects NumPy).
 PyTorch uses fused optimizers and the fastest of its modes: eager in either memory format, torch.compile, and bfloat16
 autocast if the CPU has bfloat16 instructions. Compiling takes minutes, so the result is cached in out/torch-compile.
 Memory is the peak above the level after both libraries are imported, compared with PyTorch's most frugal mode.
+
+--imported instead compares PyTorch modules, imported with `nn.from_torch`, with their native versions.
 
 OPENBLAS_CORETYPE can force kernels for another processor, so it is ignored unless --as-set is given.
 """
@@ -39,6 +41,7 @@ from threadpoolctl import threadpool_info
 
 from sparkdl.compiled.fingerprint import cpu_features
 
+IMPORTED = ("mlp", "resnet20", "lstm", "transformer")
 SETTLING = 0.02  # warm-up seconds per turn
 
 
@@ -98,6 +101,17 @@ def measure(name: str, seconds: float, threads: int, eager_only: bool) -> tuple[
     return rate, Row.less_is_better(f"{name} memory", our_mb, min(their_mb), "MB")
 
 
+def measure_imported(name: str, seconds: float, threads: int) -> Row:
+    """Measure the throughput of an imported PyTorch module and of its native version."""
+    sides = [Side(kind, name, threads) for kind in ("imported", "ours")]
+    for side in sides:
+        side.wait_until_ready()
+    imported, native = (SUITE[name].batch / s for s in medians([side.step for side in sides], seconds))
+    for side in sides:
+        side.close()
+    return Row.more_is_better(f"{name}, imported against native", imported, native, "samples/s")
+
+
 def main() -> None:
     """Measure and print."""
     parser = arguments(__doc__ or "")
@@ -107,13 +121,18 @@ def main() -> None:
     parser.add_argument("--as-set", action="store_true", help="leave OPENBLAS_CORETYPE as the environment has it")
     parser.add_argument("--quick", action="store_true", help="one second for each net")
     parser.add_argument("--eager", action="store_true", help="compare with eager float32 PyTorch only")
+    parser.add_argument("--imported", action="store_true", help="compare imported modules with native networks")
     args = parser.parse_args()
     if unknown := set(args.nets) - set(SUITE):
         parser.error(f"unknown nets {', '.join(sorted(unknown))}; there are {', '.join(SUITE)}")
+    seconds = 1 if args.quick else args.seconds
+    if args.imported:
+        report([measure_imported(name, seconds, args.threads) for name in args.nets or IMPORTED], args.json)
+        return
     rows, memory, peak = [], [], gemm_peak()
     print(f"NumPy multiplies with {describe_blas()}, at {peak / 1e9:.0f} GFLOP/s")
     for name in args.nets or SUITE:
-        row, mb = measure(name, 1 if args.quick else args.seconds, args.threads, args.eager)
+        row, mb = measure(name, seconds, args.threads, args.eager)
         entry = SUITE[name]
         work = 6 * entry.ours().count_multiply_adds(
             entry.in_shape

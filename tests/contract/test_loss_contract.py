@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.nn import Quantile, Standardized
+from sparkdl.nn import FunctionLoss, Quantile, Standardized
 from sparkdl.nn.codec import decode_loss, encode
 from tests.catalogue import LOSSES, LossCase
 
@@ -118,8 +118,9 @@ def test_check_accepts_valid_shapes_and_link_keeps_them(case: LossCase) -> None:
     z, y, _ = batch(case)
     case.loss.check_shapes(case.out_shape, target_shape=y.shape[1:])
     assert case.loss.to_predictions(z).shape == (len(z), *case.loss.infer_prediction_shape(case.out_shape))
-    with pytest.raises(ValueError, match=type(case.loss).__name__):
-        case.loss.check_shapes(case.out_shape, target_shape=(7, 5))
+    if not isinstance(case.loss, FunctionLoss):  # a function declares no shapes
+        with pytest.raises(ValueError, match=type(case.loss).__name__):
+            case.loss.check_shapes(case.out_shape, target_shape=(7, 5))
 
 
 @each_loss

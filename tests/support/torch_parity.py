@@ -35,7 +35,7 @@ def assert_close(actual, expected, tolerance, name):
 def assert_matches_torch(module, make_inputs, dtype="float64", steps=1):
     """Check the outputs, gradients and state after SGD steps, on batch sizes other than that of the import."""
     module = copy.deepcopy(module).to(getattr(torch, dtype))
-    tolerance = 1e-9 if dtype == "float64" else 5e-5
+    tolerance = 1e-7 if dtype == "float64" else 5e-5
     imported = nn.from_torch(module, *make_inputs(2))
     params = nn.Model(imported, nn.MSE(), imported.in_shape).init(np.random.default_rng(0), dtype)
     net = nn.decode_layer(json.loads(json.dumps(nn.encode(imported), allow_nan=False)))

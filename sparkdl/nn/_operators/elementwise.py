@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.layers import apply_layer
-from sparkdl.nn._autodiff.traced import invert_permutation, record, stop_gradient
+from sparkdl.nn._autodiff.traced import invert_permutation, pass_through, record, stop_gradient
 from sparkdl.nn._operators.registry import OPERATORS, Run, find_memory_order, register
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers import activation
@@ -106,7 +106,9 @@ def _div(x: Any, other: Any, rounding_mode: str | None) -> Any:
         return np.floor_divide(x, other)
     x = stop_gradient(x)
     other = stop_gradient(other)
-    return np.floor_divide(x - np.fmod(x, other), other)
+    if np.result_type(x, other).kind == "f":
+        return np.trunc(x / other)
+    return (x - np.fmod(x, other)) // other
 
 
 @register()
@@ -253,6 +255,12 @@ def _to(x: Any, dtype: str | None, *, run: Run) -> Any:
 @register()
 def _detach(x: Any) -> Any:
     return stop_gradient(x)
+
+
+@register()
+def _replace_values(x: Any, values: Any) -> Any:
+    """Return `values` with the gradient of x, as a write to `x.data` does."""
+    return record(stop_gradient(values), (x, pass_through))
 
 
 @register()

@@ -57,6 +57,16 @@ OPERATORS |= {
 
 
 @register()
+def _var_mean(x: Any, dim: Dims, unbiased: bool | None, correction: float | None, keepdim: bool | None) -> Any:
+    return [OPERATORS["var"](x, dim, unbiased, correction, keepdim), OPERATORS["mean"](x, dim, keepdim)]
+
+
+@register()
+def _std_mean(x: Any, dim: Dims, unbiased: bool | None, correction: float | None, keepdim: bool | None) -> Any:
+    return [OPERATORS["std"](x, dim, unbiased, correction, keepdim), OPERATORS["mean"](x, dim, keepdim)]
+
+
+@register()
 def _logsumexp(x: Any, dim: Dims, keepdim: bool) -> Any:
     axes = _to_axes(x, dim)
     top = stop_gradient(x).max(axes, keepdims=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import inspect
 import io
@@ -14,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
+from torch._subclasses import FakeTensor
 from torch.utils._pytree import tree_leaves
 
 from sparkdl.errors import InvalidValueError
@@ -28,11 +30,28 @@ LIBRARIES = (
     "<frozen",
     "<eval_with_key",
 )
+GRADIENT_REMEDY = "Write the gradient with detach() instead; for example, (2 * x).detach() - x reverses it"
 FRAME = re.compile(r'File "([^"]+)", line (\d+), in [^\n]*\n *([^\n]*)')
 
 
 class UnsupportedModuleError(InvalidValueError):
     """A module cannot be imported with any inputs."""
+
+
+class _VisibleSideEffects(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+    """Rewrites or rejects the tensor operations that `torch.export` would drop without an error."""
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function == torch.Tensor.data.__get__:
+            return args[0].detach()
+        if function == torch.Tensor.data.__set__:
+            return args[0].detach().copy_(args[1].detach())
+        if function is torch.Tensor.register_hook:
+            raise UnsupportedModuleError(
+                f"The module registers a hook on a gradient, which cannot be exported. {GRADIENT_REMEDY}."
+                + locate("".join(traceback.format_stack()))
+            )
+        return function(*args, **kwargs or {})
 
 
 class _Wrapper(torch.nn.Module):  # type: ignore[misc]
@@ -43,7 +62,15 @@ class _Wrapper(torch.nn.Module):  # type: ignore[misc]
         self.module = module
 
     def forward(self, inputs: Sequence[Any]) -> list[Any]:
-        outputs = [leaf for leaf in tree_leaves(self.module(*inputs)) if isinstance(leaf, torch.Tensor)]
+        buffers = [(part, name, b) for part in self.module.modules() for name, b in part.named_buffers(recurse=False)]
+        with _keep_lengths_symbolic(), _VisibleSideEffects():
+            result = self.module(*inputs)
+        # torch.export sees a buffer that is modified in place, but not one that is replaced.
+        for part, name, old in buffers:
+            if (new := part._buffers[name]) is not old:
+                part._buffers[name] = old
+                old.copy_(new.detach())
+        outputs = [leaf for leaf in tree_leaves(result) if isinstance(leaf, torch.Tensor)]
         _reject_custom_gradients(outputs)
         return outputs
 
@@ -61,9 +88,10 @@ def capture(module: Any, examples: Sequence[Any], train: bool) -> Any:
         raise _explain_failure(module, inputs, error) from error
     for symbol, bounds in program.range_constraints.items():
         if str(symbol).startswith("s") and symbol.is_Symbol and (bounds.lower > 2 or bounds.upper < MIN_BATCH_LIMIT):
+            allowed = f"at least {bounds.lower}" if bounds.lower > 2 else f"at most {bounds.upper}"
             raise UnsupportedModuleError(
                 f"{type(module).__name__} must run the same operations for any batch size; its graph holds only for "
-                f"{bounds.lower} to {bounds.upper} rows. Remove the condition on the batch size{_locate_class(module)}"
+                f"{allowed} rows. Remove the condition on the batch size{_locate_class(module)}"
             )
     return program
 
@@ -98,7 +126,7 @@ def _explain_failure(module: Any, inputs: Sequence[Any], error: Exception) -> In
     if "specialized" in str(error):
         return InvalidValueError(
             f"{name} must accept any batch size N, but it fixes N for the inputs {given}. Check the shapes of the "
-            f"inputs, and write x.shape[0] instead of len(x) or a number{_locate_class(module)}"
+            f"inputs, and do not write the batch size as a number or loop over the rows{_locate_class(module)}"
         )
     reason = str(error).strip().partition("\n")[0].rstrip(".")
     return InvalidValueError(
@@ -117,10 +145,24 @@ def _reject_custom_gradients(outputs: Sequence[Any]) -> None:
         if (cls := getattr(function, "_forward_cls", None)) is not None:
             raise UnsupportedModuleError(
                 f"The module uses the torch.autograd.Function {cls.__name__}, whose backward pass cannot be exported. "
-                "Write the gradient with detach() instead; for example, (2 * x).detach() - x reverses it"
-                + _locate_class(cls)
+                f"{GRADIENT_REMEDY}{_locate_class(cls)}"
             )
         pending += [parent for parent, _ in function.next_functions]
+
+
+@contextlib.contextmanager
+def _keep_lengths_symbolic() -> Iterator[None]:
+    """Make `len(x)` mean `x.shape[0]` for a traced tensor. The built-in would fix the batch size to an integer."""
+    original = builtins.len
+
+    def measure(value: Any) -> Any:
+        return value.shape[0] if type(value) is FakeTensor and value.ndim else original(value)
+
+    builtins.len = measure  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        builtins.len = original
 
 
 @contextlib.contextmanager

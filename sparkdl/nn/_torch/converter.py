@@ -55,7 +55,7 @@ class Value:
     reference: Any
     base: Value | None = None
     take: Callable[[Any], Any] = lambda reference: reference
-    moves_elements: bool = False
+    effect: str = "none"  # "moves" elements, "detaches" or "none"
     base_reference: Any = None
 
     def read(self) -> Any:
@@ -115,8 +115,8 @@ class Converter:
             return Value(self._reject("a constant inside a decomposed operator"))
         return attribute
 
-    def _reject(self, subject: str) -> str:
-        return self.emit(UNSUPPORTED, subject, self._location)
+    def _reject(self, subject: str, inputs: Sequence[Any] = ()) -> str:
+        return self.emit(UNSUPPORTED, subject, self._location, *(x.read() for x in inputs if isinstance(x, Value)))
 
     def _convert_call(self, node: Any, values: dict[Any, Any]) -> Any:
         if node.target is operator.getitem:
@@ -140,17 +140,17 @@ class Converter:
         def take(reference: Any) -> str:
             return self.emit("getitem", reference, index)
 
-        return Value(take(source.read())) if source.base is None else self._view(source, take, True)
+        return Value(take(source.read())) if source.base is None else self._view(source, take, "moves")
 
     def _inline_block(self, node: Any, values: dict[Any, Any], has_gradient: bool) -> Any:
         """Convert a block such as `with torch.no_grad()`, which is a separate FX module."""
         block, *inputs = (values[arg] for arg in node.args if isinstance(arg, Node))
         if not has_gradient:
-            inputs = [self._view(x, functools.partial(self.emit, "detach"), False) for x in inputs]
+            inputs = [self._view(x, functools.partial(self.emit, "detach"), "detaches") for x in inputs]
         return self.convert_graph(block, inputs)
 
-    def _view(self, base: Value, take: Callable[[Any], Any], moves_elements: bool) -> Value:
-        return Value(take(base.read()), base, take, moves_elements, base.read())
+    def _view(self, base: Value, take: Callable[[Any], Any], effect: str) -> Value:
+        return Value(take(base.read()), base, take, effect, base.read())
 
     def _convert_operator(self, node: Any, values: dict[Any, Any]) -> Any:
         name = _name_operator(node.target)
@@ -158,45 +158,50 @@ class Converter:
             return None
         first, *others = node.target._schema.arguments
         try:
-            if any(argument.is_out for argument in others):
+            if any(argument.is_out and argument.name != "out" for argument in others):
                 raise _UnsupportedCallError(f"{node.target}, with out=")
             call = self._prepare_call(node, name, values)
         except _UnsupportedCallError as error:
-            result = self._decompose(node, values) or Value(self._reject(str(error)))
-            if first.is_write and isinstance(node.args[0], Node) and isinstance(result, Value):
-                self._write(values[node.args[0]], result.read())
-            return result
+            if (result := self._decompose(node, values)) is not None:
+                return result
+            result = self._reject(str(error), [values[source] for source in node.all_input_nodes])
+            for argument, given in zip([first, *others], node.args, strict=False):
+                if argument.is_write and isinstance(given, Node):
+                    self._write(values[given], result)
+            return Value(result)
         self.nodes.append(node)
         source = node.args[0] if node.args else node.kwargs[first.name]
-        if isinstance(source, Node) and not first.is_write and _is_view(node, source):
-            return self._view(values[source], call, name not in {*IDENTITIES, *CASTS, "detach", "dropout"})
+        if isinstance(source, Node) and not node.target._schema.is_mutable and _is_view(node, source):
+            effect = "none" if name in {*IDENTITIES, *CASTS, "dropout", "feature_dropout"} else "moves"
+            return self._view(values[source], call, "detaches" if name == "detach" else effect)
         result = call(self._encode(source, values))
         if name in WITH_STATISTICS:
             if node.args[5] and node.args[3] is not None:
                 self._write(values[node.args[3]], self.emit("getitem", result, 1))
                 self._write(values[node.args[4]], self.emit("getitem", result, 2))
             return Value(self.emit("getitem", result, 0))
-        if first.is_write:
+        if (target := node.kwargs.get("out", source if first.is_write else None)) is not None:
             if (dtype := name_dtype(node.meta["val"].dtype)) != "float" or name in ("eq", "ge", "gt", "le", "lt", "ne"):
                 result = self.emit("to", result, dtype)
-            self._write(values[source], result)
-            return values[source]
+            self._write(values[target], result)
+            return values[target]
         return Value(result)
 
     def _write(self, target: Value, reference: str) -> None:
         """Give a tensor a new value. For a view, put the elements into the tensor that owns the memory."""
-        takes = []
+        views = []
         owner = target
         while owner.base is not None:
-            takes += [owner.take] if owner.moves_elements else []
+            views.append(owner)
             owner = owner.base
-        if not takes:
-            owner.reference = reference
-            return
-        positions = self.emit("number_elements", owner.reference)
-        for take in reversed(takes):
-            positions = take(positions)
-        owner.reference = self.emit("put", owner.reference, positions, reference)
+        if takes := [view.take for view in reversed(views) if view.effect == "moves"]:
+            positions = self.emit("number_elements", owner.reference)
+            for take in takes:
+                positions = take(positions)
+            reference = self.emit("put", owner.reference, positions, reference)
+        if any(view.effect == "detaches" for view in views):
+            reference = self.emit("replace_values", owner.reference, reference)
+        owner.reference = reference
 
     def _prepare_call(self, node: Any, name: str, values: dict[Any, Any]) -> Callable[[Any], Any]:
         """Return a function that adds the node's step, given the reference to its first argument."""
@@ -253,17 +258,20 @@ class Converter:
         """Convert an operator through PyTorch's definition in simpler operators. Return None if that fails."""
         sources = node.all_input_nodes
         examples = [source.meta.get("val") for source in sources]
-        definition = _find_decomposition(node.target)
+        # Tracing after dispatch expands a composite operator. Before dispatch, the parts of a definition stay whole.
+        is_composite = node.target._can_decompose()
+        definition = node.target if is_composite else torch._decomp.decomposition_table.get(node.target)
         if definition is None or self._depth >= MAX_DECOMPOSITION_DEPTH or detect_fake_mode(examples) is None:
             return None
 
         def call(*inputs: Any) -> Any:
             args, kwargs = map_arg((node.args, node.kwargs), dict(zip(sources, inputs, strict=True)).__getitem__)
-            return definition(*args, **kwargs)
+            result = definition(*args, **kwargs)
+            return list(result) if isinstance(result, tuple) else result  # a named tuple would become a node
 
         try:
             with detect_fake_mode(examples), enable_python_dispatcher(), torch.no_grad():
-                module = make_fx(call, pre_dispatch=True)(*examples)
+                module = make_fx(call, pre_dispatch=not is_composite)(*examples)
         except Exception:  # the caller reports the operator as unsupported
             return None
         first = len(self.steps)
@@ -273,7 +281,7 @@ class Converter:
         # The user knows the operator, and not the parts of its definition.
         for i, step in enumerate(self.steps[first:], first):
             if step.operator == UNSUPPORTED:
-                self.steps[i] = Step(step.name, UNSUPPORTED, (str(node.target), self._location))
+                self.steps[i] = Step(step.name, UNSUPPORTED, (str(node.target), *step.args[1:]))
         return result
 
 
@@ -290,12 +298,6 @@ def _is_view(node: Any, source: Any) -> bool:
     return isinstance(part, torch.Tensor) and isinstance(base, torch.Tensor) and torch._C._is_alias_of(part, base)
 
 
-def _find_decomposition(target: Any) -> Callable[..., Any] | None:
-    if target._can_decompose():
-        return target.decompose  # type: ignore[no-any-return]
-    return torch._decomp.decomposition_table.get(target)  # type: ignore[no-any-return]
-
-
 def _bind_arguments(node: Any, name: str) -> tuple[list[Any], Any]:
     """List a node's arguments after the first, in the operator's order. Also return a type to convert the first to."""
     schema = node.target._schema.arguments
@@ -307,8 +309,8 @@ def _bind_arguments(node: Any, name: str) -> tuple[list[Any], Any]:
     keys = [n[:-1] if keyword.iskeyword(n[:-1]) else n for n in names]
     if "dtype" in keys:
         given["dtype"] = node.meta["val"].dtype
-    for key in given.keys() - {*keys, *IGNORED, "dtype", schema[0].name}:
-        if given[key] != defaults[key]:
+    for key in given.keys() - {*keys, *IGNORED, "dtype", "out", schema[0].name}:
+        if given[key] != defaults[key] and (given[key], defaults[key]) != (False, None):
             raise _UnsupportedCallError(f"{node.target}, with {key}={given[key]!r}")
     return [given.get(key) for key in keys], None if "dtype" in keys else given.get("dtype")
 

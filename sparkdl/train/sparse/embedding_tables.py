@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import Model
+from sparkdl.nn import Model, OperatorGraph
 from sparkdl.nn.layers.encoders import TOKEN_TABLE, find_encoders
 from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups
 
@@ -41,6 +41,8 @@ class SparseEmbeddings:
     """
 
     tables: tuple[SparseEmbeddingGroup, ...]
+    # (input position, constant) where the network adds a constant to an index, as several fields in one table do
+    _offsets: tuple[tuple[int, int], ...] = field(default=(), kw_only=True)
 
     @classmethod
     def find_in_model(cls, model: Model, batch_size: int) -> Self | None:
@@ -51,7 +53,13 @@ class SparseEmbeddings:
         """
         shapes = {s.name: s.shape for s in model.layout.trainable_segments}
         groups = dict[tuple[int, ...], list[str]]()
-        for name, entries in find_embedding_lookups(model.net, model.in_shape).items():
+        lookups = dict(find_embedding_lookups(model.net, model.in_shape))
+        offsets: list[tuple[int, int]] = []
+        if isinstance(model.net, OperatorGraph):
+            for name, lookup in model.net._lookups.items():
+                lookups[name] = lookup.positions
+                offsets += [pair for pair in zip(*lookup, strict=True) if pair[1]]
+        for name, entries in lookups.items():
             groups.setdefault(entries, []).append(name)
         uses = Counter(entry for entries in groups for entry in entries)
         token_tables = {prefix + TOKEN_TABLE for prefix in find_encoders(model.net, model.in_shape)}
@@ -68,7 +76,7 @@ class SparseEmbeddings:
         share = 0 if any(table.names[0] in token_tables for table, _ in candidates) else SHARE
         if sum(num_params for _, num_params in candidates) < share * model.layout.num_trainable or not candidates:
             return None
-        return cls(tuple(table for table, _ in candidates))
+        return cls(tuple(table for table, _ in candidates), _offsets=tuple(offsets))
 
     def to_global_indices(self, x: Array) -> Array:
         """Convert the E embedding indices of each sample to row numbers (N, E) in the concatenated tables.
@@ -77,6 +85,8 @@ class SparseEmbeddings:
             ValueError: If a value is not a valid index into its table.
         """
         values = x.reshape(len(x), math.prod(x.shape[1:]))[:, self.index_input_positions]
+        if self._offsets:
+            values = values + self._offset_by_input
         with np.errstate(invalid="ignore"):  # NaN and infinities are rejected below
             indices = values.astype(np.int64)
         invalid = (indices != values) | (indices < 0) | (indices >= self._table_size_by_input)
@@ -123,6 +133,11 @@ class SparseEmbeddings:
     def table_name_by_input(self) -> tuple[str, ...]:
         """For each embedding index column of the input, the parameter name to use in error messages."""
         return tuple(self.tables[i].names[0] for i in self.table_number_by_input)
+
+    @cached_property
+    def _offset_by_input(self) -> Array:
+        offsets = dict(self._offsets)
+        return np.array([offsets.get(position, 0) for position in self.index_input_positions], np.int64)
 
     @cached_property
     def _table_size_by_input(self) -> Array:

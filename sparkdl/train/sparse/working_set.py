@@ -99,9 +99,8 @@ class EmbeddingWorkingSet:
         if x.dtype == object:
             return remap_embedding_indices(tables, self.rows, x)
         flat = x.reshape(len(x), math.prod(x.shape[1:])).copy()
-        flat[:, tables.index_input_positions] = (
-            np.searchsorted(self.rows, tables.to_global_indices(x))
-            - self._table_start_offsets[tables.table_number_by_input]
+        flat[:, tables.index_input_positions] = np.searchsorted(self.rows, tables.to_global_indices(x)) - (
+            self._table_start_offsets[tables.table_number_by_input] + tables._offset_by_input
         )
         return flat.reshape(x.shape)
 
