@@ -12,6 +12,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.layers import apply_layer
 from sparkdl.nn._autodiff.traced import invert_permutation, pass_through, record, stop_gradient
 from sparkdl.nn._operators.registry import OPERATORS, Run, find_memory_order, register
+from sparkdl.nn.containers._fusion import _ReLUInPlace
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers import activation
 from sparkdl.ops import elementwise
@@ -86,6 +87,25 @@ OPERATORS |= {name: _make_activation(layer) for name, layer in ACTIVATIONS.items
 @register()
 def _add(x: Any, other: Any, alpha: float) -> Any:
     return x + (other if alpha == 1 else alpha * other)
+
+
+@register()
+def _add_into(x: Any, other: Any) -> Any:
+    """Add, reusing the memory of x, which has no other reader."""
+    value = stop_gradient(x)
+    if (
+        not isinstance(value, np.ndarray)
+        or np.shape(other) != value.shape
+        or np.result_type(stop_gradient(other)) != value.dtype
+    ):
+        return x + other
+    return record(np.add(value, stop_gradient(other), out=value), (x, pass_through), (other, pass_through))
+
+
+@register()
+def _relu_into(x: Any, *, run: Run) -> Any:
+    """Apply ReLU, reusing the memory of x, which has no other reader."""
+    return _activate(_ReLUInPlace(), x, run)
 
 
 @register()

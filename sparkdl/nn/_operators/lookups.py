@@ -97,7 +97,7 @@ class LookupTracer:
         if step.operator in REARRANGING or (step.operator == "to" and step.args[1] in ("int64", "int32")):
             self.codes[step.name] = self.codes[first[0]] if step.operator == "to" else self._evaluate(step)
             return True
-        if step.operator == "add" and step.args[2] == 1:
+        if step.operator in ("add", "add_into") and tuple(step.args[2:]) in ((), (1,)):
             offset = np.asarray(self.constants[rest[0]] if rest else step.args[1])
             is_per_column = offset.ndim < self.codes[first[0]].ndim or len(offset) == 1
             if offset.dtype.kind == "i" and is_per_column and (offset >= 0).all():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -14,6 +13,7 @@ import torch
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._operators.creation import encode_array
+from sparkdl.nn._operators.fusion import fuse_steps
 from sparkdl.nn._operators.program import REFERENCE, Argument, Step, Variable, iter_references, remove_unused_steps
 from sparkdl.nn._torch.capture import BATCH_SIZE, UnsupportedModuleError, capture
 from sparkdl.nn._torch.converter import UNSUPPORTED, Converter, Value, name_dtype
@@ -148,7 +148,7 @@ def _convert(module: Any, program: Any, inputs: Sequence[Argument], state: _Stat
             f"{type(module).__name__} uses operators that sparkdl cannot run. Replace them with other operators:\n"
             + "\n".join(problems)
         )
-    return _Program(_fuse_batch_norm_with_relu(steps), outputs, updated, estimate_cost(converter.nodes))
+    return _Program(fuse_steps(steps), outputs, updated, estimate_cost(converter.nodes))
 
 
 def _name_placeholders(module: Any, program: Any, inputs: Sequence[Argument], state: _State) -> list[str]:
@@ -162,17 +162,3 @@ def _name_placeholders(module: Any, program: Any, inputs: Sequence[Argument], st
             key = spec.target.removeprefix("module.")
             names.append(state.find_name(own[key] if key in own else program.constants[spec.target], key))
     return names
-
-
-def _fuse_batch_norm_with_relu(steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Let a batch normalization apply the ReLU that is the only user of its output."""
-    uses = Counter(name for step in steps for name in iter_references(step.args))
-    fused = {step.name: step for step in steps}
-    for step in steps:
-        item = fused.get(step.args[0][1:]) if step.operator == "relu" else None
-        norm = fused.get(item.args[0][1:]) if item and item.operator == "getitem" and item.args[1] == 0 else None
-        if item and norm and norm.operator == "batch_norm" and uses[item.name] == 1:
-            fused[norm.name] = replace(norm, args=(*norm.args[:-1], True))
-            fused[step.name] = replace(item, name=step.name)
-            del fused[item.name]
-    return tuple(fused.values())

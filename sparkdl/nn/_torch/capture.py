@@ -158,7 +158,7 @@ def _keep_lengths_symbolic() -> Iterator[None]:
     def measure(value: Any) -> Any:
         return value.shape[0] if type(value) is FakeTensor and value.ndim else original(value)
 
-    builtins.len = measure  # type: ignore[assignment]
+    builtins.len = measure
     try:
         yield
     finally:

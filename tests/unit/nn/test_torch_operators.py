@@ -169,7 +169,8 @@ GROUPS = {
         *(nn.Upsample(scale_factor=1.5, mode=m) for m in ("nearest", "nearest-exact", "bilinear", "bicubic")),
         *(nn.Upsample((7, 3), mode="bilinear", align_corners=True), nn.PixelShuffle(2), nn.Unfold(2), nn.ZeroPad2d(1)),
         *(nn.InstanceNorm2d(4), nn.LocalResponseNorm(2), nn.ChannelShuffle(2)),
-        nn.Sequential(nn.BatchNorm2d(4), nn.ReLU(inplace=True)),
+        nn.Sequential(nn.BatchNorm2d(4), nn.ReLU(inplace=True), nn.Conv2d(4, 2, 1), nn.ReLU()),
+        Calling(nn.BatchNorm2d(4), lambda m, x: ((m(x) + x).relu(), (m(x) + x[:, :1]).relu(), m(x).relu() + x)),
     ]),
     "3d": ((2, 4, 4, 3), lambda: [
         *(nn.Conv3d(2, 2, 3, (1, 2, 1), 1), nn.MaxPool3d(2), nn.AvgPool3d(2, 1, 1), nn.AdaptiveAvgPool3d(1)),
