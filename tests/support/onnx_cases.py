@@ -33,6 +33,8 @@ def collect_supported_cases(without: Collection[str] = ()) -> list[Any]:
             if module.name.replace("_", "") in kinds and module.name not in without:
                 importlib.import_module(f"{cases.__name__}.{module.name}")
     supported = [case for case in cases._NodeTestCases if {n.op_type for n in case.model.graph.node} <= set(CONVERTERS)]
+    # An imported network applies dropout only while it is trained.
+    supported = [case for case in supported if not case.name.startswith("test_training_dropout")]
     return sorted(supported, key=lambda case: case.name)
 
 

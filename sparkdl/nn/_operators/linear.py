@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.nn._autodiff.layers import apply_layer
+from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn._autodiff.traced import invert_permutation, record, record_jointly, stop_gradient
 from sparkdl.nn._operators.registry import (
     OPERATORS,
@@ -34,12 +35,24 @@ TRANSPOSED_CONVOLUTIONS: dict[int, Any] = {1: Conv1DTranspose, 2: Conv2DTranspos
 
 
 @register()
-def _layer(x: Any, layer: Layer, names: Sequence[str], values: Sequence[Any], *, run: Run) -> Any:
-    """Apply any layer, with the parameters `names` taken from `values`."""
-    p: dict[str, Any] = {}
+def _layer(
+    x: Any,
+    layer: Layer,
+    names: Sequence[str],
+    values: Sequence[Any],
+    buffers: Sequence[str] = (),
+    frozen: Sequence[str] = (),
+    *,
+    run: Run,
+) -> Any:
+    """Apply any layer, with the parameters `names` taken from `values`. Unfrozen `buffers` are updated."""
+    p = ParamTree()
     for name, value in zip(names, values, strict=True):
-        *path, leaf = name.split("/")
-        functools.reduce(lambda node, key: node.setdefault(key, {}), path, p)[leaf] = value
+        parent = p.set_by_path(name, value)
+        if name in frozen:
+            parent.constants |= {name.rpartition("/")[2]}
+        elif name in buffers:
+            parent.buffers |= {name.rpartition("/")[2]}
     return apply_layer(layer, p, x, run.ctx)
 
 

@@ -230,6 +230,9 @@ def _use_frozen_statistics(step: Step, frozen: frozenset[str]) -> Step:
     """Switch a normalization with frozen running statistics to evaluation mode, as `BatchNorm` does."""
     if step.operator in NORMALIZATIONS and str(step.args[3]).removeprefix(REFERENCE) in frozen:
         return replace(step, args=(*step.args[:5], False, *step.args[6:]))
+    if step.operator == "layer" and len(step.args) == 5:
+        pairs = zip(*step.args[2:4], strict=True)
+        return replace(step, args=(*step.args, [n for n, value in pairs if value.removeprefix(REFERENCE) in frozen]))
     return step
 
 

@@ -17,6 +17,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
+from sparkdl.nn._imported import use_imported_values
 from sparkdl.nn.containers._fusion import NEW_OUTPUT_LAYERS, fuse_convolutions_with_pooling, fuse_layers
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import needs_gradient, zero_untouched_gradients
@@ -65,11 +66,12 @@ class Container(Layer):
         """
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        return {
+        specs = {
             f"{name}/{key}": spec
             for name, layer, shape in self.children(in_shape)
             for key, spec in layer.declare_params(shape).items()
         }
+        return use_imported_values(self, specs)
 
     def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:
         """Estimate the compute cost that a container adds to that of its sublayers, such as a residual addition.

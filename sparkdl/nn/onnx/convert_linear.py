@@ -18,6 +18,7 @@ from sparkdl.nn.layers.elementwise import Affine, Power
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.shape import Reduce
+from sparkdl.nn.onnx._origins import broadcast, scale
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphImportContext, Operand
@@ -122,7 +123,7 @@ def _convert_conv_transpose(reader: GraphImportContext, op: OnnxNode) -> None:
     win = read_kernel_geometry(op, x.shape[:-1], W.shape[2:])
     sides, extra = _read_conv_transpose_padding(op, x.shape[:-1], win)
     if W.ndim == 3:  # a sequence is an image of one row
-        x, W = reader.tensors.permute_and_merge_axes(x, [(), (1,), (2,)]), W[:, :, None]
+        x, W = reader.tensors.permute_and_merge_axes(x, [(), (1,), (2,)]), W.reshape(*W.shape[:2], 1, -1)
         win, sides, extra = WindowGeometry(*((1, *n) for n in win)), ((0, 0), *sides), (0, *extra)
     c, f, kh, kw = W.shape
     W = W.reshape(groups, c // groups, f, kh, kw).transpose(3, 4, 1, 0, 2).reshape(kh, kw, c // groups, groups * f)
@@ -205,21 +206,21 @@ def _convert_gemm(reader: GraphImportContext, op: OnnxNode) -> None:
     a, b = reader.get_operand(op, 0), reader.get_operand(op, 1)
     a, b = (_transpose_matrix(m) if op.get_attribute(name) else m for m, name in ((a, "transA"), (b, "transB")))
     if isinstance(b, np.ndarray):
-        b = alpha * b
+        b = scale(b, alpha)
     elif isinstance(a, np.ndarray):
-        a = alpha * a
+        a = scale(a, alpha)
     c: Operand | None = None
     if op.has_input(2):
         c = (
             reader.get_tensor_input(op, 2)
             if reader.is_input_dynamic(op, 2)
-            else np.asarray(reader.get_constant_input(op, 2) * beta)
+            else scale(reader.get_constant_input(op, 2), beta)
         )
     bias = c.ravel() if isinstance(c, np.ndarray) and c.size == math.prod(c.shape[-1:]) else None
     if bias is not None and isinstance(a, SymbolicTensor) and isinstance(b, np.ndarray):
         if bias.size not in (1, b.shape[1]):
             raise InvalidValueError(f"the bias must have 1 or {b.shape[1]} elements; got {bias.size}")
-        reader.set_output(op, _add_dense(reader, a, b, np.broadcast_to(bias, b.shape[1:])))
+        reader.set_output(op, _add_dense(reader, a, b, broadcast(bias, b.shape[1:])))
         return
     y = add_matmul(reader, a, b)
     if isinstance(a, SymbolicTensor) and isinstance(b, SymbolicTensor) and alpha != 1:
@@ -236,8 +237,7 @@ def _transpose_matrix(m: Operand) -> Operand:
 def _convert_batch_norm(reader: GraphImportContext, op: OnnxNode) -> None:
     x = reader.tensors.move_axes_last(reader.get_tensor_input(op), [1])
     params = {name: reader.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
-    if "is_test" in op.defaults and not op.get_attribute("is_test"):  # versions before 7
-        raise InvalidValueError("batch normalization in training mode is not supported. Export the model for inference")
+    op.seen |= {"is_test", "training_mode"}  # the layer follows the mode of each pass
     reader.set_output(
         op, reader.tensors.apply_layer(BatchNorm(op.get_attribute("momentum"), op.get_attribute("epsilon")), x, params)
     )
@@ -250,8 +250,8 @@ def _convert_layer_norm(reader: GraphImportContext, op: OnnxNode) -> None:
     sizes, axis = reader.tensors.get_shape(x), op.get_attribute("axis") % len(x.axes)
     outer, inner = sizes[:axis], sizes[axis:]
     x = reader.tensors.move_axes_last(reader.tensors.reshape(x, (*outer, math.prod(inner))), [-1])
-    scale = [reader.get_constant_input(op, i) if op.has_input(i) else np.zeros(1, np.float32) for i in (1, 2)]
-    params = {name: np.broadcast_to(a, inner).ravel() for name, a in zip(("gamma", "beta"), scale, strict=True)}
+    affine = [reader.get_constant_input(op, i) if op.has_input(i) else np.zeros(1, np.float32) for i in (1, 2)]
+    params = {name: broadcast(a, inner).ravel() for name, a in zip(("gamma", "beta"), affine, strict=True)}
     reader.set_output(op, reader.tensors.reshape(reader.tensors.apply_layer(LayerNorm(eps), x, params), sizes))
     if not reader.is_output_used(op, 1) and not reader.is_output_used(op, 2):
         return
@@ -276,7 +276,7 @@ def _convert_rms_norm(reader: GraphImportContext, op: OnnxNode) -> None:
     op.seen.add("stash_type")
     axis = op.get_attribute("axis") % len(sizes)
     x = reader.tensors.move_axes_last(reader.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:]))), [-1])
-    params = {"gamma": np.broadcast_to(reader.get_constant_input(op, 1), sizes[axis:]).ravel()}
+    params = {"gamma": broadcast(reader.get_constant_input(op, 1), sizes[axis:]).ravel()}
     reader.set_output(
         op, reader.tensors.reshape(reader.tensors.apply_layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes)
     )
@@ -289,7 +289,9 @@ def _convert_group_norm(reader: GraphImportContext, op: OnnxNode) -> None:
         groups = x.shape[-1]
     params: dict[str, Array] = {name: reader.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta"), 1)}
     if op.version < 21 and op.kind == "GroupNormalization":  # scale and bias were per group
-        params = {name: np.repeat(a, x.shape[-1] // groups) for name, a in params.items()}
+        params = {
+            name: broadcast(a.reshape(-1, 1), (a.size, x.shape[-1] // groups)).ravel() for name, a in params.items()
+        }
     reader.set_output(op, reader.tensors.apply_layer(GroupNorm(groups, op.get_attribute("epsilon")), x, params))
 
 

@@ -10,15 +10,18 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.containers.graph import Merge
+from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge, Node
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSoftmax, ReLU, Softmax, Softplus, Tanh
 from sparkdl.nn.layers.attention import PositionalEncoding
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D
 from sparkdl.nn.layers.dense import Dense
+from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+from sparkdl.nn.layers.parameter import Expand, Parameter
 from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, require_onnx_package, to_shortest_decimal
 from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphImportContext, Operand
@@ -35,8 +38,7 @@ def add_arithmetic(
 ) -> SymbolicTensor:
     """Add layers to the imported network that add, subtract, multiply or divide a and b, as selected by `operation`.
 
-    The operands broadcast as in NumPy. One may be a constant array, which becomes trainable if `trainable` is true and
-    the array has several elements.
+    The operands broadcast as in NumPy. One may be a constant array, which becomes trainable if `trainable` is true.
     """
     if isinstance(a, SymbolicTensor) and isinstance(b, SymbolicTensor):
         return reader.tensors.add_merge_node(operation, reader.tensors.broadcast([a, b]))
@@ -45,6 +47,8 @@ def add_arithmetic(
     assert isinstance(c, np.ndarray)
     if c.size == 1:
         x = x._replace(axes=((),) * (c.ndim - len(x.axes)) + x.axes)
+        if trainable:
+            return _add_learned_scalar(reader, operation, x, c, isinstance(a, SymbolicTensor))
         for layer in _build_scalar_arithmetic_layers(
             operation, to_shortest_decimal(c.item()), isinstance(a, SymbolicTensor)
         ):
@@ -58,6 +62,23 @@ def add_arithmetic(
         return reader.tensors.apply_layer(PositionalEncoding(learned=True), x, {"P": c})
     y = reader.tensors.add_broadcast_constant(c, x, trainable)
     return reader.tensors.add_merge_node(operation, [x, y] if isinstance(a, SymbolicTensor) else [y, x])
+
+
+def _add_learned_scalar(
+    reader: GraphImportContext, operation: Merge, x: SymbolicTensor, scalar: Array, tensor_first: bool
+) -> SymbolicTensor:
+    """Combine x with a trainable scalar, in as many layers as a fixed one takes, so that no other name changes."""
+    if operation == "divide" and not tensor_first:
+        x = reader.tensors.apply_layer(Power(-1.0), x)
+        operation = "multiply"
+    inputs = (DEFAULT_INPUT, "expanded") if tensor_first else ("expanded", DEFAULT_INPUT)
+    nodes = [
+        Node("scalar", DEFAULT_INPUT, Parameter((1,) if x.shape else ())),
+        Node("expanded", "scalar", Expand(x.shape)),
+        Node("result", inputs, merge=operation),
+    ]
+    value = scalar.reshape((1,) if x.shape else ())
+    return reader.tensors.apply_layer(Graph(nodes, "result"), x, {"scalar/value": value})
 
 
 def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_first: bool) -> list[Layer]:
@@ -119,6 +140,8 @@ def _fold_add_into_bias(reader: GraphImportContext, op: OnnxNode) -> SymbolicTen
         ):
             continue
         x, b = reader.get_tensor_input(op, i), reader.get_constant_input(op, 1 - i)
+        if b.ndim == 0 and op.inputs[1 - i] not in reader.learned:  # a literal, such as an epsilon
+            continue
         node = reader.net.nodes.get(x.name)
         if node is None or not isinstance(node.layer, LINEAR) or node.layer.bias or b.ndim > len(x.axes) or not x.shape:
             continue
@@ -242,6 +265,21 @@ def _convert_cast(reader: GraphImportContext, op: OnnxNode) -> None:
     op.seen |= {"saturate", "round_mode"}  # these only affect unsupported types
 
 
+def _convert_cast_like(reader: GraphImportContext, op: OnnxNode) -> None:
+    """Import a CastLike node that converts a constant, or that does not change the values of a tensor."""
+    op.seen |= {1, "saturate", "round_mode"}
+    x = reader.get_operand(op, 0)
+    to = reader.types[op.outputs[0]].tensor_type.elem_type
+    dtype = require_onnx_package().helper.tensor_dtype_to_np_dtype(to)
+    if isinstance(x, np.ndarray):
+        reader.constants[op.outputs[0]] = np.asarray(x).astype(dtype)
+        reader.track_folded_weights(op)
+    elif dtype in (np.float32, np.float64) or to == reader.types[op.inputs[0]].tensor_type.elem_type:
+        reader.set_output(op, x)
+    else:
+        raise InvalidValueError(f"CastLike can convert a computed tensor only to float32 or float64; got {dtype}")
+
+
 def _is_widening_cast(target_type: str, source_type: str) -> bool:
     """Return whether a cast between two integer types preserves every possible value."""
     new, old = (re.fullmatch(r"(U?INT)(\d+)", name) for name in (target_type, source_type))
@@ -259,9 +297,8 @@ def _convert_dropout(reader: GraphImportContext, op: OnnxNode) -> None:
         else bool(reader.get_float_option(op, "training_mode", 0))
     )
     op.seen.add("seed")
-    if training and ratio:
-        raise InvalidValueError("dropout in training mode is not supported. Export the model for inference")
-    reader.set_output(op, reader.get_tensor_input(op))
+    x = reader.get_tensor_input(op)
+    reader.set_output(op, reader.tensors.apply_layer(Dropout(ratio), x) if training and ratio else x)
 
 
 def _convert_identity(reader: GraphImportContext, op: OnnxNode) -> None:
@@ -277,6 +314,7 @@ MATH: dict[str, Converter] = {
     **{name: _make_converter_from_layer(Elementwise(function)) for function, name in FUNCTIONS.items()},
     "Add": _make_arithmetic_converter("add"),
     "Cast": _convert_cast,
+    "CastLike": _convert_cast_like,
     "Celu": _make_layer_sequence_converter(
         lambda op: Affine(1 / op.get_attribute("alpha")), lambda op: ELU(), lambda op: Affine(op.get_attribute("alpha"))
     ),

@@ -10,6 +10,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.activation import LogSigmoid, SiLU
 from sparkdl.nn.layers.attention import MultiHeadAttention
+from sparkdl.nn.onnx._origins import derive_leaf
 from sparkdl.nn.onnx.common import LAYOUTS, RecurrentGateLayout
 from sparkdl.nn.onnx.convert_shape import select_indices
 from sparkdl.nn.onnx.operator import OnnxNode
@@ -43,6 +44,7 @@ def _convert_recurrent(reader: GraphImportContext, op: OnnxNode) -> None:
     for k in range(directions):
         weights = _convert_rnn_weights(W[k], U[k], None if B is None else B[k], layout, hidden_size)
         params |= {f"{'l0_reverse' if k else 'l0'}/{key}": a for key, a in weights.items()}
+    params = {name: derive_leaf(a, f"{op.kind.lower()}/{name}", [W, U, B]) for name, a in params.items()}
     time_steps = range(x.shape[0])
     if direction == "reverse":
         x = select_indices(reader, x, 1 if batch_first else 0, time_steps[::-1])

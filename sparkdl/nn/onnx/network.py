@@ -14,6 +14,7 @@ from sparkdl.nn.containers.graph import Merge, Node, infer_merged_shape
 from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layers.parameter import Parameter
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
+from sparkdl.nn.onnx._origins import get_origin, track
 
 __all__ = ["NetworkBuilder", "NodeOutput"]
 
@@ -53,7 +54,8 @@ class NetworkBuilder:
 
     def add_parameter(self, array: Array, learned: bool) -> NodeOutput:
         """Add a node that outputs `array` for every sample. It is trainable if `learned` is true."""
-        array = np.clip(array.astype(np.float32), -MAX_CONSTANT, MAX_CONSTANT)
+        origin = get_origin(array) if learned else None
+        array = track(np.clip(np.asarray(array, np.float32), -MAX_CONSTANT, MAX_CONSTANT), origin)
         return self.add_layer(Parameter(array.shape, learned), self.input, {"value": array})
 
     def add_merge_node(self, how: Merge, xs: Sequence[NodeOutput]) -> NodeOutput:

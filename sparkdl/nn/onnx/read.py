@@ -14,10 +14,13 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
+from sparkdl.nn._imported import ImportRecord, attach_import
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Node
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layout import Layout
+from sparkdl.nn.onnx._lost import describe_lost_training_behavior
+from sparkdl.nn.onnx._ties import share_layers, tie_parameters
 from sparkdl.nn.onnx.common import DOMAIN
 from sparkdl.nn.onnx.convert_comparison import COMPARISON_CONVERTERS
 from sparkdl.nn.onnx.convert_einsum import EINSUM
@@ -76,7 +79,10 @@ def from_onnx(
 
     A chain of layers becomes a `Sequential`, and anything else a `Graph`. Multiple inputs, and multiple outputs, are
     flattened and concatenated. Stacked recurrent layers are imported as separate layers. Weights are trainable, while
-    scalars, masks and values derived from shapes stay fixed.
+    literal constants, masks and values derived from shapes stay fixed. A weight that several nodes use stays one
+    parameter; if they use it in different ways, such as transposed, the network is an `OperatorGraph`.
+
+    `fit` accepts the result, or its `net`, and starts from the imported weights.
 
     Args:
         source: File path, serialized bytes or ModelProto.
@@ -114,22 +120,21 @@ def _convert_graph_for_batch_size(
     tensors = _create_input_tensors(source, batch_size, batch_axis, channels_last)
     shapes = [x.shape for x in tensors.values()]
     shape = shapes[0] if len(shapes) == 1 else (sum(map(math.prod, shapes)),)
-    uses = Counter(name for node in source.graph.node for name in node.input)
+    uses = Counter(name for node in source.resolved.nodes for name in node.input)
     uses += Counter(output.name for output in source.graph.output)
-    reader = GraphImportContext(source.weights, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), batch_size)
+    reader = GraphImportContext(source.resolved, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), batch_size)
     reader.values |= tensors
     reader.types |= {i.name: i.type for i in source.graph.input}
     if len(tensors) > 1:
         reader.inputs += [Input(x.name, x.shape) for x in tensors.values()]
-    for proto in source.graph.node:
+    for proto in source.resolved.nodes:
         op = OnnxNode(proto, source.opset)
         try:
             reader.convert_node(op, _find_converter(op))
         except (ArithmeticError, LookupError, TypeError, ValueError) as e:  # a damaged model may cause any of these
             raise op.build_import_error(str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}") from e
-    return _assemble_network(
-        reader, [_get_batch_first_output(reader, o.name, batch_axis) for o in source.graph.output]
-    ), reader.row_count_used
+    outputs = [_get_batch_first_output(reader, o.name, batch_axis) for o in source.graph.output]
+    return _assemble_network(source, reader, outputs), reader.row_count_used
 
 
 def _find_converter(op: OnnxNode) -> Converter:
@@ -186,7 +191,7 @@ def _convert_constant_output(reader: GraphImportContext, name: str, batch_axis: 
     return SymbolicTensor(*reader.net.add_parameter(first, name in reader.learned), axes)
 
 
-def _assemble_network(reader: GraphImportContext, ys: Sequence[SymbolicTensor]) -> ImportedNetwork:
+def _assemble_network(source: LoadedGraph, reader: GraphImportContext, ys: Sequence[SymbolicTensor]) -> ImportedNetwork:
     """Assemble the final network from the nodes that the outputs `ys` depend on."""
     net, x = reader.net, reader.net.input
     needed = {y.name for y in ys}
@@ -196,6 +201,7 @@ def _assemble_network(reader: GraphImportContext, ys: Sequence[SymbolicTensor]) 
     nodes = fuse_patterns(
         [node for node in net.nodes.values() if node.name in needed], [y.name for y in ys], net.params
     )
+    nodes = share_layers(nodes, net.params)
     network: Layer
     before = [x.name, *(node.name for node in nodes)]
     layers = [n.layer for n, last in zip(nodes, before, strict=False) if n.layer and n.inputs == (last,)]
@@ -208,14 +214,23 @@ def _assemble_network(reader: GraphImportContext, ys: Sequence[SymbolicTensor]) 
         first = reader.inputs[0].name if reader.inputs else x.name  # constants read any input
         renamed = names | {x.name: first}
         nodes = [
-            replace(node, name=names[node.name], inputs=[renamed.get(i, i) for i in node.inputs]) for node in nodes
+            replace(
+                node,
+                name=names[node.name],
+                inputs=[renamed.get(i, i) for i in node.inputs],
+                shares=names.get(node.shares or ""),
+            )
+            for node in nodes
         ]
         network = Graph(nodes, [renamed.get(y.name, y.name) for y in ys], reader.inputs)
+    imported = {f"{name}/{key}": a for node, name in names.items() for key, a in net.params.get(node, {}).items()}
+    network, weights = tie_parameters(network, x.shape, imported)
     layout = Layout(network.declare_params(x.shape))
     vec = np.empty(layout.size, np.float32)
-    weights = {f"{name}/{key}": a for node, name in names.items() for key, a in net.params.get(node, {}).items()}
     for name, view in layout.view_by_name(vec).items():
         view[...] = weights[name]
+    warning = describe_lost_training_behavior(source, nodes, [weights[s.name] for s in layout.segments])
+    network = attach_import(network, layout.view_by_name(vec.copy()), ImportRecord(x.shape, warning))
     return ImportedNetwork(network, x.shape, vec)
 
 
@@ -225,8 +240,10 @@ def _name_nodes(nodes: Sequence[Node], pattern: str) -> dict[str, str]:
     `pattern` may use the node's layer type, its position in the graph and its index among nodes of that type.
     """
     names, count = {}, Counter[str]()
+    layers = {node.name: node.layer for node in nodes}
     for place, node in enumerate(nodes):
-        kind = node.merge if node.layer is None else config_name_of(type(node.layer))
+        layer = layers[node.shares or node.name]
+        kind = node.merge if layer is None else config_name_of(type(layer))
         count[kind] += 1
         names[node.name] = pattern.format(kind=kind, place=place, count=count[kind])
     return names

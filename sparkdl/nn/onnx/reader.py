@@ -12,6 +12,8 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
+from sparkdl.nn.onnx._initializers import ResolvedGraph
+from sparkdl.nn.onnx._origins import Origin, trace_folded_output, track
 from sparkdl.nn.onnx.common import DOMAIN, require_onnx_package, to_shortest_decimal
 from sparkdl.nn.onnx.fold import FOLDABLE_OPS, ConstantFolder
 from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
@@ -42,12 +44,11 @@ class FusablePadNode(NamedTuple):
 class GraphImportContext:
     """Tracks the tensors, constants and types of an ONNX graph while its nodes are converted in order."""
 
-    def __init__(
-        self, weights: Mapping[str, Array], uses: Mapping[str, int], opset: int, x: NodeOutput, rows: int
-    ) -> None:
-        self.constants, self.uses = dict(weights), uses
-        # Scalars and masks are not trainable.
-        self.learned = {n for n, a in weights.items() if a.dtype.kind == "f" and a.size > 1 and np.isfinite(a).all()}
+    def __init__(self, graph: ResolvedGraph, uses: Mapping[str, int], opset: int, x: NodeOutput, rows: int) -> None:
+        self.constants = dict(graph.weights)
+        self.uses = uses
+        self.learned = set(graph.learned)
+        self.origins = {n: Origin("", (n,), a, n) for n, a in graph.weights.items() if a.dtype.kind == "f"}
         self.net = NetworkBuilder(x)
         self.tensors, self.folder = SymbolicTensorOps(self.net, rows), ConstantFolder(opset)
         self.values: dict[str, SymbolicTensor] = {}
@@ -72,8 +73,7 @@ class GraphImportContext:
         shapes = {name: _get_static_shape(output_types.get(name)) for name in op.outputs if name}
         if op.domain != DOMAIN and op.kind in FOLDABLE_OPS and not any(name in self.values for name in op.inputs):
             self.constants |= self.folder.compute_outputs(op, self.constants, shapes)
-            if any(name in self.learned for name in op.inputs):
-                self.learned |= {name for name in op.outputs if self.constants[name].dtype.kind == "f"}
+            self.track_folded_weights(op)
             return
         self.types |= output_types
         for shape in shapes.values():
@@ -111,7 +111,7 @@ class GraphImportContext:
         if name not in self.constants:
             problem = "is computed from the model's input" if name else "is missing"
             raise InvalidValueError(f"the ONNX node's input {i} {problem}; it must be a constant")
-        return self.constants[name]
+        return track(self.constants[name], self.origins.get(name))
 
     def get_operand(self, op: OnnxNode, i: int) -> Operand:
         """Return an ONNX node's i-th input: a NumPy array if it is constant, and otherwise a symbolic tensor."""
@@ -160,6 +160,15 @@ class GraphImportContext:
         onnx = require_onnx_package()
         dtype = onnx.helper.tensor_dtype_to_np_dtype(self.types[op.inputs[i]].tensor_type.elem_type)
         return dtype.kind in "iub" or dtype.name.startswith(("int", "uint"))
+
+    def track_folded_weights(self, op: OnnxNode) -> None:
+        """Mark the float outputs of a folded node as learned if an input is, and record their origins."""
+        inputs = op.inputs[:1] if op.kind == "CastLike" else op.inputs
+        origins = {name: self.origins[name] for name in inputs if name in self.learned}
+        for name in op.outputs:
+            if origins and self.constants[name].dtype.kind == "f":
+                self.learned.add(name)
+                self.origins[name] = trace_folded_output(op, name, self.constants, origins)
 
     def _check_output_size(self, sizes: Shape | None) -> None:
         each = math.prod(sizes or ()) // self.tensors.rows

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.nn.onnx._initializers import ResolvedGraph, resolve_initializers
 from sparkdl.nn.onnx.common import require_onnx_package
 from sparkdl.nn.onnx.operator import STANDARD
 
@@ -22,9 +23,10 @@ class LoadedGraph(NamedTuple):
 
     graph: Any
     opset: int
-    weights: dict[str, Array]
+    resolved: ResolvedGraph
     inputs: dict[str, Shape]
     rows: int
+    producer: str
 
 
 def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> LoadedGraph:
@@ -68,7 +70,8 @@ def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> L
         raise InvalidValueError(
             f"from_onnx: the inputs {names} must have the same batch size; got {sorted(set(counts))}."
         )
-    return LoadedGraph(model.graph, opset, weights, shapes, max(counts))
+    resolved = resolve_initializers(model.graph, weights, model.producer_name)
+    return LoadedGraph(model.graph, opset, resolved, shapes, max(counts), model.producer_name)
 
 
 def _pop_batch_size(name: str, sizes: list[int], batch_axis: int | None) -> int:

@@ -19,6 +19,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Merge
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.parameter import Expand
+from sparkdl.nn.onnx._origins import derive_leaf
 from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
 
 __all__ = ["Axes", "SymbolicTensor", "SymbolicTensorOps"]
@@ -43,6 +44,11 @@ class SymbolicTensor(NamedTuple):
     def node_output(self) -> NodeOutput:
         """The name and per-sample output shape of the network node that computes this tensor."""
         return NodeOutput(self.name, self.shape)
+
+
+def _take_first(array: Array, axis: int) -> Array:
+    """Reduce an axis along which a constant is repeated to length 1."""
+    return array if array.shape[axis] == 1 else derive_leaf(array.take([0], axis=axis), "repeated", [array])
 
 
 class SymbolicTensorOps:
@@ -202,9 +208,9 @@ class SymbolicTensorOps:
             rows = factors.index(0)
             if (array != array.take([0], axis=rows)).any():
                 raise InvalidValueError(f"{INDEPENDENCE_RULE}, but a constant varies along the batch axis.")
-            array = array.take(0, axis=rows)
+            array = _take_first(array, rows).reshape(array.shape[:rows] + array.shape[rows + 1 :])
             factors.remove(0)
-        array = array.transpose(np.argsort(factors))
+        array = array.transpose(np.argsort(factors).tolist())
         lengths = dict(zip(sorted(factors), array.shape, strict=True))
         return array.reshape([lengths.get(axis, 1) for axis in range(1, len(x.shape) + 1)])
 
@@ -226,7 +232,7 @@ class SymbolicTensorOps:
             if group == (0,) and i <= array.ndim and array.shape[-i] == self.rows:
                 if (array != array.take([0], axis=-i)).any():
                     raise InvalidValueError(f"{INDEPENDENCE_RULE}, but a constant varies along the batch axis.")
-                array = array.take([0], axis=-i)
+                array = _take_first(array, -i)
         lengths = tuple(n for n in array.shape if n != 1)
         places = iter(range(1, len(lengths) + 1))
         axes = tuple((next(places),) if n != 1 else () for n in array.shape)

@@ -6,12 +6,18 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from sparkdl._typing import Array
 from sparkdl.inputs import Inputs
+from sparkdl.nn._autodiff.passes import ParamTree
+from sparkdl.nn._operators.program import REFERENCE, Interpreter, iter_references
+from sparkdl.nn._operators.registry import Run
+from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
-from sparkdl.nn.layer import Layer, Params, config_name_of
+from sparkdl.nn.layer import Ctx, Layer, Params, config_name_of
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model
@@ -73,6 +79,8 @@ def emit_network(writer: GraphWriter, model: Model, params: Array, x: ExportedTe
 def _emit_layer(writer: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Add the ONNX nodes of a layer and its sublayers to the exported graph. Return the output tensor."""
     walker = WALKERS.get(type(layer))
+    if isinstance(layer, OperatorGraph) and _wraps_one_layer(layer):
+        walker = _emit_tied_network
     if walker is None:
         raise build_export_error(
             layer, f"this layer type is not supported. Supported: {', '.join(sorted(cls.__name__ for cls in WALKERS))}."
@@ -131,6 +139,25 @@ def _emit_graph(writer: GraphWriter, layer: Graph, p: Params, x: ExportedTensor,
         values[node.name] = y
     outs = [values[name] for name in layer.outputs]
     return outs[0] if len(outs) == 1 else writer.concatenate([writer.reshape(y, (math.prod(y.shape),)) for y in outs])
+
+
+def _wraps_one_layer(graph: OperatorGraph) -> bool:
+    return any(step.operator == "layer" and step.args[0] == REFERENCE + "input:x" for step in graph.steps[-1:])
+
+
+def _emit_tied_network(
+    writer: GraphWriter, layer: OperatorGraph, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
+    """Export a network that `from_onnx` gave tied weights. Each use of a weight gets its own initializer."""
+    *steps, call = layer.steps
+    inner, names, references = call.args[1:4]
+    results = list(iter_references(references))
+    values = dict(p)
+    Interpreter(steps, results).run(values, Run(Ctx(keep=False), np.dtype(np.float32)))
+    weights = ParamTree()
+    for name, result in zip(names, results, strict=True):
+        weights.set_by_path(name, values[result])
+    return _emit_layer(writer, inner, weights, x, path)
 
 
 def _emit_branch_merge(writer: GraphWriter, operation: Merge, ys: list[ExportedTensor]) -> ExportedTensor:

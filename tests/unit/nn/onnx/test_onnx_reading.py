@@ -335,7 +335,6 @@ REFUSED: list[tuple[Any, Build, str]] = [
         r"^from_onnx: Erf \(t0_0\) cannot be read: the input shapes \(7, 4\) or attributes",
     ),
     (VECTOR, single("Hardmax", "in"), r"Hardmax .* not supported\. Supported operators: Abs, "),
-    (VECTOR, single("Dropout", "in", np.float32(0.3), np.array(True)), "training mode is not supported"),
     (VECTOR, single("Softmax", "in", axis=0), r"computed independently.* along the batch axis 0"),
     (VECTOR, single("Concat", "in", "in", axis=0), "operates along the batch axis 0"),
     (VECTOR, single("ReduceSum", "in", np.array([0])), "reduces the batch axis 0"),
@@ -360,11 +359,6 @@ REFUSED: list[tuple[Any, Build, str]] = [
         (3, 4, 4, 4, 4),
         single("Conv", "in", floats(2, 3, 1, 1, 1, 1)),
         "1 to 3 spatial axes; got 4",
-    ),
-    (
-        IMAGE,
-        single("BatchNormalization", "in", *np.ones((4, 3), np.float32), training_mode=1, outputs=3),
-        "attribute training_mode = 1 is not supported",
     ),
 ]
 
