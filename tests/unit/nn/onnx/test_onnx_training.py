@@ -148,8 +148,8 @@ def test_slices_of_a_weight_are_tied_if_they_overlap(start: int, trainable: int)
 
 def test_merged_slopes_are_not_tied_in_a_file_without_metadata() -> None:
     got = from_onnx(GOLDEN / "onnx" / "prelu-dynamo-any.onnx")
-    assert isinstance(got.net, nn.Graph)
-    assert not any(node.shares for node in got.net.nodes)
+    assert isinstance(got.net, nn.Sequential)  # a shared layer would need a Graph
+    assert sum(isinstance(layer, nn.PReLU) for layer in got.net.layers) == 2
 
 
 def test_deduplicated_zero_biases_are_not_tied() -> None:
