@@ -730,6 +730,12 @@ NETWORKS = [
 ]
 
 _CLASS_WEIGHTS = (0.5, 2.0, 1.0, 3.0)
+_SQUARED_ERROR = nn.OperatorGraph(
+    [Argument("z", ()), Argument("y", ())],
+    [Argument("loss", ()), Argument("weight", ())],
+    [],
+    [Step("r", "sub", ("%z", "%y", 1)), Step("loss", "mul", ("%r", "%r")), Step("weight", "ones_like", ("%r", None))],
+)
 LOSSES = [
     LossCase("softmax_cross_entropy", nn.SoftmaxCrossEntropy(), (4,), _labels),
     LossCase("softmax_cross_entropy-ignore", nn.SoftmaxCrossEntropy(ignore_index=-1), (4,), _labels_or_ignored),
@@ -737,6 +743,7 @@ LOSSES = [
     LossCase("softmax_cross_entropy-smoothing", nn.SoftmaxCrossEntropy(label_smoothing=0.1), (4,), _labels),
     LossCase("softmax_cross_entropy-all", nn.SoftmaxCrossEntropy(-1, _CLASS_WEIGHTS, 0.2), (4,), _labels_or_ignored),
     LossCase("function", nn.FunctionLoss.from_function(_log_cosh), (3,), _values(3)),
+    LossCase("graph", nn.GraphLoss(_SQUARED_ERROR, (1,)), (1,), _values(1)),
     LossCase("focal", nn.Focal(), (4,), _labels),
     LossCase("focal-weights", nn.Focal(0.5, _CLASS_WEIGHTS), (4,), _labels),
     LossCase("binary_cross_entropy", nn.BinaryCrossEntropy(), (1,), _binary()),

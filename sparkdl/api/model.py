@@ -27,7 +27,8 @@ from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
-from sparkdl.nn import Layer, Loss, Model, summary
+from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
+from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.storage.records import stringify_non_finite
@@ -92,6 +93,7 @@ class TrainedModel:
     record: Mapping[str, Any] | None = None
     saved_epoch: int | None = field(default=None, kw_only=True)
     verdict: Verdict | None = field(default=None, kw_only=True)
+    _module: Any = field(default=None, kw_only=True)  # the untrained PyTorch module, which is never saved or pickled
 
     def predict(self, x: Features) -> Array:
         """Predict class probabilities or regression values in this process, without Spark.
@@ -291,6 +293,7 @@ class TrainedModel:
         Raises:
             DataError: If a feature is missing or invalid, or `column` already exists.
         """
+        self._require_layers("embed")
         return embeddings.embed(self._scorer, data, column, output_types)
 
     def get_encoder(self, column: str | None = None) -> Encoder:
@@ -367,7 +370,11 @@ class TrainedModel:
 
         Returns:
             A new model that can predict and be saved, but cannot be trained further.
+
+        Raises:
+            ConfigError: If the network was imported from PyTorch.
         """
+        self._require_layers("quantized")
         model, params = quantize_model(self.model, self.params)
         if not model.constants:
             log.warning("int8 quantization has no effect: the model has no weight matrix of at least 64 x 64.")
@@ -508,6 +515,7 @@ class TrainedModel:
         """
         from sparkdl.api.inference.onnx_export import describe_inputs, export_model
 
+        self._require_layers("save_onnx")
         check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
         path = os.fspath(path)
         sidecar = describe_inputs(self.data, input_dtype)
@@ -515,6 +523,64 @@ class TrainedModel:
         files = resolve_output_filesystem(path)
         files.write_bytes(path, proto.SerializeToString())
         files.write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
+
+    def _require_layers(self, method: str) -> None:
+        if isinstance(self.model.net, OperatorGraph):
+            raise ConfigError(
+                f"{method} needs a network of sparkdl's layers, but this one was imported from PyTorch. Use PyTorch's "
+                "own tools on the result of to_torch."
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the weights of a model that was trained from a PyTorch module, for `load_state_dict`.
+
+        Returns:
+            A new tensor for each key of the module's `state_dict`, or a NumPy array if PyTorch is not installed.
+
+        Raises:
+            ConfigError: If the network was not imported from PyTorch.
+        """
+        if not isinstance(net := self.model.net, OperatorGraph):
+            raise ConfigError(
+                f"Only a model that was trained from one PyTorch module has a state_dict; this network is a "
+                f"{type(net).__name__}. Read its parameters with model.model.layout.view_by_name(model.params)."
+            )
+        state = net.to_state_dict({**self.model.layout.view_by_name(self.params), **(self.model.constants or {})})
+        try:
+            from sparkdl.nn._torch.modules import to_tensors
+        except ImportError:
+            return state
+        return to_tensors(state)
+
+    def to_torch(self, module: Any = None) -> Any:
+        """Return a copy of the PyTorch module with the trained weights, in evaluation mode.
+
+        Args:
+            module: An instance of the module, which is not modified. It is required after `load`, because a saved
+                model holds no code.
+
+        Returns:
+            The new `torch.nn.Module`. It returns raw outputs such as logits, and does no preprocessing.
+
+        Raises:
+            ConfigError: If the network was not imported from PyTorch, or `module` is missing or has other parameters.
+        """
+        state = self.state_dict()
+        module = self._module if module is None else module
+        if not is_torch_module(module):
+            raise ConfigError(
+                f"A loaded model holds no PyTorch code, so to_torch needs an instance of the module; got {module!r}. "
+                "Write model.to_torch(MyModule())."
+            )
+        from sparkdl.nn._torch.modules import copy_module
+
+        trained = copy_module(module)
+        extra = {name: value for name, value in trained.state_dict().items() if name.endswith("_extra_state")}
+        try:
+            trained.load_state_dict(extra | state)
+        except RuntimeError as e:
+            raise ConfigError(f"The module must have the architecture that was trained. {e}") from e
+        return trained.eval()
 
     def __getstate__(self) -> dict[str, Any]:
         return _drop_caches(vars(self))
@@ -543,8 +609,8 @@ class TrainedModel:
 
 
 def _drop_caches(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Remove the cached objects from a model's attributes, since their internals differ between releases."""
-    return {name: value for name, value in state.items() if name not in ("_row_encoder", "_scorer")}
+    """Remove the cached objects, whose internals differ between releases, and the module, which needs PyTorch."""
+    return {name: value for name, value in state.items() if name not in ("_row_encoder", "_scorer", "_module")}
 
 
 def load(

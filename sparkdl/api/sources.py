@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 
+import numpy as np
 import pyarrow as pa
 
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
@@ -169,6 +170,17 @@ class _SparkSource:
         self._fitted: dict[str, Any] = {"labels": labels, "preprocess": preprocess}
         self._sample: dict[str, pa.Array] = {}
 
+    @property
+    def column_names(self) -> list[str]:
+        """The names of all columns."""
+        return self._data.columns
+
+    def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
+        """Return the first value of each named column that is not null, as a Python object."""
+        from sparkdl.data.spark.sampling import _read_first_row
+
+        return _read_first_row(self._data, names)
+
     def count_slots(self) -> int:
         """Return how many tasks can read or train at once."""
         from sparkdl.data.spark.session import get_default_parallelism
@@ -244,6 +256,20 @@ class _LocalSource:
         self._valid = valid
         self._info = info
         self._fitted: dict[str, Any] = {"labels": labels, "preprocess": preprocess}
+
+    @property
+    def column_names(self) -> list[str]:
+        return list(self._train.schema.names)
+
+    def read_first_row(self, names: Sequence[str]) -> dict[str, Any]:
+        row: dict[str, Any] = {}
+        for batch in _iterate_batches(self._train):
+            for name in set(names) - row.keys():
+                if (value := next((v for v in decode_arrow_encodings(batch[name]) if v.is_valid), None)) is not None:
+                    row[name] = value.as_py()
+            if len(row) == len(names):
+                break
+        return row
 
     def count_slots(self) -> int:
         return available_cpus()
@@ -327,6 +353,16 @@ def _iterate_batches(table: FileDataset | pa.Table) -> Iterator[pa.RecordBatch]:
     return table.batches() if isinstance(table, FileDataset) else iter(table.to_batches())
 
 
+def _nest_arrays(frame: Any) -> Any:
+    """Convert the multidimensional arrays in the cells of a pandas DataFrame to nested lists, which Arrow accepts."""
+    for i in [i for i, dtype in enumerate(frame.dtypes) if dtype == np.dtype(object)]:
+        column = frame.iloc[:, i]
+        if getattr(next((value for value in column if value is not None), None), "ndim", 0) > 1:
+            frame = frame.copy(deep=False)
+            frame.isetitem(i, column.map(lambda value: value.tolist() if hasattr(value, "tolist") else value))
+    return frame
+
+
 def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
     """Convert in-memory data to an Arrow table. From a pandas DataFrame, only `required_columns` are converted.
 
@@ -341,7 +377,7 @@ def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
         if required_columns and {*required_columns} <= {*data.columns}:
             data = data[[*dict.fromkeys(required_columns)]]
         try:
-            return pa.Table.from_pandas(data, preserve_index=False)
+            return pa.Table.from_pandas(_nest_arrays(data), preserve_index=False)
         except (ValueError, TypeError, OverflowError, NotImplementedError) as e:
             raise DataError(
                 f"Each DataFrame column must have a unique name and a single type: {'; '.join(map(str, e.args))}. "

@@ -19,6 +19,7 @@ from sparkdl.data import AUGMENTATIONS, KINDS, Augmentation, Kind
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
 from sparkdl.nn import Layer, Loss, Sequential
+from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES
 from sparkdl.nn.layer import Initializer
 from sparkdl.nn.zoo import ZOO
@@ -32,6 +33,10 @@ FORMS = ("name", "function", "layers")
 DEFAULT = "tabular"  # the model used if none is named
 TRANSFER_KEYS = {"weights": Annotated[str, PATH], "freeze": tuple[str, ...]}  # allowed with every form
 INFERRED_ARGUMENTS = ("in_shape", "classes")  # builder arguments that are inferred from the data
+MODULE_FACTORY_RULE = (
+    "A PyTorch module is built before the data are read, so its factory cannot take their shape. Annotate the "
+    "function with -> torch.nn.Module, and give its arguments defaults."
+)
 WARM_UP = {"warmup_steps": "steps", "warmup_epochs": "epochs"}
 CALLBACKS = {
     "early_stopping": EarlyStopping,
@@ -48,7 +53,7 @@ class ModelConfig:
     Args:
         name: Name of a model in `sparkdl.nn.zoo`.
         function: A builder function as "module:function". It receives `in_shape` and `classes` if it has parameters
-            with those names.
+            with those names. It may also be a PyTorch module class, or a function that returns such a module.
         layers: Layers of a sequential network.
         args: Further keyword arguments for the builder. In TOML they are written directly under [model].
         weights: Model directory or safetensors file with initial weights. The zoo's ResNet and VGG models also accept a
@@ -103,6 +108,8 @@ class ModelConfig:
             net = builder(**given, **self.args)
         except (TypeError, ValueError) as e:
             raise ConfigError(f"[model] {self.name or self.function}: {e}") from e
+        if is_torch_module(net):
+            raise ConfigError(f"[model] {self.function}: {MODULE_FACTORY_RULE}")
         if not isinstance(net, Layer):
             raise ConfigError(f"[model] {self.function} must return a Layer; got {type(net).__name__}.")
         return net

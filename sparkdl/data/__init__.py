@@ -14,6 +14,7 @@ from sparkdl.data.shards.reader import ShardReader
 from sparkdl.data.shards.shard import Shard, ShardFileInfo, ShardHandle, ShardMissing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import synthetic
+from sparkdl.data.tabular._kinds.tensors import Tensor
 from sparkdl.data.tabular.column_types import (
     KINDS,
     Categories,
@@ -60,6 +61,7 @@ __all__ = [
     "ShardReader",
     "SparseVector",
     "TableEncoder",
+    "Tensor",
     "Text",
     "Time",
     "augment",

@@ -328,7 +328,7 @@ def _choose_scalar_column_storage(spec: DataSpec, arrow_types: list[pa.DataType]
 
 
 def _choose_array_column_storage(
-    columns: tuple[str, ...], arrow_type: pa.DataType, shape: Shape | None, training_dtype: str
+    columns: tuple[str, ...], arrow_type: pa.DataType, shape: Shape | None, training_dtype: str, is_label: bool = False
 ) -> StorageField:
     """Choose the storage dtype and shape of a list or vector column. `training_dtype` is the training dtype."""
     if is_ml_vector_type(arrow_type):
@@ -341,7 +341,7 @@ def _choose_array_column_storage(
         raise DataError(
             f"column {columns[0]!r} has type {arrow_type}, but its elements must be numbers. {remedy}".rstrip()
         )
-    if depth > 1 and (shape is None or len(shape) != depth):
+    if depth > 1 and not is_label and (shape is None or len(shape) != depth):
         raise DataError(
             f"column {columns[0]!r} holds lists nested {depth} deep, which needs a data.shape of {depth} sizes, one "
             "per level; " + ("none was given." if shape is None else f"got {shape}.")
@@ -397,7 +397,7 @@ def _choose_single_label_storage(name: str, target_kind: str, training_dtype: st
             remedy = _suggest_numeric_conversion(kind)
             raise _build_type_error(name, schema, "a regression target must be numeric", remedy)
         return replace(
-            _choose_array_column_storage((name,), kind, None, "float64"),
+            _choose_array_column_storage((name,), kind, None, "float64", is_label=True),
             dtype="float64",
             largest=_max_float(training_dtype),
         )

@@ -17,6 +17,9 @@ from pyspark.sql import types as T
 from sparkdl._typing import Shape
 from sparkdl.api import TrainedModel, load
 from sparkdl.api.inference.spark import is_case_sensitive, match_column_name_case
+from sparkdl.api.training._function_losses import is_foreign_loss
+from sparkdl.api.training._modules import import_network_and_loss
+from sparkdl.api.training.settings import FitSettings
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.data import DataSpec
 from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
@@ -25,6 +28,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
 from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
+from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.optim import Optimizer
 from sparkdl.storage._encryption import create_plain_temporary_folder
 from sparkdl.strategies import LBFGS
@@ -64,7 +68,11 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         options["seed"] = values["seed"] % SEED_MODULUS
     training = SCHEMA.build_dataclass(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
     spec, network = _choose_network(df, _build_data_spec(df, list_feature_columns(params), values), values, full_batch)
-    loss = _choose_loss(spec, values.get("loss"), default_loss, "task" in values.get("data", {}))
+    loss = values.get("loss")
+    if is_foreign_loss(loss):
+        declared = spec if default_loss is None else replace(spec, target="values")
+        loss = import_network_and_loss(df, declared, FitSettings(network, loss), None).settings.loss
+    loss = _choose_loss(spec, loss, default_loss, "task" in values.get("data", {}))
     optimizer = values.get("optimizer")
     config = network if isinstance(network, ModelConfig) else ModelConfig()
     if "stepSize" in values and not full_batch:
@@ -76,7 +84,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         "net": network,
         "spec": spec,
         "classes": _list_declared_classes(df, spec.label, values)
-        if isinstance(choose_task(spec, loss), Classification)
+        if isinstance(choose_task(spec, loss), Classification) and not is_torch_module(network)
         else None,
         "loss": loss,
         "optimizer": optimizer,

@@ -6,13 +6,14 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from sparkdl.api.training._function_losses import is_foreign_loss
 from sparkdl.api.training.settings import resolve_component
 from sparkdl.codec import ConfigLocation, NotSerializableError, list_config_keys
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
 from sparkdl.config.changes import SECTIONS
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidTypeError
-from sparkdl.nn import Layer, Loss, Sequential, decode_layer, decode_loss, encode
+from sparkdl.nn import Layer, Loss, OperatorGraph, Sequential, decode_layer, decode_loss, encode
 from sparkdl.nn.codec import LOSSES
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import Optimizer, Schedule
@@ -64,7 +65,7 @@ def build_param_object(name: str, value: Any) -> Any:
         return _parse_network_param(value, location)
     if name == "callbacks":
         return SCHEMA.convert(list[Callback], list(value), location)
-    if isinstance(value, BASE_CLASSES[name]):
+    if isinstance(value, BASE_CLASSES[name]) or (name == "loss" and is_foreign_loss(value)):
         return value
     if name == "loss" and isinstance(value, Mapping) and "kind" in value:
         return decode_loss(value)
@@ -75,8 +76,8 @@ def build_param_object(name: str, value: Any) -> Any:
 
 def _serialize_param_value(name: str, value: Any) -> Any:
     """Convert a param value, such as an optimizer, to JSON-compatible data. Return it unchanged if that fails."""
-    if isinstance(value, str | Mapping):
-        return value
+    if isinstance(value, str | Mapping | OperatorGraph) or (name == "loss" and is_foreign_loss(value)):
+        return value  # an imported network would lose its weights
     try:
         if isinstance(value, Layer | Loss) and type(value) not in LOSSES.values():
             return encode(value)

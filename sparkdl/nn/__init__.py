@@ -92,6 +92,7 @@ from sparkdl.nn.layout import Layout, ParameterSegment
 from sparkdl.nn.losses._contrastive import InBatchContrastive
 from sparkdl.nn.losses._focal import Focal
 from sparkdl.nn.losses._function import FunctionLoss
+from sparkdl.nn.losses._graph import GraphLoss
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
@@ -165,6 +166,7 @@ __all__ = [
     "GlorotUniform",
     "Grads",
     "Graph",
+    "GraphLoss",
     "GroupNorm",
     "HardSwish",
     "HeNormal",

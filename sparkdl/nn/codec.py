@@ -46,7 +46,18 @@ from sparkdl.nn.layers import (
     tokens,
     transformer,
 )
-from sparkdl.nn.losses import _contrastive, _focal, _function, basic, joint, margin, regression, standardized, vector
+from sparkdl.nn.losses import (
+    _contrastive,
+    _focal,
+    _function,
+    _graph,
+    basic,
+    joint,
+    margin,
+    regression,
+    standardized,
+    vector,
+)
 from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_loss", "encode"]
@@ -149,6 +160,7 @@ LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     basic.SoftmaxCrossEntropy,
     _focal.Focal,
     _function.FunctionLoss,
+    _graph.GraphLoss,
     margin.BinaryHinge,
     margin.Hinge,
     margin.Triplet,
@@ -183,6 +195,7 @@ PARTS: dict[str, type[Any]] = _map_config_names_to_classes(
     Input, graph.Node, _program.Step, _program.Variable, _program.Argument
 )
 BUILT_IN = {**LAYERS, **LOSSES, **INITIALIZERS, **PARTS}
+_LOSS_PARTS = {**LOSSES, **_map_config_names_to_classes(_operator_graph.OperatorGraph), **PARTS}
 
 # The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.
 LEGACY_KINDS = frozenset({
@@ -256,7 +269,7 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
     Raises:
         ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
-    nested = _build_class_registry(LOSSES, None, custom, legacy)
+    nested = _build_class_registry(_LOSS_PARTS, None, custom, legacy)
     schema = Schema({Loss: _build_class_registry(LOSSES, Loss, custom, legacy)}, tagged=nested)
     loss: Loss = schema.convert(Loss, data, ConfigLocation("", "loss", python=True))
     return loss
@@ -278,7 +291,7 @@ def _build_class_registry(
         for key, cls in supplied.items():
             if key in (stored_name, name, to_snake_case(name)) or (module and cls.__name__ == name):
                 return cls
-        argument = "losses" if built_in is LOSSES else "layers"
+        argument = "losses" if built_in in (LOSSES, _LOSS_PARTS) else "layers"
         if not module and not legacy:
             raise ConfigError(
                 f"{location.key}: unknown kind {stored_name!r}. "

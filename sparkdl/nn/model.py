@@ -19,6 +19,7 @@ from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
 from sparkdl.nn._memory import MIN_CHECKED_BYTES, require_memory
+from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Layer
@@ -117,6 +118,10 @@ class Model:
         model = copy.copy(self)
         vars(model)["layout"] = self.layout.with_resized_embeddings(rows)  # the other cached properties stay valid
         return model
+
+    def _without_initial_values(self) -> Model:
+        """Return an equal model whose imported network no longer holds the weights of its source."""
+        return replace(self, net=self.net._with_initial_values({})) if isinstance(self.net, OperatorGraph) else self
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
         """Draw initial values for the model's parameters.

@@ -39,6 +39,7 @@ class _MatrixRole(NamedTuple):
 
     depth: int
     hidden: bool
+    outputs_first: bool = False  # PyTorch's order of axes
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,7 @@ class Muon(Rule):
 
     # The number of stacked matrices in each orthogonalized parameter. It is None until `_bind` supplies the network.
     _depths = cast("Mapping[str, int] | None", None)  # not annotated, since it is no configuration key
+    _outputs_first = frozenset[str]()
     _has_replicas = True
 
     def __post_init__(self) -> None:
@@ -118,7 +120,7 @@ class Muon(Rule):
         lr *= self.get_lr_multiplier(at)
         if self.weight_decay and not self.is_exempt_from_decay(at):
             w *= 1.0 - lr * self.weight_decay
-        shape = (depth, -1, at.shape[-1])
+        shape = (1, at.shape[0], -1) if at.name in self._outputs_first else (depth, -1, at.shape[-1])
         for matrix, direction in zip(w.reshape(shape), g.reshape(shape), strict=True):
             update = _orthogonalize(direction, self.eps, exact=self._has_replicas)
             update *= lr * _UPDATE_RMS * math.sqrt(max(matrix.shape))
@@ -147,6 +149,7 @@ class Muon(Rule):
         bound = copy.copy(self)
         depths = {name: role.depth for name, role in roles.items() if self._is_selected(name, role.hidden)}
         object.__setattr__(bound, "_depths", depths)
+        object.__setattr__(bound, "_outputs_first", frozenset(name for name in depths if roles[name].outputs_first))
         return bound
 
     def _without_replicas(self) -> Muon:

@@ -26,7 +26,7 @@ __all__ = [
 
 def to_safetensors(tensors: Mapping[str, Array], *, metadata: dict[str, str] | None = None) -> bytes:
     """Serialize named arrays and optional string metadata in the safetensors format."""
-    data: bytes = save({name: np.ascontiguousarray(t) for name, t in tensors.items()}, metadata)
+    data: bytes = save({name: np.asarray(t, order="C") for name, t in tensors.items()}, metadata)
     return data
 
 

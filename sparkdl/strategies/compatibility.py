@@ -15,7 +15,7 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.gossip import OnePeerExponential
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
-from sparkdl.nn import BatchNorm, Dropout, Layer, Sequential
+from sparkdl.nn import BatchNorm, Dropout, Layer, OperatorGraph, Sequential
 from sparkdl.optim import Muon, Optimizer
 from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.strategies.base import Strategy
@@ -75,6 +75,8 @@ def _uses_dropout_or_batch_norm(layer: object) -> bool:
         return any(map(_uses_dropout_or_batch_norm, layer.values()))
     if isinstance(layer, tuple | list):
         return any(map(_uses_dropout_or_batch_norm, layer))
+    if isinstance(layer, OperatorGraph):
+        return layer._is_stochastic
     if isinstance(layer, BatchNorm) or getattr(layer, "rate" if isinstance(layer, Dropout) else "dropout", False):
         return True
     return is_dataclass(layer) and any(_uses_dropout_or_batch_norm(getattr(layer, f.name, None)) for f in fields(layer))

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from threading import Thread
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from pyspark import InheritableThread
@@ -47,6 +47,7 @@ from sparkdl.train import History, OnInterrupt, Training, TrainState, propagate_
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
+from sparkdl.tuning._modules import ModuleCache
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.journal import TrialJournal, TrialRecord, read_search_settings
 from sparkdl.tuning.results import SearchResult, format_trial_line
@@ -229,6 +230,7 @@ def run_search(
         ConfigError: If a key or value is invalid, or there is no validation data.
         TrainingError: If all trials fail.
     """
+    settings, classes = _import_modules(data, settings, tune, classes)
     settings = _validate_and_adapt_settings_to_data(data, settings, tune)
     backend = create_backend(data, tune.workers, master)
     start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
@@ -274,6 +276,19 @@ def run_search(
     if result is None:
         raise KeyboardInterrupt
     return result
+
+
+def _import_modules(
+    data: TrainingData, settings: TrialSettings, tune: TuneConfig, classes: Sequence[Label] | None
+) -> tuple[TrialSettings, Sequence[Label] | None]:
+    """Adapt the settings and the classes to a PyTorch module, and convert a loss that is a function."""
+    searched = {key: values for key, values in tune.space.distributions.items() if key.startswith("model.")}
+    first = settings.with_overrides({key: values.get_grid_values(2)[0] for key, values in searched.items()})
+    modules = ModuleCache(data, settings.data, classes)
+    spec, imported, classes, module = modules.get_or_import(first.to_fit_settings())
+    training = replace(settings.training, metrics=cast(Any, imported.metrics))
+    settings = replace(settings, data=spec, loss=cast(Any, imported.loss), training=training)
+    return replace(settings, _modules=None if module is None else modules), classes
 
 
 def _validate_and_adapt_settings_to_data(

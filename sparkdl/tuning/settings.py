@@ -6,10 +6,11 @@ import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
+from sparkdl.api.training._function_losses import is_foreign_loss
 from sparkdl.api.training.presets import TabularModelPreset, find_hyperparameter_preset
-from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, resolve_component, resolve_loss
+from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, LossArgument, resolve_component, resolve_loss
 from sparkdl.codec import ConfigLocation
 from sparkdl.config import Config, ModelConfig, TrainingConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
@@ -18,10 +19,12 @@ from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Sequential, SoftmaxCrossEntropy
+from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Space, Values
 from sparkdl.strategies import Auto, Strategy
 from sparkdl.train import Callback, Metric, Training
+from sparkdl.tuning._modules import ModuleCache
 
 __all__ = ["TrialSettings"]
 
@@ -51,6 +54,7 @@ class TrialSettings:
     strategy: Strategy = field(default_factory=Auto)
     callbacks: tuple[Callback, ...] = ()
     python_errors: bool = field(default=True, kw_only=True, compare=False, repr=False)
+    _modules: ModuleCache | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     @classmethod
     def from_fit_arguments(
@@ -58,7 +62,7 @@ class TrialSettings:
         spec: DataSpec,
         net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset,
         *,
-        loss: Loss | str | Mapping[str, Any] | None = None,
+        loss: LossArgument = None,
         training: Training | Mapping[str, Any] | None = None,
         strategy: Strategy | str | Mapping[str, Any] | None = None,
         metrics: Sequence[Metric | str | Mapping[str, Any]] = (),
@@ -90,7 +94,7 @@ class TrialSettings:
         return cls(
             spec,
             model,
-            resolve_loss(spec, loss),
+            cast(Any, loss) if is_foreign_loss(loss) else resolve_loss(spec, loss),
             training=TrainingConfig(
                 hyperparameters, tuple(resolve_component("metrics", m) for m in listed), scale_lr=scale_lr
             ),
@@ -166,6 +170,16 @@ class TrialSettings:
 
     def to_fit_settings(self) -> FitSettings:
         """Return this trial's settings for `fit`, with validation after every epoch, since a trial may stop early."""
+        settings = self._collect_fit_settings()
+        if self._modules is None:
+            return settings
+        return replace(settings, net=self._modules.get_or_import(settings).settings.net)
+
+    def _get_module(self) -> Any:
+        """Return the PyTorch module that this trial's network was imported from, or None."""
+        return None if self._modules is None else self._modules.get_or_import(self._collect_fit_settings()).module
+
+    def _collect_fit_settings(self) -> FitSettings:
         net = self.model_preset or (self.model.build_network if isinstance(self.model, ModelConfig) else self.model)
         callbacks = (*self.training.callbacks, *self.callbacks)
         chosen = self.loss, self.optimizer, self.schedule, replace(self.training.settings, validate_every=1)
@@ -213,7 +227,7 @@ def _apply_model_overrides(model: Any, keys: Mapping[str, Any], where: ConfigLoc
         return apply_overrides("model", model, keys, where.source, python=where.python)
     if "" in keys or {"name", "layers"} & {*find_keys_defining_network(keys)}:
         return apply_overrides("model", ModelConfig("mlp"), keys, where.source, python=where.python)
-    if isinstance(model, Layer) or not callable(model):
+    if isinstance(model, Layer) or is_torch_module(model) or not callable(model):
         raise ConfigError(
             f"{where.source}: cannot search model.{next(iter(keys))}, because the network is already built. "
             "Pass a zoo name "

@@ -159,7 +159,9 @@ class TrialFactory:
         updates = int(history[-1]["step"])
         _, best = _find_best_epoch(history[self.monitored_metric], self.monitored_metric, self.tune.mode)
         metrics = task.metrics.metrics
-        return TrainedModel(task.model, params, task.info, metrics, history, updates=updates, saved_epoch=best)
+        model = task.model._without_initial_values()
+        trained = TrainedModel(model, params, task.info, metrics, history, updates=updates, saved_epoch=best)
+        return replace(trained, _module=self.settings.with_overrides(values)._get_module())
 
     def build_search_problem(self) -> SearchProblem:
         """Build the sampler's input: the search space, the seed and a description of the base network."""

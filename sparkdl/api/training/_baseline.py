@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.training._sample import MAX_VALUES, Rows
-from sparkdl.nn import Model, SoftmaxCrossEntropy, unwrap_loss
+from sparkdl.nn import GraphLoss, Loss, Model, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.tasks._registry import get_task
 from sparkdl.train import FitSpec
 
@@ -56,9 +56,13 @@ def _score_constant(task: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
         w = np.bincount(index, w)
     sums = task.metrics.create_accumulator()
     step = max(1, MAX_VALUES // z.size)
-    for start in range(0, len(y), step):
-        rows = slice(start, start + step)
-        task.metrics.update(sums, np.repeat(z, len(y[rows]), axis=0), y[rows], w[rows])
+    # A user's function may return the mean of a batch, which allows only equal weights.
+    may_be_mean = isinstance(model.loss, GraphLoss) or type(model.loss).forward is not Loss.forward
+    is_grouped = may_be_mean and task.info.spec.weight is None
+    for group in [np.flatnonzero(w == value) for value in np.unique(w)] if is_grouped else [np.arange(len(y))]:
+        for start in range(0, len(group), step):
+            rows = group[start : start + step]
+            task.metrics.update(sums, np.repeat(z, len(rows), axis=0), y[rows], w[rows])
     return task.metrics.results(sums)
 
 

@@ -1,4 +1,4 @@
-"""The first step of a fit: converting its arguments to objects, without reading anything."""
+"""The first step of a fit: converting its arguments to objects. Only a PyTorch module needs the data's schema."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import numpy as np
 from sparkdl._typing import Label
 from sparkdl.api.sources import Master
 from sparkdl.api.training._loss_groups import fill_groups
+from sparkdl.api.training._modules import import_network_and_loss
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_component, resolve_loss
 from sparkdl.backends import Backend
@@ -35,6 +36,7 @@ class FitRequest:
     freeze: Sequence[str]
     workers: int
     backend: Master | Backend
+    module: Any = field(default=None, repr=False)  # a copy of the PyTorch module that the network was imported from
 
 
 def resolve_arguments(
@@ -54,6 +56,8 @@ def resolve_arguments(
     """Convert the names and dicts among the arguments of `fit` to objects. Raise ConfigError if two conflict."""
     chosen = resolve_component("strategy", strategy) or Auto()
     data_spec = convert_argument_to_config(DataSpec, spec, "spec")
+    classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
+    data_spec, settings, classes, module = import_network_and_loss(data, data_spec, settings, classes)
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:
         settings = replace(settings, training=fill_groups(settings.training, loss, chosen))
     check_compatibility(chosen, settings.training, optimizer=settings.resolved_components.optimizer, net=settings.net)
@@ -63,12 +67,13 @@ def resolve_arguments(
         spec=data_spec,
         settings=settings,
         strategy=chosen,
-        classes=None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes],
+        classes=classes,
         checkpoints=_to_checkpoint_plan(checkpoints),
         weights=weights,
         freeze=[freeze] if isinstance(freeze, str) else list(freeze),
         workers=workers,
         backend=backend,
+        module=module,
     )
 
 

@@ -32,6 +32,7 @@ from sparkdl.api.training.resume import CheckpointPlan, StartingPoint
 from sparkdl.api.training.settings import (
     Build,
     FitSettings,
+    LossArgument,
     resolve_callbacks,
     resolve_training_options,
 )
@@ -44,7 +45,7 @@ from sparkdl.data import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import InvalidTypeError
 from sparkdl.fields import check_choice
-from sparkdl.nn import Layer, Loss
+from sparkdl.nn import Layer
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
@@ -119,7 +120,7 @@ def fit(
     *,
     valid: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str] | None = None,
     classes: Sequence[Label] | None = None,
-    loss: Loss | str | Mapping[str, Any] | None = None,
+    loss: LossArgument = None,
     optimizer: Optimizer | str | Mapping[str, Any] | None = None,
     schedule: Schedule | str | Mapping[str, Any] | None = None,
     training: Training | Mapping[str, Any] | None = None,
@@ -145,11 +146,13 @@ def fit(
         data: A Spark DataFrame. A pandas DataFrame, a pyarrow Table or a file path trains without Spark.
         net: A layer that outputs logits or regression values, a list of layers, a function `(input_shape, outputs) ->
             Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
-            chooses every hyperparameter that is not given, and bags five networks on a small table.
+            chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
+            trains from its current weights, with the feature columns as the arguments of `forward`; it is not modified.
         spec: The feature and label columns, and their preprocessing.
         valid: A separate validation set of the same type as `data`.
         classes: Class labels in index order. Use this if some classes may be absent from the data.
-        loss: Defaults to softmax cross-entropy, or to mean squared error for regression.
+        loss: Defaults to softmax cross-entropy, or to mean squared error for regression. It may also be a NumPy
+            function of the outputs and the targets, a PyTorch loss, or a list with one loss per output of a module.
         optimizer: Defaults to Adam. A dict without a name, such as `{"lr": 0.01}`, overrides only those keys.
         schedule: Learning rate schedule. Defaults to a constant rate.
         training: Epochs, batch size and other hyperparameters. Defaults to 10 epochs with batches of 32. Above
@@ -243,7 +246,7 @@ def _train(
     if bagged_data is not None and can_rotate_folds(request, task):
         trained = warn_of_seen_validation_rows(trained, bagged_data)
     display.show_outcome(trained)
-    return replace(trained, record=display.collector.to_json_or_none()), run
+    return replace(trained, record=display.collector.to_json_or_none(), _module=request.module), run
 
 
 def _finish(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import logging
 import math
 import os
@@ -17,6 +18,7 @@ from sparkdl._typing import Array
 from sparkdl.api._filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
+from sparkdl.api.training._frozen_weights import restore_frozen_weights, save_frozen_weights
 from sparkdl.api.training.presets import SAVED_BAGS, find_legacy_target_scale, inherit_preprocessing_defaults
 from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend
@@ -26,7 +28,7 @@ from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Layout, freeze, has_affine_output
+from sparkdl.nn import Layout, OperatorGraph, freeze, has_affine_output
 from sparkdl.nn._bags import BAG_PREFIX, count_bags
 from sparkdl.nn.codec import decode_layer
 from sparkdl.storage._location import Location
@@ -239,11 +241,16 @@ class StartingPoint:
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
             self.weights.copy_into_params(task.model.layout, params, _measure_vocabulary_growth(known, info))
+        if isinstance(graph := task.model.net, OperatorGraph):
+            frozen = [*frozen, *map(glob.escape, graph._list_constant_names())]
+            task = replace(task, model=task.model._without_initial_values())  # the workers get `params`
         if frozen:
             try:
                 model, params = freeze(task.model, params, frozen)
             except ValueError as e:
                 raise ConfigError(f"model.freeze: {e}") from e
+            if self.checkpoint is not None:
+                model = restore_frozen_weights(model, backend, self.checkpoint)
             task = replace(task, model=model)
         layout = task.model.layout
         run = TrainState(
@@ -260,6 +267,8 @@ class StartingPoint:
             **({"bags": _bags} if _bags > 1 else {}),
             **({"encoders": prefixes} if prefixes else {}),
         }
+        if isinstance(graph, OperatorGraph):
+            about |= save_frozen_weights(task.model, backend, self.plan.folder)
         writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:
             writer.restore(run, self.checkpoint, self.same)

@@ -22,20 +22,24 @@ from sparkdl.api.training.text import (
 )
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
+from sparkdl.config.choices import MODULE_FACTORY_RULE
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.fields import OverridableDefaultInt
 from sparkdl.inputs import Inputs
 from sparkdl.nn import (
+    FunctionLoss,
     Graph,
     Layer,
     Loss,
     Model,
+    OperatorGraph,
     Sequential,
     TableEmbedding,
 )
 from sparkdl.nn._bags import get_first_bag
+from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.tasks._registry import attach_task, choose_loss, choose_task, get_task
@@ -59,6 +63,7 @@ TABLE_NETWORKS = (
     *("list_gru", "list_lstm", "list_transformer"),
 )
 Build = Callable[[Shape, int], Layer]  # (input shape, number of classes or targets) -> network
+LossArgument = Loss | str | Table | Callable[..., Any] | Sequence[Any] | None
 
 
 @dataclass(frozen=True)
@@ -73,7 +78,7 @@ class FitSettings:
     """
 
     net: Layer | list[Layer] | Build | str | Table | ModelConfig | TabularModelPreset
-    loss: Loss | str | Table | None = None
+    loss: LossArgument = None
     optimizer: Optimizer | str | Table | None = None
     schedule: Schedule | str | Table | None = None
     training: Training = field(default_factory=Training)
@@ -317,6 +322,8 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
         built = _build_network(net, info, task.count_outputs(loss, info))
         check_network_supports_columns(built, info)
         loss, info = task.adapt_loss(loss, built, info)
+        if isinstance(loss, FunctionLoss):
+            loss = loss._for_network(built, info.shape, info.target_shape)
         model = Model(built, loss, info.shape)
         task._check_output_shape(loss, model.out_shape, info)
         return model, MetricSet(loss, tuple(metrics) or task.choose_metrics(loss), model.out_shape), info
@@ -329,6 +336,10 @@ def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:
     """Build the network. For tabular data, prepend a layer that embeds the columns unless the network has one."""
     shape = info.shape
     built = net if isinstance(net, Layer) else net(shape, outputs)
+    if is_torch_module(built):
+        raise ConfigError(MODULE_FACTORY_RULE)
+    if isinstance(built, OperatorGraph):
+        return built
     first = get_first_bag(built)
     while isinstance(first, Sequential) and first.layers:
         first = first.layers[0]

@@ -62,6 +62,11 @@ def read_columns_as_matrix(
     values = get_decoded_column(batch, field.name)
     if field.kind == "image":
         return _decode_image_column(field, values, invalid_rows)
+    if field.depth > 1 and not field.has_declared_shape:
+        field = _learn_nested_shape(field, values, invalid_rows)
+        if field.shape is None:
+            invalid_rows.add(field.name, "null or empty", np.arange(len(values)), "null")
+            return np.zeros((len(values), 0), field.dtype), field
     read = {"list": _list_column_to_matrix, "vector": _densify_ml_vectors, "binary": _binary_column_to_matrix}[
         field.kind
     ]
@@ -69,6 +74,25 @@ def read_columns_as_matrix(
     if field.shape is None and x.shape[1]:
         field = replace(field, shape=(x.shape[1],), learnt=True)
     return x, field
+
+
+def measure_value(value: Any) -> tuple[int, ...]:
+    """Return the shape of nested lists along their first elements, or the length of bytes or a Spark ML vector."""
+    if isinstance(value, dict):  # a vector as an Arrow struct
+        return (len(value["values"]) if value["type"] == 1 else value["size"],)
+    if isinstance(value, list) and value:
+        return (len(value), *measure_value(value[0]))
+    return (len(value),) if hasattr(value, "__len__") else ()
+
+
+def _learn_nested_shape(field: StorageField, values: pa.Array, problems: InvalidRowCollector) -> StorageField:
+    """Take the shape of nested lists from the first complete row, and record it for comparison among partitions."""
+    for row in range(len(values) if field.shape is None else 0):
+        shape = measure_value(values[row].as_py())
+        if len(shape) == field.depth and all(shape):
+            problems.record_sample_shape(field.name, shape, row)
+            return replace(field, shape=shape, learnt=True)
+    return field
 
 
 def read_scalar_column(field: StorageField, batch: pa.RecordBatch, invalid_rows: InvalidRowCollector) -> pa.Array:

@@ -67,6 +67,14 @@ def _sample_strings(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
     return {name: pa.array([row[i] for row in rows], pa.string()) for i, name in enumerate(names)}
 
 
+def _read_first_row(df: DataFrame, names: Sequence[str]) -> dict[str, object]:
+    """Return the first row in which none of the named columns is null, or {} if there is none."""
+    columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))
+    with _reading(df, names) as source, watch_jobs(df.sparkSession, "sample the data"):
+        rows = source.select(*columns).dropna().take(1)
+    return dict(zip(names, rows[0], strict=True)) if rows else {}
+
+
 def _examine_strings(df: DataFrame, names: Sequence[str], missing: Sequence[str]) -> dict[str, Findings]:
     """Find out in one job which number and time formats fit all rows of the named string columns."""
     columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))

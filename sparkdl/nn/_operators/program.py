@@ -15,6 +15,7 @@ from sparkdl.nn._operators import (  # noqa: F401 - they register the operators
     elementwise,
     indexing,
     linear,
+    losses,
     normalization,
     pooling,
     recurrent,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -13,6 +14,8 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
 from sparkdl.fields import check_choice
+from sparkdl.nn.containers.graph import Graph
+from sparkdl.nn.layer import Layer
 from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 
 
@@ -55,6 +58,17 @@ class FunctionLoss(Loss):
         named: Any = function if hasattr(function, "__qualname__") else type(function)
         loss = cls(f"{named.__module__}:{named.__qualname__}", **options)
         vars(loss)["_function"] = function
+        return loss
+
+    def _for_network(self, net: Layer, in_shape: Shape, target_shape: Shape) -> Self:
+        """Return a loss that splits the outputs of a `Graph`, and has no metrics unless outputs and targets match."""
+        shapes = self.output_shapes
+        if not shapes and isinstance(net, Graph):
+            shapes = [net._infer_shapes(in_shape)[name] for name in net.outputs]
+        matches = self.target == "classes" or net.out_shape(in_shape) == (target_shape or (1,))
+        loss = copy.copy(self)
+        vars(loss)["output_shapes"] = tuple(shapes) if len(shapes) > 1 else self.output_shapes
+        vars(loss)["comparable"] = self.comparable and matches and len(shapes) <= 1
         return loss
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:

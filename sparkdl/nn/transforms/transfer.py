@@ -190,7 +190,7 @@ def copy_matching_weights(
     Raises:
         ValueError: If nothing matches, or a required parameter does not. `params` is then unchanged.
     """
-    if is_torchvision_state_dict(tensors):
+    if is_torchvision_state_dict(tensors) and tensors.keys().isdisjoint(layout.shapes()):
         tensors = from_torchvision(layout, tensors, strict=False)
     skipped = set(match_parameters(layout.shapes(), skip_patterns))
     tensor_shapes = {name: tensors[name].shape for name in layout.shapes() if name in tensors and name not in skipped}
@@ -222,8 +222,9 @@ def _name_top_layer(parameter: str) -> str:
 
 
 def _matches_pattern(name: str, pattern: str) -> bool:
-    parts = name.split("/")
-    return any(fnmatchcase("/".join(parts[:n]), pattern) for n in range(1, len(parts) + 1))
+    separator = "/" if "/" in name else "."  # PyTorch's names have dots
+    parts = name.split(separator)
+    return any(fnmatchcase(separator.join(parts[:n]), pattern) for n in range(1, len(parts) + 1))
 
 
 def _swap_head(layer: Layer, head: Layer | int) -> Layer | None:

@@ -62,6 +62,7 @@ CASES = {
     "text": ({"hash": 64, "dim": 4}, ["my card", "a wrong fee", "why?"]),
     "image": ({"encoder": str(GOLDEN / "resnet")}, make_images()[:3]),
     "sparse_vector": ({"size": 3, "dim": 4}, [[1.0, 0.0, 0.0], [0.0, 2.0, 0.0], [0.0, 1.0, 3.0]]),
+    "tensor": ({"shape": [2]}, [[1.0, 0.0], [0.0, 2.0], [3.0, 1.0]]),
     "min_max": ({"top": 2.0}, [10.0, 20.0, 50.0]),
 }
 
@@ -72,8 +73,9 @@ def _register_min_max(monkeypatch):
 
 
 def make_table(name):
-    """Return 16 rows, which repeat the values of a kind and a missing one."""
-    return pa.table({"x": [*CASES[name][1], None] * 4, "other": np.arange(16.0) % 4, "y": [0, 1] * 8})
+    """Return 16 rows, which repeat the values of a kind and, if it allows that, a missing one."""
+    last = [0.0, 0.0] if name == "tensor" else None
+    return pa.table({"x": [*CASES[name][1], last] * 4, "other": np.arange(16.0) % 4, "y": [0, 1] * 8})
 
 
 def fit(name, rows=None, **options):
