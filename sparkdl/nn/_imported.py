@@ -14,16 +14,37 @@ from sparkdl.nn.layer import Layer, ParamSpec
 
 
 class ImportRecord(NamedTuple):
-    """The sample shape that a network was imported for, and the warning to give when it is trained, or ""."""
+    """What a fit needs to know about a network from `from_onnx`.
+
+    Attributes:
+        in_shape: The shape of one sample, with several inputs flattened and concatenated.
+        inputs: The sample shape of each input of the file.
+        outputs: The sample shape of each output.
+        warning: What to report when the network is trained, or "".
+        is_whole: Whether the fit received the whole `ImportedNetwork`. It then treats the columns as for a PyTorch
+            module, while the `net` alone still accepts any preprocessing.
+    """
 
     in_shape: Shape
+    inputs: tuple[Shape, ...]
+    outputs: tuple[Shape, ...]
     warning: str
+    is_whole: bool = False
 
 
 def attach_import(net: Layer, values: Mapping[str, Array], record: ImportRecord) -> Layer:
     """Return an equal container or `OperatorGraph` whose initializers give these values, by parameter name."""
     result = copy.copy(net)
     vars(result).update(_initial_values=values, _import_record=record)
+    return result
+
+
+def drop_imported_values(net: Layer) -> Layer:
+    """Return an equal network that no longer holds the weights of its source."""
+    if "_initial_values" not in getattr(net, "__dict__", ()):
+        return net
+    result = copy.copy(net)
+    vars(result)["_initial_values"] = {}
     return result
 
 

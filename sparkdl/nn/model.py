@@ -18,8 +18,8 @@ from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
+from sparkdl.nn._imported import drop_imported_values
 from sparkdl.nn._memory import MIN_CHECKED_BYTES, require_memory
-from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Layer
@@ -121,7 +121,8 @@ class Model:
 
     def _without_initial_values(self) -> Model:
         """Return an equal model whose imported network no longer holds the weights of its source."""
-        return replace(self, net=self.net._with_initial_values({})) if isinstance(self.net, OperatorGraph) else self
+        net = drop_imported_values(self.net)
+        return self if net is self.net else replace(self, net=net)
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
         """Draw initial values for the model's parameters.

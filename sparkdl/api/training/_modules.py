@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import math
 import sys
 from collections.abc import Callable, Sequence
@@ -19,9 +20,12 @@ from sparkdl.config.choices import INFERRED_ARGUMENTS, _allow_model_function_imp
 from sparkdl.data import DataSpec, Number, Tensor
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, Loss, OperatorGraph
+from sparkdl.nn._imported import ImportRecord, get_import_record
 from sparkdl.nn._operators.program import REFERENCE, Argument, Step
 from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.train.metrics import AUC, Accuracy
+
+log = logging.getLogger(__name__)
 
 PIXELS = "input:pixels"
 
@@ -47,6 +51,14 @@ def import_network_and_loss(
     """
     module = build_module(settings.net, classes, settings.training.seed)
     graph = settings.net if isinstance(settings.net, OperatorGraph) else None
+    record = get_import_record(settings.net)
+    if record is not None and record.warning:
+        log.warning("%s", record.warning)
+    if record is not None and record.is_whole:
+        spec, graph = _describe_onnx_network(record, spec)
+    elif record is not None:
+        graph = None
+        spec = spec if spec.target_mean is not None else replace(spec, standardize_target=False)
     if module is None and graph is None:
         if is_foreign_loss(settings.loss):
             labels = [] if data is None else describe_columns(data, spec, spec.label_columns, {})
@@ -79,7 +91,24 @@ def import_network_and_loss(
     is_binary = loss is not None and loss.from_logits and loss.comparable and width == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
     spec = _declare_inputs(replace(spec, standardize_target=False), features, graph, settings.training.dtype)
-    return Adapted(spec, replace(settings, net=graph, loss=loss, metrics=metrics), classes, module)
+    return Adapted(
+        spec, replace(settings, net=settings.net if record else graph, loss=loss, metrics=metrics), classes, module
+    )
+
+
+def _describe_onnx_network(record: ImportRecord, spec: DataSpec) -> tuple[DataSpec, OperatorGraph]:
+    """Return the spec with the network's input shape, and a graph without steps that has its inputs and outputs."""
+    if spec.shape is not None and tuple(spec.shape) != tuple(record.in_shape):
+        raise ConfigError(
+            f"data.shape must be the imported network's input shape {record.in_shape}; got {spec.shape}. For images "
+            "(height, width, channels), import the file with channels_last=True."
+        )
+    shapes = record.inputs if len(record.inputs) == len(spec.features) else (record.in_shape,)
+    if len(shapes) == 1 and not spec.columns and spec.numbers is None:
+        spec = replace(spec, shape=record.in_shape or None)
+    inputs = [Argument(f"input:{i}", shape) for i, shape in enumerate(shapes)]
+    outputs = [Argument(f"output:{i}", shape) for i, shape in enumerate(record.outputs)]
+    return spec, OperatorGraph(inputs, outputs, (), ())
 
 
 def build_module(net: Any, classes: Sequence[Label] | None, seed: int) -> Any:

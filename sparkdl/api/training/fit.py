@@ -68,6 +68,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
     from pyspark.sql import DataFrame
 
+    from sparkdl.nn.onnx import ImportedNetwork
+
 __all__ = ["explain_unsupported_keywords", "fit", "train_on_shards"]
 
 
@@ -115,7 +117,7 @@ ARGUMENT_HINTS = {
 @explain_unsupported_keywords(ARGUMENT_HINTS)
 def fit(
     data: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str],
-    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset,
+    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset | ImportedNetwork,
     spec: DataSpec | Mapping[str, Any],
     *,
     valid: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str] | None = None,
@@ -148,6 +150,7 @@ def fit(
             Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
             chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
             trains from its current weights, with the feature columns as the arguments of `forward`; it is not modified.
+            So does the result of `nn.onnx.from_onnx`.
         spec: The feature and label columns, and their preprocessing.
         valid: A separate validation set of the same type as `data`.
         classes: Class labels in index order. Use this if some classes may be absent from the data.

@@ -30,6 +30,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layout, OperatorGraph, freeze, has_affine_output
 from sparkdl.nn._bags import BAG_PREFIX, count_bags
+from sparkdl.nn._imported import get_import_record
 from sparkdl.nn.codec import decode_layer
 from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
@@ -243,7 +244,7 @@ class StartingPoint:
             self.weights.copy_into_params(task.model.layout, params, _measure_vocabulary_growth(known, info))
         if isinstance(graph := task.model.net, OperatorGraph):
             frozen = [*frozen, *map(glob.escape, graph._list_constant_names())]
-            task = replace(task, model=task.model._without_initial_values())  # the workers get `params`
+        task = replace(task, model=task.model._without_initial_values())  # the workers get `params`
         if frozen:
             try:
                 model, params = freeze(task.model, params, frozen)
@@ -359,7 +360,7 @@ def _initialize_output_bias(task: FitSpec, params: Array) -> None:
     """Set the bias of the output layer, in place, if the task has an initial value for it."""
     model = task.model
     bias = get_task(task.info, model.loss)._compute_initial_bias(task.info)
-    if bias is not None and has_affine_output(model.net):
+    if bias is not None and has_affine_output(model.net) and get_import_record(model.net) is None:
         views = model.layout.view_by_name(params)
         last = BAG_PREFIX.sub("", [*views][-1])
         for name, view in views.items():

@@ -39,7 +39,9 @@ from sparkdl.nn import (
     TableEmbedding,
 )
 from sparkdl.nn._bags import get_first_bag
+from sparkdl.nn._imported import get_import_record
 from sparkdl.nn._torch.importing import is_torch_module
+from sparkdl.nn.onnx import ImportedNetwork
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.tasks._registry import attach_task, choose_loss, choose_task, get_task
@@ -77,7 +79,7 @@ class FitSettings:
         ConfigError: If a name, key or value is invalid.
     """
 
-    net: Layer | list[Layer] | Build | str | Table | ModelConfig | TabularModelPreset
+    net: Layer | list[Layer] | Build | str | Table | ModelConfig | TabularModelPreset | ImportedNetwork
     loss: LossArgument = None
     optimizer: Optimizer | str | Table | None = None
     schedule: Schedule | str | Table | None = None
@@ -98,8 +100,10 @@ class FitSettings:
             object.__setattr__(self, "net", resolve_component("model", self.net))
         if isinstance(self.net, ModelConfig):
             object.__setattr__(self, "net", find_hyperparameter_preset(self.net) or self.net.build_network)
-        if isinstance(self.net, list | tuple):
-            object.__setattr__(self, "net", Sequential(self.net))
+        if isinstance(self.net, ImportedNetwork):
+            object.__setattr__(self, "net", self.net._to_layer())
+        elif isinstance(self.net, list | tuple):
+            object.__setattr__(self, "net", Sequential(cast("list[Layer]", self.net)))
         if not (callable(self.net) or isinstance(self.net, Layer | TabularModelPreset)):
             raise InvalidTypeError(f'net must be a layer, a function or a name such as "mlp"; got {self.net!r}.')
         object.__setattr__(self, "training", resolve_training_options(self.training))
@@ -338,7 +342,8 @@ def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:
     built = net if isinstance(net, Layer) else net(shape, outputs)
     if is_torch_module(built):
         raise ConfigError(MODULE_FACTORY_RULE)
-    if isinstance(built, OperatorGraph):
+    record = get_import_record(built)
+    if isinstance(built, OperatorGraph) or (record is not None and record.is_whole):
         return built
     first = get_first_bag(built)
     while isinstance(first, Sequential) and first.layers:

@@ -14,9 +14,10 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
-from sparkdl.nn._imported import ImportRecord, attach_import
+from sparkdl.nn._imported import ImportRecord, attach_import, get_import_record
+from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Node
-from sparkdl.nn.containers.sequential import Sequential
+from sparkdl.nn.containers.sequential import Container, Sequential
 from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layout import Layout
 from sparkdl.nn.onnx._lost import describe_lost_training_behavior
@@ -67,6 +68,19 @@ class ImportedNetwork(NamedTuple):
     net: Layer
     in_shape: Shape
     params: Array
+
+    def _to_layer(self) -> Layer:
+        """Return the network for a fit. It starts at `params`, which the caller may have changed since the import."""
+        net = self.net if isinstance(self.net, Container | OperatorGraph) else Sequential([self.net])
+        layout = Layout(net.declare_params(self.in_shape))
+        if np.shape(self.params) != (layout.size,):
+            raise InvalidValueError(
+                f"ImportedNetwork.params must have the shape ({layout.size},) of its network; got "
+                f"{np.shape(self.params)}. After changing the network, pass it to fit with matching parameters."
+            )
+        outputs = (net.out_shape(self.in_shape),)
+        record = get_import_record(net) or ImportRecord(self.in_shape, (self.in_shape,), outputs, "")
+        return attach_import(net, layout.view_by_name(np.asarray(self.params)), record._replace(is_whole=True))
 
 
 def from_onnx(
@@ -230,7 +244,9 @@ def _assemble_network(source: LoadedGraph, reader: GraphImportContext, ys: Seque
     for name, view in layout.view_by_name(vec).items():
         view[...] = weights[name]
     warning = describe_lost_training_behavior(source, nodes, [weights[s.name] for s in layout.segments])
-    network = attach_import(network, layout.view_by_name(vec.copy()), ImportRecord(x.shape, warning))
+    inputs = tuple(i.shape for i in reader.inputs) or (x.shape,)
+    record = ImportRecord(x.shape, inputs, tuple(y.shape for y in ys), warning)
+    network = attach_import(network, layout.view_by_name(vec.copy()), record)
     return ImportedNetwork(network, x.shape, vec)
 
 
