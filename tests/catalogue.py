@@ -235,6 +235,11 @@ def _indices(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
     return rng.integers(0, 5, shape)
 
 
+def _histories(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
+    lengths = (shape[1] - 2 * np.arange(shape[0])) % (shape[1] + 1)
+    return rng.integers(1, 10, shape) * (np.arange(shape[1]) < lengths[:, None])
+
+
 def _parts(rng: np.random.Generator, shape: nn.Shape) -> nn.Array:
     """Generate samples for _PARTS: binned numbers with missing values, category indices and plain numbers."""
     n = shape[0]
@@ -483,6 +488,10 @@ LAYERS = [
     LayerCase("positional_encoding-learned", nn.PositionalEncoding(learned=True), _SEQUENCE),
     LayerCase(
         "positional_encoding-masked", nn.PositionalEncoding(True, mask_value=9.0), _SEQUENCE, _with_gaps, mark=9.0
+    ),
+    LayerCase("next_item", nn.NextItem(items=9, width=4, negatives=6), (7,), _histories, discrete=True),
+    LayerCase(
+        "next_item-set", nn.NextItem(items=9, width=4, ordered=False, repeats=True), (7,), _histories, discrete=True
     ),
     LayerCase("text_encoder", nn.TextEncoder(vocabulary=4, positions=4, **_ENCODER), (4,), _indices, discrete=True),
     LayerCase(
@@ -765,6 +774,7 @@ LOSSES = [
     LossCase("triplet", nn.Triplet(), (6,), _values()),
     LossCase("triplet-squared", nn.Triplet(0.5, squared=True), (3, 2), _values()),
     LossCase("in_batch_contrastive", nn.InBatchContrastive(5.0), (3, 4), _text_ids),
+    LossCase("sampled_softmax", nn.SampledSoftmax(), (3,), _values()),
     LossCase("cosine_distance", nn.CosineDistance(), (3,), _values(3)),
     LossCase("cosine_distance-image", nn.CosineDistance(eps=1e-3), (2, 3), _values(2, 3)),
     LossCase("reconstruction", nn.Reconstruction(), (6,), _values(), constant=3),

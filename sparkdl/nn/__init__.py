@@ -41,6 +41,7 @@ from sparkdl.nn.layer import (
     SpanProfiler,
     config_name_of,
 )
+from sparkdl.nn.layers._next_item import NextItem
 from sparkdl.nn.layers.activation import (
     ELU,
     GELU,
@@ -93,6 +94,7 @@ from sparkdl.nn.losses._contrastive import InBatchContrastive
 from sparkdl.nn.losses._focal import Focal
 from sparkdl.nn.losses._function import FunctionLoss
 from sparkdl.nn.losses._graph import GraphLoss
+from sparkdl.nn.losses._sampled_softmax import SampledSoftmax
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
@@ -202,6 +204,7 @@ __all__ = [
     "Model",
     "MultiHeadAttention",
     "NamedSublayer",
+    "NextItem",
     "Node",
     "Ones",
     "OperatorGraph",
@@ -225,6 +228,7 @@ __all__ = [
     "Reduce",
     "Reshape",
     "Residual",
+    "SampledSoftmax",
     "Sequential",
     "Shape",
     "SiLU",

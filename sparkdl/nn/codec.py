@@ -21,6 +21,7 @@ from sparkdl.nn._operators import program as _program
 from sparkdl.nn.containers import _operator_graph, checkpointed, graph, sequential
 from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
 from sparkdl.nn.layers import (
+    _next_item,
     activation,
     attention,
     batch_ensemble,
@@ -51,6 +52,7 @@ from sparkdl.nn.losses import (
     _focal,
     _function,
     _graph,
+    _sampled_softmax,
     basic,
     joint,
     margin,
@@ -149,6 +151,7 @@ LAYERS: dict[str, type[Layer]] = _map_config_names_to_classes(
     conv3d.AvgPool3D,
     conv3d.Conv3D,
     conv3d.MaxPool3D,
+    _next_item.NextItem,
 )
 LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     joint.Joint,
@@ -173,6 +176,7 @@ LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     standardized.AsinhScaled,
     vector.CosineDistance,
     vector.KLDivergence,
+    _sampled_softmax.SampledSoftmax,
 )
 INITIALIZERS: dict[str, type[Any]] = _map_config_names_to_classes(
     initializers.Constant,

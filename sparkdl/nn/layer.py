@@ -13,7 +13,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -25,6 +25,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn._autodiff.passes import ParamTree, TracedPass, iter_parameters
 from sparkdl.nn._autodiff.traced import Traced
+from sparkdl.nn._row_sample import RowSample
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads
 
@@ -148,6 +149,7 @@ class Ctx:
     exchange: CommunicationHooks = CommunicationHooks()
     dx: bool = True
     keep: bool = True
+    _sample: RowSample | None = field(default=None, kw_only=True, compare=False, repr=False)  # see `Layer._sample_rows`
 
     def for_sublayer(self, name: str, dx: bool = True) -> Ctx:
         """Derive the forward or backward pass options for a sublayer from those of its parent layer.
@@ -298,6 +300,15 @@ class Layer(ABC):
             A mapping from each embedding table's name to column positions in a flattened sample. Empty by default.
         """
         return {}
+
+    @property
+    def _sampled_table(self) -> str | None:
+        """The embedding table of a whole network that samples its rows in training, and reads all in evaluation."""
+        return None
+
+    def _sample_rows(self, rng: np.random.Generator) -> RowSample:
+        """Draw a step's rows of `_sampled_table`. All workers draw the same, and pass them in `Ctx._sample`."""
+        raise NotImplementedError
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the compute cost of the forward pass. The default assumes one operation per output element.

@@ -125,6 +125,12 @@ class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
         """Compute validation metrics. A rank that runs out of data keeps sending embedding rows to the others."""
         worker = self.context.worker
         model = self.context.task.model
+        if model.net._sampled_table is not None:
+            all_rows = np.arange(self._shards.tables.table_row_boundaries[-1])
+            _, whole = self.pull_rows(EmbeddingWorkingSet(model, self._shards.tables, all_rows))
+            sums = worker.evaluate(whole).metrics
+            self.allreduce(sums)
+            return sums
 
         def predict_batch(x: Array) -> Array:
             self._count_active_ranks(1)

@@ -22,6 +22,7 @@ __all__ = ["SparseEmbeddingGroup", "SparseEmbeddings"]
 
 MAX_LOOKUP_FRACTION = 0.25  # largest fraction of a table's rows that one step may look up
 LEAST = 100_000  # smallest parameter count; smaller tables are cheap to update densely
+LEAST_SAMPLED = 1_000_000  # likewise for a table with sampled rows, of which every step uses thousands
 SHARE = 0.5  # smallest fraction of the trainable parameters that sparse tables must hold
 
 
@@ -49,7 +50,8 @@ class SparseEmbeddings:
         """Find the embedding tables worth updating sparsely at the given global batch size.
 
         Return None if they hold under half of the trainable parameters. The large token table of a text
-        encoder always qualifies, since most of its lookups are padding or repeated words.
+        encoder always qualifies, since most of its lookups are padding or repeated words. So does a large table
+        whose rows the network samples.
         """
         shapes = {s.name: s.shape for s in model.layout.trainable_segments}
         groups = dict[tuple[int, ...], list[str]]()
@@ -63,6 +65,10 @@ class SparseEmbeddings:
             groups.setdefault(entries, []).append(name)
         uses = Counter(entry for entries in groups for entry in entries)
         token_tables = {prefix + TOKEN_TABLE for prefix in find_encoders(model.net, model.in_shape)}
+        if (sampled := model.net._sampled_table) is not None and sampled in shapes:
+            if math.prod(shapes[sampled]) < LEAST_SAMPLED:
+                return None
+            token_tables.add(sampled)
         candidates = []
         for entries, names in groups.items():
             sizes = {shapes[name][0] if name in shapes else 0 for name in names}  # frozen tables are not reindexed

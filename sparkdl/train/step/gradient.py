@@ -17,6 +17,7 @@ from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.data import ShardHandle, ShardReader, augment
 from sparkdl.nn import CommunicationHooks, Ctx
+from sparkdl.nn._row_sample import RowSample
 from sparkdl.nn.model import Objective
 from sparkdl.resources import available_cpus
 from sparkdl.train.config import FitSpec
@@ -34,6 +35,7 @@ __all__ = ["DROPOUT", "RowAssignment", "ShardBatchSampler", "ShardWorker", "get_
 
 _Batch = tuple[Array, Array, Array | None, Objective | None]  # x, y, w and an optional replacement loss
 DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, shard)
+SAMPLED_ROWS = 17  # likewise, but without the shard
 # when updates are profiled for the dashboard
 PROFILE_DELAY_S = 1.0
 PROFILE_INTERVAL_S = 5.0
@@ -147,6 +149,8 @@ class ShardWorker:
         working = EmbeddingWorkingSet.from_samples(
             self.task.model, self.task.sparse_embeddings, [x for x, *_ in self._prefetched]
         )
+        if (sample := self._sample_rows(epoch, step)) is not None:
+            working = working.union_with_rows([sample.rows])  # such a network has only one table
         self._prefetch_s = time.perf_counter() - started
         return working
 
@@ -178,6 +182,8 @@ class ShardWorker:
         grad = vec.gradient_and_buffer_sums
         acc = task.metrics.create_accumulator()
         ctx = self.create_forward_context(epoch, step, profile)
+        if working is not None and ctx._sample is not None:
+            ctx = replace(ctx, _sample=ctx._sample._replace(rows=np.searchsorted(working.rows, ctx._sample.rows)))
         loss = 0.0
         weight = 0.0
         rows = 0
@@ -226,7 +232,14 @@ class ShardWorker:
             profile: Collects the time spent in each layer. None disables timing.
         """
         rng = np.random.default_rng((self.task.training.seed, DROPOUT, epoch, step, self.share.number))
-        return Ctx(train=True, rng=rng, clock=profile)
+        return Ctx(train=True, rng=rng, clock=profile, _sample=self._sample_rows(epoch, step))
+
+    def _sample_rows(self, epoch: int, step: int) -> RowSample | None:
+        """Draw the embedding rows that all workers use in a step, if the network samples any."""
+        net = self.task.model.net
+        if net._sampled_table is None:
+            return None
+        return net._sample_rows(np.random.default_rng((self.task.training.seed, SAMPLED_ROWS, epoch, step)))
 
     def gather_used_parameters(self, working_set: EmbeddingWorkingSet, params: Array) -> Array:
         """Copy the embedding rows that a step uses, and all non-embedding parameters, into a reused buffer.
