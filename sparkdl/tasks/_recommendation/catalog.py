@@ -1,0 +1,104 @@
+"""The catalog, which numbers the item ids that a recommender knows."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._typing import Array
+from sparkdl.errors import DataError
+
+MAX_ITEMS = 2**24 - 1  # float32 inputs hold these numbers exactly
+
+
+def choose_id_type(kind: pa.DataType, column: str) -> pa.DataType:
+    """Return the type in which item ids are kept. Floats pass as integers, since pandas stores those with gaps so."""
+    if pa.types.is_string(kind) or pa.types.is_large_string(kind):
+        return pa.string()
+    if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+        return pa.uint64() if pa.types.is_uint64(kind) else pa.int64()
+    raise DataError(f"column {column!r} must hold strings or integers as item ids; got {kind}. Cast it to strings.")
+
+
+def cast_ids(ids: pa.Array, kind: pa.DataType, column: str) -> pa.Array:
+    """Convert item ids to `kind` without loss. NaN becomes null."""
+    try:
+        if pa.types.is_floating(ids.type):
+            ids = pc.if_else(pc.is_nan(ids), None, ids).cast(pa.int64())
+        return ids.cast(kind)
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as e:
+        raise DataError(
+            f"column {column!r} must hold item ids of type {kind}; got {ids.type} ({e}). Use integers or strings, the "
+            "same as in training."
+        ) from e
+
+
+@dataclass(frozen=True, eq=False)
+class Catalog:
+    """The item ids. Item number i has the id `ids[i - 1]`, and 0 is no item.
+
+    Attributes:
+        ids: Strings or 64-bit integers.
+        counts: The number of users of each item in the training data.
+    """
+
+    ids: pa.Array
+    counts: Array
+
+    @classmethod
+    def from_counts(cls, counted: pa.Table, previous: Catalog | None) -> Catalog:
+        """Number the items in the order of `counted`. Those of `previous` keep their numbers."""
+        ids = counted["value"].combine_chunks()
+        counts = counted["count"].to_numpy()
+        if previous is not None:
+            at = pc.index_in(previous.ids, ids).fill_null(len(ids)).to_numpy()
+            new = np.setdiff1d(np.arange(len(ids)), at)
+            ids = pa.concat_arrays([previous.ids, ids.take(new)])
+            counts = np.append(counts, 0)[np.concatenate([at, new])]
+        if len(ids) > MAX_ITEMS:
+            raise DataError(f"A recommender takes at most {MAX_ITEMS:,} items; got {len(ids):,}. Drop the rarest.")
+        return cls(ids, counts)
+
+    @classmethod
+    def from_arrays(cls, arrays: Mapping[str, Array]) -> Catalog:
+        """Rebuild a catalog from the result of `to_arrays`."""
+        if "item_ids" in arrays:
+            return cls(pa.array(arrays["item_ids"]), arrays["item_counts"])
+        buffers = [None, pa.py_buffer(arrays["item_offsets"]), pa.py_buffer(arrays["item_bytes"])]
+        ids = pa.Array.from_buffers(pa.string(), len(arrays["item_counts"]), buffers)
+        ids.validate(full=True)
+        return cls(ids, arrays["item_counts"])
+
+    def to_arrays(self) -> dict[str, Array]:
+        """Return the catalog as numeric arrays, in which strings are UTF-8 bytes with offsets."""
+        if not pa.types.is_string(self.ids.type):
+            return {"item_ids": self.ids.to_numpy(), "item_counts": self.counts}
+        _, offsets, text = self.ids.buffers()
+        ends = np.frombuffer(offsets, np.int32, len(self.ids) + 1, 4 * self.ids.offset)
+        item_bytes = np.frombuffer(text, np.uint8)[ends[0] : ends[-1]]
+        return {"item_offsets": ends - ends[0], "item_bytes": item_bytes, "item_counts": self.counts}
+
+    def compute_checksum(self) -> int:
+        """Compute a checksum of the ids, their order and their counts."""
+        return zlib.crc32(b"".join(array.tobytes() for array in self.to_arrays().values()))
+
+    def find(self, ids: pa.Array) -> Array:
+        """Return the item number of each id, or 0 if it is unknown."""
+        numbers: Array = pc.index_in(ids, self.ids).fill_null(-1).to_numpy().astype(np.int64) + 1
+        return numbers
+
+    @cached_property
+    def by_popularity(self) -> Array:
+        """The item numbers, the most popular first."""
+        return np.argsort(-self.counts, kind="stable") + 1
+
+    @cached_property
+    def popularity_ranks(self) -> Array:
+        """The position in `by_popularity` of each item number. Number 0 comes last."""
+        return np.append(len(self.ids), np.argsort(self.by_popularity))

@@ -1,0 +1,153 @@
+"""The histories of a chunk of users, and the examples that are cut from them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._typing import Array
+from sparkdl.data.shards.hashing import hash_column, mix64
+from sparkdl.errors import DataError
+from sparkdl.ops._histories import concat_ranges
+from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids
+from sparkdl.tasks._recommendation.spec import Interactions
+
+MAX_EVENTS = 5000  # of one user in training or in a set, so that a bot neither dominates the model nor slows a task
+MAX_HELD_OUT = 4  # events of one validation user
+EVENTS_PER_HELD_OUT = 8
+EXAMPLE_SCHEMA = pa.schema([("items", pa.list_(pa.int32())), ("popularity_rank", pa.float64()), ("valid", pa.bool_())])
+
+
+@dataclass(frozen=True, eq=False)
+class Histories:
+    """The events of N users, concatenated in time order.
+
+    Attributes:
+        users: The user ids (N,).
+        owners: The position (E,) in `users` of each event's user.
+        items: The item numbers (E,). Items outside the catalog have distinct negative numbers.
+    """
+
+    users: pa.Array
+    owners: Array
+    items: Array
+
+    @cached_property
+    def lengths(self) -> Array:
+        """The number of events (N,) of each user."""
+        return np.bincount(self.owners, minlength=len(self.users))
+
+    @cached_property
+    def ages(self) -> Array:
+        """For each event, the number of later events of its user."""
+        return np.asarray(np.cumsum(self.lengths)[self.owners] - 1 - np.arange(len(self.owners)))
+
+    def select(self, events: Array) -> Histories:
+        """Keep the events of a mask or of sorted positions. All users remain."""
+        return replace(self, owners=self.owners[events], items=self.items[events])
+
+    def take_users(self, users: Array) -> Histories:
+        """Keep the users at the given positions."""
+        lengths = self.lengths[users]
+        events = concat_ranges(np.searchsorted(self.owners, users), lengths)
+        return Histories(self.users.take(users), np.repeat(np.arange(len(users)), lengths), self.items[events])
+
+    def keep_known(self) -> Histories:
+        """Keep the events of items in the catalog."""
+        return self.select(self.items > 0)
+
+    def keep_recent(self, count: int) -> Histories:
+        """Keep each user's last events."""
+        return self.select(self.ages < count)
+
+    def drop_repeats(self) -> Histories:
+        """Keep each user's first event with an item."""
+        return self.select(np.sort(np.unique(pair_keys(self.owners, self.items), return_index=True)[1]))
+
+
+def pair_keys(owners: Array, items: Array) -> Array:
+    """Combine user positions and item numbers into one integer each."""
+    return np.asarray((owners << 32) + items)
+
+
+def read_item_ids(rows: pa.Table, spec: Interactions, kind: pa.DataType, allow_empty: bool = False) -> pa.Array:
+    """Return the item ids of sorted events. With `allow_empty`, a row without an item is valid and needs no time."""
+    ids = cast_ids(rows[spec.item].combine_chunks(), kind, spec.item)
+    gaps = {} if allow_empty else {spec.item: ids.is_null()}
+    if spec.time is not None:
+        gaps[spec.time] = pc.and_(rows[spec.time].is_null(nan_is_null=True), ids.is_valid())
+    for name, is_missing in gaps.items():
+        if (at := pc.index(is_missing, True).as_py()) >= 0:
+            raise DataError(
+                f"column {name!r} must have a value in every event; got a null for {spec.user} "
+                f"{rows[spec.user][at].as_py()!r}. Drop such rows."
+            )
+    return ids
+
+
+def read_histories(
+    rows: pa.Table, starts: Array, spec: Interactions, catalog: Catalog, where: Array | None = None
+) -> Histories:
+    """Read the sorted rows of whole users, or those in the mask `where`. Rows without an item are no events.
+
+    Simultaneous events are ordered by a hash of the user and the item, since any natural order would be learned.
+    """
+    users = rows[spec.user].take(starts[:-1]).combine_chunks()
+    coded = read_item_ids(rows, spec, catalog.ids.type, allow_empty=True).dictionary_encode()
+    is_event = coded.is_valid().to_numpy(zero_copy_only=False)
+    events = np.flatnonzero(is_event if where is None else is_event & where)
+    owners = np.searchsorted(starts, events, "right") - 1
+    codes = coded.indices.take(events).to_numpy()
+    is_later = np.diff(owners, prepend=-1) > 0
+    if spec.time is not None and len(events):
+        times = rows[spec.time].take(events)
+        is_later[1:] |= pc.not_equal(times[1:], times[:-1]).to_numpy()
+    if not is_later.all():
+        ties = hash_column(users)[owners] + mix64(hash_column(coded.dictionary))[codes]
+        if spec.repeats:  # spreads out the copies of an item, which sorting has made adjacent
+            at = np.arange(len(codes))
+            ties += (at - np.maximum.accumulate(at * (is_later | (np.diff(codes, prepend=-1) != 0)))).astype(np.uint64)
+        codes = codes[np.lexsort((mix64(ties), np.cumsum(is_later)))]
+    numbers = catalog.find(coded.dictionary)[codes]
+    histories = Histories(users, owners, np.where(numbers > 0, numbers, -1 - codes))
+    return histories if spec.repeats else histories.drop_repeats()
+
+
+def cut_training_examples(
+    histories: Histories, spec: Interactions, catalog: Catalog, valid_share: float
+) -> pa.RecordBatch:
+    """Cut the histories into rows of `window` targets. The last events of a share of the users are for validation."""
+    histories = histories.keep_known().keep_recent(MAX_EVENTS)
+    lengths = histories.lengths
+    is_valid_user = (mix64(hash_column(histories.users)) < valid_share * 2.0**64) & (lengths > 2)
+    held_out = is_valid_user * np.clip(lengths // EVENTS_PER_HELD_OUT, 1, MAX_HELD_OUT)
+    ages = histories.ages - held_out[histories.owners]
+    ends = np.flatnonzero((ages < 0) | (ages % spec.window == 0))
+    return _cut_rows(histories, ends, ages < 0, spec, catalog)
+
+
+def cut_last_examples(histories: Histories, spec: Interactions, catalog: Catalog) -> pa.RecordBatch:
+    """Cut one row from each history, which ends with its last known item."""
+    histories = histories.keep_known()
+    return _cut_rows(histories, np.flatnonzero(histories.ages == 0), histories.ages == 0, spec, catalog)
+
+
+def _cut_rows(
+    histories: Histories, ends: Array, is_valid: Array, spec: Interactions, catalog: Catalog
+) -> pa.RecordBatch:
+    """Make a row from each event in `ends` and up to `window` earlier ones, unless there are none."""
+    window = spec.window
+    earlier = histories.lengths[histories.owners[ends]] - 1 - histories.ages[ends]
+    ends = ends[earlier > 0]
+    lengths = np.minimum(earlier[earlier > 0], window) + 1
+    x = np.zeros((len(ends), window + 1), np.int32)
+    x[np.arange(window + 1) < lengths[:, None]] = histories.items[concat_ranges(ends + 1 - lengths, lengths)]
+    ranks = catalog.popularity_ranks[histories.items[ends]]
+    if not spec.repeats:
+        ranks -= (catalog.popularity_ranks[x] < ranks[:, None]).sum(axis=1)
+    items = pa.ListArray.from_arrays(np.arange(len(x) + 1, dtype=np.int32) * (window + 1), x.ravel())
+    return pa.record_batch([items, ranks.astype(np.float64), is_valid[ends]], schema=EXAMPLE_SCHEMA)

@@ -1,0 +1,68 @@
+"""The description of a table of events. It corresponds to the `[interactions]` section of a configuration."""
+
+from __future__ import annotations
+
+from dataclasses import KW_ONLY, dataclass
+from numbers import Integral
+
+from sparkdl.errors import ConfigError
+from sparkdl.tasks._history import HistorySpec
+
+
+def check_count(name: str, value: object) -> int:
+    """Return `value` as an int. Raise ConfigError unless it is a positive integer."""
+    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < 1:
+        raise ConfigError(f"{name} must be a positive integer; got {value!r}.")
+    return int(value)
+
+
+@dataclass(frozen=True)
+class Interactions(HistorySpec):
+    """Names the columns of a table of events, such as purchases or views, from which `fit` trains a "recommender".
+
+    Args:
+        user: Column of user ids.
+        item: Column of item ids, which are strings or integers.
+        time: Column that orders a user's events, such as a timestamp. Without it, a history is a set of items.
+        repeats: Whether to learn and recommend items that a user already has, as for groceries. By default only a
+            user's first event with an item counts, and that item is not recommended again.
+        width: Size of an item's embedding.
+        window: Number of recent events from which the next one is predicted.
+        negatives: Number of items that each training step draws for the softmax.
+
+    Raises:
+        ConfigError: If the columns are not distinct, or a size is not a positive integer.
+
+    Example:
+        >>> Interactions("customer", "product", time="ordered_at").columns
+        ('customer', 'product', 'ordered_at')
+    """
+
+    user: str = "user"
+    item: str = "item"
+    time: str | None = None
+    _: KW_ONLY
+    repeats: bool = False
+    width: int = 64
+    window: int = 50
+    negatives: int = 512
+
+    def __post_init__(self) -> None:
+        if not all(isinstance(name, str) and name for name in self.columns) or len({*self.columns}) < len(self.columns):
+            raise ConfigError(f"interactions.user, item and time must name different columns; got {self.columns}.")
+        if not isinstance(self.repeats, bool):
+            raise ConfigError(f"interactions.repeats must be true or false; got {self.repeats!r}.")
+        for name in ("width", "window", "negatives"):
+            object.__setattr__(self, name, check_count(f"interactions.{name}", getattr(self, name)))
+
+    @property
+    def group(self) -> str:
+        return self.user
+
+    @property
+    def order(self) -> str | None:
+        return self.time
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (self.user, self.item) if self.time is None else (self.user, self.item, self.time)

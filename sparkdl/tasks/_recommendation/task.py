@@ -1,0 +1,270 @@
+"""The recommendation task: its catalog, examples, network, hyperparameters and outputs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from typing_extensions import Self
+
+from sparkdl import nn
+from sparkdl._typing import Array
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.optim import Adam, ConstantRate
+from sparkdl.tasks._groups import (
+    Frame,
+    GroupFunction,
+    collect,
+    concat_marked,
+    count_values,
+    get_schema,
+    is_spark,
+    map_groups,
+)
+from sparkdl.tasks._history import BASELINE_PREFIX, Defaults, HistoryTask, Network
+from sparkdl.tasks._recommendation import histories
+from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids, choose_id_type
+from sparkdl.tasks._recommendation.ranking import LIST_METRICS, RankMetric
+from sparkdl.tasks._recommendation.recommender import LATER, Recommender
+from sparkdl.tasks._recommendation.spec import Interactions, check_count
+from sparkdl.train import EarlyStopping, Metric, Training
+
+K = 10
+VALID_USERS = 2000  # at most; their last events are lost to training, and each is scored against the whole catalog
+VALID_SHARE = 0.25
+MIN_STOPPING_ROWS = 100
+BATCH_EVENTS = 1500
+LR = 0.002  # for BATCH_EVENTS
+MIN_STEPS = 16  # per epoch, below which the batch shrinks
+MAX_STEPS = 2000  # per epoch, above which it grows
+MAX_BATCH_EVENTS = 24_000
+PATIENCE_STEPS = 250
+STEP_BUDGET = 20_000
+SCALAR_TOTALS = pa.schema([(name, pa.int64()) for name in ("users", "events", "rows")])
+
+
+class Recommendation(HistoryTask[Interactions]):
+    """Predicts the next item of a history. The state holds the sizes of the data, and the arrays hold the catalog."""
+
+    name = "recommendation"
+    network = "recommender"
+    section = "interactions"
+    spec_type = Interactions
+    flags = {"user": "user", "item": "item", "time": "time"}  # noqa: RUF012
+    method = "recommend"
+    baseline_name = "popularity"
+    default_loss = nn.SampledSoftmax()
+    primary_metric = RankMetric("ndcg", K)
+
+    @cached_property
+    def catalog(self) -> Catalog:
+        """The items that the network knows."""
+        return Catalog.from_arrays(self.arrays)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "catalog"}
+
+    def map_users(self, data: Frame, function: GroupFunction, schema: pa.Schema, *extra: str) -> Frame:
+        """Apply a group function to the events of whole users, in time order."""
+        spec = self.source
+        columns = [spec.item, *extra] if spec.time is None else [spec.time, spec.item, *extra]
+        return map_groups(data, function, schema, group=spec.user, order=None, columns=columns)
+
+    def fit_state(self, data: Frame, previous: Self | None) -> Self:
+        spec = self.source
+        kind = choose_id_type(get_schema(data).field(spec.item).type, spec.item)
+        if previous is not None:
+            _check_same_network(spec, previous.source)
+            kind = previous.catalog.ids.type
+        pairs = self.map_users(data, partial(_list_distinct_items, spec, kind), pa.schema([("item", kind)]))
+        counted = count_values(pairs, "item")
+        counted = counted.set_column(0, "value", counted["value"].cast(kind))
+        catalog = Catalog.from_counts(counted, None if previous is None else previous.catalog)
+        sizes = collect(self.map_users(data, partial(_count_examples, spec, catalog), SCALAR_TOTALS))
+        state = {name: pc.sum(sizes[name], min_count=0).as_py() for name in sizes.column_names}
+        if not state["events"]:
+            raise DataError(
+                f"A recommender learns from users with at least two {'events' if spec.repeats else 'different items'}; "
+                f"no value of column {spec.user!r} has that many. Check that it identifies users and not events."
+            )
+        state |= {"items": len(catalog.ids), "checksum": catalog.compute_checksum()}
+        return type(self)(spec, state, catalog.to_arrays())
+
+    def describe_examples(self) -> DataSpec:
+        return DataSpec(("items",), "popularity_rank", target="values", valid_column="valid", standardize_target=False)
+
+    def make_training_examples(self, data: Frame) -> Frame:
+        share = min(VALID_SHARE, VALID_USERS / self.state["users"])
+        return self._cut(data, partial(histories.cut_training_examples, valid_share=share))
+
+    def make_examples(self, data: Frame, spec: DataSpec) -> Frame:
+        return self._cut(data, histories.cut_last_examples)
+
+    def _cut(self, data: Frame, cut: Any) -> Frame:
+        return self.map_users(data, partial(_cut_examples, self.source, self.catalog, cut), histories.EXAMPLE_SCHEMA)
+
+    def build_network(self, data: DataInfo) -> nn.Layer:
+        spec = self.source
+        events_per_item = self.state["events"] / self.state["items"]
+        return nn.NextItem(
+            items=self.state["items"],
+            width=spec.width,
+            ordered=spec.time is not None,
+            repeats=spec.repeats,
+            negatives=spec.negatives,
+            dropout=round(min(max(0.4 - 0.05 * math.log2(events_per_item / 16), 0.15), 0.4), 2),
+            typical_length=round(self.state["events"] / self.state["rows"]),
+        )
+
+    def choose_metrics(self, loss: nn.Loss) -> tuple[Metric, ...]:
+        own = (self.primary_metric, RankMetric("hit_rate", K))
+        return (*own, RankMetric("ndcg", None), *(replace(metric, is_baseline=True) for metric in own))
+
+    def choose_defaults(self, info: DataInfo, is_warm_start: bool) -> Defaults:
+        events = self.state["events"]
+        batch_events = min(max(BATCH_EVENTS, events / MAX_STEPS), MAX_BATCH_EVENTS, events / MIN_STEPS)
+        batch_size = math.ceil(batch_events * self.state["rows"] / events)
+        steps = math.ceil(info.train_rows / batch_size)
+        stops_early = info.valid_rows >= MIN_STOPPING_ROWS
+        epochs = min(max(STEP_BUDGET // steps, 3), 100 if stops_early else 30)
+        stopping = EarlyStopping("val_ndcg", patience=max(2, math.ceil(PATIENCE_STEPS / steps)))
+        return Defaults(
+            Adam(lr=LR * math.sqrt(max(1, batch_events / BATCH_EVENTS))),
+            ConstantRate(),
+            Training(epochs=epochs, batch_size=batch_size, ema_decay=0.99),
+            [stopping] if stops_early else [],
+        )
+
+    def list_grown_tables(self, previous: Self) -> set[tuple[int, int]]:
+        old, new = (task.state["items"] + 1 for task in (previous, self))
+        return {(old, new)} if new > old else set()
+
+    def create_recommender(
+        self, net: Network, k: int = K, exclude_seen: bool | None = None, items: Any = None
+    ) -> Recommender:
+        """Check the options of a ranking. `items` is a frame with the item column, whose values may be listed."""
+        k = check_count("k, the length of a list,", k)
+        allowed = None
+        if items is not None:
+            ids = count_values(items, self.source.item)["value"].combine_chunks()
+            allowed = np.setdiff1d(self.catalog.find(cast_ids(ids, self.catalog.ids.type, self.source.item)), [0])
+        exclude_seen = not self.source.repeats if exclude_seen is None else exclude_seen
+        return Recommender(self.source, self.catalog, net, k, exclude_seen, allowed)
+
+    def recommend(self, net: Network, data: Frame, users: Frame | None = None, **options: Any) -> Frame:
+        """List the best items of each user in `data`, or else in `users`."""
+        recommender = self.create_recommender(net, **options)
+        if users is not None:
+            data = _select_users(data, users, self.source)
+        fields = [get_schema(data).field(self.source.user), ("recommendations", recommender.list_type)]
+        return self.map_users(data, recommender.recommend, pa.schema(fields))
+
+    def find_similar_items(self, net: Network, data: Frame | None, k: int) -> Frame:
+        """List the nearest items of each item in `data`, or else in the catalog."""
+        recommender = self.create_recommender(net, k)
+        return self._map_items(data, recommender.find_similar, pa.field("similar", recommender.list_type))
+
+    def embed_items(self, net: Network, data: Frame | None) -> Frame:
+        """Tabulate the embedding of each known item in `data`, or else in the catalog."""
+        embedding = pa.field("embedding", pa.list_(pa.float32()))
+        return self._map_items(data, self.create_recommender(net).embed_items, embedding)
+
+    def _map_items(self, data: Frame | None, function: GroupFunction, result: pa.Field) -> Frame:
+        item = self.source.item
+        data = pa.table({item: self.catalog.ids}) if data is None else data
+        schema = pa.schema([(item, self.catalog.ids.type), result])
+        return map_groups(data, function, schema, group=item, order=None, columns=())
+
+    def evaluate(self, net: Network, data: Frame, later: Frame | None = None, k: int = K) -> dict[str, Any]:
+        """Measure the lists against the events of `later`, or else against each user's last event."""
+        names = [prefix + name for prefix in ("", BASELINE_PREFIX) for name in LIST_METRICS]
+        schema = pa.schema([(name, pa.float64()) for name in ("users", *names)])
+        add_up = partial(_add_up_metrics, self.create_recommender(net, k), names)
+        if later is None:
+            sums = collect(self.map_users(data, add_up, schema))
+        else:
+            sums = collect(
+                self.map_users(concat_marked(data, later, self.source.columns, LATER), add_up, schema, LATER)
+            )
+        if not (users := pc.sum(sums["users"]).as_py()):
+            raise DataError("There is no event to predict. Pass users with at least two items, or later events.")
+        return {f"{name}_at_{k}": pc.sum(sums[name]).as_py() / users for name in names} | {"users": int(users)}
+
+    def predict(self, net: Network, data: Frame, **options: Any) -> Frame:
+        if unknown := [name for name, value in options.items() if value and name != "k"]:
+            raise ConfigError(f"A recommender has no option {unknown[0]!r}. Remove it.")
+        return self.recommend(net, data, k=options.get("k") or K)
+
+    def score_holdout(self, net: Network, history: Frame, holdout: Frame) -> Frame:
+        events = concat_marked(history, holdout, self.source.columns, LATER)
+        fields = [get_schema(events).field(self.source.user), ("total", pa.float64()), ("weight", pa.float64())]
+        return self.map_users(events, partial(_score_users, self.create_recommender(net)), pa.schema(fields), LATER)
+
+
+def _check_same_network(spec: Interactions, previous: Interactions) -> None:
+    for name in ("width", "window"):
+        if getattr(spec, name) != getattr(previous, name):
+            raise ConfigError(
+                f"interactions.{name} must be {getattr(previous, name)}, as in the model to fine-tune; got "
+                f"{getattr(spec, name)}. Use that value, or train from scratch."
+            )
+    if (spec.time is None) != (previous.time is None):
+        raise ConfigError(
+            f"interactions.time selects the network, so it cannot change from {previous.time!r} to {spec.time!r} in "
+            "fine-tuning. Train from scratch."
+        )
+
+
+def _list_distinct_items(spec: Interactions, kind: pa.DataType, rows: pa.Table, starts: Array) -> pa.Table:
+    """List each item once per user, so that no single user decides what is popular."""
+    coded = histories.read_item_ids(rows, spec, kind).dictionary_encode()
+    codes = coded.indices.to_numpy()
+    owners = np.repeat(np.arange(len(starts) - 1), np.diff(starts))
+    firsts = np.unique(histories.pair_keys(owners, codes), return_index=True)[1]
+    return pa.table({"item": coded.dictionary.take(codes[firsts])})
+
+
+def _count_examples(spec: Interactions, catalog: Catalog, rows: pa.Table, starts: Array) -> pa.Table:
+    """Count the users who have a target, their targets, and the training rows that those fill."""
+    targets = np.minimum(histories.read_histories(rows, starts, spec, catalog).lengths, histories.MAX_EVENTS) - 1
+    return pa.table([[(targets > 0).sum()], [targets.sum()], [(-(-targets // spec.window)).sum()]], SCALAR_TOTALS.names)
+
+
+def _cut_examples(spec: Interactions, catalog: Catalog, cut: Any, rows: pa.Table, starts: Array) -> Any:
+    return cut(histories.read_histories(rows, starts, spec, catalog), spec, catalog)
+
+
+def _add_up_metrics(recommender: Recommender, names: list[str], rows: pa.Table, starts: Array) -> pa.Table:
+    sums = dict.fromkeys(["users", *names], 0.0)
+    for users, values in recommender.measure(rows, starts):
+        sums["users"] += len(users)
+        for name in names:
+            sums[name] += values[name].sum()
+    return pa.Table.from_pylist([sums])
+
+
+def _score_users(recommender: Recommender, rows: pa.Table, starts: Array) -> Iterator[pa.RecordBatch]:
+    for users, values in recommender.measure(rows, starts):
+        yield pa.record_batch([users, values["ndcg"], np.ones(len(users))], [recommender.spec.user, "total", "weight"])
+
+
+def _select_users(events: Frame, users: Frame, spec: Interactions) -> Frame:
+    """Keep the events of `users`, and add a row without an item for each of them."""
+    if is_spark(events) != is_spark(users):
+        raise DataError("The events and the users must both be Spark DataFrames, or neither. Convert one of them.")
+    if is_spark(events):
+        from sparkdl.data.spark.columns import quote_column
+
+        wanted = users.select(quote_column(spec.user)).distinct()
+        return wanted.join(events.select(*map(quote_column, spec.columns)), spec.user, "left")
+    events = events.select(spec.columns)
+    wanted = users.select([spec.user]).cast(pa.schema([events.field(spec.user)]))
+    own = events.filter(pc.is_in(events[spec.user], wanted[spec.user].combine_chunks()))
+    return pa.concat_tables([own, wanted], promote_options="default")
