@@ -146,10 +146,9 @@ def test_slices_of_a_weight_are_tied_if_they_overlap(start: int, trainable: int)
     close(outputs(got, x), onnx_outputs(model, x))
 
 
-def test_merged_slopes_are_not_tied_in_a_file_without_metadata() -> None:
-    got = from_onnx(GOLDEN / "onnx" / "prelu-dynamo-any.onnx")
-    assert isinstance(got.net, nn.Sequential)  # a shared layer would need a Graph
-    assert sum(isinstance(layer, nn.PReLU) for layer in got.net.layers) == 2
+def test_merged_norm_scales_are_not_tied_in_a_file_without_metadata() -> None:
+    got = from_onnx(GOLDEN / "onnx" / "encoder-dynamo-any.onnx")
+    assert {"layer_norm_1/gamma", "layer_norm_2/gamma"} <= got.net.declare_params(got.in_shape).keys()
 
 
 def test_deduplicated_zero_biases_are_not_tied() -> None:
