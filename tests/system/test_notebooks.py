@@ -39,6 +39,11 @@ def test_a_notebook_runs_as_it_stands(tmp_path: Path, name: str) -> None:
     run(f"{name}.ipynb", tmp_path)
 
 
+def test_the_pytorch_notebook_runs_as_it_stands(tmp_path: Path) -> None:
+    pytest.importorskip("torch")
+    run("pytorch.ipynb", tmp_path)
+
+
 def test_a_pipeline_with_cross_validation(spark: SparkSession, tmp_path: Path) -> None:
     """Two concurrent fits compete for two slots. The reloaded model's predictions are bitwise identical."""
     run("pipeline.ipynb", tmp_path, KEEP)

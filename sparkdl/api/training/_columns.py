@@ -45,6 +45,8 @@ def describe_columns(data: Any, spec: DataSpec, names: Sequence[str], known: dic
     elements = {name: _name_element(get_logical_type(kind)) for name, kind in types.items()}
     shapes = {name: tuple(kind.shape) for name, kind in types.items() if isinstance(kind, pa.FixedShapeTensorType)}
     shapes |= known
+    if spec.tags:  # lists of any length, which become one value per tag
+        shapes[spec.label_name] = (len(spec.tags),)
     numeric = [name for name in names if elements[name] not in ("string", "other") and name not in shapes]
     if arrays := [name for name in numeric if not is_number(get_logical_type(types[name]))]:
         row = source.read_first_row(arrays)

@@ -109,8 +109,10 @@ def _convert_for_outputs(
         try:
             return import_loss(loss, outputs, Targets(target_shape, are_classes, are_binary))
         except ValueError as error:
-            if not _can_call(partial(function, z, y, None) if not has_classes else partial(loss, z, y)):
-                raise error
+            # A NumPy function reports its own errors, which PyTorch's refusal to become an array would hide.
+            uses_numpy = "numpy" in str(error.__cause__).lower()
+            if not (uses_numpy or _can_call(partial(loss, z, y) if has_classes else partial(function, z, y, None))):
+                raise
     target = "classes" if has_classes else "values"
     return FunctionLoss.from_function(loss, target=target, from_logits=are_binary, output_shapes=function.output_shapes)
 

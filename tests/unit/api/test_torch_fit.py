@@ -28,8 +28,11 @@ from sparkdl.api.training.from_config import fit_from_config  # noqa: E402
 from sparkdl.config import from_dict  # noqa: E402
 from sparkdl.data import Tensor  # noqa: E402
 from sparkdl.errors import ConfigError, DataError  # noqa: E402
+from sparkdl.lake.registry.store import Registry  # noqa: E402
+from sparkdl.storage.files import LocalFiles  # noqa: E402
 from sparkdl.train._matrices import bind_to_model  # noqa: E402
 from sparkdl.tuning import fit_ensemble, search  # noqa: E402
+from tests.support.lakes import TABLES, Tables, day, run_night  # noqa: E402
 
 N = 24
 RNG = np.random.default_rng(0)
@@ -314,6 +317,32 @@ def test_a_configuration_names_a_module_class():
     first, second = (fit_from_config(config, ROWS) for _ in range(2))
     assert first.to_torch().head.in_features == 3
     assert_same_state(first.state_dict(), second.state_dict())
+
+
+def test_retraining_fine_tunes_the_production_module(tmp_path):
+    tables = TABLES | {"model": {"function": f"{__name__}:Net"}}
+    config = from_dict(tables, folder=str(tmp_path), allow_code=[__name__])
+    registry = Registry(LocalFiles(), config.registry.path, config.registry.name)
+    lake = Tables({number: day(number) for number in range(1, 5)})
+    run_night(config, registry, lake, 3)
+    first = sparkdl.load(registry.get_production_version().model_path).state_dict()
+    slow = from_dict(tables | {"optimizer": {"name": "adam", "lr": 1e-9}}, folder=str(tmp_path), allow_code=[__name__])
+    run_night(slow, registry, lake, 4)
+    (_, newest) = sorted(tmp_path.rglob("versions/*/**/model.json"))
+    assert_same_state(sparkdl.load(newest.parent).state_dict(), first, 1e-6)
+
+
+def test_small_worker_batches_synchronize_batch_normalization():
+    module = tnn.Sequential(tnn.BatchNorm1d(2), Net())
+    model = fit(module, optimizer=optim.SGD(0.01), workers=4)
+    expected = train_with_torch(module, lambda m: F.cross_entropy(m(torch.tensor(X)), column("clicked")))
+    assert_same_state(model.state_dict(), expected, 1e-5)
+
+
+def test_tags_are_targets_of_a_binary_loss():
+    rows = ROWS.assign(tags=[[], [7], [3, 7]] * (N // 3))
+    model = fit(Net(), DataSpec(["a", "b"], "tags", tags=[3, 7]), rows, loss=tnn.BCEWithLogitsLoss(torch.ones(2)))
+    assert model.targets == (3, 7)
 
 
 def test_a_search_varies_the_arguments_of_a_module_class():
