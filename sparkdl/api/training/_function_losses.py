@@ -78,12 +78,22 @@ def _find_equal_loss(loss: Any) -> Loss | None:
 
     standard = losses.to_standard_loss(loss)
     equal = losses.find_equal_loss(standard)
-    if equal is None and (standard is not None or is_torch_module(loss)):
+    if equal is None and (standard is not None or is_torch_module(loss) or _demands_tensors(loss)):
         raise ConfigError(
-            f"This {type(standard or loss).__name__} has no built-in equivalent, so the network must be a PyTorch "
+            f"This PyTorch loss, a {type(standard or loss).__name__}, has no built-in equivalent, so the network must be a PyTorch "
             "module. With sparkdl's layers, use a loss from sparkdl.nn or a NumPy function."
         )
     return equal
+
+
+def _demands_tensors(function: Any) -> bool:
+    """Return whether a function passes its arguments to PyTorch, which rejects arrays."""
+    try:
+        with np.errstate(all="ignore"):
+            function(draw_outputs((2,)), np.zeros(ROWS, int))
+    except Exception as error:  # the user's code may raise anything
+        return isinstance(error, TypeError) and "Tensor" in str(error)
+    return False
 
 
 def _convert_for_outputs(

@@ -84,7 +84,10 @@ def make_example_outputs(graph: OperatorGraph, dtype: Any = torch.float32) -> An
 
 def _make_examples(inputs: Sequence[Argument], like: Any) -> list[Any]:
     dtypes = [like.dtype if x.dtype == "float" else getattr(torch, x.dtype) for x in inputs]
-    return [like.new_ones(BATCH_SIZE, *x.shape, dtype=dtype) for x, dtype in zip(inputs, dtypes, strict=True)]
+    return [
+        torch.ones(BATCH_SIZE, *x.shape, dtype=dtype, device=like.device)
+        for x, dtype in zip(inputs, dtypes, strict=True)
+    ]
 
 
 def _vary(inputs: Sequence[Argument], fixed: set[str]) -> Iterator[list[Argument]]:

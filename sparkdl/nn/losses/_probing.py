@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -17,7 +18,8 @@ def takes_class_indices(evaluate: Callable[[Array], Any]) -> bool:
 
     def try_target(value: float) -> Array | None:
         try:
-            with np.errstate(all="ignore"):
+            with np.errstate(all="ignore"), warnings.catch_warnings():
+                warnings.simplefilter("ignore")
                 return np.asarray(evaluate(np.full(ROWS, value)))
         except Exception:  # the user's code may raise anything
             return None

@@ -339,6 +339,18 @@ def test_small_worker_batches_synchronize_batch_normalization():
     assert_same_state(model.state_dict(), expected, 1e-5)
 
 
+def test_native_layers_take_only_the_torch_losses_that_are_built_in():
+    assert fit(nn.Dense(1), loss=BCE).model.loss == nn.BinaryCrossEntropy()
+    for loss in (tnn.NLLLoss(), lambda z, y: 2 * F.cross_entropy(z, y)):
+        with pytest.raises(ConfigError, match="the network must be a PyTorch module"):
+            fit(nn.Dense(2), loss=loss)
+
+
+def test_a_lazy_module_is_refused():
+    with pytest.raises(ValueError, match="has lazy layers"):
+        fit(tnn.LazyLinear(2))
+
+
 def test_tags_are_targets_of_a_binary_loss():
     rows = ROWS.assign(tags=[[], [7], [3, 7]] * (N // 3))
     model = fit(Net(), DataSpec(["a", "b"], "tags", tags=[3, 7]), rows, loss=tnn.BCEWithLogitsLoss(torch.ones(2)))
