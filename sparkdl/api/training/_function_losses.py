@@ -80,8 +80,8 @@ def _find_equal_loss(loss: Any) -> Loss | None:
     equal = losses.find_equal_loss(standard)
     if equal is None and (standard is not None or is_torch_module(loss) or _demands_tensors(loss)):
         raise ConfigError(
-            f"This PyTorch loss, a {type(standard or loss).__name__}, has no built-in equivalent, so the network must be a PyTorch "
-            "module. With sparkdl's layers, use a loss from sparkdl.nn or a NumPy function."
+            f"This PyTorch loss, a {type(standard or loss).__name__}, has no built-in equivalent, so the network "
+            "must be a PyTorch module. With sparkdl's layers, use a loss from sparkdl.nn or a NumPy function."
         )
     return equal
 
