@@ -17,8 +17,10 @@ __version__ = "0.3.0"
 
 if TYPE_CHECKING:
     from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
+    from sparkdl.api.training._backtest import backtest
     from sparkdl.data import DataSpec
     from sparkdl.planner import plan
+    from sparkdl.tasks._forecasting.spec import TimeSeries
     from sparkdl.train import BestModel, Callback, EarlyStopping, Progress, Training
 
 __all__ = [
@@ -28,9 +30,11 @@ __all__ = [
     "DataSpec",
     "EarlyStopping",
     "Progress",
+    "TimeSeries",
     "TrainedModel",
     "Training",
     "__version__",
+    "backtest",
     "fit",
     "load",
     "plan",
@@ -44,8 +48,10 @@ _HOMES = {
     "DataSpec": "sparkdl.data",
     "EarlyStopping": "sparkdl.train",
     "Progress": "sparkdl.train",
+    "TimeSeries": "sparkdl.tasks._forecasting.spec",
     "TrainedModel": "sparkdl.api",
     "Training": "sparkdl.train",
+    "backtest": "sparkdl.api.training._backtest",
     "fit": "sparkdl.api",
     "load": "sparkdl.api",
     "plan": "sparkdl.planner",

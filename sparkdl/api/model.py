@@ -6,15 +6,16 @@ import json
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import numpy as np
 
 from sparkdl._typing import Array, Label
 from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
+from sparkdl.api._histories import convert_like, open_histories
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
@@ -32,7 +33,10 @@ from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.storage.records import stringify_non_finite
-from sparkdl.tasks._registry import attach_task, find_named_task, get_task
+from sparkdl.tasks import Task
+from sparkdl.tasks._forecasting.task import Forecasting
+from sparkdl.tasks._history import HistoryTask, Network, split_baseline
+from sparkdl.tasks._registry import attach_task, find_history_task, find_named_task, get_task
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
 
@@ -50,6 +54,7 @@ __all__ = ["TrainedModel", "is_occupied_by_non_model", "load", "parse_data_info"
 
 log = logging.getLogger(__name__)
 
+_HistoryTaskT = TypeVar("_HistoryTaskT", bound=HistoryTask[Any])
 REPR_METRICS = ("loss", "accuracy", "mse", "val_loss", "val_accuracy", "val_mse")
 
 
@@ -221,7 +226,7 @@ class TrainedModel:
 
         The names are quantile levels, class names or label column names, in the order of the predictions.
         """
-        return self._scorer.targets
+        return () if isinstance(self._task, HistoryTask) else self._scorer.targets
 
     def transform(
         self,
@@ -274,6 +279,52 @@ class TrainedModel:
         explainer = Explainer.create(self._scorer, baseline, target, permutations) if attributions else None
         outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer)
         return transform(df, replace(self._scorer, outputs=outputs))
+
+    def forecast(self, data: Dataset, *, quantiles: Sequence[float] = (), future: Dataset | None = None) -> Any:
+        """Forecast the steps that follow the last value of each series. The series need not have been trained on.
+
+        Args:
+            data: The past rows, with the columns of the model's `TimeSeries`: a Spark or pandas DataFrame, a pyarrow
+                Table or a path.
+            quantiles: Levels from 0.001 to 0.999. Each adds a column, such as "p10" for 0.1 and "p97_5" for 0.975.
+            future: The series, the time and the `future` columns for the steps to forecast, on Spark if `data` is.
+                Alternatively, append those rows to `data` with a null target.
+
+        Returns:
+            A row per series and step, with the median in "prediction". It is the same kind of frame as `data`, or a
+                pyarrow Table for a path.
+
+        Raises:
+            ConfigError: If the model is not a forecaster, or a quantile is out of range.
+            DataError: If a series has a duplicate or irregular time, no value, or lacks a future value. On Spark, this
+                surfaces when the result is computed.
+        """
+        task = self._require_task(Forecasting, "forecast")
+        if future is not None and is_spark_frame(future) != is_spark_frame(data):
+            raise ConfigError("data and future must both be Spark DataFrames, or neither. Convert one of them.")
+        known = None if future is None else open_histories(task, future, is_complete=False)
+        return self._apply_task(Forecasting, "forecast", data, quantiles=quantiles, future=known)
+
+    @property
+    def _task(self) -> Task:
+        return get_task(self.data, self.model.loss)
+
+    @property
+    def _network(self) -> Network:
+        return Network(self.model, self.params)
+
+    def _require_task(self, kind: type[_HistoryTaskT], method: str) -> _HistoryTaskT:
+        if not isinstance(task := self._task, kind):
+            raise ConfigError(
+                f"{method} needs a model of the task {kind.name!r}; got one of {task.name!r}. Train the network "
+                f"{kind.network!r} with sparkdl.{kind.spec_type.__name__}."
+            )
+        return task
+
+    def _apply_task(self, kind: type[HistoryTask[Any]], method: str, data: Any, **options: Any) -> Any:
+        """Call a method of a task over histories on the user's table, and return the same kind of frame."""
+        task = self._require_task(kind, method)
+        return convert_like(getattr(task, method)(self._network, open_histories(task, data), **options), data)
 
     def embed(
         self, data: DataFrame | Features, column: str = "embedding", *, output_types: Literal["ml", "plain"] = "ml"
@@ -390,14 +441,19 @@ class TrainedModel:
         Returns:
             Values by metric name. Rows whose label is not in `classes` have no defined loss: they are excluded with a
             warning and counted under "unseen_label_rows". With several `targets`, each also gets its own values, under
-            "metric/target".
+            "metric/target". A model of histories, such as a forecaster, is scored on the end of each history, and its
+            baseline under "baseline_metric".
 
         Raises:
             DataError: If the data is invalid or none of its labels is in `classes`.
         """
         from sparkdl.api.inspection.evaluate import evaluate
 
-        return evaluate(self._scorer, data, self.metrics, workers)
+        if not isinstance(task := self._task, HistoryTask):
+            return evaluate(self._scorer, data, self.metrics, workers)
+        rows = open_histories(task, data)
+        scorer = Scorer(self.model, self.params, self.data)
+        return task.evaluate(self._network, rows) or evaluate(scorer, rows, self.metrics, workers)
 
     def importance(
         self,
@@ -464,7 +520,21 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.report import build_report
 
-        return build_report(self._scorer, self.history, self.record, data, outcome=self._describe_outcome())
+        outcome = self._describe_outcome()
+        if isinstance(task := self._task, HistoryTask) and data is not None:
+            rows = open_histories(task, data)
+            metrics, baseline = split_baseline(self.evaluate(rows))
+            comparison = [[name, value, baseline.get(name)] for name, value in metrics.items()]
+            evaluation = {
+                "comparison": comparison,
+                "baseline": task.baseline_name,
+                **task.describe(self._network, rows),
+            }
+            outcome["evaluation"] = stringify_non_finite(evaluation)
+            data = None
+        return build_report(
+            Scorer(self.model, self.params, self.data), self.history, self.record, data, outcome=outcome
+        )
 
     def save(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:
         """Save the model as a folder that `sparkdl.load` can read.
@@ -493,7 +563,11 @@ class TrainedModel:
     def _serializable_state(self) -> ModelState:
         data = self.data.to_json()
         encoders = encoders_to_tensors(self.data)
-        state = ModelState(self.model, self.params, data, self.metrics, self.history, encoders=encoders)
+        metrics = self.metrics
+        if isinstance(task := self._task, HistoryTask):
+            encoders = task.to_tensors()
+            metrics = ()  # `load` asks the task
+        state = ModelState(self.model, self.params, data, metrics, self.history, encoders=encoders)
         verdict = None if self.verdict is None else self.verdict._to_json()
         return replace(state, saved_epoch=self.saved_epoch, verdict=verdict)
 
@@ -518,7 +592,7 @@ class TrainedModel:
         self._require_layers("save_onnx")
         check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
         path = os.fspath(path)
-        sidecar = describe_inputs(self.data, input_dtype)
+        sidecar = describe_inputs(self._scorer.data, input_dtype)
         proto = export_model(self.model, self.params, self.data, input_dtype)
         files = resolve_output_filesystem(path)
         files.write_bytes(path, proto.SerializeToString())
@@ -590,10 +664,15 @@ class TrainedModel:
 
     @cached_property
     def _row_encoder(self) -> RowEncoder:
-        return RowEncoder(self.data)
+        return RowEncoder(self._scorer.data)
 
     @cached_property
     def _scorer(self) -> Scorer:
+        if isinstance(task := self._task, HistoryTask):
+            raise ConfigError(
+                f"A {task.network} reads whole histories and cannot be applied to single rows. Call its method "
+                f"{task.method}, or run `sparkdl predict MODEL IN OUT`."
+            )
         return Scorer(self.model, self.params, self.data)
 
     def summary(self, cost: bool = False) -> UnquotedReprString:
@@ -634,6 +713,10 @@ def load(
     path = resolve_read_path(os.fspath(path))
     state = load_model(resolve_filesystem(path), path, layers, losses)
     info = restore_encoders(parse_data_info(state.data, path), state.encoders)
+    metrics = state.metrics
+    if (task := find_history_task(info.spec)) is not None:
+        info = replace(info, spec=attach_task(info.spec, task.with_arrays(state.encoders)))
+        metrics = task.choose_metrics(state.model.loss)
     model = state.model
     try:
         get_task(info, model.loss)._check_output_shape(model.loss, model.out_shape, info)
@@ -646,7 +729,7 @@ def load(
     except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as e:
         raise ModelFormatError(f"The verdict stored in {path} cannot be read: {type(e).__name__}: {e}") from e
     return TrainedModel(
-        model, state.params, info, state.metrics, state.history, saved_epoch=state.saved_epoch, verdict=verdict
+        model, state.params, info, metrics, state.history, saved_epoch=state.saved_epoch, verdict=verdict
     )
 
 
@@ -658,6 +741,7 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
     try:
         info = DataInfo.from_json(data)
         if (task := find_named_task(info.spec)) is not None:
+            task = task.from_json(data["task"]) if isinstance(task, HistoryTask) else task
             info = replace(info, spec=attach_task(info.spec, task))
         if (
             isinstance(info.preprocess, Preprocess)

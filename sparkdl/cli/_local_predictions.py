@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import uuid
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timezone
 from pathlib import Path
 
@@ -80,15 +80,32 @@ def write_local_predictions(scorer: Scorer, files: FileDataset, output: Predicti
             sizes.append(len(scored))
             yield pa.record_batch([_cast(columns[field.name], field.type) for field in schema], schema=schema)
 
+    _replace_output(schema, score_batches(), output)
+    return {name: count / sum(sizes) for name, count in unseen.items()}
+
+
+def write_local_table(
+    table: pa.Table, inputs: Sequence[str], sources: Sequence[FileDataset], output: PredictionOutputOptions
+) -> None:
+    """Write predictions that were computed from the columns `inputs` of `sources`, and that have rows of their own."""
+    uris = [Path(file.path).absolute().as_uri() for files in sources for file in files._files]
+    require_earlier_predictions(identify(output.path), uris, list_marker_columns(table.column_names, inputs), ())
+    schema = pa.schema([(f.name, _to_spark_compatible_type(f.type)) for f in table.schema])
+    batches = (
+        pa.record_batch(list(map(_cast, batch.columns, schema.types)), schema=schema) for batch in table.to_batches()
+    )
+    _replace_output(schema, batches, output)
+
+
+def _replace_output(schema: pa.Schema, batches: Iterable[pa.RecordBatch], output: PredictionOutputOptions) -> None:
     def write(folder: str) -> None:
-        _write_part_file(Path(folder), schema, score_batches(), output)
+        _write_part_file(Path(folder), schema, batches, output)
 
     if output.single_file:
         write_single_file(write, LocalFiles(), output.path)
     else:
         with replace_folder(LocalFiles(), output.path) as draft:
             write(draft)
-    return {name: count / sum(sizes) for name, count in unseen.items()}
 
 
 def _cast(column: pa.Array, kind: pa.DataType) -> pa.Array:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 
 from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_read_path
+from sparkdl.api._histories import open_histories
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.cli.saving import (
@@ -26,12 +27,16 @@ from sparkdl.credentials import redact
 from sparkdl.data import DataFiles, DataInfo, synthetic
 from sparkdl.data.io.files import open_file_dataset, require_local_path
 from sparkdl.data.io.options import detect_format
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import format_parameter_table, summary
 from sparkdl.nn._bags import count_bags
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
+from sparkdl.tasks._groups import concat_marked
+from sparkdl.tasks._history import HistoryTask
+from sparkdl.tasks._registry import find_history_task
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
 from sparkdl.train.checkpoint.warm_start import read_weights
@@ -134,7 +139,12 @@ def train(
         callbacks=[*history, *trackers, progress],
         on_start=partial(_check_model_saveable_and_call_hook, output.model, on_start),
     )
-    outcome = save_and_test_model(config, model, test)
+    shown = test
+    if isinstance(task := model._task, HistoryTask):  # the test rows continue the histories of the training rows
+        if test is not None:
+            test = concat_marked(open_histories(task, rows), open_histories(task, test), task.source.columns, "__test")
+        shown = rows if test is None else test
+    outcome = save_and_test_model(config, model, test, shown=shown)
     if model.stop_reason != INTERRUPTED:
         for tracker in trackers:
             tracker.log_final_results(outcome.metrics, model)
@@ -152,10 +162,10 @@ def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
     return trackers
 
 
-def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> TrainingJobResult:
+def save_and_test_model(config: Config, model: TrainedModel, test: Any, *, shown: Any = None) -> TrainingJobResult:
     """Save a trained model, evaluate it on `test`, and write its metrics and report.
 
-    Nothing is written if training was interrupted.
+    The report analyzes the rows `shown`, by default `test`. Nothing is written if training was interrupted.
 
     Raises:
         TrainingError: If the model had to be saved to a fallback location.
@@ -186,7 +196,7 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> Train
     finally:
         for path in filter(None, (metrics_path, find_legacy_metrics_file(output))):
             write_json(resolve_filesystem(path), path, metrics)
-    report_path = None if output.model is None else save_report(model, output.model, test)
+    report_path = None if output.model is None else save_report(model, output.model, test if shown is None else shown)
     return TrainingJobResult(model, metrics, output.model, metrics_path, checkpoints, report_path)
 
 
@@ -267,14 +277,17 @@ def _open_spark_splits(data: DataConfig, spark: SparkSession, weights: str | Non
     train = open_split(data.train)
     valid = open_split(data.valid, train)
     test = open_split(data.test, train)
-    if test is not None:
+    if test is not None and data.spec.label is None:
+        require_columns_exactly_once(data.spec.required_columns, test.columns)
+    elif test is not None:
         resolve_dataframe_storage(test, data.spec)  # report a missing test column before training
     return train, valid, test
 
 
 def _read_training_data_description(model_path: str) -> DataInfo | None:
     saved = read_weights(resolve_filesystem(model_path), model_path)
-    return parse_data_info(saved.data, saved.path) if saved.data else None
+    info = parse_data_info(saved.data, saved.path) if saved.data else None
+    return None if info is None or find_history_task(info.spec) else info  # that describes the examples
 
 
 def _generate_synthetic_rows(num_rows: int, data: DataConfig) -> pa.Table:

@@ -28,6 +28,7 @@ from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError
 from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
 from sparkdl.storage.folders import replace_folder
+from sparkdl.tasks._registry import find_history_task
 
 __all__ = ["PredictionOutputOptions", "read_with_training_schema", "write_predictions"]
 
@@ -43,6 +44,8 @@ def read_with_training_schema(
     options: Mapping[str, Any] | None = None,
 ) -> DataFrame:
     """Read data files with the column types and parser options used in training."""
+    if (task := find_history_task(info.spec)) is not None:
+        return read_files(spark, to_spark_url(path, spark), file_format, options, spec=task.describe_table())
     return read_files(spark, to_spark_url(path, spark), file_format, options, info=info)
 
 

@@ -26,6 +26,8 @@ from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import OPTIMIZERS, OUTER, SCHEDULES, Optimizer, OuterOptimizer, Schedule, WarmUp
 from sparkdl.samplers import SAMPLERS, Sampler, Space
 from sparkdl.strategies import STRATEGIES, Strategy
+from sparkdl.tasks._history import HistoryTask
+from sparkdl.tasks._registry import HISTORY_TASKS
 from sparkdl.train import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.metrics import METRICS, Metric
 
@@ -44,6 +46,26 @@ CALLBACKS = {
     "stop_at": StopAtValue,
     "time_budget": TimeBudget,
 }
+
+
+def build_missing_spec_error(task: HistoryTask[Any]) -> ConfigError:
+    """Build the error for a task over histories, or its network, without the description of the table."""
+    return ConfigError(
+        f"The network {task.network!r} is trained by fit, `sparkdl train` or retraining, from a description of the "
+        f"table. Pass sparkdl.{task.spec_type.__name__}(...) to fit, or add the section [{task.section}]."
+    )
+
+
+def _reserve_name(task: HistoryTask[Any]) -> Callable[..., Layer]:
+    """Return the builder under the name of a network that only its task can build."""
+
+    def build(in_shape: Shape, classes: int) -> Layer:
+        raise build_missing_spec_error(task)
+
+    return build
+
+
+NETWORKS = {**ZOO, **{task.network: _reserve_name(task) for task in HISTORY_TASKS}}
 
 
 @dataclass(frozen=True)
@@ -183,8 +205,8 @@ def _parse_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
         if not fields["layers"]:
             raise where.locate_child("layers").build_value_error("a list of at least one layer", table["layers"])
         return ModelConfig(**fields)
-    if form == "name" and fields["name"] not in ZOO:
-        raise where.locate_child("name").build_choice_error(ZOO, fields["name"])
+    if form == "name" and fields["name"] not in NETWORKS:
+        raise where.locate_child("name").build_choice_error(NETWORKS, fields["name"])
     builder = _find_model_builder(ModelConfig(**fields), where)
     known = [key for key in rest if _accepts_keyword(builder, key)]
     rest = {
@@ -236,7 +258,9 @@ def _serialize_model_section(model: ModelConfig) -> dict[str, Any]:
 
 def _find_model_builder(model: ModelConfig, where: ConfigLocation) -> Callable[..., Any]:
     return (
-        ZOO[model.name] if model.name else import_allowed_function(model.function or "", where.locate_child("function"))
+        NETWORKS[model.name]
+        if model.name
+        else import_allowed_function(model.function or "", where.locate_child("function"))
     )
 
 

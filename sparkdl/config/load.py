@@ -21,6 +21,7 @@ from sparkdl.codec import (
     split_annotated,
     split_union,
 )
+from sparkdl.config._histories import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
@@ -151,13 +152,14 @@ def convert_argument_to_config(target_type: Any, value: Any, name: str) -> Any:
 def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     where.check_nesting_depth(table)
     redact(table)  # registers the credentials, so that later error messages mask them too
-    config = SCHEMA.build_dataclass(Config, table, where)
+    config = SCHEMA.build_dataclass(Config, add_implied_keys(table, where), where)
+    check_history_config(config)
     spec = config.data.spec
     if spec._task_name not in (None, *TASKS):
         for module in where.allow_code:  # one of them may register the task
             _import_user_module(module, where.locate_child("data").locate_child("task"))
     task = choose_task(spec, config.loss if "loss" in table else None)
-    if "loss" not in table and "task" in table["data"]:
+    if "loss" not in table and config._histories is None and "task" in table["data"]:
         config = replace(config, loss=task.default_loss)
     keys = (
         f"{section}.{key}" for section, keys in table.items() for key in (keys if isinstance(keys, Mapping) else ())
@@ -180,6 +182,8 @@ def to_dict(config: Config) -> dict[str, Any]:
     table: dict[str, Any] = SCHEMA.dump(config)
     if config.data.spec._task_name is None:
         del table["data"]["task"]  # the loss implies it
+    if config._histories is not None:
+        del table["loss"]  # the task has its own
     return table
 
 

@@ -26,7 +26,9 @@ from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Sampler, Space, SuccessiveHalving
 from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, Strategy, check_compatibility
-from sparkdl.tasks._registry import lacks_label
+from sparkdl.tasks._forecasting.spec import TimeSeries
+from sparkdl.tasks._history import HistorySpec
+from sparkdl.tasks._registry import HISTORY_TASKS, lacks_label
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.config import Training
@@ -308,14 +310,21 @@ class Config:
     checks: DataQualityChecksConfig = field(default_factory=DataQualityChecksConfig)
     evaluation: PromotionRulesConfig = field(default_factory=PromotionRulesConfig)
     registry: RegistryConfig | None = None
+    timeseries: TimeSeries | None = field(default=None, kw_only=True)
     given: ClassVar[frozenset[str]] = frozenset()  # set per instance by load() and from_dict()
 
     def __post_init__(self) -> None:
         if self.data.train is None and self.data.synthetic is None and self.lake is None:
             raise InvalidValueError("data.train is required: a path. Alternatively, set data.synthetic or add [lake].")
-        if self.lake is not None and self.data.spec.label is None:
+        has_histories = any(task.name == self.data.spec._task_name for task in HISTORY_TASKS)
+        if self.lake is not None and self.data.spec.label is None and not has_histories:
             raise InvalidValueError("[lake] needs data.label, by which retraining compares versions. Remove [lake].")
         check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
+
+    @property
+    def _histories(self) -> HistorySpec | None:
+        """The section that describes a table of histories, such as [timeseries], if there is one."""
+        return next(filter(None, (getattr(self, task.section) for task in HISTORY_TASKS)), None)
 
     def get_user_specified_section(self, section: str) -> Any:
         """Return what the user configured for a section, as opposed to its defaults.

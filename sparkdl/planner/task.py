@@ -84,7 +84,7 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     )
     request = resolve_arguments(
         rows,
-        spec,
+        config._histories or spec,
         settings,
         valid=valid,
         classes=config.data.classes,
@@ -93,7 +93,8 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
         workers=section.workers,
     )
     request = replace(request, strategy=config.strategy)  # the planner advises on a strategy that `fit` would reject
-    if settings.hyperparameter_preset is None and (request.weights is None or rows is None):
+    is_declared = settings.hyperparameter_preset is None and config._histories is None
+    if is_declared and (request.weights is None or rows is None):
         declared = settings.adapt_data_spec(spec, config.data.valid is not None)
         if (info := _describe_dataset_from_config(config, declared)) is not None:
             return _ConfiguredFit(request, info)

@@ -125,18 +125,41 @@ def collect(frame: Frame) -> pa.Table:
         raise convert_ingest_error(e) from e
 
 
-def concat_marked(history: Frame, holdout: Frame, columns: Sequence[str], mark: str) -> Frame:
-    """Concatenate the `columns` of two frames, and add a boolean column `mark` that is true for `holdout`."""
-    parts = ((history, False), (holdout, True))
-    if not is_spark(history):
-        tables = [rows.select(columns).append_column(mark, pa.repeat(flag, len(rows))) for rows, flag in parts]
-        return pa.concat_tables(tables, promote_options="permissive")
-    from pyspark.sql import functions as F
-
+def select_columns(data: Frame, columns: Sequence[str]) -> Frame:
+    """Keep those of the named columns that exist."""
+    if not is_spark(data):
+        return data.select([name for name in columns if name in data.column_names])
     from sparkdl.data.spark.columns import quote_column
 
-    first, second = (rows.select(*map(quote_column, columns), F.lit(flag).alias(mark)) for rows, flag in parts)
-    return first.union(second)
+    present = data.columns
+    return data.select(*(quote_column(name) for name in columns if name in present))
+
+
+def select_groups(data: Frame, group: str, keys: Sequence[Any]) -> Frame:
+    """Keep the rows whose `group` is one of a few `keys`."""
+    if not is_spark(data):
+        return data.filter(pc.is_in(data[group], pa.array(keys, data[group].type)))
+    from sparkdl.data.spark.columns import quote_column
+
+    return data.where(quote_column(group).isin(list(keys)))
+
+
+def concat_marked(history: Frame, holdout: Frame, columns: Sequence[str], mark: str) -> Frame:
+    """Concatenate the `columns` of two frames, and add a boolean column `mark` that is true for `holdout`.
+
+    A column that one frame lacks is null in its rows.
+    """
+    parts = ((select_columns(history, columns), False), (select_columns(holdout, columns), True))
+    if not is_spark(history):
+        tables = [rows.append_column(mark, pa.repeat(flag, len(rows))) for rows, flag in parts]
+        try:
+            return pa.concat_tables(tables, promote_options="permissive")
+        except (pa.ArrowInvalid, pa.ArrowTypeError) as e:
+            raise DataError(f"Earlier and later rows must have the same column types: {e}. Convert one.") from None
+    from pyspark.sql import functions as F
+
+    first, second = (rows.withColumn(mark, F.lit(flag)) for rows, flag in parts)
+    return first.unionByName(second, allowMissingColumns=True)
 
 
 def count_values(data: Frame, column: str, limit: int | None = None) -> pa.Table:

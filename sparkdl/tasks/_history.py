@@ -19,6 +19,7 @@ from sparkdl.tasks._decoders import Decoder, ValueDecoder
 from sparkdl.tasks._groups import Frame
 from sparkdl.train import Callback, Training
 
+ARRAYS = "task/"
 BASELINE_PREFIX = "baseline_"  # of a metric that measures the task's baseline instead of the network
 
 
@@ -39,6 +40,11 @@ class HistorySpec(ABC):
     @abstractmethod
     def columns(self) -> tuple[str, ...]:
         """All columns that are read."""
+
+    @property
+    def goal(self) -> object:
+        """What is predicted. The promotion gate compares only models for which this is equal."""
+        return self.group
 
 
 class Network(NamedTuple):
@@ -106,6 +112,19 @@ class HistoryTask(Task, Generic[SpecT]):
         assert self._source is not None
         return self._source
 
+    def describe_table(self) -> DataSpec:
+        """Describe the table before it is turned into examples, for the readers of files."""
+        return DataSpec(self.source.columns, task=self)
+
+    def with_arrays(self, tensors: Mapping[str, Array]) -> Self:
+        """Return the task with the arrays among the tensors of a saved model."""
+        own = {name.removeprefix(ARRAYS): array for name, array in tensors.items() if name.startswith(ARRAYS)}
+        return type(self)(self.source, self.state, own)
+
+    def to_tensors(self) -> dict[str, Array]:
+        """Return the arrays under the names that they have in a saved model."""
+        return {ARRAYS + name: array for name, array in self.arrays.items()}
+
     def to_json(self) -> dict[str, Any]:
         """Return the description of the table and the learned state, without the arrays."""
         return {"source": asdict(self.source), "state": self.state}  # type: ignore[call-overload]
@@ -155,10 +174,14 @@ class HistoryTask(Task, Generic[SpecT]):
         """Return the old and new row count of each embedding table that has grown since `previous`."""
         return set()
 
+    def evaluate(self, net: Network, data: Frame) -> dict[str, Any] | None:
+        """Compute the result of `TrainedModel.evaluate`, or return None to apply the metrics to `make_examples`."""
+        return None
+
     def describe(self, net: Network, data: Frame) -> dict[str, Any]:
         """Return the task's own entries of the report.
 
-        Each of "plots" has a "title" and "lines", which have a "name", and the lists "x" and "y".
+        Each of "plots" has a "title", an "x_title" and "lines", in the format of the dashboard's line charts.
         """
         return {}
 
@@ -173,3 +196,10 @@ class HistoryTask(Task, Generic[SpecT]):
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         return np.empty(0)  # the baseline is not a constant, so metrics measure it
+
+
+def split_baseline(results: Mapping[str, Any]) -> tuple[dict[str, float], dict[str, float]]:
+    """Separate the numbers among `results` into the network's metrics and the baseline's, under the same names."""
+    numbers = {name: float(value) for name, value in results.items() if isinstance(value, int | float)}
+    own = {name: value for name, value in numbers.items() if not name.startswith(BASELINE_PREFIX)}
+    return own, {name.removeprefix(BASELINE_PREFIX): value for name, value in numbers.items() if name not in own}

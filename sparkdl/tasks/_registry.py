@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from sparkdl._text import format_suggestion
 from sparkdl.data import DataInfo, DataSpec
@@ -11,6 +11,8 @@ from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import Loss
 from sparkdl.tasks._base import Task
 from sparkdl.tasks._classification import Classification
+from sparkdl.tasks._forecasting.task import Forecasting
+from sparkdl.tasks._history import HistorySpec, HistoryTask
 from sparkdl.tasks._multilabel import MultiLabel
 from sparkdl.tasks._quantile import QuantileRegression
 from sparkdl.tasks._regression import Regression
@@ -22,7 +24,8 @@ MULTILABEL = MultiLabel()
 REGRESSION = Regression()
 # The first of these that accepts a model's loss is its task, so saved models need no name for them.
 IMPLIED_BY_LOSS = (CLASSIFICATION, MULTILABEL, QuantileRegression(), REGRESSION)
-BUILT_IN = (TextPairs(), *IMPLIED_BY_LOSS)
+HISTORY_TASKS: tuple[HistoryTask[Any], ...] = (Forecasting(),)
+BUILT_IN = (*HISTORY_TASKS, TextPairs(), *IMPLIED_BY_LOSS)
 TASKS: dict[str, Task] = {task.name: task for task in BUILT_IN}
 
 _TaskType = TypeVar("_TaskType", bound=type[Task])
@@ -77,6 +80,22 @@ def find_named_task(spec: DataSpec) -> Task | None:
     return TASKS[name]
 
 
+def describe_histories(source: HistorySpec) -> DataSpec:
+    """Return the `DataSpec` of a table of histories, with the task that `source` belongs to."""
+    task = next(task for task in HISTORY_TASKS if isinstance(source, task.spec_type))
+    return type(task)(source).describe_table()
+
+
+def find_history_task(spec: DataSpec) -> HistoryTask[Any] | None:
+    """Return the task over histories that is attached to `spec`, if any."""
+    return spec.task if isinstance(spec.task, HistoryTask) else None
+
+
+def name_fit(spec: DataSpec) -> str:
+    """Return the title of a fit: its label, or the network of a task over histories."""
+    return spec.label_name if (task := find_history_task(spec)) is None else task.network
+
+
 def find_implied_task(loss: Loss) -> Task:
     """Return the built-in task that a loss implies."""
     return next((task for task in BUILT_IN if task.accepts_loss(loss)), REGRESSION)
@@ -122,7 +141,7 @@ def check_loss_suits_labels(spec: DataSpec, loss: Loss | None) -> None:
 def lacks_label(spec: DataSpec) -> bool:
     """Return whether `spec` names no label although its task needs one. An unregistered task gives False."""
     task = spec.task if isinstance(spec.task, Task) else TASKS.get(spec._task_name or CLASSIFICATION.name)
-    return spec.label is None and task is not None and task.needs_label
+    return spec.label is None and task is not None and task.needs_label and not isinstance(task, HistoryTask)
 
 
 def attach_task(spec: DataSpec, task: Task) -> DataSpec:

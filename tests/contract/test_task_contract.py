@@ -1,4 +1,4 @@
-"""Every task with labels, and one from outside the package, through training, storage, scoring and retraining."""
+"""Every task with labels or histories, and one from outside the package, from training to retraining."""
 
 from __future__ import annotations
 
@@ -18,12 +18,14 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, nn
 from sparkdl.config import from_dict, to_dict
+from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake import retrain
+from sparkdl.lake.promotion.gate import evaluate_candidate
 from sparkdl.lake.registry.store import Registry
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
 from sparkdl.tasks import Task, register_task
-from sparkdl.tasks._registry import TASKS, choose_task, get_task
+from sparkdl.tasks._registry import HISTORY_TASKS, TASKS, choose_task, get_task
 from sparkdl.tracking.mlflow_model import _list_custom_modules
 from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.tuning import search
@@ -72,7 +74,9 @@ def train(name, epochs=6, **options):
     )
 
 
-@pytest.fixture(scope="module", params=[name for name, task in TASKS.items() if task.needs_label])
+@pytest.fixture(
+    scope="module", params=[name for name, task in TASKS.items() if task.needs_label and task not in HISTORY_TASKS]
+)
 def name(request):
     return request.param
 
@@ -373,6 +377,145 @@ def test_quantiles_are_calibrated_with_virtual_workers():
     rows = make_rows("quantile", 600)
     fitted = sparkdl.fit(rows, build_network, make_spec("quantile"), training={"epochs": 1, "virtual_workers": 2})
     assert all(fitted.model.loss.offsets)
+
+
+# Tasks over histories. Each has a table with the integer column "t" from 0 to STEPS - 1, and the fields of its spec.
+STEPS = 40
+HISTORIES = {
+    "forecasting": (
+        lambda key, t: {"y": 10.0 + key + (key % 3 + 1) * 0.2 * t + 3 * (t % 4) + np.sin(7.0 * key * t) / 5},
+        {"series": "key", "time": "t", "target": "y", "horizon": 4, "season": 4},
+    ),
+    "recommendation": (lambda key, t: {"item": (5 * key + t) % 97}, {"user": "key", "item": "item", "time": "t"}),
+}
+BRIEFLY = {"workers": 1, "training": {"epochs": 4, "batch_size": 16}}
+
+
+@pytest.fixture(scope="module", params=HISTORY_TASKS, ids=lambda task: task.name)
+def history_task(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def histories(history_task):
+    key, t = np.divmod(np.random.default_rng(0).permutation(24 * STEPS), STEPS)
+    return pa.table({"key": key, "t": t, **HISTORIES[history_task.name][0](key, t)})
+
+
+def fit_histories(task, rows, **options):
+    return sparkdl.fit(rows, task.network, task.spec_type(**HISTORIES[task.name][1]), **BRIEFLY | options)
+
+
+@pytest.fixture(scope="module")
+def history_model(history_task, histories):
+    return fit_histories(history_task, histories)
+
+
+def apply_model(task, model, rows):
+    return getattr(model, task.method)(rows)
+
+
+@pytest.mark.long
+def test_a_model_of_histories_is_compared_with_its_baseline(history_task, histories, history_model):
+    name = history_task.primary_metric.name
+    assert history_model.verdict.beats_baseline
+    assert history_task.baseline_name in str(history_model.verdict)
+    metrics = history_model.evaluate(histories, workers=1)
+    assert get_metric_direction(name) * (metrics[name] - metrics[f"baseline_{name}"]) > 0
+    comparison = history_model.report(histories).fits[0]["evaluation"]["comparison"]
+    assert [name, pytest.approx(metrics[name]), pytest.approx(metrics[f"baseline_{name}"])] in comparison
+    with pytest.raises(ConfigError, match=history_task.method):
+        history_model.predict(histories)
+
+
+@pytest.mark.long
+def test_a_model_of_histories_is_saved_resumed_and_fine_tuned(history_task, histories, history_model, tmp_path):
+    expected = apply_model(history_task, history_model, histories)
+    history_model.save(tmp_path / "model")
+    for copy in (sparkdl.load(tmp_path / "model"), pickle.loads(pickle.dumps(history_model))):
+        assert apply_model(history_task, copy, histories) == expected
+        assert copy.verdict == history_model.verdict
+        assert copy.metrics == history_model.metrics
+    assert apply_model(history_task, history_model, histories.to_pandas()).shape == expected.shape
+
+    class Stop(sparkdl.Callback):
+        def epoch_end(self, run, logs):
+            if run.epoch == 3:
+                raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        fit_histories(history_task, histories, checkpoints=tmp_path / "run", callbacks=[Stop()])
+    with pytest.raises(ConfigError, match="another run"):
+        fit_histories(history_task, histories.filter(pc.field("key") > 1), checkpoints=tmp_path / "run")
+    resumed = fit_histories(history_task, histories.sort_by("t"), checkpoints=tmp_path / "run")
+    assert 0 < resumed.updates < history_model.updates
+    np.testing.assert_array_equal(resumed.params, history_model.params)
+    tuned = fit_histories(history_task, histories, weights=tmp_path / "model")
+    assert tuned.history[0]["loss"] < history_model.history[0]["loss"]
+
+
+def test_a_task_over_histories_needs_its_spec_and_its_network(history_task, histories):
+    spec = history_task.spec_type(**HISTORIES[history_task.name][1])
+    with pytest.raises(ConfigError, match=f"Pass sparkdl.{type(spec).__name__}"):
+        sparkdl.fit(histories, history_task.network, DataSpec(["t"], "key"))
+    with pytest.raises(ConfigError, match=f"must be '{history_task.network}'"):
+        sparkdl.fit(histories, "mlp", spec)
+    with pytest.raises(DataError, match="'key' is not in the data"):
+        sparkdl.fit(histories.drop_columns("key"), history_task.network, spec)
+    table = {"data": {"train": "rows"}, history_task.section: HISTORIES[history_task.name][1]}
+    assert from_dict(to_dict(from_dict(table)))._histories == spec
+    with pytest.raises(ConfigError, match=r"data\.valid_fraction cannot be combined"):
+        from_dict(table | {"data": {"train": "rows", "valid_fraction": 0.1}})
+
+
+@pytest.mark.long
+def test_histories_on_the_command_line(history_task, histories, tmp_path):
+    data = tmp_path / "rows.csv"
+    histories.to_pandas().to_csv(data, index=False)
+    fields = HISTORIES[history_task.name][1]
+    flags = [
+        word for flag, name in history_task.flags.items() if name in fields for word in (f"--{flag}", fields[name])
+    ]
+    model = tmp_path / "model"
+    require_success("train", "--data", data, *flags, "--output", model, "--set", "training.epochs=1")
+    assert '"comparison"' in (model / "report.html").read_text()
+    require_success("evaluate", model, data, "--json", tmp_path / "metrics.json")
+    assert history_task.primary_metric.name in json.loads((tmp_path / "metrics.json").read_text())
+    require_success("predict", model, data, tmp_path / "out.parquet")
+    expected = apply_model(history_task, sparkdl.load(model), histories)
+    assert pq.read_table(tmp_path / "out.parquet").to_pylist() == expected.to_pylist()
+
+
+@pytest.mark.long
+def test_retraining_predicts_the_holdout_from_whole_histories(history_task, histories, tmp_path):
+    sections = {name: TABLES[name] for name in ("lake", "registry")} | {"training": BRIEFLY["training"]}
+    config = from_dict(sections | {history_task.section: HISTORIES[history_task.name][1]}, folder=str(tmp_path))
+    registry = Registry.at(config.registry.path, config.registry.name)
+    day = np.digitize(histories["t"], [0, STEPS - 8, STEPS - 4])
+    lake = Tables({i: histories.filter(day == i) for i in (1, 2, 3)})
+    assert run_night(config, registry, lake, 2).decision == "promoted"
+    record = run_night(config, registry, lake, 3).record
+    assert record["window"]["train"] == 2  # and not only the new partition
+    assert record["evaluation"]["metric"] == history_task.primary_metric.name
+    assert record["evaluation"]["score"]["rows"] == 24
+    assert record["evaluation"]["score"]["champion"] > 0
+
+
+def test_histories_on_spark_give_the_local_results(history_task, histories, history_model, spark):
+    df = spark.createDataFrame(histories.to_pylist())
+    model = fit_histories(history_task, df)
+    np.testing.assert_allclose(model.params, history_model.params, atol=1e-4)
+    expected = apply_model(history_task, model, histories)
+    actual = apply_model(history_task, model, df).toPandas()
+    assert list(actual) == expected.column_names
+    assert sorted(actual["key"]) == expected["key"].to_pylist()
+
+    def score(history, holdout):
+        return evaluate_candidate(model, None, holdout, None, PromotionRulesConfig(), history=history).score
+
+    is_late = pc.field("t") >= STEPS - 4
+    local = score(histories.filter(~is_late), histories.filter(is_late))
+    assert score(df.where(df.t < STEPS - 4), df.where(df.t >= STEPS - 4))[:2] == pytest.approx(local[:2], rel=1e-4)
 
 
 def test_only_tasks_branch_on_the_meaning_of_the_label():

@@ -20,6 +20,7 @@ from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
 from sparkdl.errors import ConfigError
+from sparkdl.tasks._registry import name_fit
 from sparkdl.train import History
 
 __all__ = ["ModelReport", "build_report"]
@@ -71,7 +72,7 @@ def build_report(
     """Build the HTML report of a model's training history and, if `data` is given, its errors on that data."""
     if record is None:
         about = describe_fit(scorer.model, scorer.data, {})
-        record = build_dashboard_data_from_history(scorer.data.spec.label_name, history, about)
+        record = build_dashboard_data_from_history(name_fit(scorer.data.spec), history, about)
     record = {**record, **(outcome or {})}
     if data is not None:
         table = sample_rows(scorer, data)

@@ -29,6 +29,7 @@ class Verdict:
         warnings: The warnings that the fit logged about these findings.
         bags: If above 1, the model averages this many networks, and `metrics` are those of the first one, because the
             others trained on its validation rows. The whole model usually scores better.
+        baseline_name: What the printed verdict calls the baseline, such as "seasonal naive".
     """
 
     split: str
@@ -40,6 +41,7 @@ class Verdict:
     leaks: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     bags: int = field(default=1, kw_only=True)
+    baseline_name: str = field(default="baseline", kw_only=True)
 
     def __str__(self) -> str:
         rows = [
@@ -60,7 +62,7 @@ class Verdict:
         return f"{subject} {finding[self.beats_baseline]} on {rows}{caveat}"
 
     def _format_baseline(self, name: str) -> str:
-        return f"baseline {_format_value(self.baseline[name])}" if name in self.baseline else ""
+        return f"{self.baseline_name} {_format_value(self.baseline[name])}" if name in self.baseline else ""
 
     def _to_json(self) -> dict[str, Any]:
         return dict(stringify_non_finite(asdict(self)))
@@ -77,6 +79,7 @@ class Verdict:
             tuple(map(str, data["leaks"])),
             tuple(map(str, data["warnings"])),
             bags=int(data.get("bags", 1)),
+            baseline_name=str(data.get("baseline_name", "baseline")),
         )
 
 

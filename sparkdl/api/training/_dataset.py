@@ -9,6 +9,7 @@ from typing import cast
 
 from sparkdl.api.sources import Detect, _open_source, create_backend, expand_vector_features_in_spec
 from sparkdl.api.training._column_kinds import allows_column_inference, infer_column_kinds
+from sparkdl.api.training._histories import make_history_examples
 from sparkdl.api.training._request import FitRequest
 from sparkdl.api.training._workers import Cluster, describe_cluster
 from sparkdl.api.training.defaults._large_batch import choose_defaults_version
@@ -25,6 +26,7 @@ from sparkdl.fields import OverridableDefaultFloat
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
 from sparkdl.strategies._traits import get_traits
+from sparkdl.tasks._registry import choose_loss, find_history_task
 from sparkdl.train import FitSpec
 
 
@@ -82,6 +84,8 @@ def read_data(request: FitRequest, teacher: DataInfo | None = None) -> Iterator[
 def _adapt_to_columns(request: FitRequest) -> tuple[DataSpec, FitSettings]:
     """Choose the target type and the loss for the label column, and apply the network's preprocessing defaults."""
     settings = request.settings
+    if find_history_task(request.spec) is not None:  # the task describes its examples once it has seen the table
+        return request.spec, replace(settings, loss=choose_loss(request.spec, cast("Loss | None", settings.loss)))
     spec, loss = resolve_multilabel_target(request.data, request.spec, cast("Loss | None", settings.loss))
     settings = replace(settings, loss=loss)
     if settings.hyperparameter_preset is not None:
@@ -95,22 +99,31 @@ def _read(request: FitRequest, teacher: DataInfo | None, cleanup: ExitStack) -> 
     slots = backend.slots()
     strategy, workers = request.strategy.plan(request.workers, slots)
     lock = cleanup.enter_context(lock_checkpoint_folder(request.checkpoints, backend))
-    epochs = None if settings.hyperparameter_preset else settings.training.epochs
+    task = find_history_task(spec)
+    epochs = None if settings.hyperparameter_preset or task else settings.training.epochs
     hyperparameters = _flatten_request(request, spec, settings)
     start = find_starting_point(request.checkpoints, request.weights, hyperparameters, epochs, backend)
+    data = request.data
+    valid = None
+    if task is not None:
+        resumed = start.known.spec if start.checkpoint and start.known else None
+        data, spec = make_history_examples(task, data, settings.training.dtype, start.weights, resumed)
     spec = load_encoders(start.apply_saved_scaling(spec))
     if start.checkpoint is None:
         is_new = start.known is None and teacher is None
         spec = replace(spec, defaults_version=choose_defaults_version(spec.defaults_version, request.strategy, is_new))
+    if task is None:
+        data, valid = _make_training_examples(data, request.valid, spec)
     source = _open_source(
-        *_make_training_examples(request.data, request.valid, spec),
+        data,
+        valid,
         spec,
         info=teacher or start.known,
         labels=teacher.labels if teacher else start.merge_class_labels(request.classes),
         preprocess=teacher.preprocess if teacher else start.get_saved_preprocessing(spec.dtype),
     )
     cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
-    if teacher is None:
+    if teacher is None and task is None:
         if start.is_from_scratch and settings._is_network_for_tables and allows_column_inference(request.spec):
             spec = infer_column_kinds(spec, source)
         spec = _adapt_to_text(request, spec, settings, start, source.detect_column_kinds)

@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Label
 from sparkdl.api.sources import Master
+from sparkdl.api.training._histories import resolve_spec
 from sparkdl.api.training._loss_groups import fill_groups
 from sparkdl.api.training._modules import import_network_and_loss
 from sparkdl.api.training.resume import CheckpointPlan
@@ -19,6 +20,7 @@ from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataSpec
 from sparkdl.strategies import Auto, Strategy, check_compatibility
+from sparkdl.tasks._history import HistorySpec
 
 
 @dataclass(frozen=True)
@@ -41,7 +43,7 @@ class FitRequest:
 
 def resolve_arguments(
     data: Any,
-    spec: DataSpec | Mapping[str, Any],
+    spec: DataSpec | HistorySpec | Mapping[str, Any],
     settings: FitSettings,
     *,
     valid: Any = None,
@@ -55,7 +57,8 @@ def resolve_arguments(
 ) -> FitRequest:
     """Convert the names and dicts among the arguments of `fit` to objects. Raise ConfigError if two conflict."""
     chosen = resolve_component("strategy", strategy) or Auto()
-    data_spec = convert_argument_to_config(DataSpec, spec, "spec")
+    data_spec = resolve_spec(spec)
+    settings = settings._match_history_task(data_spec, valid is not None)
     classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
     data_spec, settings, classes, module = import_network_and_loss(data, data_spec, settings, classes)
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:

@@ -16,9 +16,13 @@ from sparkdl.api.training._baseline import choose_scoring_stride, score_baseline
 from sparkdl.api.training._leaks import find_leaks, list_leak_candidates
 from sparkdl.api.training._loss_groups import list_group_warnings
 from sparkdl.api.training._sample import Rows, SplitSample, collect_samples
+from sparkdl.api.training.quantiles import _evaluate_on_validation_rows
 from sparkdl.backends import Backend, Shards
+from sparkdl.data import DataInfo
+from sparkdl.tasks._history import HistoryTask, split_baseline
+from sparkdl.tasks._registry import find_history_task
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, TrainState
-from sparkdl.train.callbacks.monitor import LOWER_IS_BETTER
+from sparkdl.train.callbacks.monitor import LOWER_IS_BETTER, get_metric_direction
 from sparkdl.train.interrupt import stop_on_interrupt
 
 log = logging.getLogger(__name__)
@@ -79,6 +83,9 @@ def _compute_verdict(
     trained: TrainedModel, task: FitSpec, recorded: Mapping[str, Any], shards: Shards, backend: Backend
 ) -> Verdict:
     info = task.info
+    if (own := find_history_task(info.spec)) is not None:
+        results = recorded or _evaluate_on_validation_rows(trained, trained.metrics, task, shards, backend)
+        return _compare_with_measured_baseline(own, results, info)
     split = "valid" if info.valid_rows else "train"
     rows = info.valid_rows or info.train_rows
     columns = len(list_leak_candidates(info))
@@ -99,6 +106,24 @@ def _compute_verdict(
     leaks = () if train.features is None else find_leaks(trained._scorer._task, info, train.features, held_out)
     verdict = Verdict(split, rows, math.ceil(scored.rows / stride), metrics, baseline, beats, leaks)
     return replace(verdict, warnings=tuple(_list_warnings(verdict, info.spec.label_name)))
+
+
+def _compare_with_measured_baseline(task: HistoryTask[Any], results: Mapping[str, Any], info: DataInfo) -> Verdict:
+    """Build the verdict of a task whose own metrics measure the baseline."""
+    metrics, baseline = split_baseline(results)
+    name = task.primary_metric.name
+    beats = None
+    warnings = []
+    if name in baseline:
+        beats = get_metric_direction(name) * (metrics[name] - baseline[name]) > 0
+    if beats is False:
+        warnings.append(
+            f"the model is no better than the {task.baseline_name} baseline: its {name} is {metrics[name]:.4g} "
+            f"against {baseline[name]:.4g}. Add more or longer histories, or change training.epochs or optimizer.lr"
+        )
+    rows = info.valid_rows or info.train_rows
+    split = "valid" if info.valid_rows else "train"
+    return Verdict(split, rows, rows, metrics, baseline, beats, (), tuple(warnings), baseline_name=task.baseline_name)
 
 
 def _select_scalars(results: Mapping[str, Any]) -> dict[str, float]:

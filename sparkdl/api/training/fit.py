@@ -21,6 +21,7 @@ from sparkdl.api.sources import Master
 from sparkdl.api.training import finetune
 from sparkdl.api.training._bags import add_bags, can_rotate_folds, needs_more_bags, warn_of_seen_validation_rows
 from sparkdl.api.training._dataset import Dataset, read_data
+from sparkdl.api.training._histories import resolve_spec
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._plan import FitPlan, plan_training
 from sparkdl.api.training._request import FitRequest, resolve_arguments
@@ -39,7 +40,7 @@ from sparkdl.api.training.settings import (
 from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
-from sparkdl.config import ModelConfig, convert_argument_to_config
+from sparkdl.config import ModelConfig
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
@@ -49,6 +50,8 @@ from sparkdl.nn import Layer
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
+from sparkdl.tasks._history import HistorySpec
+from sparkdl.tasks._registry import name_fit
 from sparkdl.train import (
     INTERRUPTED,
     Callback,
@@ -118,7 +121,7 @@ ARGUMENT_HINTS = {
 def fit(
     data: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str],
     net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset | ImportedNetwork,
-    spec: DataSpec | Mapping[str, Any],
+    spec: DataSpec | HistorySpec | Mapping[str, Any],
     *,
     valid: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str] | None = None,
     classes: Sequence[Label] | None = None,
@@ -151,7 +154,7 @@ def fit(
             chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
             trains from its current weights, with the feature columns as the arguments of `forward`; it is not modified.
             So does the result of `nn.onnx.from_onnx`.
-        spec: The feature and label columns, and their preprocessing.
+        spec: The feature and label columns, and their preprocessing. The network "forecaster" takes a `TimeSeries`.
         valid: A separate validation set of the same type as `data`.
         classes: Class labels in index order. Use this if some classes may be absent from the data.
         loss: Defaults to softmax cross-entropy, or to mean squared error for regression. It may also be a NumPy
@@ -195,8 +198,8 @@ def fit(
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
     training = resolve_training_options(training)
-    data_spec = convert_argument_to_config(DataSpec, spec, "spec")
-    display = FitProgressDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
+    data_spec = resolve_spec(spec)
+    display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
     request = resolve_arguments(
         data,
         data_spec,

@@ -33,7 +33,7 @@ def fit_from_config(
     return fit(
         rows,
         config.model,
-        config.data.spec,
+        config._histories or config.data.spec,
         valid=valid,
         classes=config.data.classes,
         loss=config.get_user_specified_section("loss"),

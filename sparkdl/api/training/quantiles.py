@@ -17,14 +17,14 @@ __all__ = ["calibrate_quantiles"]
 
 
 def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
-    """Return the model as `Task.calibrate` corrects it. Among the built-in tasks, only quantile regression does."""
+    """Return the model as `Task.calibrate` corrects it. Quantile regression and forecasting do."""
     if not task.info.valid_rows or trained.stop_reason == INTERRUPTED:
         return trained
 
     def measure(metric: Metric) -> Any:
         return _evaluate_on_validation_rows(trained, (metric,), task, shards, backend).get(metric.name)
 
-    loss = trained._scorer._task.calibrate(trained.model.loss, task.info.valid_rows, measure)
+    loss = trained._task.calibrate(trained.model.loss, task.info.valid_rows, measure)
     return trained if loss is trained.model.loss else replace(trained, model=replace(trained.model, loss=loss))
 
 

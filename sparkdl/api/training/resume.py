@@ -19,6 +19,7 @@ from sparkdl.api._filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
 from sparkdl.api.training._frozen_weights import restore_frozen_weights, save_frozen_weights
+from sparkdl.api.training._histories import read_previous_task
 from sparkdl.api.training.presets import SAVED_BAGS, find_legacy_target_scale, inherit_preprocessing_defaults
 from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend
@@ -34,7 +35,7 @@ from sparkdl.nn._imported import get_import_record
 from sparkdl.nn.codec import decode_layer
 from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
-from sparkdl.tasks._registry import get_task
+from sparkdl.tasks._registry import find_history_task, get_task
 from sparkdl.train import CheckpointManager, FitSpec, TrainState
 from sparkdl.train._averaging import prepare_average
 from sparkdl.train.callbacks.monitor import MonitorMode
@@ -241,7 +242,10 @@ class StartingPoint:
             task = task if self.is_from_scratch else replace(task, info=drop_fine_tuned_encoder_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
-            self.weights.copy_into_params(task.model.layout, params, _measure_vocabulary_growth(known, info))
+            growth = _measure_vocabulary_growth(known, info)
+            if (own := find_history_task(info.spec)) and (previous := read_previous_task(own, self.weights)):
+                growth = growth._replace(values=frozenset(own.list_grown_tables(previous)))
+            self.weights.copy_into_params(task.model.layout, params, growth)
         if isinstance(graph := task.model.net, OperatorGraph):
             frozen = [*frozen, *map(glob.escape, graph._list_constant_names())]
         task = replace(task, model=task.model._without_initial_values())  # the workers get `params`

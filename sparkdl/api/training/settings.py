@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
+from sparkdl.api.training._histories import fill_history_defaults
 from sparkdl.api.training._loss_groups import check_groups
 from sparkdl.api.training.defaults._large_batch import scale_to_large_batches
 from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
@@ -22,7 +23,7 @@ from sparkdl.api.training.text import (
 )
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import MODULE_FACTORY_RULE
+from sparkdl.config.choices import MODULE_FACTORY_RULE, NETWORKS, build_missing_spec_error
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
@@ -42,9 +43,8 @@ from sparkdl.nn._bags import get_first_bag
 from sparkdl.nn._imported import get_import_record
 from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.onnx import ImportedNetwork
-from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
-from sparkdl.tasks._registry import attach_task, choose_loss, choose_task, get_task
+from sparkdl.tasks._registry import HISTORY_TASKS, attach_task, choose_loss, choose_task, find_history_task, get_task
 from sparkdl.train import Callback, FitSpec, Metric, MetricSet, StopAtValue, TimeBudget, Training
 
 __all__ = [
@@ -90,12 +90,12 @@ class FitSettings:
 
     def __post_init__(self) -> None:
         if isinstance(self.net, str):
-            if self.net not in ZOO:
+            if self.net not in NETWORKS:
                 raise ConfigError(
                     f"There is no network {self.net!r} in the model zoo. "
-                    f"{format_suggestion(self.net, ZOO, noun='networks')}"
+                    f"{format_suggestion(self.net, NETWORKS, noun='networks')}"
                 )
-            object.__setattr__(self, "net", RECIPES[self.net]() if self.net in RECIPES else ZOO[self.net])
+            object.__setattr__(self, "net", RECIPES[self.net]() if self.net in RECIPES else NETWORKS[self.net])
         if isinstance(self.net, Mapping):
             object.__setattr__(self, "net", resolve_component("model", self.net))
         if isinstance(self.net, ModelConfig):
@@ -147,7 +147,7 @@ class FitSettings:
         config = getattr(self.net, "__self__", None)  # set if the builder is `ModelConfig.build_network`
         if isinstance(config, ModelConfig):
             return config.name
-        return next((name for name, build in ZOO.items() if build is self.net), None)
+        return next((name for name, build in NETWORKS.items() if build is self.net), None)
 
     @property
     def _user_specified_components(self) -> FitComponents:
@@ -164,6 +164,26 @@ class FitSettings:
         )
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
+    def _match_history_task(self, spec: DataSpec, has_validation_set: bool) -> FitSettings:
+        """Check that a task over histories and its network come together. For such a task, "tabular" means its own."""
+        task = find_history_task(spec)
+        if task is None:
+            for other in HISTORY_TASKS:
+                if other.network == self._network_name or other.name == spec._task_name:
+                    raise build_missing_spec_error(other)
+            return self
+        kind = task.spec_type.__name__
+        preset = self.hyperparameter_preset
+        if self._network_name != task.network and (preset is None or preset._sizes_network):
+            raise ConfigError(
+                f"With {kind}, the network must be {task.network!r}; got {self._network_name or self.net!r}."
+            )
+        if has_validation_set or self.metrics:
+            raise ConfigError(
+                f"With {kind}, a fit validates on the latest rows with its own metrics. Omit valid and metrics."
+            )
+        return replace(self, net=task.network)
+
     def adapt_data_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         """Return a copy of a `DataSpec` with the task's settings, the training dtype and the network's defaults.
 
@@ -174,6 +194,7 @@ class FitSettings:
         Raises:
             ConfigError: If the task needs a label column and none is named, or the reverse.
         """
+        self._match_history_task(spec, has_validation_set)
         loss = self.resolved_components.loss or choose_task(spec, None).default_loss
         task = choose_task(spec, loss)
         spec = replace(
@@ -205,7 +226,11 @@ class FitSettings:
         chosen = self.resolved_components
         net = self.net
         metrics = cast(Sequence[Metric], self.metrics) or get_task(info, chosen.loss)._choose_metrics_for_data(info)
-        if self.hyperparameter_preset is not None:
+        if (own := find_history_task(info.spec)) is not None:
+            defaults = own.choose_defaults(info, is_warm_start)
+            chosen = self._apply_defaults(fill_history_defaults(defaults, self._user_specified_components))
+            net = cast(Layer, own.build_network(info))
+        elif self.hyperparameter_preset is not None:
             chosen, net = choose_default_hyperparameters_and_network(
                 self.hyperparameter_preset, info, chosen, saved_network_config
             )
@@ -219,7 +244,7 @@ class FitSettings:
             )
         assert chosen.loss is not None
         model, metric_set, info = _build_model(net, chosen.loss, metrics, info)
-        if self._setting_against_large_batches is None:
+        if self._setting_against_large_batches is None and own is None:
             is_preset = self.hyperparameter_preset is not None
             chosen = scale_to_large_batches(
                 chosen, self._user_specified_components, info, model, is_preset=is_preset, is_warm_start=is_warm_start

@@ -3,6 +3,8 @@
   sparkdl predict model new.csv predictions.csv
   sparkdl predict --registry REGISTRY --name NAME --as-of PARTITION [--lake PATH] [--lake-option KEY=VALUE] OUT
 
+A forecaster writes one row per series and future step instead.
+
 The second form scores one lake partition with the production model and replaces that partition in OUT.
 """
 
@@ -20,6 +22,7 @@ import sparkdl
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Explainer
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read, open_for_model
+from sparkdl.cli._histories import predict_histories
 from sparkdl.cli._local_predictions import needs_spark_to_write, write_local_predictions
 from sparkdl.cli._output import FILES, PredictionOutputOptions
 from sparkdl.cli.command import (
@@ -37,6 +40,7 @@ from sparkdl.data._tables.options import SELECTORS
 from sparkdl.data.io._unpacking import NOT_ON_SPARK
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
+from sparkdl.tasks._history import HistoryTask
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -84,6 +88,8 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
         "--class-probabilities", action="store_true", help="add a column probability_CLASS for each class or tag"
     )
     parser.add_argument("--top-k", type=int, default=0, metavar="K", help="add the K most probable labels")
+    parser.add_argument("--quantiles", type=_parse_levels, metavar="A,B", help="quantiles to forecast, such as 0.1,0.9")
+    parser.add_argument("--future", metavar="PATH", help="a forecaster's future columns, for the steps to forecast")
     parser.add_argument("--attributions", action="store_true", help="add each feature's contribution to the prediction")
     parser.add_argument("--target", metavar="NAME", help="class, tag, label or quantile that --attributions explains")
     add_key_value_option(parser, "--baseline", "feature value of the row that --attributions compares with")
@@ -98,6 +104,13 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="replace the output file or earlier predictions; with --partition-by, only the written partitions",
     )
+
+
+def _parse_levels(text: str) -> list[float]:
+    try:
+        return [float(part) for part in text.split(",")]
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"must be numbers such as 0.1,0.9; got {text!r}") from None
 
 
 def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
@@ -124,6 +137,8 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _score_files(args: argparse.Namespace) -> str:
+    if args.future and is_within(args.future, args.out):
+        raise ConfigError(f"Writing to {args.out} would delete {args.future}. Choose another output path.")
     for source in (args.model,) if is_within(args.out, args.data) or args.partition_by else (args.model, args.data):
         if is_within(source, args.out):
             raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
@@ -163,6 +178,9 @@ def _score_without_spark(args: argparse.Namespace, output: PredictionOutputOptio
     if needs_spark_to_read(args.data, args.format, args.option):
         return None
     model = _load_model(args)
+    if isinstance(model._task, HistoryTask):
+        predict_histories(args, model, output, on_spark=False)
+        return {}
     files = open_for_model(model.data, DataFiles(args.data, args.format, args.option))
     if files is None:
         return None
@@ -179,6 +197,11 @@ def _score_on_spark(args: argparse.Namespace, output: PredictionOutputOptions) -
     in_place = _is_in_place(args, spark)
     is_table = output._find_table(spark) is not None or output.format.lower() not in FILES
     model = _load_model(args)
+    if isinstance(model._task, HistoryTask):
+        if in_place:
+            raise ConfigError(f"Writing to {args.out} would replace the input. Choose another output path.")
+        predict_histories(args, model, output, on_spark=True)
+        return {}
     rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
     scored = transform(rows, _create_scorer(args, model, rows.columns, is_table=is_table)).drop(UNSEEN_COLUMN)
     unseen = model.measure_unseen_categories(rows)
@@ -198,6 +221,8 @@ def _create_scorer(
     args: argparse.Namespace, model: sparkdl.TrainedModel, inputs: Sequence[str], *, is_table: bool
 ) -> Scorer:
     """Return the model's scorer with the output columns that the options select."""
+    if args.quantiles or args.future:
+        raise ConfigError("--quantiles and --future apply only to a forecaster. Remove them.")
     scorer = model._scorer
     confidence = args.prediction_probability
     if confidence is None:

@@ -2,6 +2,7 @@
 
   sparkdl train --data train.csv --label income --output model
   sparkdl train --data pictures/ --output model
+  sparkdl train --data sales.csv --series store --time day --label sales --horizon 28 --output model
   sparkdl train config.toml --set training.epochs=20
 
 Without a configuration file, every column except the label is a feature. A folder of images has one subfolder per
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
+from sparkdl.cli._histories import add_history_options, convert_history_options
 from sparkdl.cli._image_columns import label_by_subfolder, warn_unless_shipped
 from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
@@ -41,18 +43,24 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--output", metavar="FOLDER", help="folder to save the model in")
     parser.add_argument("--overwrite", action="store_true", help="replace an existing model")
     parser.add_argument("--profile", action="store_true", help="print the time spent per phase and layer")
+    add_history_options(parser)
     add_config_options(parser)
     add_master_option(parser)
     args = parser.parse_args(argv)
-    if args.conf is None:
+    args.histories = convert_history_options(parser, args)
+    if args.histories:
+        args.label = None
+    elif args.conf is None:
         label_by_subfolder(args)
-    if args.conf is None and (missing := [name for name in ("data", "label", "output") if not getattr(args, name)]):
+    required = ("data", "output") if args.histories else ("data", "label", "output")
+    if args.conf is None and (missing := [name for name in required if not getattr(args, name)]):
         parser.error(f"pass a configuration file, or all of --data, --label and --output (--{missing[0]} is missing)")
     if args.conf is not None and (args.features or args.exclude or args.task):
         parser.error("--features, --exclude and --task cannot be combined with a configuration file; use --set")
     values = {key: getattr(args, name) for name, key in CONFIG_KEYS.items()}
     values |= {"data.format": args.format, "output.overwrite": args.overwrite, "training.profile": args.profile}
     values = {key: value for key, value in values.items() if value}
+    values |= args.histories
     values |= {f"data.options.{key}": value for key, value in args.option.items()}
     args.set = [*(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items()), *args.set]
     return args
@@ -60,7 +68,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Train and print the network summary, the final metrics and the output paths."""
-    config = load(args.conf, args.set, args.allow_code) if args.conf else _infer_config_from_data(args)
+    is_described = args.conf or args.histories
+    config = load(args.conf, args.set, args.allow_code) if is_described else _infer_config_from_data(args)
     if args.verbose:
         print(job.format_config(config))
     config, spark = _start_spark_if_needed(config, args.master)

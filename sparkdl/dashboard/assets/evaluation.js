@@ -54,6 +54,14 @@ function mistakesList(mistakes) {
     h("tbody", {}, mistakes.map((one) => h("tr", {}, fields(one).map(([, value]) => h("td", {}, h("b", {}, value))), names.map((name) => h("td", {}, one.row[name])))))));
 }
 
+/** Rows of [metric, value, the baseline's value]. */
+function comparisonTable({ comparison, baseline }) {
+  const cell = (value) => h("td", {}, isNumber(value) ? formatNumber(value) : "");
+  return h("table", { class: "rows" },
+    h("thead", {}, h("tr", {}, ["Metric", "Model", baseline].map((name) => h("th", { scope: "col" }, name)))),
+    h("tbody", {}, comparison.map(([name, ...values]) => h("tr", {}, h("th", { scope: "row" }, title(name)), values.map(cell)))));
+}
+
 function evaluationPanel() {
   const root = h("section", { class: "evaluation" });
   const card = (name, ...parts) => h("div", { class: "card" }, h("h2", {}, name), parts);
@@ -76,7 +84,12 @@ function evaluationPanel() {
       }
       if (evaluation.importance) parts.push(card("Feature importance", importanceBars(evaluation.importance)));
       if (evaluation.mistakes?.length) parts.push(card("Worst predictions", mistakesList(evaluation.mistakes)));
-      root.replaceChildren(h("p", { class: "soft" }, `Evaluated on ${evaluation.rows.toLocaleString("en")} labeled rows.`), ...parts);
+      const plots = (evaluation.plots ?? []).map((plot) => [new LineChart(plot.title), plot]);
+      parts.push(...plots.map(([chart]) => chart.root));
+      if (evaluation.comparison) parts.push(card("Model and baseline", comparisonTable(evaluation)));
+      const scope = evaluation.comparison ? "the end of each history" : `${evaluation.rows.toLocaleString("en")} labeled rows`;
+      root.replaceChildren(h("p", { class: "soft" }, `Evaluated on ${scope}.`), ...parts);
+      for (const [chart, { lines, x_title }] of plots) chart.show(lines.map((line, i) => ({ kind: "abc"[i], ...line })), x_title);
     },
   };
 }

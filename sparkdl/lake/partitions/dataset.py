@@ -117,7 +117,7 @@ class LakeTable:
         therefore holds out the same rows. The sample of older rows to train on again differs from run to run.
         """
         if isinstance(self._source, FileSource):
-            self._source.info = info
+            self._source.info = info if self._config._histories is None else None  # that describes the examples
         fresh, read = self._open_selected_partitions(manifest, window)
         train = read((*window.train, *window.replay))
         require_columns_exactly_once(self._columns, train.columns)
@@ -156,6 +156,8 @@ class LakeTable:
     ) -> DataQualityReport:
         spec = self._config.data.spec
         task = choose_task(spec, self._config.get_user_specified_section("loss"))
+        if (source := self._config._histories) is not None:  # new keys and later times are no drift
+            spec = replace(spec, features=tuple(n for n in spec.features if n not in (source.group, source.order)))
         kinds = group_columns_by_type(rows.fresh, spec, task.default_loss.target, has_tags=task is MULTILABEL)
         profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
         profile.rows = Counter(

@@ -13,7 +13,9 @@ from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
+from sparkdl.lake.promotion._histories import sum_holdout_scores
 from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums, compute_metric_sums_for_models
+from sparkdl.tasks._history import HistoryTask
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
 __all__ = ["MetricComparison", "PromotionVerdict", "apply_promotion_rules", "evaluate_candidate"]
@@ -80,7 +82,13 @@ class PromotionVerdict:
 
 
 def evaluate_candidate(
-    challenger: TrainedModel, champion: TrainedModel | None, holdout: Any, older: Any, config: PromotionRulesConfig
+    challenger: TrainedModel,
+    champion: TrainedModel | None,
+    holdout: Any,
+    older: Any,
+    config: PromotionRulesConfig,
+    *,
+    history: Any = None,
 ) -> PromotionVerdict:
     """Evaluate a candidate and the production model in one pass, and apply the promotion rules.
 
@@ -90,15 +98,20 @@ def evaluate_candidate(
         holdout: Labeled DataFrame or Arrow table that neither model was trained on.
         older: Held-out rows of older partitions, or None.
         config: Metric and promotion rules.
+        history: The rows before the holdout, from which a model of histories, such as a forecaster, predicts it.
 
     Raises:
         DataError: If the metric cannot be computed on the holdout rows.
         ConfigError: If the metric does not suit the models.
     """
     models = [challenger] if champion is None else [challenger, champion]
-    metric = config.metric or challenger._scorer._task.primary_metric
-    (scores, *rest), compute_metric = compute_metric_sums_for_models(
-        models, metric, [holdout] if older is None else [holdout, older], config.slices
+    metric = config.metric or challenger._task.primary_metric
+    (scores, *rest), compute_metric = (
+        sum_holdout_scores(models, history, holdout)
+        if isinstance(challenger._task, HistoryTask)
+        else compute_metric_sums_for_models(
+            models, metric, [holdout] if older is None else [holdout, older], config.slices
+        )
     )
     score = _compute_metric_per_model(scores.buckets.sum(axis=1), compute_metric)
     if score is None and (rows := int(scores.buckets[0, :, 2].sum())):

@@ -22,6 +22,7 @@ from sparkdl.errors import DataError, TrainingError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import parse_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow, plan_training_window
+from sparkdl.lake.promotion._histories import check_histories_comparable
 from sparkdl.lake.promotion.gate import PromotionVerdict, evaluate_candidate
 from sparkdl.lake.promotion.scores import check_models_comparable
 from sparkdl.lake.registry.mlflow import sync_champion_alias
@@ -265,10 +266,14 @@ class RetrainRun:
         manifest, _, rows, report = self._select_and_check_data(champion, parent_version)
         production = None if champion is None else self._load_model(champion)
         if production is not None:  # fail before training instead of after it
-            check_models_comparable(production, self.config.data.spec.label, self.config.evaluation.metric)
+            check_histories_comparable(production, self.config._histories)
+            if self.config._histories is None:
+                check_models_comparable(production, self.config.data.spec.label, self.config.evaluation.metric)
         trained = train_candidate(self.config, self.registry, rows.train, parent_version, manifest, self.phases)
         self.phases.begin("evaluate", "comparing the versions")
-        verdict = evaluate_candidate(trained.model, production, rows.holdout, rows.older, self.config.evaluation)
+        verdict = evaluate_candidate(
+            trained.model, production, rows.holdout, rows.older, self.config.evaluation, history=rows.train
+        )
         if lock.lost:
             raise TrainingError(
                 f"The lock on {self.registry.root} expired and another run took over. Nothing was saved. Check the "

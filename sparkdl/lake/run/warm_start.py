@@ -19,6 +19,7 @@ from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_stat
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.records import stringify_non_finite
+from sparkdl.tasks._registry import HISTORY_TASKS
 from sparkdl.train import INTERRUPTED, FitSpec
 
 __all__ = ["CandidateModel", "delete_checkpoints", "train_candidate"]
@@ -112,8 +113,9 @@ def _architecture_changed(config: Config, parent_version: Version) -> bool:
     """Return whether the configured network or features differ from those of `parent_version`."""
     before = parent_version.about["config"]
     now = stringify_non_finite(to_dict(config))
-    return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or (
-        before["model"] != now["model"]
+    sections = ("model", *(task.section for task in HISTORY_TASKS))
+    return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or any(
+        before.get(section) != now.get(section) for section in sections
     )
 
 

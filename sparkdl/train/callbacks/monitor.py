@@ -18,7 +18,7 @@ __all__ = ["BestEpochTracker", "MonitorMode", "MonitoredMetric", "get_metric_dir
 MonitorMode = Literal["auto", "min", "max"]
 
 HIGHER_IS_BETTER = ("accuracy", "auc", "f1", "match_accuracy", "precision", "r2", "recall", "top_")
-LOWER_IS_BETTER = ("deviance", "log_loss", "loss", "mae", "mse", "pinball", "rmse")
+LOWER_IS_BETTER = ("deviance", "log_loss", "loss", "mae", "mase", "mse", "pinball", "rmse")
 
 
 def get_metric_direction(monitor: str, mode: MonitorMode = "auto") -> int:

@@ -17,14 +17,15 @@ from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.measure import save_link_costs
 from sparkdl.config import SCHEMA, Config, ConfigLocation, from_dict, load, load_network_speeds, to_dict
+from sparkdl.config.choices import NETWORKS
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
 from sparkdl.nn.losses.basic import MSE, Huber, SoftmaxCrossEntropy
-from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import SGD, Adam, Clip, ConstantRate, Cosine, Optimizer, Schedule, StepDecay, WarmUp
 from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, TreeAggregate
+from sparkdl.tasks._registry import HISTORY_TASKS
 from sparkdl.train.callbacks.base import EarlyStopping, StopAtValue
 from sparkdl.train.config import Training
 from sparkdl.train.metrics import Accuracy, Metric, TopKAccuracy
@@ -251,7 +252,7 @@ def test_round_trip(text: str) -> None:
         ({"model": {"name": "mlp", "layers": []}}, "model must have exactly one of"),
         (
             {"model": {"name": "mpl"}},
-            f'model.name must be one of {", ".join(map(json.dumps, ZOO))}; got "mpl". Did you mean "mlp"?',
+            f'model.name must be one of {", ".join(map(json.dumps, NETWORKS))}; got "mpl". Did you mean "mlp"?',
         ),
         ({"model": {"name": 3}}, "model.name must be a string; got 3."),
         ({"model": {"name": "mlp", "hiden": [1]}}, "unknown key model.hiden; did you mean model.hidden?"),
@@ -702,7 +703,7 @@ def test_wrong_type_loads_or_raises_config_error(tables: dict[str, Any]) -> None
         message = "c.toml: taken"
         assert from_dict(to_dict(config)) == config
     assert message.startswith("c.toml: ")
-    assert {f.name for f in fields(Config)} == set(tables)
+    assert {f.name for f in fields(Config)} == {*tables, *(task.section for task in HISTORY_TASKS)}
 
 
 @pytest.mark.parametrize("name", ["links.toml", "links.json"])

@@ -24,7 +24,7 @@ def test_reference_holds_the_defaults() -> None:
 
 
 def test_reference_names_every_key() -> None:
-    sections = re.split(r"^\[(\w+)\]", REFERENCE.read_text(), flags=re.MULTILINE)[1:]
+    sections = re.split(r"^(?:# )?\[(\w+)\]", REFERENCE.read_text(), flags=re.MULTILINE)[1:]
     named = {
         name: set(re.findall(r"^(?:# )?(\w+) = ", text, flags=re.MULTILINE))
         for name, text in zip(sections[::2], sections[1::2], strict=True)

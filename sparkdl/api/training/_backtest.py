@@ -1,0 +1,64 @@
+"""Backtesting a forecaster over several cutoffs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from sparkdl.api._histories import convert_like, open_histories
+from sparkdl.api.training.fit import fit
+from sparkdl.errors import ConfigError
+from sparkdl.tasks._forecasting.spec import TimeSeries
+from sparkdl.tasks._forecasting.task import Forecasting, name_quantiles
+
+if TYPE_CHECKING:
+    from sparkdl.api.inference.inputs import Dataset
+
+
+def backtest(
+    data: Dataset,
+    spec: TimeSeries,
+    cutoffs: int = 3,
+    *,
+    step: int | None = None,
+    quantiles: Sequence[float] = (),
+    per_series: bool = False,
+    **arguments: Any,
+) -> Any:
+    """Forecast from several past cutoffs, beside the actual values and the seasonal naive forecast.
+
+    One forecaster is trained on the rows up to the first cutoff, so no value after a cutoff influences its forecast.
+
+    Args:
+        data: A Spark or pandas DataFrame, a pyarrow Table or a path.
+        spec: The columns and the horizon.
+        cutoffs: Number of cutoffs. The last lies one horizon before the latest value in `data`.
+        step: Steps between cutoffs. Defaults to the horizon.
+        quantiles: Levels of further columns, as in `TrainedModel.forecast`.
+        per_series: Count back from each series' own last value, for series that cover unrelated periods.
+        **arguments: Further arguments of `fit`, such as training and workers.
+
+    Returns:
+        A row per series, cutoff and step that has a value, in the same kind of frame as `data`. The further columns are
+            "cutoff", "actual", "prediction", "seasonal_naive" and "scale", the denominator of MASE.
+
+    Raises:
+        ConfigError: If an argument is invalid.
+        DataError: If the rows are invalid, or too few precede the first cutoff.
+    """
+    if not isinstance(spec, TimeSeries):
+        raise ConfigError(f"backtest trains its own model, so spec must be a sparkdl.TimeSeries; got {spec!r}.")
+    step = spec.horizon if step is None else step
+    for name, value in (("cutoffs", cutoffs), ("step", step)):
+        if not isinstance(value, int | np.integer) or value < 1:
+            raise ConfigError(f"backtest({name}=...) must be a whole number of at least 1; got {value!r}.")
+    levels = name_quantiles(quantiles)
+    distances = [spec.horizon + i * step for i in reversed(range(cutoffs))]
+    rows = open_histories(Forecasting(spec), data)
+    whole = Forecasting(spec).fit_state(rows, None)  # only places the cutoffs
+    end = None if per_series else whole.find_end(rows)
+    model = fit(whole.drop_last_steps(rows, distances[0], end), whole.network, spec, **arguments)
+    task = model._require_task(Forecasting, "backtest")
+    return convert_like(task.backtest(model._network, rows, distances, end, levels), data)

@@ -1,0 +1,61 @@
+"""Evaluation of models of histories on the rows that follow those they were trained on."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+from pyspark.sql import functions as F
+
+from sparkdl._typing import Array
+from sparkdl.api import TrainedModel
+from sparkdl.api._histories import open_histories
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums
+from sparkdl.tasks._groups import Frame, collect, is_spark
+from sparkdl.tasks._history import HistorySpec, HistoryTask
+from sparkdl.tasks._registry import find_history_task
+
+
+def check_histories_comparable(model: TrainedModel, source: HistorySpec | None) -> None:
+    """Raise ConfigError unless a new model of `source`, or of single rows if it is None, predicts what `model` does."""
+    task = find_history_task(model.data.spec)
+    old = None if task is None else task.source
+    if type(old) is not type(source) or (old and source and old.goal != source.goal):
+        raise ConfigError(
+            f"The production version was trained on {old or 'single rows'}, which cannot be compared with "
+            f"{source or 'single rows'}. Use a different registry.name for the new model."
+        )
+
+
+def sum_holdout_scores(
+    models: Sequence[TrainedModel], history: Any, holdout: Any
+) -> tuple[list[GroupedMetricSums], Callable[[int, Array], float | None]]:
+    """Score each model's predictions of `holdout` from `history`. The result is that of the other tasks' evaluation."""
+    buckets = []
+    for model in models:
+        task = model._task
+        assert isinstance(task, HistoryTask)
+        scores = task.score_holdout(model._network, open_histories(task, history), open_histories(task, holdout))
+        buckets.append(_sum_by_bucket(scores, task.source.group))
+    if not buckets[0][:, 1].any():
+        raise DataError(
+            "The holdout partitions must continue a history of the earlier ones, but none can be scored. Check the "
+            "latest partitions, or increase evaluation.holdout."
+        )
+    return [GroupedMetricSums(np.stack(buckets), {})], lambda _, sums: float(sums[0] / sums[1]) if sums[1] else None
+
+
+def _sum_by_bucket(scores: Frame, group: str) -> Array:
+    """Return the total, the weight and the number of histories (BUCKETS, 3), by hash of the history's key."""
+    if is_spark(scores):
+        bucket = F.crc32(quote_column(group).cast("string").cast("binary")) % BUCKETS
+        table = collect(scores.groupBy(bucket).agg(F.sum("total"), F.sum("weight"), F.count("*")))
+        index, *columns = (column.to_numpy() for column in table.columns)
+    else:
+        index = np.array([zlib.crc32(str(key).encode()) % BUCKETS for key in scores[group].to_pylist()], np.int64)
+        columns = [scores["total"].to_numpy(), scores["weight"].to_numpy(), np.ones(len(index))]
+    return np.column_stack([np.bincount(index, column, BUCKETS) for column in columns])

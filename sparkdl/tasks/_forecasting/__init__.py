@@ -1,0 +1,1 @@
+"""Forecasting: one network over scaled windows of all series."""

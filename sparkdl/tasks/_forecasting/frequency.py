@@ -1,0 +1,240 @@
+"""The regular grid of times on which series are observed: inferring it, and stepping along it."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._typing import Array
+from sparkdl.data.io.arrow import is_text
+from sparkdl.data.io.zones import to_naive_local_time
+from sparkdl.errors import ConfigError, DataError
+
+SECOND = 10**6
+HOUR = 3600 * SECOND
+DAY = 24 * HOUR
+WEEK = 7 * DAY
+ALIASES = {
+    "": ("integer", 1),
+    "s": ("microsecond", SECOND),
+    "min": ("microsecond", 60 * SECOND),
+    "h": ("microsecond", HOUR),
+    "D": ("microsecond", DAY),
+    "W": ("microsecond", WEEK),
+    "B": ("weekday", 1),
+    "M": ("month", 1),
+    "Q": ("month", 3),
+    "Y": ("month", 12),
+}
+# Units, and whether they follow the local clock. Among those that explain equally many steps, the first is chosen.
+CANDIDATES = (("month", True), ("month", False), ("microsecond", True), ("microsecond", False), ("weekday", True))
+MAX_SEASON = 1440
+MAX_COUNTED_STEPS = 1000  # distinct distances per chunk of rows; regular series have only a few
+MIN_REGULAR_SHARE = 0.1  # of the distances between consecutive rows that must be exactly one step
+
+
+class Times(NamedTuple):
+    """Integers, or microseconds since 1970. `zone` is empty unless they are instants."""
+
+    values: Array
+    zone: str
+    is_integer: bool
+
+
+def read_times(column: pa.Array, name: str) -> Times:
+    """Convert a time column. Raise DataError if it holds something else."""
+    if pa.types.is_integer(column.type):
+        return Times(column.cast(pa.int64()).to_numpy(), "", True)
+    if is_text(column.type):
+        column = _parse_times(column, name)
+    if not (pa.types.is_timestamp(column.type) or pa.types.is_date(column.type)):
+        raise DataError(f"column {name!r} must hold timestamps, dates or integers; got {column.type}. Convert it.")
+    zone = getattr(column.type, "tz", None)
+    return Times(column.cast(pa.timestamp("us", zone), safe=False).cast(pa.int64()).to_numpy(), zone or "", False)
+
+
+def _parse_times(strings: pa.Array, name: str) -> pa.Array:
+    completed = pc.replace_substring_regex(strings, r"^(\d{4}-\d\d)$", r"\1-01")
+    has_offset = re.search(r":\d\d(\.\d+)?(Z|[+-][\d:]+)$", strings[0].as_py())
+    try:
+        return completed.cast(pa.timestamp("us", "UTC" if has_offset else None))
+    except pa.ArrowInvalid as e:
+        raise DataError(
+            f"column {name!r} must hold times such as 2024-01-31 or 2024-01-31 08:00: {e}. Convert it to timestamps."
+        ) from None
+
+
+def write_times(times: Times, dtype: pa.DataType) -> pa.Array:
+    """Convert times to the type of the column that they were read from."""
+    values = pa.array(times.values)
+    if not times.is_integer:
+        values = values.cast(pa.timestamp("us", times.zone or None))
+    if is_text(dtype):
+        text = values.cast(pa.string())
+        values = pc.replace_substring_regex(pc.replace_substring(text, ".000000", ""), " 00:00:00$", "")
+    return values.cast(dtype)
+
+
+@dataclass(frozen=True)
+class Frequency:
+    """A step of `count` units.
+
+    Attributes:
+        unit: "integer", "microsecond", "weekday" or "month".
+        count: Number of units per step.
+        is_local: Whether steps follow the local clock, so that a day has 23 hours when daylight saving time begins.
+        zone: The time zone of that clock. If empty, it is the time column's.
+    """
+
+    unit: str
+    count: int
+    is_local: bool = False
+    zone: str = ""
+
+    def __str__(self) -> str:
+        for alias, (unit, size) in reversed(ALIASES.items()):
+            if unit == self.unit and self.count % size == 0:
+                return f"{self.count // size}{alias}"
+        return f"{self.count / SECOND:g}s"
+
+    @property
+    def season(self) -> int | None:
+        """Steps in the shortest calendar cycle, 1 if there is none, or None for integer times."""
+        if self.unit == "integer":
+            return None
+        cycles = {"month": [12], "weekday": [5], "microsecond": [DAY, HOUR, 60 * SECOND, WEEK, 52 * WEEK]}[self.unit]
+        steps = (cycle // self.count for cycle in cycles if cycle % self.count == 0)
+        return next((n for n in steps if 1 < n <= MAX_SEASON), 1)
+
+    def to_clock(self, times: Times) -> Array:
+        """Return what the grid's clock shows at the given times."""
+        if not (self.is_local and times.zone):
+            return times.values
+        local = to_naive_local_time(pa.array(times.values), self.zone or times.zone)
+        return np.asarray(local.cast(pa.int64()))
+
+    def from_clock(self, clock: Array, like: Times) -> Times:
+        """Invert `to_clock`."""
+        times = like._replace(values=clock)
+        for _ in range(2):  # the first estimate can be on the wrong side of a change of the UTC offset
+            times = times._replace(values=times.values + clock - self.to_clock(times))
+        return times
+
+    def count_units(self, clock: Array) -> Array:
+        """Count the whole units since 1970."""
+        if self.unit == "month":
+            return clock.astype("datetime64[us]").astype("datetime64[M]").astype(np.int64)
+        if self.unit == "weekday":
+            return np.busday_count(np.datetime64(0, "D"), (clock // DAY).astype("datetime64[D]"))
+        return clock
+
+    def shift(self, clock: Array, steps: Array, day: Array) -> Array:
+        """Move by whole steps. Monthly steps land on the 0-based `day` of the month, or at the latest on its end."""
+        units = self.count_units(clock) + steps * self.count
+        if self.unit == "month":
+            days = np.minimum(_find_first_days(units) + day, _find_first_days(units + 1) - 1)
+        elif self.unit == "weekday":
+            days = np.busday_offset(np.datetime64(0, "D"), units).astype(np.int64)
+        else:
+            return np.asarray(units)
+        return np.asarray(days * DAY + clock % DAY)
+
+
+def find_days_of_month(clock: Array) -> tuple[Array, Array]:
+    """Return the 0-based day of the month, and whether it is the last."""
+    months = Frequency("month", 1).count_units(clock)
+    return clock // DAY - _find_first_days(months), clock // DAY + 1 == _find_first_days(months + 1)
+
+
+def _find_first_days(months: Array) -> Array:
+    return months.astype("datetime64[M]").astype("datetime64[D]").astype(np.int64)
+
+
+def parse_frequency(text: str) -> tuple[str, int]:
+    """Return the unit and the count of a frequency such as "15min". Raise ConfigError if it is unknown."""
+    match = re.fullmatch(r"([1-9]\d*)?(?:([MQY])[SE]?|(s|min|h|D|W|B))?", text)
+    if not text or match is None:
+        raise ConfigError(
+            f"frequency must be a multiple of {', '.join(filter(None, ALIASES))}, such as '15min', or a number for "
+            f"integer times; got {text!r}."
+        )
+    unit, size = ALIASES[match[2] or match[3] or ""]
+    return unit, size * int(match[1] or 1)
+
+
+def count_distances(times: Times, starts: Array) -> Counter[tuple[str, bool, int]]:
+    """Count the distances between a series' consecutive rows, by candidate unit and clock.
+
+    Distance 0 counts the pairs of rows that no whole number of units separates.
+    """
+    is_pair = np.ones(len(times.values) - 1, bool)
+    is_pair[starts[1:-1] - 1] = False
+    counts = Counter[tuple[str, bool, int]]()
+    for unit, is_local in [("integer", False)] if times.is_integer else CANDIDATES:
+        grid = Frequency(unit, 1, is_local)
+        clock = grid.to_clock(times)
+        distances = np.diff(grid.count_units(clock))
+        if unit in ("month", "weekday"):
+            distances[np.diff(clock % DAY) != 0] = 0
+        if unit == "month":
+            day, is_last = find_days_of_month(clock)
+            distances[(np.diff(day) != 0) & ~is_last[1:] & ~is_last[:-1]] = 0
+        values, found = np.unique(np.abs(distances[is_pair]), return_counts=True)
+        for i in np.argsort(-found, kind="stable")[:MAX_COUNTED_STEPS]:
+            counts[unit, is_local, int(values[i])] = int(found[i])
+    return counts
+
+
+def choose_frequency(
+    counts: Mapping[tuple[str, bool, int], int], zone: str, given: str | None
+) -> tuple[Frequency, bool]:
+    """Choose the grid on which most consecutive rows are one step apart. Also return whether enough of them are."""
+    wanted = None if given is None else parse_frequency(given)
+    options = []
+    for unit, is_local in (("integer", False), *CANDIDATES):
+        found = {key[2]: n for key, n in counts.items() if key[:2] == (unit, is_local) and key[2]}
+        if wanted is not None and wanted[0] == unit:
+            step = wanted[1]
+        elif wanted is None and found and not (unit == "weekday" and counts.get((unit, is_local, 0))):
+            # With many gaps, a multiple of the step can be the most frequent distance.
+            mode = max(sorted(found), key=found.__getitem__)
+            step = min(distance for distance, n in found.items() if mode % distance == 0 and 4 * n >= found[mode])
+        else:
+            continue
+        is_usual = is_local == (unit != "microsecond" or step >= DAY)
+        options.append(((found.get(step, 0), unit == "month", is_usual), Frequency(unit, step, is_local, zone)))
+    if not options:
+        raise DataError("Forecasting needs a series with at least two different times; got none. Check the columns.")
+    (regular, *_), best = max(options, key=lambda option: option[0])
+    pairs = sum(n for key, n in counts.items() if key[:2] == (best.unit, best.is_local))
+    return best, wanted is not None or regular >= MIN_REGULAR_SHARE * pairs
+
+
+def sum_autocorrelations(values: Array, starts: Array) -> Array:
+    """Sum the autocorrelations (MAX_SEASON + 2,) of the detrended series. Entry 0 counts the series."""
+    total = np.zeros(MAX_SEASON + 2)
+    for y in np.split(values, starts[1:-1]):
+        y = y[-4 * MAX_SEASON :]
+        t = np.flatnonzero(~np.isnan(y))
+        if len(t) < 8 or np.ptp(y[t]) == 0:
+            continue
+        residuals = np.nan_to_num(y - np.polyval(np.polyfit(t, y[t], 1), np.arange(len(y))))
+        products = np.fft.irfft(np.abs(np.fft.rfft(residuals, 2 * len(y))) ** 2)[: min(len(y) // 2 + 2, len(total))]
+        total[: len(products)] += products / (products[0] or 1)
+    return total
+
+
+def choose_season(autocorrelations: Array) -> int:
+    """Return the first lag with about the highest peak of the autocorrelation, or 1 if no peak stands out."""
+    r = autocorrelations / (autocorrelations[0] or 1)
+    lags = np.arange(2, len(r) - 1)
+    is_clear = (r[lags] > 0.2) & (r[lags] - np.minimum.accumulate(r)[lags] > 0.2)
+    peaks = lags[is_clear & (r[lags] > r[lags - 1]) & (r[lags] >= r[lags + 1])]
+    return int(peaks[r[peaks] >= 0.9 * r[peaks].max()][0]) if len(peaks) else 1

@@ -1,0 +1,118 @@
+"""What the forecaster learns from a table before it cuts windows: the frequency, the season and the encodings."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.data.io.arrow import is_text
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.tasks._forecasting import frequency as grids
+from sparkdl.tasks._forecasting.frequency import Frequency
+from sparkdl.tasks._forecasting.panel import Panel, read_numbers
+from sparkdl.tasks._forecasting.spec import TimeSeries
+from sparkdl.tasks._groups import Frame, GroupFunction, collect, count_values, get_schema, map_groups
+
+SUMMARY = pa.schema({"summary": pa.string()})  # one row of JSON per chunk of series
+MAX_STATIC_VALUES = 64
+MAX_FUTURE_VALUES = 12
+MIN_WINDOW = 16
+MAX_WEEK = 336  # steps; up to this many, the window covers a week
+
+
+def map_series(data: Frame, spec: TimeSeries, function: GroupFunction, schema: pa.Schema, *extra: str) -> Frame:
+    """Apply a function to chunks of whole series."""
+    return map_groups(data, function, schema, group=spec.series, order=spec.time, columns=(*spec.columns, *extra))
+
+
+def summarize(data: Frame, spec: TimeSeries, function: Any) -> list[Any]:
+    """Collect the JSON values that `function(rows, starts)` returns for the chunks of series."""
+    table = collect(map_series(data, spec, partial(_encode_summary, function), SUMMARY))
+    return [json.loads(text) for text in table["summary"].to_pylist()]
+
+
+def _encode_summary(function: Any, rows: pa.Table, starts: Array) -> pa.Table:
+    return pa.table({"summary": [json.dumps(function(rows, starts))]})
+
+
+def fit_state(data: Frame, spec: TimeSeries) -> dict[str, Any]:
+    """Learn the state of a new model. Raise DataError if the series are not regular."""
+    schema = get_schema(data)
+    categories = [name for name in (*spec.static, *spec.future) if is_text(schema.field(name).type)]
+    numbers = [name for name in (*spec.static, *spec.future) if name not in categories]
+    parts = summarize(data, spec, partial(_summarize_chunk, spec, numbers))
+    if not sum(part["values"] for part in parts):
+        raise DataError(f"column {spec.target!r} must have values to learn from; got none. Check the table.")
+    distances = Counter[tuple[str, bool, int]]()
+    for part in parts:
+        distances.update({(unit, is_local, distance): n for unit, is_local, distance, n in part["distances"]})
+    frequency, is_regular = grids.choose_frequency(distances, parts[0]["zone"], spec.frequency)
+    if not is_regular:
+        summarize(data, spec, partial(_reject_uneven_steps, spec, frequency))
+    season = spec.season or frequency.season or grids.choose_season(np.sum([p["correlations"] for p in parts], axis=0))
+    encodings = {name: _fit_scaling(np.array([part["moments"][name] for part in parts])) for name in numbers}
+    for name in categories:
+        limit = MAX_STATIC_VALUES if name in spec.static else MAX_FUTURE_VALUES
+        encodings[name] = {"values": count_values(data, name, limit)["value"].to_pylist()}
+    return {
+        "frequency": asdict(frequency),
+        "season": season,
+        "window": _choose_window(spec, frequency, season),
+        "encodings": encodings,
+        "is_nonnegative": not any(part["is_negative"] for part in parts),
+        "series": sum(part["series"] for part in parts),
+    }
+
+
+def _summarize_chunk(spec: TimeSeries, numbers: list[str], rows: pa.Table, starts: Array) -> dict[str, Any]:
+    times = grids.read_times(rows[spec.time].chunk(0), spec.time)
+    values = read_numbers(rows, spec.target, spec.series)
+    needs_season = times.is_integer and spec.season is None
+    moments = {}
+    for name in numbers:
+        column = read_numbers(rows, name, spec.series)
+        known = column[~np.isnan(column)]
+        moments[name] = [len(known), known.mean(), known.var()] if len(known) else [0, 0, 0]
+    return {
+        "series": len(starts) - 1,
+        "values": int((~np.isnan(values)).sum()),
+        "is_negative": bool((values < 0).any()),
+        "zone": times.zone,
+        "distances": [[*key, n] for key, n in grids.count_distances(times, starts).items()],
+        "correlations": grids.sum_autocorrelations(values, starts).tolist() if needs_season else [],
+        "moments": moments,
+    }
+
+
+def _reject_uneven_steps(spec: TimeSeries, frequency: Frequency, rows: pa.Table, starts: Array) -> None:
+    panel = Panel(rows, starts, spec, frequency)
+    if (is_uneven := (np.diff(panel.position) > 1) & (np.diff(panel.owner) == 0)).any():
+        raise panel.build_spacing_error(int(is_uneven.argmax()) + 1)
+
+
+def _fit_scaling(moments: Array) -> dict[str, float]:
+    """Combine the chunks' counts, means and variances. Rounding makes the result independent of the chunks."""
+    counts, means, variances = moments.T
+    shares = counts / max(counts.sum(), 1)
+    mean = shares @ means
+    std = float(f"{np.sqrt(shares @ (variances + (means - mean) ** 2)):.3g}")
+    std = std if std > 1e-12 * abs(mean) else 1.0
+    return {"mean": round(float(mean) / std, 2) * std, "std": std}
+
+
+def _choose_window(spec: TimeSeries, frequency: Frequency, season: int) -> int:
+    if spec.window is None:
+        week = grids.WEEK // frequency.count if frequency.unit == "microsecond" else 0
+        return max(4 * spec.horizon, 2 * season, MIN_WINDOW, week if week <= MAX_WEEK else 0)
+    if spec.window <= season:
+        raise ConfigError(
+            f"window must exceed the season of {season} steps; got {spec.window}. Raise it, or set season."
+        )
+    return spec.window

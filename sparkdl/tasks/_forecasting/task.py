@@ -1,0 +1,361 @@
+"""The forecasting task: which windows are trained on, validated on and forecast."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, ClassVar
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from typing_extensions import Self
+
+from sparkdl import nn
+from sparkdl._typing import Array
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.optim import AdamW, Clip, Cosine, WarmUp
+from sparkdl.tasks._forecasting.frequency import Frequency
+from sparkdl.tasks._forecasting.loss import MASE, CalibrationFactors, ForecastLoss, IntervalCoverage, build_targets
+from sparkdl.tasks._forecasting.panel import Panel, take
+from sparkdl.tasks._forecasting.spec import TimeSeries
+from sparkdl.tasks._forecasting.state import fit_state, map_series, summarize
+from sparkdl.tasks._forecasting.windows import Windows, cut_windows
+from sparkdl.tasks._groups import Frame, concat_marked, count_values, get_schema, select_columns, select_groups
+from sparkdl.tasks._history import Defaults, HistoryTask, Network
+from sparkdl.train import BestModel, Metric, Training
+
+log = logging.getLogger(__name__)
+
+EXAMPLES = pa.schema({"window": pa.list_(pa.float32()), "targets": pa.list_(pa.float32()), "is_valid": pa.bool_()})
+MARK = "__sparkdl_later"
+WIDTH = 160
+BLOCKS = 2
+STORED_VALUES = 40_000_000  # in all training windows, unless that leaves a series fewer than MIN_WINDOWS
+MIN_WINDOWS = 8
+RECENT_HORIZONS = 10  # origins come from the end of a series, unless that gives fewer than ENOUGH_WINDOWS in all
+ENOUGH_WINDOWS = 50_000
+VALID_WINDOWS = 200  # with fewer series, each has several validation windows
+VALID_SHARE = 0.15  # of a series, beyond which only one horizon is held out
+UPDATES = 1200
+MAX_EPOCHS = 40
+GOLDEN_RATIO = (1 + 5**0.5) / 2
+PLOTTED_SERIES = 6
+
+
+class Forecasting(HistoryTask[TimeSeries]):
+    """Forecasts all steps of the horizon at once, as a correction of the seasonal naive forecast."""
+
+    name = "forecasting"
+    network = "forecaster"
+    section = "timeseries"
+    spec_type = TimeSeries
+    flags: ClassVar[Mapping[str, str]] = {
+        "label": "target",
+        **{name: name for name in ("series", "time", "horizon", "static", "future")},
+    }
+    method = "forecast"
+    baseline_name = "seasonal naive"
+    default_loss = ForecastLoss()
+    primary_metric = MASE()
+
+    def fit_state(self, data: Frame, previous: Self | None) -> Self:
+        if previous is None:
+            task = type(self)(self.source, fit_state(data, self.source))
+        elif previous.source == self.source:
+            series = sum(summarize(data, self.source, _count_series))
+            task = type(self)(self.source, previous.state | {"series": max(series, 1)})
+        else:
+            raise ConfigError(f"The model to start from was trained with {previous.source}; got {self.source}.")
+        frequency = Frequency(**task.state["frequency"])
+        log.info("%(series)d series, season %(season)d, window %(window)d, frequency " + str(frequency), task.state)
+        return task
+
+    def describe_examples(self) -> DataSpec:
+        return DataSpec(("window",), "targets", valid_column="is_valid", standardize_target=False)
+
+    def build_network(self, data: DataInfo) -> nn.Layer:
+        outputs = nn.Dense(3 * self.source.horizon, init=nn.initializers.Zeros())
+        small = nn.initializers.RandomNormal(std=0.5 / math.sqrt(WIDTH))
+        block = nn.Residual(nn.Sequential([nn.Dense(WIDTH, init=small), nn.ReLU(), nn.Dense(WIDTH, init=small)]))
+        body = nn.Sequential([nn.Dense(WIDTH), *[block] * BLOCKS, outputs])
+        return nn.Sequential([nn.Residual(body, outputs), nn.Reshape((3, self.source.horizon))])
+
+    def choose_metrics(self, loss: nn.Loss) -> tuple[Metric, ...]:
+        return MASE(), MASE(of_baseline=True), IntervalCoverage()
+
+    def choose_defaults(self, info: DataInfo, is_warm_start: bool) -> Defaults:
+        rows = info.train_rows
+        batch_size = max(min(max(rows // 64, 32), 256), min(rows // UPDATES, 4096))
+        updates = UPDATES // 3 if is_warm_start else UPDATES
+        epochs = min(math.ceil(updates * batch_size / rows), MAX_EPOCHS)
+        return Defaults(
+            AdamW(5e-4 if is_warm_start else 1e-3, weight_decay=0.1),
+            WarmUp(steps=max(1, min(epochs * rows // batch_size, updates) // 10), then=Cosine()),
+            Training(epochs, batch_size, clip=Clip(norm=1.0)),
+            [BestModel("val_loss")] if info.valid_rows and rows < ENOUGH_WINDOWS else [],
+        )
+
+    def calibrate(self, loss: nn.Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> nn.Loss:
+        return ForecastLoss(*map(tuple, measure(CalibrationFactors())))
+
+    def _build_panel(self, rows: pa.Table, starts: Array) -> Panel:
+        return Panel(rows, starts, self.source, Frequency(**self.state["frequency"]))
+
+    def make_training_examples(self, data: Frame) -> Frame:
+        return map_series(data, self.source, self._cut_training_examples, EXAMPLES)
+
+    def _cut_training_examples(self, rows: pa.Table, starts: Array) -> Iterator[pa.RecordBatch]:
+        """Hold out the end of each series. No value of that part is in a training window."""
+        panel = self._build_panel(rows, starts)
+        horizon = self.source.horizon
+        series_count = self.state["series"]
+        repeats = math.ceil(VALID_WINDOWS / series_count)
+        usual = np.minimum(repeats * horizon, VALID_SHARE * panel.ends).astype(np.int64)
+        split = panel.ends - np.maximum(usual, np.minimum(horizon, panel.ends // 4))
+        series, origins = _spread_origins(split, np.maximum(panel.ends - horizon, split), repeats)
+        yield from self._cut_examples(panel, series, origins, panel.measure_naive_errors(split, self.state["season"]))
+        panel.values = np.where(panel.position < split[panel.owner], panel.values, np.nan)
+        last = split - np.minimum((horizon + 1) // 2, split // 4).clip(1)
+        span = max(RECENT_HORIZONS * horizon, ENOUGH_WINDOWS // series_count)
+        width = self.state["window"] + horizon * (1 + len(self.source.future))
+        most = max(MIN_WINDOWS, STORED_VALUES // (width * series_count))
+        first = np.maximum(last - span, np.minimum(2 * self.state["season"], last // 2)).clip(1)
+        yield from self._cut_examples(panel, *_spread_origins(first, last, most), None)
+
+    def make_examples(self, data: Frame, spec: DataSpec) -> Frame:
+        return map_series(data, self.source, self._cut_last_examples, EXAMPLES)
+
+    def _cut_last_examples(self, rows: pa.Table, starts: Array) -> Iterator[pa.RecordBatch]:
+        panel = self._build_panel(rows, starts)
+        origins = (panel.ends - self.source.horizon).clip(0)
+        errors = panel.measure_naive_errors(origins, self.state["season"])
+        return self._cut_examples(panel, np.arange(len(origins)), origins, errors)
+
+    def _cut_examples(
+        self, panel: Panel, series: Array, origins: Array, naive_errors: Array | None
+    ) -> Iterator[pa.RecordBatch]:
+        """Cut the windows that have targets. They are for validation if the denominators of MASE are given."""
+        for windows in self._cut_windows_with_targets(panel, series, origins):
+            targets = build_targets(windows, None if naive_errors is None else naive_errors[windows.series])
+            marks = np.full(len(targets), naive_errors is not None)
+            yield pa.record_batch([_to_lists(windows.x), _to_lists(targets), pa.array(marks)], schema=EXAMPLES)
+
+    def _cut_windows_with_targets(self, panel: Panel, series: Array, origins: Array) -> Iterator[Windows]:
+        for windows in cut_windows(panel, self.state, series, origins):
+            has_targets = ~np.isnan(windows.actual).all(axis=1)
+            if has_targets.any():
+                yield windows if has_targets.all() else Windows(*(part[has_targets] for part in windows))
+
+    def predict(self, net: Network, data: Frame, **options: Any) -> Frame:
+        if unknown := options.keys() - {"quantiles", "future"}:
+            raise ConfigError(
+                f"A forecaster takes --quantiles and --future; got the option {unknown.pop()}. Remove it."
+            )
+        return self.forecast(net, data, **options)
+
+    def forecast(self, net: Network, data: Frame, quantiles: Sequence[float] = (), future: Frame = None) -> Frame:
+        """Forecast the steps after each series' last value. See `TrainedModel.forecast`."""
+        spec = self.source
+        levels = name_quantiles(quantiles)
+        schema = self._build_schema(data, [], ["prediction", *levels])
+        if future is None:
+            return map_series(data, spec, partial(self._forecast_chunk, net, levels), schema)
+        known = (spec.series, spec.time, *spec.future)
+        require_columns_exactly_once(known, get_schema(future).names)
+        both = concat_marked(data, select_columns(future, known), spec.columns, MARK)
+        return map_series(both, spec, partial(self._forecast_chunk, net, levels), schema, MARK)
+
+    def _build_schema(self, data: Frame, times: Sequence[str], numbers: Sequence[str]) -> pa.Schema:
+        """Describe a result: the series, the time, further columns of times, and columns of doubles."""
+        source = get_schema(data)
+        fields = [source.field(self.source.series), source.field(self.source.time)]
+        fields += [fields[1].with_name(name) for name in times]
+        schema = pa.schema([(field.name, field.type) for field in fields] + [(name, pa.float64()) for name in numbers])
+        if taken := [name for name in schema.names if schema.names.count(name) > 1]:
+            raise DataError(f"The result has its own column {taken[0]!r}. Rename that column of the data.")
+        return schema
+
+    def _forecast_chunk(
+        self, net: Network, levels: Mapping[str, float], rows: pa.Table, starts: Array
+    ) -> Iterator[pa.Table]:
+        panel = self._build_panel(rows, starts)
+        if not panel.ends.all():
+            raise DataError(
+                f"A forecast needs at least one value of {self.source.target!r}; series "
+                f"{panel.ids[int(panel.ends.argmin())].as_py()!r} has none. Remove the series."
+            )
+        self._require_future_values(panel)
+        for windows in cut_windows(panel, self.state, np.arange(len(panel.ends)), panel.ends):
+            yield pa.table(self._tabulate(net, levels, panel, windows))
+
+    def _require_future_values(self, panel: Panel) -> None:
+        horizon = self.source.horizon
+        for name in self.source.future:
+            is_known = ~pc.is_null(panel.rows[name], nan_is_null=True).to_numpy()
+            step = panel.position - panel.ends[panel.owner]
+            is_needed = is_known & (step >= 0) & (step < horizon)
+            counts = np.bincount(panel.owner[is_needed], minlength=len(panel.ends))
+            if (counts < horizon).any():
+                series = np.array([counts.argmin()])
+                missing = np.setdiff1d(np.arange(horizon), step[is_needed & (panel.owner == series)])[:1]
+                raise DataError(
+                    f"column {name!r} must be known for the {horizon} steps to forecast; series "
+                    f"{panel.ids[int(series[0])].as_py()!r} has no value for "
+                    f"{panel.get_times(series, panel.ends[series] + missing)[0].as_py()}. Pass these rows as `future`, "
+                    f"or append them with a null in {self.source.target!r}."
+                )
+
+    def _compute_forecasts(self, net: Network, levels: Mapping[str, float], windows: Windows) -> dict[str, Array]:
+        """Return the median as "prediction" and the named quantiles, each (N, H), in the units of the data."""
+        loss = net.model.loss
+        assert isinstance(loss, ForecastLoss)
+        z = net.model.predict_raw(net.params, windows.x.astype(net.params.dtype, copy=False))
+        floor = np.where(self.state["is_nonnegative"] & (windows.lowest >= 0), 0, -np.inf)[:, None]
+        forecasts = {}
+        for name, level in {"prediction": 0.5, **levels}.items():
+            scaled = z[:, 0] + windows.change[:, None] * loss.compute_offsets(z, level)
+            forecasts[name] = np.maximum(windows.base + windows.scale[:, None] * scaled, floor)
+        return forecasts
+
+    def _tabulate(self, net: Network, levels: Mapping[str, float], panel: Panel, windows: Windows) -> dict[str, Any]:
+        """Return the columns of the forecasts, with one row per window and step."""
+        series = windows.series.repeat(self.source.horizon)
+        positions = (windows.origins[:, None] + np.arange(self.source.horizon)).ravel()
+        keys = {self.source.series: panel.ids.take(series), self.source.time: panel.get_times(series, positions)}
+        return keys | {name: values.ravel() for name, values in self._compute_forecasts(net, levels, windows).items()}
+
+    def find_end(self, data: Frame) -> int:
+        """Return the latest reading of the grid's clock at which any series has a value."""
+        return int(max(end for end in summarize(data, self.source, self._find_chunk_end) if end is not None))
+
+    def _find_chunk_end(self, rows: pa.Table, starts: Array) -> int | None:
+        panel = self._build_panel(rows, starts)
+        known = panel.clock[~np.isnan(panel.values)]
+        return int(known.max()) if len(known) else None
+
+    def _locate_ends(self, panel: Panel, end: int | None) -> Array:
+        """Return each series' position after the clock reading `end`, or by default after its own last value."""
+        series = np.arange(len(panel.ends))
+        return panel.ends if end is None else panel.locate(series, np.full(len(series), end)) + 1
+
+    def drop_last_steps(self, data: Frame, steps: int, end: int | None) -> Frame:
+        """Return the rows that are at least `steps` before `end`. See `_locate_ends`."""
+        schema = get_schema(data)
+        kept = pa.schema([(name, schema.field(name).type) for name in self.source.columns])
+        return map_series(data, self.source, partial(self._drop_from_chunk, steps, end), kept)
+
+    def _drop_from_chunk(self, steps: int, end: int | None, rows: pa.Table, starts: Array) -> pa.Table:
+        panel = self._build_panel(rows, starts)
+        return panel.rows.filter(panel.position < self._locate_ends(panel, end)[panel.owner] - steps)
+
+    def backtest(
+        self, net: Network, data: Frame, distances: Sequence[int], end: int | None, levels: Mapping[str, float]
+    ) -> Frame:
+        """Forecast from the cutoffs that lie `distances` steps before `end`. See `sparkdl.backtest`."""
+        numbers = ["actual", "prediction", *levels, "seasonal_naive", "scale"]
+        schema = self._build_schema(data, ["cutoff"], numbers)
+        return map_series(data, self.source, partial(self._backtest_chunk, net, levels, distances, end), schema)
+
+    def _backtest_chunk(
+        self,
+        net: Network,
+        levels: Mapping[str, float],
+        distances: Sequence[int],
+        end: int | None,
+        rows: pa.Table,
+        starts: Array,
+    ) -> Iterator[pa.Table]:
+        panel = self._build_panel(rows, starts)
+        horizon = self.source.horizon
+        for distance in distances:
+            origins = (self._locate_ends(panel, end) - distance).clip(0)
+            errors = panel.measure_naive_errors(origins, self.state["season"])
+            for windows in self._cut_windows_with_targets(panel, np.arange(len(origins)), origins):
+                series = windows.series.repeat(horizon)
+                columns = self._tabulate(net, levels, panel, windows) | {
+                    "cutoff": panel.get_times(series, origins[series] - 1),
+                    "actual": windows.actual.ravel(),
+                    "seasonal_naive": windows.naive.ravel(),
+                    "scale": pa.array(errors[series], mask=errors[series] == 0),
+                }
+                yield pa.table(columns).filter(~np.isnan(columns["actual"]))
+
+    def score_holdout(self, net: Network, history: Frame, holdout: Frame) -> Frame:
+        both = concat_marked(history, holdout, self.source.columns, MARK)
+        key = get_schema(both).field(self.source.series)
+        schema = pa.schema({key.name: key.type, "total": pa.float64(), "weight": pa.float64()})
+        return map_series(both, self.source, partial(self._score_chunk, net), schema, MARK)
+
+    def _score_chunk(self, net: Network, rows: pa.Table, starts: Array) -> Iterator[pa.Table]:
+        """Forecast one horizon from each series' first value in the holdout."""
+        panel = self._build_panel(rows, starts)
+        is_later = panel.rows[MARK].to_numpy() & ~np.isnan(panel.values)
+        origins = np.minimum.reduceat(np.where(is_later, panel.position, panel.ends[panel.owner]), starts[:-1])
+        errors = panel.measure_naive_errors(origins, self.state["season"])
+        series = np.flatnonzero(errors > 0)
+        for windows in self._cut_windows_with_targets(panel, series, origins[series]):
+            misses = np.abs(self._compute_forecasts(net, {}, windows)["prediction"] - windows.actual)
+            total = np.nanmean(misses, axis=1) / errors[windows.series]
+            ids = panel.ids.take(windows.series)
+            yield pa.table({self.source.series: ids, "total": total, "weight": np.ones(len(total))})
+
+    def describe(self, net: Network, data: Frame) -> dict[str, Any]:
+        longest = count_values(data, self.source.series, PLOTTED_SERIES)["value"].to_pylist()
+        rows = select_groups(data, self.source.series, longest)
+        plots = [plot for part in summarize(rows, self.source, partial(self._plot_chunk, net)) for plot in part]
+        return {"plots": sorted(plots, key=lambda plot: plot["title"])}
+
+    def _plot_chunk(self, net: Network, rows: pa.Table, starts: Array) -> list[dict[str, Any]]:
+        """Plot the forecast of each series' last horizon, after the values that preceded it."""
+        panel = self._build_panel(rows, starts)
+        horizon = self.source.horizon
+        steps = np.arange(-max(2 * horizon, self.state["season"]), horizon)
+        origins = (panel.ends - horizon).clip(0)
+        plots = []
+        for windows in self._cut_windows_with_targets(panel, np.arange(len(origins)), origins):
+            forecasts = self._compute_forecasts(net, {"low": 0.1, "high": 0.9}, windows)
+            actual = take(panel.values, panel.find_rows(windows.series, windows.origins[:, None] + steps))
+            cutoffs = panel.get_times(windows.series, windows.origins - 1).to_pylist()
+            ahead = list(range(1, horizon + 1))
+            for i, series in enumerate(windows.series):
+                band = {name: forecasts[name][i].tolist() for name in ("low", "high")}
+                lines = [
+                    {"name": "actual", "x": (steps + 1).tolist(), "y": pa.array(actual[i], from_pandas=True).tolist()},
+                    {"name": "forecast, 80 % interval", "x": ahead, "y": forecasts["prediction"][i].tolist(), **band},
+                    {"name": self.baseline_name, "x": ahead, "y": windows.naive[i].tolist()},
+                ]
+                title = f"{self.source.target} of {panel.ids[series].as_py()}"
+                plots.append({"title": title, "x_title": f"Steps after {cutoffs[i]}", "lines": lines})
+        return plots
+
+
+def _count_series(rows: pa.Table, starts: Array) -> int:
+    return len(starts) - 1
+
+
+def _spread_origins(first: Array, last: Array, most: int) -> tuple[Array, Array]:
+    """Choose up to `most` origins from `first` to `last` in each series. Return the series and the origins."""
+    available = (last - first + 1).clip(0)
+    counts = np.minimum(available, most)
+    series = np.repeat(np.arange(len(counts)), counts)
+    index = np.arange(len(series)) - (np.cumsum(counts) - counts)[series]
+    # Evenly spaced origins could all fall on one phase of the season.
+    jitter = index * GOLDEN_RATIO % 1
+    return series, first[series] + ((index + jitter) * available[series] / counts[series]).astype(np.int64)
+
+
+def _to_lists(values: Array) -> pa.Array:
+    return pa.ListArray.from_arrays(np.arange(0, values.size + 1, values.shape[1], dtype=np.int32), values.ravel())
+
+
+def name_quantiles(quantiles: Sequence[float]) -> dict[str, float]:
+    """Map column names such as "p10" and "p97_5" to their levels."""
+    levels = np.atleast_1d(quantiles)
+    if levels.dtype.kind not in "fi" or not ((levels >= 0.001) & (levels <= 0.999)).all():
+        raise ConfigError(f"quantiles must be numbers from 0.001 to 0.999, such as [0.1, 0.9]; got {quantiles!r}.")
+    return {f"p{100 * level:g}".replace(".", "_"): float(level) for level in levels}
