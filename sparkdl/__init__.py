@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from sparkdl.data import DataSpec
     from sparkdl.planner import plan
     from sparkdl.tasks._forecasting.spec import TimeSeries
+    from sparkdl.tasks._recommendation import Interactions
     from sparkdl.train import BestModel, Callback, EarlyStopping, Progress, Training
 
 __all__ = [
@@ -29,6 +30,7 @@ __all__ = [
     "CheckpointPlan",
     "DataSpec",
     "EarlyStopping",
+    "Interactions",
     "Progress",
     "TimeSeries",
     "TrainedModel",
@@ -47,6 +49,7 @@ _HOMES = {
     "CheckpointPlan": "sparkdl.api",
     "DataSpec": "sparkdl.data",
     "EarlyStopping": "sparkdl.train",
+    "Interactions": "sparkdl.tasks._recommendation",
     "Progress": "sparkdl.train",
     "TimeSeries": "sparkdl.tasks._forecasting.spec",
     "TrainedModel": "sparkdl.api",

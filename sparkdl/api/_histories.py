@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 import pyarrow as pa
@@ -33,6 +34,24 @@ def open_histories(task: HistoryTask[Any], data: Any, *, is_complete: bool = Tru
     require_columns_exactly_once(names if is_complete else (), table.column_names)
     table = select_columns(table, names)
     return pa.table([decode_arrow_encodings(column.combine_chunks()) for column in table.columns], table.column_names)
+
+
+def open_ids(ids: Any, column: str) -> Frame | None:
+    """Return a frame's column, or a collection of ids, as a Spark DataFrame or an Arrow table with only that column."""
+    if ids is None:
+        return None
+    if is_spark_frame(ids):
+        require_columns_exactly_once([column], ids.columns)
+        return select_columns(ids, [column])
+    if hasattr(ids, "columns"):
+        table = to_arrow_table(ids, [column])
+        require_columns_exactly_once([column], table.column_names)
+        return pa.table({column: decode_arrow_encodings(table[column].combine_chunks())})
+    try:
+        values = pa.array([ids] if isinstance(ids, str) or not isinstance(ids, Iterable) else list(ids))
+    except (pa.ArrowException, OverflowError) as e:
+        raise DataError(f"The ids for column {column!r} must be all strings or all 64-bit integers: {e}") from e
+    return pa.table({column: values.cast(pa.string()) if pa.types.is_null(values.type) else values})
 
 
 def convert_like(result: Frame, data: Any) -> Any:

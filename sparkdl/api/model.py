@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Label
 from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
-from sparkdl.api._histories import convert_like, open_histories
+from sparkdl.api._histories import convert_like, open_histories, open_ids
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
@@ -36,6 +36,7 @@ from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks import Task
 from sparkdl.tasks._forecasting.task import Forecasting
 from sparkdl.tasks._history import HistoryTask, Network, split_baseline
+from sparkdl.tasks._recommendation import Recommendation
 from sparkdl.tasks._registry import attach_task, find_history_task, find_named_task, get_task
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
@@ -304,6 +305,85 @@ class TrainedModel:
             raise ConfigError("data and future must both be Spark DataFrames, or neither. Convert one of them.")
         known = None if future is None else open_histories(task, future, is_complete=False)
         return self._apply_task(Forecasting, "forecast", data, quantiles=quantiles, future=known)
+
+    def recommend(
+        self, data: Dataset, k: int = 10, *, users: Any = None, items: Any = None, exclude_seen: bool | None = None
+    ) -> Any:
+        """List the best items for each user, given their events. The users need not have been trained on.
+
+        Args:
+            data: Events with the columns of the model's `Interactions`: a Spark or pandas DataFrame, a pyarrow Table or
+                a path. Unknown and null items are ignored, and a user without others gets the most popular items.
+            k: Length of a list.
+            users: A list of ids or a frame with the user column, to serve these users instead of those in `data`.
+            items: A list of ids or a frame with the item column, to list only these items.
+            exclude_seen: Whether to omit the items of a user's events. Defaults to True unless the model has `repeats`.
+
+        Returns:
+            The user column and "recommendations", a list of (item, score) with the best first. It is the same kind of
+                frame as `data`, or a pyarrow Table for a path.
+
+        Raises:
+            ConfigError: If the model is not a recommender, or k is below 1.
+            DataError: If a user or a time is null, or the item ids have another type than in training.
+        """
+        spec = self._require_task(Recommendation, "recommend").source
+        options = {"users": open_ids(users, spec.user), "items": open_ids(items, spec.item)}
+        return self._apply_task(Recommendation, "recommend", data, k=k, exclude_seen=exclude_seen, **options)
+
+    def evaluate_recommendations(self, data: Dataset, later: Dataset, k: int = 10) -> dict[str, Any]:
+        """Compare the lists of `recommend` with later events, as Spark's RankingEvaluator does.
+
+        Args:
+            data: The events from which to recommend.
+            later: The events to predict, on Spark if `data` is.
+            k: Length of a list.
+
+        Returns:
+            "ndcg_at_K", "recall_at_K" and "hit_rate_at_K", averaged over the "users" of `later`. The same names with
+                the prefix "baseline_" measure the most popular items.
+
+        Raises:
+            ConfigError: If the model is not a recommender, or k is below 1.
+            DataError: If the events are invalid, or `later` has none.
+        """
+        task = self._require_task(Recommendation, "evaluate_recommendations")
+        return task.evaluate(self._network, open_histories(task, data), open_histories(task, later), k)
+
+    def similar_items(self, items: Any = None, k: int = 10) -> Any:
+        """List the nearest items by the cosine similarity of their embeddings.
+
+        Args:
+            items: A list of ids or a frame with the item column. Defaults to the whole catalog.
+            k: Length of a list.
+
+        Returns:
+            The item column and "similar", a list of (item, score) that is empty for an unknown item. It is a Spark
+                DataFrame if `items` is one, and otherwise a pandas DataFrame.
+
+        Raises:
+            ConfigError: If the model is not a recommender, or k is below 1.
+        """
+        task = self._require_task(Recommendation, "similar_items")
+        result = task.find_similar_items(self._network, open_ids(items, task.source.item), k)
+        return result if is_spark_frame(items) else result.to_pandas()
+
+    def item_embeddings(self, items: Any = None) -> Any:
+        """Return a recommender's item embeddings as a table.
+
+        Args:
+            items: A list of ids or a frame with the item column. Defaults to the whole catalog.
+
+        Returns:
+            The item column and "embedding", for the known items. It is a Spark DataFrame if `items` is one, and
+                otherwise a pandas DataFrame.
+
+        Raises:
+            ConfigError: If the model is not a recommender.
+        """
+        task = self._require_task(Recommendation, "item_embeddings")
+        result = task.embed_items(self._network, open_ids(items, task.source.item))
+        return result if is_spark_frame(items) else result.to_pandas()
 
     @property
     def _task(self) -> Task:

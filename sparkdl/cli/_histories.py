@@ -20,6 +20,8 @@ from sparkdl.tasks._registry import HISTORY_TASKS
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "series": {"metavar": "COLUMN", "help": "train a forecaster of --label for each series in this column"},
+    "user": {"metavar": "COLUMN", "help": "train a recommender for the users in this column"},
+    "item": {"metavar": "COLUMN", "help": "column with the item of each event"},
     "time": {"metavar": "COLUMN", "help": "column with the time of each row"},
     "horizon": {"type": int, "metavar": "N", "help": "number of steps to forecast"},
     "static": {"type": parse_columns, "metavar": "A,B", "help": "columns that describe a series"},

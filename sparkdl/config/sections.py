@@ -28,6 +28,7 @@ from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.tasks._forecasting.spec import TimeSeries
 from sparkdl.tasks._history import HistorySpec
+from sparkdl.tasks._recommendation import Interactions
 from sparkdl.tasks._registry import HISTORY_TASKS, lacks_label
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
@@ -311,6 +312,7 @@ class Config:
     evaluation: PromotionRulesConfig = field(default_factory=PromotionRulesConfig)
     registry: RegistryConfig | None = None
     timeseries: TimeSeries | None = field(default=None, kw_only=True)
+    interactions: Interactions | None = field(default=None, kw_only=True)
     given: ClassVar[frozenset[str]] = frozenset()  # set per instance by load() and from_dict()
 
     def __post_init__(self) -> None:

@@ -1,5 +1,6 @@
 """Neural network estimators for Spark ML pipelines, CrossValidator and evaluators."""
 
+from sparkdl.ml._recommender import NeuralNetworkRecommendationModel, NeuralNetworkRecommender
 from sparkdl.ml.classifier import NeuralNetworkClassificationModel, NeuralNetworkClassifier
 from sparkdl.ml.encoder import PretrainedEncoder
 from sparkdl.ml.regressor import NeuralNetworkRegressionModel, NeuralNetworkRegressor
@@ -9,6 +10,8 @@ from sparkdl.ml.summary import TrainingSummary
 __all__ = [
     "NeuralNetworkClassificationModel",
     "NeuralNetworkClassifier",
+    "NeuralNetworkRecommendationModel",
+    "NeuralNetworkRecommender",
     "NeuralNetworkRegressionModel",
     "NeuralNetworkRegressor",
     "NeuralNetworkSearch",

@@ -15,6 +15,7 @@ from sparkdl.tasks._forecasting.task import Forecasting
 from sparkdl.tasks._history import HistorySpec, HistoryTask
 from sparkdl.tasks._multilabel import MultiLabel
 from sparkdl.tasks._quantile import QuantileRegression
+from sparkdl.tasks._recommendation import Recommendation
 from sparkdl.tasks._regression import Regression
 from sparkdl.tasks._text_pairs import TextPairs
 from sparkdl.train import Metric
@@ -24,7 +25,7 @@ MULTILABEL = MultiLabel()
 REGRESSION = Regression()
 # The first of these that accepts a model's loss is its task, so saved models need no name for them.
 IMPLIED_BY_LOSS = (CLASSIFICATION, MULTILABEL, QuantileRegression(), REGRESSION)
-HISTORY_TASKS: tuple[HistoryTask[Any], ...] = (Forecasting(),)
+HISTORY_TASKS: tuple[HistoryTask[Any], ...] = (Forecasting(), Recommendation())
 BUILT_IN = (*HISTORY_TASKS, TextPairs(), *IMPLIED_BY_LOSS)
 TASKS: dict[str, Task] = {task.name: task for task in BUILT_IN}
 

@@ -154,7 +154,8 @@ def fit(
             chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
             trains from its current weights, with the feature columns as the arguments of `forward`; it is not modified.
             So does the result of `nn.onnx.from_onnx`.
-        spec: The feature and label columns, and their preprocessing. The network "forecaster" takes a `TimeSeries`.
+        spec: The feature and label columns, and their preprocessing. The network "forecaster" takes a `TimeSeries`,
+            and "recommender" takes `Interactions`.
         valid: A separate validation set of the same type as `data`.
         classes: Class labels in index order. Use this if some classes may be absent from the data.
         loss: Defaults to softmax cross-entropy, or to mean squared error for regression. It may also be a NumPy

@@ -3,7 +3,7 @@
   sparkdl predict model new.csv predictions.csv
   sparkdl predict --registry REGISTRY --name NAME --as-of PARTITION [--lake PATH] [--lake-option KEY=VALUE] OUT
 
-A forecaster writes one row per series and future step instead.
+A forecaster writes one row per series and future step instead, and a recommender --top-k items per user.
 
 The second form scores one lake partition with the production model and replaces that partition in OUT.
 """

@@ -3,6 +3,7 @@
   sparkdl train --data train.csv --label income --output model
   sparkdl train --data pictures/ --output model
   sparkdl train --data sales.csv --series store --time day --label sales --horizon 28 --output model
+  sparkdl train --data events.csv --user customer --item product --time day --output model
   sparkdl train config.toml --set training.epochs=20
 
 Without a configuration file, every column except the label is a feature. A folder of images has one subfolder per

@@ -117,37 +117,24 @@ def read_histories(
     return histories if spec.repeats else histories.drop_repeats()
 
 
-def cut_training_examples(
-    histories: Histories, spec: Interactions, catalog: Catalog, valid_share: float
-) -> pa.RecordBatch:
-    """Cut the histories into rows of `window` targets. The last events of a share of the users are for validation."""
-    histories = histories.keep_known().keep_recent(MAX_EVENTS)
-    lengths = histories.lengths
-    is_valid_user = (mix64(hash_column(histories.users)) < valid_share * 2.0**64) & (lengths > 2)
-    held_out = is_valid_user * np.clip(lengths // EVENTS_PER_HELD_OUT, 1, MAX_HELD_OUT)
+def cut_examples(spec: Interactions, catalog: Catalog, valid_share: float, rows: pa.Table, starts: Array) -> pa.Table:
+    """Cut the histories into rows of up to `spec.window` targets, which follow one more item.
+
+    In a share of the users, each of the last events is instead the target of one validation row. A row's label is the
+    rank of its last item by popularity.
+    """
+    histories = read_histories(rows, starts, spec, catalog).keep_known().keep_recent(MAX_EVENTS)
+    is_valid_user = (mix64(hash_column(histories.users)) < valid_share * 2.0**64) & (histories.lengths > 2)
+    held_out = is_valid_user * np.clip(histories.lengths // EVENTS_PER_HELD_OUT, 1, MAX_HELD_OUT)
     ages = histories.ages - held_out[histories.owners]
-    ends = np.flatnonzero((ages < 0) | (ages % spec.window == 0))
-    return _cut_rows(histories, ends, ages < 0, spec, catalog)
-
-
-def cut_last_examples(histories: Histories, spec: Interactions, catalog: Catalog) -> pa.RecordBatch:
-    """Cut one row from each history, which ends with its last known item."""
-    histories = histories.keep_known()
-    return _cut_rows(histories, np.flatnonzero(histories.ages == 0), histories.ages == 0, spec, catalog)
-
-
-def _cut_rows(
-    histories: Histories, ends: Array, is_valid: Array, spec: Interactions, catalog: Catalog
-) -> pa.RecordBatch:
-    """Make a row from each event in `ends` and up to `window` earlier ones, unless there are none."""
-    window = spec.window
-    earlier = histories.lengths[histories.owners[ends]] - 1 - histories.ages[ends]
-    ends = ends[earlier > 0]
-    lengths = np.minimum(earlier[earlier > 0], window) + 1
-    x = np.zeros((len(ends), window + 1), np.int32)
-    x[np.arange(window + 1) < lengths[:, None]] = histories.items[concat_ranges(ends + 1 - lengths, lengths)]
+    earlier = histories.lengths[histories.owners] - 1 - histories.ages
+    ends = np.flatnonzero(((ages < 0) | (ages % spec.window == 0)) & (earlier > 0))
+    width = spec.window + 1
+    lengths = np.minimum(earlier[ends] + 1, width)
+    x = np.zeros((len(ends), width), np.int32)
+    x[np.arange(width) < lengths[:, None]] = histories.items[concat_ranges(ends + 1 - lengths, lengths)]
     ranks = catalog.popularity_ranks[histories.items[ends]]
     if not spec.repeats:
         ranks -= (catalog.popularity_ranks[x] < ranks[:, None]).sum(axis=1)
-    items = pa.ListArray.from_arrays(np.arange(len(x) + 1, dtype=np.int32) * (window + 1), x.ravel())
-    return pa.record_batch([items, ranks.astype(np.float64), is_valid[ends]], schema=EXAMPLE_SCHEMA)
+    items = pa.ListArray.from_arrays(np.arange(len(x) + 1, dtype=np.int32) * width, x.ravel())
+    return pa.table([items, ranks.astype(np.float64), ages[ends] < 0], schema=EXAMPLE_SCHEMA)

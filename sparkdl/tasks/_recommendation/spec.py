@@ -64,5 +64,9 @@ class Interactions(HistorySpec):
         return self.time
 
     @property
+    def goal(self) -> object:
+        return self.user, self.item
+
+    @property
     def columns(self) -> tuple[str, ...]:
         return (self.user, self.item) if self.time is None else (self.user, self.item, self.time)

@@ -35,6 +35,7 @@ from sparkdl.tasks._recommendation.ranking import LIST_METRICS, RankMetric
 from sparkdl.tasks._recommendation.recommender import LATER, Recommender
 from sparkdl.tasks._recommendation.spec import Interactions, check_count
 from sparkdl.train import EarlyStopping, Metric, Training
+from sparkdl.versions import create_dataframe
 
 K = 10
 VALID_USERS = 2000  # at most; their last events are lost to training, and each is scored against the whole catalog
@@ -47,7 +48,7 @@ MAX_STEPS = 2000  # per epoch, above which it grows
 MAX_BATCH_EVENTS = 24_000
 PATIENCE_STEPS = 250
 STEP_BUDGET = 20_000
-SCALAR_TOTALS = pa.schema([(name, pa.int64()) for name in ("users", "events", "rows")])
+SIZES_SCHEMA = pa.schema([(name, pa.int64()) for name in ("users", "events", "rows")])
 
 
 class Recommendation(HistoryTask[Interactions]):
@@ -87,7 +88,7 @@ class Recommendation(HistoryTask[Interactions]):
         counted = count_values(pairs, "item")
         counted = counted.set_column(0, "value", counted["value"].cast(kind))
         catalog = Catalog.from_counts(counted, None if previous is None else previous.catalog)
-        sizes = collect(self.map_users(data, partial(_count_examples, spec, catalog), SCALAR_TOTALS))
+        sizes = collect(self.map_users(data, partial(_count_examples, spec, catalog), SIZES_SCHEMA))
         state = {name: pc.sum(sizes[name], min_count=0).as_py() for name in sizes.column_names}
         if not state["events"]:
             raise DataError(
@@ -102,13 +103,11 @@ class Recommendation(HistoryTask[Interactions]):
 
     def make_training_examples(self, data: Frame) -> Frame:
         share = min(VALID_SHARE, VALID_USERS / self.state["users"])
-        return self._cut(data, partial(histories.cut_training_examples, valid_share=share))
+        cut = partial(histories.cut_examples, self.source, self.catalog, share)
+        return self.map_users(data, cut, histories.EXAMPLE_SCHEMA)
 
     def make_examples(self, data: Frame, spec: DataSpec) -> Frame:
-        return self._cut(data, histories.cut_last_examples)
-
-    def _cut(self, data: Frame, cut: Any) -> Frame:
-        return self.map_users(data, partial(_cut_examples, self.source, self.catalog, cut), histories.EXAMPLE_SCHEMA)
+        return self.make_training_examples(data)  # `evaluate` reads whole histories instead
 
     def build_network(self, data: DataInfo) -> nn.Layer:
         spec = self.source
@@ -187,6 +186,8 @@ class Recommendation(HistoryTask[Interactions]):
         names = [prefix + name for prefix in ("", BASELINE_PREFIX) for name in LIST_METRICS]
         schema = pa.schema([(name, pa.float64()) for name in ("users", *names)])
         add_up = partial(_add_up_metrics, self.create_recommender(net, k), names)
+        if later is not None and is_spark(later) != is_spark(data):
+            raise ConfigError("data and later must both be Spark DataFrames, or neither. Convert one of them.")
         if later is None:
             sums = collect(self.map_users(data, add_up, schema))
         else:
@@ -198,9 +199,9 @@ class Recommendation(HistoryTask[Interactions]):
         return {f"{name}_at_{k}": pc.sum(sums[name]).as_py() / users for name in names} | {"users": int(users)}
 
     def predict(self, net: Network, data: Frame, **options: Any) -> Frame:
-        if unknown := [name for name, value in options.items() if value and name != "k"]:
-            raise ConfigError(f"A recommender has no option {unknown[0]!r}. Remove it.")
-        return self.recommend(net, data, k=options.get("k") or K)
+        if unsuited := options.keys() - {"k"}:
+            raise ConfigError(f"--{min(unsuited)} does not apply to a recommender. Remove it.")
+        return self.recommend(net, data, **options)
 
     def score_holdout(self, net: Network, history: Frame, holdout: Frame) -> Frame:
         events = concat_marked(history, holdout, self.source.columns, LATER)
@@ -234,11 +235,7 @@ def _list_distinct_items(spec: Interactions, kind: pa.DataType, rows: pa.Table, 
 def _count_examples(spec: Interactions, catalog: Catalog, rows: pa.Table, starts: Array) -> pa.Table:
     """Count the users who have a target, their targets, and the training rows that those fill."""
     targets = np.minimum(histories.read_histories(rows, starts, spec, catalog).lengths, histories.MAX_EVENTS) - 1
-    return pa.table([[(targets > 0).sum()], [targets.sum()], [(-(-targets // spec.window)).sum()]], SCALAR_TOTALS.names)
-
-
-def _cut_examples(spec: Interactions, catalog: Catalog, cut: Any, rows: pa.Table, starts: Array) -> Any:
-    return cut(histories.read_histories(rows, starts, spec, catalog), spec, catalog)
+    return pa.table([[(targets > 0).sum()], [targets.sum()], [(-(-targets // spec.window)).sum()]], SIZES_SCHEMA.names)
 
 
 def _add_up_metrics(recommender: Recommender, names: list[str], rows: pa.Table, starts: Array) -> pa.Table:
@@ -257,14 +254,15 @@ def _score_users(recommender: Recommender, rows: pa.Table, starts: Array) -> Ite
 
 def _select_users(events: Frame, users: Frame, spec: Interactions) -> Frame:
     """Keep the events of `users`, and add a row without an item for each of them."""
-    if is_spark(events) != is_spark(users):
-        raise DataError("The events and the users must both be Spark DataFrames, or neither. Convert one of them.")
     if is_spark(events):
         from sparkdl.data.spark.columns import quote_column
 
-        wanted = users.select(quote_column(spec.user)).distinct()
-        return wanted.join(events.select(*map(quote_column, spec.columns)), spec.user, "left")
-    events = events.select(spec.columns)
-    wanted = users.select([spec.user]).cast(pa.schema([events.field(spec.user)]))
+        users = users if is_spark(users) else create_dataframe(events.sparkSession, users)
+        wanted = users.select(quote_column(spec.user).cast(events.schema[spec.user].dataType).alias(spec.user))
+        return wanted.distinct().join(events, spec.user, "left")
+    try:
+        wanted = collect(users).cast(events.select([spec.user]).schema)
+    except pa.ArrowException as e:
+        raise DataError(f"users must hold ids of the same type as column {spec.user!r}: {e}") from e
     own = events.filter(pc.is_in(events[spec.user], wanted[spec.user].combine_chunks()))
     return pa.concat_tables([own, wanted], promote_options="default")

@@ -17,7 +17,7 @@ __all__ = ["BestEpochTracker", "MonitorMode", "MonitoredMetric", "get_metric_dir
 
 MonitorMode = Literal["auto", "min", "max"]
 
-HIGHER_IS_BETTER = ("accuracy", "auc", "f1", "match_accuracy", "precision", "r2", "recall", "top_")
+HIGHER_IS_BETTER = ("accuracy", "auc", "f1", "hit_rate", "match_accuracy", "ndcg", "precision", "r2", "recall", "top_")
 LOWER_IS_BETTER = ("deviance", "log_loss", "loss", "mae", "mase", "mse", "pinball", "rmse")
 
 
