@@ -424,8 +424,7 @@ class TrainedModel:
         Raises:
             DataError: If a feature is missing or invalid, or `column` already exists.
         """
-        self._require_layers("embed")
-        return embeddings.embed(self._scorer, data, column, output_types)
+        return embeddings.embed(self._to_layers("embed")._scorer, data, column, output_types)
 
     def get_encoder(self, column: str | None = None) -> Encoder:
         """Return the pretrained encoder of a text or image column, with the weights that this model uses.
@@ -505,8 +504,8 @@ class TrainedModel:
         Raises:
             ConfigError: If the network was imported from PyTorch.
         """
-        self._require_layers("quantized")
-        model, params = quantize_model(self.model, self.params)
+        layered = self._to_layers("quantized")
+        model, params = quantize_model(layered.model, layered.params)
         if not model.constants:
             log.warning("int8 quantization has no effect: the model has no weight matrix of at least 64 x 64.")
         return replace(self, model=model, params=params, verdict=None)
@@ -669,21 +668,28 @@ class TrainedModel:
         """
         from sparkdl.api.inference.onnx_export import describe_inputs, export_model
 
-        self._require_layers("save_onnx")
+        layered = self._to_layers("save_onnx")
         check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
         path = os.fspath(path)
         sidecar = describe_inputs(self._scorer.data, input_dtype)
-        proto = export_model(self.model, self.params, self.data, input_dtype)
+        proto = export_model(layered.model, layered.params, self.data, input_dtype)
         files = resolve_output_filesystem(path)
         files.write_bytes(path, proto.SerializeToString())
         files.write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
 
-    def _require_layers(self, method: str) -> None:
-        if isinstance(self.model.net, OperatorGraph):
+    def _to_layers(self, method: str) -> TrainedModel:
+        """Return a model of sparkdl's layers that predicts the same. The weights of an ONNX network are untied."""
+        if not isinstance(graph := self.model.net, OperatorGraph):
+            return self
+        if not graph._wraps_one_layer:
             raise ConfigError(
                 f"{method} needs a network of sparkdl's layers, but this one was imported from PyTorch. Use PyTorch's "
                 "own tools on the result of to_torch."
             )
+        net, weights = graph._untie(self.model.layout.view_by_layer(self.params))
+        model = Model(net, self.model.loss, self.model.in_shape)
+        params = np.concatenate([weights[segment.name].ravel() for segment in model.layout.segments])
+        return replace(self, model=model, params=params)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the weights of a model that was trained from a PyTorch module, for `load_state_dict`.
@@ -694,10 +700,10 @@ class TrainedModel:
         Raises:
             ConfigError: If the network was not imported from PyTorch.
         """
-        if not isinstance(net := self.model.net, OperatorGraph):
+        if not isinstance(net := self.model.net, OperatorGraph) or net._wraps_one_layer:
             raise ConfigError(
-                f"Only a model that was trained from one PyTorch module has a state_dict; this network is a "
-                f"{type(net).__name__}. Read its parameters with model.model.layout.view_by_name(model.params)."
+                "Only a model that was trained from one PyTorch module has a state_dict; this network consists of "
+                "sparkdl's layers. Read its parameters with model.model.layout.view_by_name(model.params)."
             )
         state = net.to_state_dict({**self.model.layout.view_by_name(self.params), **(self.model.constants or {})})
         try:

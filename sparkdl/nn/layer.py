@@ -351,9 +351,10 @@ def _run_traced(forward: Callable[..., Any], layer: Layer, p: Params, x: Any, ct
         result = forward(layer, p, x, ctx)
         return result if isinstance(result, tuple) else (result, None)
     trace = TracedPass()
-    result = (
-        forward(layer, trace.trace_parameters(p), trace.trace_input(x), ctx) if ctx.keep else forward(layer, p, x, ctx)
-    )
+    given = trace.trace_input(x) if ctx.keep else x
+    if not isinstance(given, Traced):
+        given = x.copy()  # `x += b` leaves a traced input unchanged, and so must leave the caller's array unchanged
+    result = forward(layer, trace.trace_parameters(p) if ctx.keep else p, given, ctx)
     y = trace.finish(result[0] if isinstance(result, tuple) else result)
     # A float64 constant must not change the precision of the later layers.
     dtype = (values[0] if values else x).dtype

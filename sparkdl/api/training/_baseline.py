@@ -87,7 +87,8 @@ def _find_outputs(model: Model, prediction: Array) -> Array | None:
         unit = np.abs(convert(np.ones(shape)) - convert(np.zeros(shape)))
         return bool((np.abs(convert(z) - target) <= 1e-7 * np.abs(target) + 1e-9 * unit).all())
 
-    for z in (target, np.log(target)):  # for the identity and for softmax
+    # Equal probabilities are also their own logits, but a loss such as NLLLoss needs their logarithms.
+    for z in (np.log(target), target):  # for softmax and for the identity
         if np.isfinite(z).all() and matches(z):
             return expand(z)
     low = np.full(shape, -MAX_OUTPUT)

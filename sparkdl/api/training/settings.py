@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -358,7 +359,12 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
         return model, MetricSet(loss, tuple(metrics) or task.choose_metrics(loss), model.out_shape), info
     except ValueError as e:
         labels = f" The {len(info.classes)} classes are {info.labels.label_preview}." if info.labels else ""
-        raise ConfigError(f"The model does not fit the data, whose samples have shape {info.shape}: {e}{labels}") from e
+        reason = str(e)
+        if isinstance(net, OperatorGraph):  # the losses advise a layer that an imported network cannot use
+            reason = re.sub(r"[A-Z][a-z, ]+ it in Dense\((\w+)\)", r"Make it return the shape (N, \1)", reason)
+        raise ConfigError(
+            f"The model does not fit the data, whose samples have shape {info.shape}: {reason}{labels}"
+        ) from e
 
 
 def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:

@@ -77,6 +77,7 @@ class TracedPass:
             if is_buffer(path, parent):
                 self._buffers[path] = value
             elif path[-1] not in getattr(parent, "constants", ()):
+                self._tape.parameters.append(value)
                 value = Traced(value, self._tape)
                 self._parameters[path] = value.index
             values.append(value)

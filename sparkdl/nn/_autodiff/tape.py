@@ -35,11 +35,13 @@ class Tape:
 
     Attributes:
         nodes: The traced arrays in order of creation.
+        parameters: The arrays of the traced parameters.
         buffer_updates: The new values that layers gave their buffers in the last backward pass, by `id` of the buffer.
     """
 
     def __init__(self) -> None:
         self.nodes: list[Node] = []
+        self.parameters: list[Array] = []
         self.buffer_updates: dict[int, list[Array]] = {}
 
     def backpropagate(self, seeds: Iterable[tuple[int, Array]], accumulators: Mapping[int, Any]) -> None:

@@ -27,6 +27,20 @@ def _make_operator(ufunc: Any, is_reflected: bool = False) -> Callable[..., Any]
     return lambda *operands: ufunc(*operands)
 
 
+def _make_augmented_assignment(ufunc: Any) -> Callable[..., Any]:
+    """Let `a += b` mean `a = a + b`, except where the same line would change the weights during prediction."""
+
+    def apply(self: Traced, other: Any) -> Any:
+        if any(np.may_share_memory(self.value, parameter) for parameter in self.tape.parameters):
+            raise InvalidTypeError(
+                f"A forward pass must not modify its parameters, but it applies np.{ufunc.__name__} in place to one of "
+                f"shape {self.shape}. Write `a = a + b` instead of `a += b`."
+            )
+        return ufunc(self, other)
+
+    return apply
+
+
 def _make_method(function: Any) -> Callable[..., Any]:
     return lambda *args, **kwargs: function(*args, **kwargs)
 
@@ -65,6 +79,14 @@ class Traced:
     __rmod__ = _make_operator(np.remainder, True)
     __rpow__ = _make_operator(np.power, True)
     __rmatmul__ = _make_operator(np.matmul, True)
+    __iadd__ = _make_augmented_assignment(np.add)
+    __isub__ = _make_augmented_assignment(np.subtract)
+    __imul__ = _make_augmented_assignment(np.multiply)
+    __itruediv__ = _make_augmented_assignment(np.divide)
+    __ifloordiv__ = _make_augmented_assignment(np.floor_divide)
+    __imod__ = _make_augmented_assignment(np.remainder)
+    __ipow__ = _make_augmented_assignment(np.power)
+    __imatmul__ = _make_augmented_assignment(np.matmul)
     __neg__ = _make_operator(np.negative)
     __pos__ = _make_operator(np.positive)
     __abs__ = _make_operator(np.absolute)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -18,7 +19,10 @@ from sparkdl.nn._operators.program import REFERENCE, Argument, Step, Variable, i
 from sparkdl.nn._torch.capture import BATCH_SIZE, UnsupportedModuleError, capture
 from sparkdl.nn._torch.converter import UNSUPPORTED, Converter, Value, name_dtype
 from sparkdl.nn._torch.cost import estimate_cost
+from sparkdl.nn._torch.python_state import describe_inactive_dropout
 from sparkdl.nn.containers._operator_graph import UPDATE, OperatorGraph
+
+log = logging.getLogger(__name__)
 
 
 class _Program(NamedTuple):
@@ -64,13 +68,15 @@ def import_module(module: Any, examples: Sequence[Any]) -> OperatorGraph:
     inputs = [Argument(n, tuple(x.shape[1:]), name_dtype(x.dtype)) for n, x in zip(names, tensors, strict=True)]
     # Both stay alive, because their constants are identified by `id`.
     exported = [capture(module, tensors, train) for train in (True, False)]
-    training, evaluation = (_convert(module, program, inputs, state) for program in exported)
+    training, evaluation = (_convert(module, program, inputs, state) for program, _ in exported)
     if [y.shape for y in training.outputs] != [y.shape for y in evaluation.outputs]:
         raise UnsupportedModuleError(
             f"{type(module).__name__} must return the same shapes in training and evaluation; got "
             f"{[y.shape for y in training.outputs]} and {[y.shape for y in evaluation.outputs]} per row. Turn off "
             "auxiliary outputs, or return them in both modes."
         )
+    if lost := dict.fromkeys([*(text for _, texts in exported for text in texts), *describe_inactive_dropout(module)]):
+        log.warning("%s may not train as it does in PyTorch: %s.", type(module).__name__, "; ".join(lost))
     steps = remove_unused_steps(evaluation.steps, [y.name for y in evaluation.outputs])
     trained = {name for step in training.steps for name in iter_references(step.args)}
     variables = []

@@ -7,6 +7,7 @@ import contextlib
 import inspect
 import io
 import logging
+import math
 import os
 import re
 import traceback
@@ -19,6 +20,7 @@ from torch._subclasses import FakeTensor
 from torch.utils._pytree import tree_leaves
 
 from sparkdl.errors import InvalidValueError
+from sparkdl.nn._torch.python_state import PythonState
 
 BATCH_SIZE = 7
 MIN_BATCH_LIMIT = 1 << 15  # PyTorch's own choices of kernels set higher limits on the batch size
@@ -38,8 +40,27 @@ class UnsupportedModuleError(InvalidValueError):
     """A module cannot be imported with any inputs."""
 
 
-class _VisibleSideEffects(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
-    """Rewrites or rejects the tensor operations that `torch.export` would drop without an error."""
+def _cdist(x1: Any, x2: Any, p: float = 2.0, compute_mode: str | None = None) -> Any:
+    """`torch.cdist`, without its choice of an algorithm by the batch size."""
+    return torch.cdist(x1, x2, p, "donot_use_mm_for_euclid_dist")
+
+
+def _gaussian_nll_loss(input: Any, target: Any, var: Any, full: bool, eps: float, reduction: str) -> Any:
+    """`F.gaussian_nll_loss`, with an assertion in place of its branch on the sign of the variances."""
+    var = torch.full_like(input, var) if isinstance(var, float) else var
+    torch._assert_async((var >= 0).all(), "the variances of gaussian_nll_loss must not be negative")
+    if var.ndim == input.ndim - 1:
+        var = var.unsqueeze(-1)
+    var = var.detach().clamp(min=eps) + (var - var.detach())  # the lower bound does not stop the gradient
+    losses = 0.5 * (var.log() + (input - target) ** 2 / var + (math.log(2 * math.pi) if full else 0.0))
+    return losses if reduction == "none" else losses.sum() if reduction == "sum" else losses.mean()
+
+
+EXPORTABLE_FORMS: dict[Any, Any] = {torch.cdist: _cdist, torch.nn.functional.gaussian_nll_loss: _gaussian_nll_loss}
+
+
+class _ExportableCalls(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
+    """Rewrites or rejects the tensor operations that `torch.export` cannot capture, or would drop without an error."""
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if function == torch.Tensor.data.__get__:
@@ -51,20 +72,22 @@ class _VisibleSideEffects(torch.overrides.TorchFunctionMode):  # type: ignore[mi
                 f"The module registers a hook on a gradient, which cannot be exported. {GRADIENT_REMEDY}."
                 + locate("".join(traceback.format_stack()))
             )
-        return function(*args, **kwargs or {})
+        return EXPORTABLE_FORMS.get(function, function)(*args, **kwargs or {})
 
 
 class _Wrapper(torch.nn.Module):  # type: ignore[misc]
     """Flattens a module's outputs, and rejects backward passes that the exported graph would lose."""
 
-    def __init__(self, module: Any) -> None:
+    def __init__(self, module: Any, state: PythonState) -> None:
         super().__init__()
         self.module = module
+        self.state = state
 
     def forward(self, inputs: Sequence[Any]) -> list[Any]:
         buffers = [(part, name, b) for part in self.module.modules() for name, b in part.named_buffers(recurse=False)]
-        with _keep_lengths_symbolic(), _VisibleSideEffects():
+        with _keep_lengths_symbolic(), _ExportableCalls():
             result = self.module(*inputs)
+        self.state.record_changes()
         # torch.export sees a buffer that is modified in place, but not one that is replaced.
         for part, name, old in buffers:
             if (new := part._buffers[name]) is not old:
@@ -75,13 +98,18 @@ class _Wrapper(torch.nn.Module):  # type: ignore[misc]
         return outputs
 
 
-def capture(module: Any, examples: Sequence[Any], train: bool) -> Any:
-    """Export a module in one mode, with a dynamic batch axis. Raise ValueError if that fails."""
+def capture(module: Any, examples: Sequence[Any], train: bool) -> tuple[Any, list[str]]:
+    """Export a module in one mode, with a dynamic batch axis, and list what is lost. Raise ValueError if that fails."""
     inputs = [x.new_zeros(BATCH_SIZE, *x.shape[1:]) for x in examples]
     dynamic = [{0: torch.export.Dim.DYNAMIC} for _ in inputs]
     try:
         with _set_mode(module, train), _prepare_torch():
-            program = torch.export.export(_Wrapper(module), (inputs,), dynamic_shapes=(dynamic,), strict=False)
+            state = PythonState(module)
+            try:
+                wrapper = _Wrapper(module, state)
+                program = torch.export.export(wrapper, (inputs,), dynamic_shapes=(dynamic,), strict=False)
+            finally:
+                state.remove_new_attributes()
     except UnsupportedModuleError:
         raise
     except Exception as error:  # the user's code may raise anything
@@ -93,7 +121,7 @@ def capture(module: Any, examples: Sequence[Any], train: bool) -> Any:
                 f"{type(module).__name__} must run the same operations for any batch size; its graph holds only for "
                 f"{allowed} rows. Remove the condition on the batch size{_locate_class(module)}"
             )
-    return program
+    return program, state.describe_lost_changes(program)
 
 
 def locate(stack: str | None) -> str:

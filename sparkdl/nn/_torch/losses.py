@@ -54,8 +54,11 @@ class NotTorchLossError(ConfigError):
     """A function does not work on PyTorch tensors."""
 
 
-class _Terms(torch.nn.Module):  # type: ignore[misc]
-    """Computes each row's loss and weight. The loss is no submodule, so its tensors become constants of the graph."""
+class TorchLoss(torch.nn.Module):  # type: ignore[misc]
+    """Computes each row's loss and weight. The loss is no submodule, so its tensors become constants of the graph.
+
+    Errors of the import show the name of this class.
+    """
 
     def __init__(self, compute: Callable[..., tuple[Any, Any]]) -> None:
         super().__init__()
@@ -130,7 +133,7 @@ def import_loss(loss: Any, outputs: Any, targets: Targets) -> Loss:
     compute = functools.partial(_compute_standard_terms, standard, tensors[0].dtype, has_indices)
     y = np.zeros((ROWS, *expected), np.int64 if has_indices else np.float32)
     return GraphLoss(
-        import_module(_Terms(compute), [draw_outputs(shape), y]),
+        import_module(TorchLoss(compute), [draw_outputs(shape), y]),
         expected,
         target="classes" if has_classes else "values",
         link=_choose_link(standard),
@@ -207,7 +210,7 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
 
     is_binary = targets.are_binary and not has_classes
     return GraphLoss(
-        import_module(_Terms(compute), [*zs, y]),
+        import_module(TorchLoss(compute), [*zs, y]),
         tuple(y.shape[1:]),
         target="classes" if has_classes else "values",
         link="softmax" if has_classes else "sigmoid" if is_binary else "identity",

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
@@ -26,7 +27,7 @@ MAX_EXPORTS = 4
 
 def copy_module(module: Any) -> Any:
     """Deep-copy a module, including one that keeps computed tensors as attributes, as `weight_norm` does."""
-    values = (value for part in module.modules() for value in vars(part).values())
+    values = tree_leaves([vars(part) for part in module.modules()])
     computed = {id(v): v.detach().clone() for v in values if isinstance(v, torch.Tensor) and not v.is_leaf}
     return copy.deepcopy(module, computed)
 

@@ -18,7 +18,7 @@ from sparkdl.inputs import Input, Inputs
 from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn._operators.lookups import ROWS, Lookup, LookupTracer
-from sparkdl.nn._operators.program import REFERENCE, Argument, Interpreter, Step, Variable
+from sparkdl.nn._operators.program import REFERENCE, Argument, Interpreter, Step, Variable, iter_references
 from sparkdl.nn._operators.registry import Run
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec
@@ -78,6 +78,20 @@ class OperatorGraph(Layer):
     def _list_constant_names(self) -> list[str]:
         """Name the entries of the parameter vector that never change, which a fit should freeze."""
         return [v.name for v in self.variables if v.role == "constant" and not v.data]
+
+    @property
+    def _wraps_one_layer(self) -> bool:
+        """Whether the graph only computes the tied weights of a network of layers, as those of `from_onnx` do."""
+        return any(step.operator == "layer" and step.args[0] == REFERENCE + "input:x" for step in self.steps[-1:])
+
+    def _untie(self, p: Params) -> tuple[Layer, dict[str, Array]]:
+        """Return the wrapped network, and its weights by name, with an entry for each use of a tied weight."""
+        *steps, call = self.steps
+        inner, names, references = call.args[1:4]
+        results = list(iter_references(references))
+        values = dict(p)
+        Interpreter(steps, results).run(values, Run(Ctx(keep=False), np.result_type(*values.values())))
+        return inner, {name: values[result] for name, result in zip(names, results, strict=True)}
 
     def to_state_dict(self, params: Mapping[str, Array]) -> dict[str, Array]:
         """Arrange parameters as the `state_dict` of the source model, with tied and integer entries.

@@ -6,18 +6,14 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from sparkdl._typing import Array
 from sparkdl.inputs import Inputs
 from sparkdl.nn._autodiff.passes import ParamTree
-from sparkdl.nn._operators.program import REFERENCE, Interpreter, iter_references
-from sparkdl.nn._operators.registry import Run
 from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
-from sparkdl.nn.layer import Ctx, Layer, Params, config_name_of
+from sparkdl.nn.layer import Layer, Params, config_name_of
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model
@@ -79,7 +75,7 @@ def emit_network(writer: GraphWriter, model: Model, params: Array, x: ExportedTe
 def _emit_layer(writer: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Add the ONNX nodes of a layer and its sublayers to the exported graph. Return the output tensor."""
     walker = WALKERS.get(type(layer))
-    if isinstance(layer, OperatorGraph) and _wraps_one_layer(layer):
+    if isinstance(layer, OperatorGraph) and layer._wraps_one_layer:
         walker = _emit_tied_network
     if walker is None:
         raise build_export_error(
@@ -141,22 +137,14 @@ def _emit_graph(writer: GraphWriter, layer: Graph, p: Params, x: ExportedTensor,
     return outs[0] if len(outs) == 1 else writer.concatenate([writer.reshape(y, (math.prod(y.shape),)) for y in outs])
 
 
-def _wraps_one_layer(graph: OperatorGraph) -> bool:
-    return any(step.operator == "layer" and step.args[0] == REFERENCE + "input:x" for step in graph.steps[-1:])
-
-
 def _emit_tied_network(
     writer: GraphWriter, layer: OperatorGraph, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     """Export a network that `from_onnx` gave tied weights. Each use of a weight gets its own initializer."""
-    *steps, call = layer.steps
-    inner, names, references = call.args[1:4]
-    results = list(iter_references(references))
-    values = dict(p)
-    Interpreter(steps, results).run(values, Run(Ctx(keep=False), np.dtype(np.float32)))
+    inner, values = layer._untie(p)
     weights = ParamTree()
-    for name, result in zip(names, results, strict=True):
-        weights.set_by_path(name, values[result])
+    for name, value in values.items():
+        weights.set_by_path(name, value)
     return _emit_layer(writer, inner, weights, x, path)
 
 

@@ -385,3 +385,19 @@ def test_an_estimator_takes_vectors_and_is_saved_without_the_module(spark, tmp_p
     history = torch.tensor(np.array([row.history.toArray() for row in scored])).long()
     z = stage.trained.to_torch()(history, torch.tensor([row.item for row in scored]))
     np.testing.assert_allclose([row.probability[1] for row in scored], z.sigmoid().detach(), atol=1e-6)
+
+
+def test_a_wrong_number_of_outputs_is_explained_without_native_layers():
+    with pytest.raises(ConfigError, match=r"gives \(3,\)\. Make it return the shape \(N, 2\)\. The 2 classes"):
+        fit(Net(outputs=3), rows=ROWS.assign(clicked=np.where(ROWS.clicked, "no", "yes")))
+
+
+def test_the_baseline_of_balanced_classes_is_a_log_probability(caplog):
+    fit(tnn.Sequential(Net(), tnn.LogSoftmax(1)), rows=ROWS.assign(a=0.0, b=0.0), loss=tnn.NLLLoss())
+    assert "against 0.6931" in caplog.text
+
+
+def test_a_module_may_hold_the_activations_of_an_earlier_call():
+    module = Net()
+    module.activations = [module.encoder(torch.tensor(X))]
+    assert fit(module).to_torch().activations[0].shape == (N, 4)

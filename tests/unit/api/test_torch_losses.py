@@ -58,6 +58,7 @@ CASES = {
     "multi_margin": (tnn.MultiMarginLoss(), LOGITS, CLASSES),
     "module": (Focal(), LOGITS, CLASSES),
     "column": (lambda z, y: ((z[:, 0] - y) ** 2).mean(), LOGITS[:, :1], SHARES[:, 0]),
+    "gaussian_nll": (lambda z, y: F.gaussian_nll_loss(z[:, 0], y, z[:, 1].exp(), True, 0.9), LOGITS, SHARES[:, 0]),
     "gaussian": (lambda z, y: (z[:, 1] + (z[:, 0] - y) ** 2 / z[:, 1].exp()).mean(), LOGITS, SHARES[:, 0]),
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import inspect
+import operator
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -91,6 +92,7 @@ def test_ufuncs_have_correct_gradients():
         (lambda x, W: np.add(np.zeros(x.shape), x, out=np.zeros(x.shape)), "a = a \\+ b"),
         (lambda x, W: (x + 1)[:, 0].__setitem__(0, 0), "view"),
         (lambda x, W: x.__setitem__(0, 0), "input"),
+        (lambda x, W: operator.imul(W.T, 2), "must not modify its parameters"),
     ],
 )
 def test_a_gradient_is_never_lost_in_silence(function, message):
@@ -107,6 +109,15 @@ def test_a_modified_alias_is_found_by_the_check():
 
     with pytest.raises(ValueError, match="in place"):
         nn.check_layer(Formula(modify_alias), (3, 4))
+
+
+@pytest.mark.parametrize("keep", [False, True])
+def test_an_augmented_assignment_leaves_the_input_unchanged(keep):
+    net = nn.Residual(Formula(lambda x, W: operator.iadd(x, W[0])))
+    model = nn.Model(net, nn.MSE(), (4,))
+    params = np.ones_like(model.init(np.random.default_rng(0)))
+    z, _ = model.forward(params, np.ones((2, 4), np.float32), nn.Ctx(keep=keep))
+    assert (z == 3).all()
 
 
 BLOCK = nn.Sequential([nn.Dense(4), nn.BatchNorm(), nn.Dropout(0.5)])

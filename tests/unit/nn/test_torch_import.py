@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import numpy as np
 import pytest
 
@@ -230,3 +232,59 @@ def transform(m, x):
 def test_what_cannot_be_imported_is_an_error(function, message):
     with pytest.raises(ValueError, match=f"(?s){message}"):
         nn.from_torch(Module(function, gru=tnn.GRU(3, 2, batch_first=True)), torch.zeros(2, 2, 3))
+
+
+def test_distances_to_a_codebook_hold_for_any_batch_size():
+    module = Module(lambda m, x: torch.cdist(x, m.codes), codes=tnn.Parameter(torch.randn(8, 3)))
+    assert_matches_torch(module, floats(3))
+
+
+def test_tensors_that_forward_keeps_do_not_reach_the_module():
+    def remember(m, x):
+        m.weights = x.softmax(1)
+        return m.weights
+
+    module = Module(remember)
+    nn.from_torch(module, torch.zeros(2, 3))
+    assert not hasattr(module, "weights")
+
+
+def count_steps(m, x):
+    m.step += 1
+    return x * m.step
+
+
+def average_inputs(m, x):
+    m.center = 0.9 * m.center + 0.1 * x.mean(0)
+    return x - m.center
+
+
+def overwrite_center(m, x):
+    m.center = x.mean(0)
+    return x - m.center
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (lambda m, x: x * random.random(), "Python's random"),
+        (lambda m, x: x * np.random.beta(1, 1), "np.random"),  # noqa: NPY002
+        (count_steps, "attribute step"),
+        (average_inputs, "attribute center"),
+        (overwrite_center, None),
+    ],
+)
+def test_python_state_that_the_graph_freezes_is_reported(function, message, caplog):
+    module = Module(function)
+    module.step = 0
+    module.center = torch.zeros(3)
+    nn.from_torch(module, torch.zeros(2, 3))
+    warnings = [record.getMessage() for record in caplog.records if record.name.startswith("sparkdl")]
+    assert [message in text for text in warnings] == ([True] if message else [])
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_a_trained_submodule_without_its_dropout_is_reported(is_trained, caplog):
+    encoder = tnn.Sequential(tnn.Linear(3, 3), tnn.Dropout()).requires_grad_(is_trained).eval()
+    nn.from_torch(Module(lambda m, x: m.encoder(x), encoder=encoder), torch.zeros(2, 3))
+    assert ("encoder is in evaluation mode" in caplog.text) == is_trained

@@ -86,3 +86,15 @@ def test_fit_warns_once_of_what_the_file_lost(caplog: pytest.LogCaptureFixture) 
         assert not caplog.records
         fit(pd.DataFrame({"x": list(X), "y": list(X[:, :2])}), got, REGRESSION)
     assert caplog.text.count("requires_grad") == 1
+
+
+@pytest.mark.parametrize("freeze", [[], ["*W*"]])
+def test_a_model_with_tied_weights_is_exported_quantized_and_embedded(freeze: list[str], tmp_path: Path) -> None:
+    df = pd.DataFrame({"x": list(X), "y": list(X[:, :2])})
+    model = fit(df, from_onnx(build_file(tied=True)), REGRESSION, lr=0.01, freeze=freeze)
+    model.save_onnx(tmp_path / "model.onnx")
+    np.testing.assert_allclose(outputs(from_onnx(tmp_path / "model.onnx"), X), model.predict(df), atol=1e-5)
+    np.testing.assert_allclose(model.quantized().predict(df), model.predict(df), atol=1e-5)
+    assert model.embed(df).shape == (16, 4)
+    with pytest.raises(ConfigError, match="state_dict"):
+        model.state_dict()
