@@ -58,7 +58,8 @@ def backtest(
     distances = [spec.horizon + i * step for i in reversed(range(cutoffs))]
     rows = open_histories(Forecasting(spec), data)
     whole = Forecasting(spec).fit_state(rows, None)  # only places the cutoffs
-    end = None if per_series else whole.find_end(rows)
+    latest = whole.find_end(rows, distances[0])
+    end = None if per_series else latest
     model = fit(whole.drop_last_steps(rows, distances[0], end), whole.network, spec, **arguments)
     task = model._require_task(Forecasting, "backtest")
     return convert_like(task.backtest(model._network, rows, distances, end, levels), data)

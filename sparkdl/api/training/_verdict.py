@@ -114,7 +114,7 @@ def _compare_with_measured_baseline(task: HistoryTask[Any], results: Mapping[str
     name = task.primary_metric.name
     beats = None
     warnings = []
-    if name in baseline:
+    if name in baseline and (metrics[name] or baseline[name]):  # an undefined ratio is reported as 0
         beats = get_metric_direction(name) * (metrics[name] - baseline[name]) > 0
     if beats is False:
         warnings.append(

@@ -33,8 +33,9 @@ ALIASES = {
     "Q": ("month", 3),
     "Y": ("month", 12),
 }
-# Units, and whether they follow the local clock. Among those that explain equally many steps, the first is chosen.
-CANDIDATES = (("month", True), ("month", False), ("microsecond", True), ("microsecond", False), ("weekday", True))
+# Units, and whether they follow the local clock.
+CANDIDATES = tuple((unit, is_local) for unit in ("month", "microsecond", "weekday") for is_local in (True, False))
+AFTER_MIDNIGHT = ("", False, 0)  # among the counts of distances, the number of times that are not midnight in UTC
 MAX_SEASON = 1440
 MAX_COUNTED_STEPS = 1000  # distinct distances per chunk of rows; regular series have only a few
 MIN_REGULAR_SHARE = 0.1  # of the distances between consecutive rows that must be exactly one step
@@ -176,7 +177,7 @@ def count_distances(times: Times, starts: Array) -> Counter[tuple[str, bool, int
     """
     is_pair = np.ones(len(times.values) - 1, bool)
     is_pair[starts[1:-1] - 1] = False
-    counts = Counter[tuple[str, bool, int]]()
+    counts = Counter({AFTER_MIDNIGHT: int(np.count_nonzero(times.values % DAY))})
     for unit, is_local in [("integer", False)] if times.is_integer else CANDIDATES:
         grid = Frequency(unit, 1, is_local)
         clock = grid.to_clock(times)
@@ -197,6 +198,7 @@ def choose_frequency(
 ) -> tuple[Frequency, bool]:
     """Choose the grid on which most consecutive rows are one step apart. Also return whether enough of them are."""
     wanted = None if given is None else parse_frequency(given)
+    is_utc = bool(zone) and not counts.get(AFTER_MIDNIGHT)  # UTC dates, seen from another time zone
     options = []
     for unit, is_local in (("integer", False), *CANDIDATES):
         found = {key[2]: n for key, n in counts.items() if key[:2] == (unit, is_local) and key[2]}
@@ -208,8 +210,8 @@ def choose_frequency(
             step = min(distance for distance, n in found.items() if mode % distance == 0 and 4 * n >= found[mode])
         else:
             continue
-        is_usual = is_local == (unit != "microsecond" or step >= DAY)
-        options.append(((found.get(step, 0), unit == "month", is_usual), Frequency(unit, step, is_local, zone)))
+        is_usual = is_local == ((unit != "microsecond" or step >= DAY) and not is_utc)
+        options.append(((found.get(step, 0), unit == "month", unit != "weekday", is_usual), Frequency(unit, step, is_local, zone)))
     if not options:
         raise DataError("Forecasting needs a series with at least two different times; got none. Check the columns.")
     (regular, *_), best = max(options, key=lambda option: option[0])

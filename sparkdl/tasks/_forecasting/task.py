@@ -95,7 +95,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         epochs = min(math.ceil(updates * batch_size / rows), MAX_EPOCHS)
         return Defaults(
             AdamW(5e-4 if is_warm_start else 1e-3, weight_decay=0.1),
-            WarmUp(steps=max(1, min(epochs * rows // batch_size, updates) // 10), then=Cosine()),
+            WarmUp(epochs=min(0.1 * epochs, 0.5), then=Cosine()),
             Training(epochs, batch_size, clip=Clip(norm=1.0)),
             [BestModel("val_loss")] if info.valid_rows and rows < ENOUGH_WINDOWS else [],
         )
@@ -229,14 +229,23 @@ class Forecasting(HistoryTask[TimeSeries]):
         keys = {self.source.series: panel.ids.take(series), self.source.time: panel.get_times(series, positions)}
         return keys | {name: values.ravel() for name, values in self._compute_forecasts(net, levels, windows).items()}
 
-    def find_end(self, data: Frame) -> int:
-        """Return the latest reading of the grid's clock at which any series has a value."""
-        return int(max(end for end in summarize(data, self.source, self._find_chunk_end) if end is not None))
+    def find_end(self, data: Frame, steps: int) -> int:
+        """Return the grid's clock at the latest value. Raise DataError unless values lie `steps` before it."""
+        spans = [span for span in summarize(data, self.source, self._find_span) if span]
+        first = np.min(spans)
+        end = np.max(spans)
+        frequency = Frequency(**self.state["frequency"])
+        if (length := int(np.ptp(frequency.count_units(np.array([first, end]))) // frequency.count) + 1) < steps + 2:
+            raise DataError(
+                f"The first cutoff lies {steps} steps before the end, but the series span only {length}. Use fewer "
+                "cutoffs or a smaller step."
+            )
+        return int(end)
 
-    def _find_chunk_end(self, rows: pa.Table, starts: Array) -> int | None:
+    def _find_span(self, rows: pa.Table, starts: Array) -> list[int]:
         panel = self._build_panel(rows, starts)
         known = panel.clock[~np.isnan(panel.values)]
-        return int(known.max()) if len(known) else None
+        return [int(known.min()), int(known.max())] if len(known) else []
 
     def _locate_ends(self, panel: Panel, end: int | None) -> Array:
         """Return each series' position after the clock reading `end`, or by default after its own last value."""

@@ -1,0 +1,260 @@
+"""The forecaster: time grids, windows, the loss, forecasts and backtests."""
+
+import runpy
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl import TimeSeries, nn
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.tasks._forecasting.loss import MISSING, ForecastLoss
+from sparkdl.tasks._forecasting.task import Forecasting
+from sparkdl.tasks._history import Network
+from tests.support.commands import require_success
+from tests.support.spark_processes import ROOT
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+SPEC = TimeSeries("id", "t", "y", horizon=7)
+BRIEFLY = {"workers": 1, "training": {"epochs": 2}}
+
+
+def make_sales(series=20, days=90, seed=0):
+    rng = np.random.default_rng(seed)
+    rows = pd.MultiIndex.from_product(
+        [[f"s{i:02}" for i in range(series)], pd.date_range("2024-01-01", periods=days)], names=["id", "t"]
+    ).to_frame(index=False)
+    level = np.repeat(10.0 ** rng.uniform(0, 4, series), days)
+    return rows.assign(y=level * (3 + (rows.t.dt.dayofweek >= 5) + 0.2 * rng.normal(size=len(rows))))
+
+
+def prepare(rows, spec=SPEC):
+    table = pa.Table.from_pandas(rows, preserve_index=False)
+    return Forecasting(spec).fit_state(table, None), table
+
+
+def forecast_untrained(rows, spec=SPEC):
+    """A new network outputs zeros, which gives the seasonal naive forecast."""
+    task, table = prepare(rows, spec)
+    shape = (len(task.make_training_examples(table)["window"][0]),)
+    model = nn.Model(task.build_network(None), ForecastLoss(), shape)
+    net = Network(model, model.init(np.random.default_rng(0), np.float32))
+    return task, task.forecast(net, table).to_pandas()
+
+
+@pytest.fixture(scope="module")
+def model():
+    return sparkdl.fit(make_sales(), "forecaster", SPEC, **BRIEFLY)
+
+
+@pytest.mark.parametrize(
+    ("end", "frequency", "zone", "season"),
+    [
+        ("2024-03-31 05:00", "h", "Europe/Berlin", 24),
+        ("2024-10-27 05:00", "h", "Europe/Berlin", 24),
+        ("2024-10-28 01:00", "15min", "Europe/Berlin", 96),
+        ("2024-03-12", "D", "America/New_York", 7),
+        ("2024-11-20", "D", "America/New_York", 7),
+        ("2024-03-05", "B", None, 5),
+        ("2024-04-14", "W", "Europe/Berlin", 52),
+        ("2024-05-31", "ME", None, 12),
+        ("2024-11-30", "ME", "Europe/Berlin", 12),
+        ("2024-05-01", "MS", None, 12),
+        ("2024-06-30", "QE", None, 4),
+        ("2024-01-01", "YS", None, 1),
+    ],
+)
+def test_future_times_equal_those_of_pandas(end, frequency, zone, season):
+    times = pd.date_range(end=end, periods=47, freq=frequency, tz=zone)
+    rows = pd.DataFrame({"id": 1, "t": times[:-7], "y": np.arange(40.0)}).drop([3, 20, 21])
+    task, result = forecast_untrained(rows.sample(frac=1, random_state=0))
+    assert task.state["season"] == season
+    assert result.t.tolist() == times[-7:].tolist()
+
+
+@pytest.mark.parametrize(
+    "times",
+    [
+        [pd.Timestamp("2022-01-30") + pd.DateOffset(months=i) for i in range(27)],
+        pd.date_range("2024-02-01", periods=45, tz="UTC").tz_convert("America/New_York"),
+        pd.date_range("2020-01-01", periods=30, freq="MS", tz="UTC").tz_convert("America/New_York"),
+        pd.date_range("2024-02-01", periods=30).date,
+        pd.date_range("2024-02-01", periods=30).strftime("%Y-%m-%d"),
+        np.arange(100, 250, 5),
+    ],
+    ids=["30th", "utc days", "utc months", "dates", "strings", "integers"],
+)
+def test_other_kinds_of_times_are_continued(times):
+    rows = pd.DataFrame({"id": 1, "t": times[:-7], "y": np.arange(len(times) - 7.0)})
+    assert forecast_untrained(rows)[1].t.tolist() == list(times[-7:])
+
+
+@pytest.mark.parametrize(
+    ("pattern", "season"), [(np.sin(np.arange(12) * np.pi / 6), 12), ([0, 0, 0, 3, 0], 5), ([0], 1)]
+)
+def test_the_season_of_integer_times_comes_from_the_values(pattern, season):
+    series, t = np.divmod(np.arange(1200), 120)
+    y = np.resize(pattern, 1200) + 0.05 * t + np.random.default_rng(0).normal(0, 0.1, (10, 120)).cumsum(axis=1).ravel()
+    assert prepare(pd.DataFrame({"id": series, "t": t, "y": y}))[0].state["season"] == season
+
+
+def test_gaps_take_the_value_of_an_earlier_season():
+    rows = pd.DataFrame({"id": 1, "t": pd.date_range("2024-01-01", periods=21), "y": np.arange(21.0)})
+    rows.loc[16, "y"] = None
+    assert forecast_untrained(rows.drop([8, 15]))[1].prediction.tolist() == [14, 1, 9, 17, 18, 19, 20]
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda rows: pd.concat([rows, rows[100:101]]), "one row per time; series 's01' has several for 2024-01-11"),
+        (
+            lambda rows: rows.assign(t=rows.t + pd.to_timedelta(5 * (rows.index == 100), "h")),
+            "regularly spaced; series 's01' has 2024-01-11 05:00",
+        ),
+        (
+            lambda rows: rows.assign(t=rows.t + pd.to_timedelta(np.random.default_rng(0).integers(0, 9999, 270), "s")),
+            "regularly spaced; series 's00'",
+        ),
+        (lambda rows: rows.assign(y=rows.y.where(rows.index != 200, np.inf)), "finite; series 's02'"),
+        (lambda rows: rows.assign(y="many"), "'y' must hold numbers"),
+        (lambda rows: rows.assign(t=0.5), "'t' must hold timestamps"),
+        (lambda rows: rows[:0], "must have values"),
+    ],
+)
+def test_invalid_rows_are_named(change, message):
+    with pytest.raises(DataError, match=message):
+        sparkdl.fit(change(make_sales(3)), "forecaster", SPEC, **BRIEFLY)
+
+
+def test_training_windows_do_not_see_the_held_out_values():
+    rows = make_sales(200, 30)
+    changed = rows.assign(y=rows.y.where(rows.t < "2024-01-24", 0.0))
+    task, table = prepare(rows)
+    one, other = (task.make_training_examples(each).to_pandas() for each in (table, prepare(changed)[1]))
+    assert one.is_valid.sum() == 200
+    for column in ("window", "targets"):
+        np.testing.assert_array_equal(*(np.stack(each[column][~each.is_valid]) for each in (one, other)))
+
+
+def test_the_gradient_of_the_loss_equals_finite_differences():
+    rng = np.random.default_rng(0)
+    z, direction = rng.normal(size=(2, 5, 3, 4))
+    y = np.column_stack([rng.normal(size=(5, 4)), [0.5, 1, 2, 0, 1], np.ones((5, 2))])
+    y[0, 1] = MISSING
+    w = rng.random(5)
+    loss = ForecastLoss()
+    gradient = loss(z, y, w)[2]
+    slope = (loss(z + 1e-6 * direction, y, w)[0] - loss(z - 1e-6 * direction, y, w)[0]) / 2e-6
+    assert (gradient * direction).sum() == pytest.approx(slope)
+    assert not gradient[0, :, 1].any()
+
+
+@pytest.mark.long
+def test_forecasts_follow_the_scale_and_ignore_other_series(model):
+    rows = make_sales(4, seed=1)
+    columns = ["p2_5", "p10", "prediction", "p90"]
+    expected = model.forecast(rows, quantiles=[0.025, 0.1, 0.9])[columns]
+    assert (np.diff(expected, axis=1) > 0).all()
+    scaled = model.forecast(rows.assign(y=1e6 * rows.y - 1e9)[::-1], quantiles=[0.025, 0.1, 0.9])[columns]
+    np.testing.assert_allclose((scaled + 1e9) / 1e6, expected, rtol=1e-5)
+    np.testing.assert_allclose(model.forecast(rows[:90]).prediction, expected.prediction[:7], rtol=1e-5)
+
+
+@pytest.mark.long
+def test_short_constant_and_zero_series():
+    days = pd.date_range("2024-01-01", periods=40)
+    odd = {"one": [4.0], "three": [1.0, 2.0, 3.0], "flat": [0.1] * 40, "zero": [0.0] * 40, "rare": [0, 0, 0, 0, 9] * 8}
+    rows = pd.concat(pd.DataFrame({"id": name, "t": days[: len(y)], "y": y}) for name, y in odd.items())
+    fitted = sparkdl.fit(pd.concat([rows, make_sales(3)]), "forecaster", SPEC, **BRIEFLY)
+    result = fitted.forecast(rows, quantiles=[0.1]).set_index("id")
+    assert (result[["prediction", "p10"]] >= 0).all(axis=None)
+    for name in ("one", "flat", "zero"):
+        np.testing.assert_allclose(result.loc[name, ["prediction", "p10"]], odd[name][0])
+    with pytest.raises(DataError, match="series 'one' has none"):
+        fitted.forecast(rows.assign(y=rows.y.where(rows.id != "one")))
+
+
+@pytest.mark.long
+def test_mase_and_coverage_on_new_series(model):
+    rows = make_sales(100, seed=2)
+    past = rows[rows.t < rows.t.max() - pd.Timedelta(days=6)]
+    scored = rows.assign(naive=rows.y.shift(7)).merge(model.forecast(past, quantiles=[0.1, 0.9]))
+    scale = scored.id.map(past.groupby("id").y.diff(7).abs().groupby(past.id).mean())
+    metrics = model.evaluate(rows, workers=1)
+    assert metrics["mase"] == pytest.approx(((scored.y - scored.prediction).abs() / scale).mean(), rel=1e-4)
+    assert metrics["baseline_mase"] == pytest.approx(((scored.y - scored.naive).abs() / scale).mean(), rel=1e-4)
+    assert metrics["coverage_80"] == pytest.approx(scored.y.between(scored.p10, scored.p90).mean())
+    assert 0.75 < metrics["coverage_80"] < 0.85
+    plots = model.report(rows).fits[0]["evaluation"]["plots"]
+    assert plots[0]["lines"][1]["y"] == pytest.approx(scored.prediction[:7].tolist(), rel=1e-5)
+
+
+@pytest.mark.long
+def test_future_columns_are_used_and_required(tmp_path):
+    rows = make_sales()
+    rows["offer"] = np.random.default_rng(1).choice(["none", "half price"], len(rows), p=[0.8, 0.2])
+    rows = rows.assign(y=rows.y * np.where(rows.offer == "none", 1, 2), size=rows.id.str[-1].astype(int))
+    is_late = rows.t > rows.t.max() - pd.Timedelta(days=7)
+    past = rows[~is_late]
+    planned = rows[is_late][["id", "t", "offer"]]
+    fitted = sparkdl.fit(past, "forecaster", replace(SPEC, static=["size"], future=["offer"]), **BRIEFLY)
+    result = fitted.forecast(past, future=planned)
+    assert np.abs(result.prediction / rows.y[is_late].to_numpy() - 1).mean() < 0.12
+    pd.testing.assert_frame_equal(fitted.forecast(pd.concat([past, planned])), result)
+    with pytest.raises(DataError, match=r"'offer'.*series 's01' has no value for 2024-03-26"):
+        fitted.forecast(past, future=planned.drop(planned.index[9]))
+    fitted.save(tmp_path / "model")
+    past.to_csv(tmp_path / "past.csv", index=False)
+    planned.to_csv(tmp_path / "plan.csv", index=False)
+    options = ("--future", tmp_path / "plan.csv", "--quantiles", "0.9")
+    require_success("predict", tmp_path / "model", tmp_path / "past.csv", tmp_path / "out.csv", *options)
+    written = pd.read_csv(tmp_path / "out.csv")
+    assert list(written) == ["id", "t", "prediction", "p90"]
+    np.testing.assert_allclose(written.prediction, result.prediction, rtol=1e-5)
+
+
+@pytest.mark.long
+def test_no_value_after_a_cutoff_influences_its_forecast():
+    rows = make_sales(5)
+    rows = rows[(rows.id != "s00") | (rows.t < "2024-03-20")]
+
+    def run(table):
+        return (
+            sparkdl.backtest(table, SPEC, 2, quantiles=[0.9], **BRIEFLY).set_index("cutoff").sort_index(kind="stable")
+        )
+
+    result = run(rows)
+    assert result.index.value_counts().to_dict() == {pd.Timestamp("2024-03-16"): 31, pd.Timestamp("2024-03-23"): 28}
+    actual = rows.set_index(["id", "t"]).y
+    assert result.actual.tolist() == actual[list(zip(result.id, result.t, strict=True))].tolist()
+    assert result.seasonal_naive.tolist() == actual.shift(7)[list(zip(result.id, result.t, strict=True))].tolist()
+    changed = run(rows.assign(y=rows.y.where(rows.t <= "2024-03-16", -1e9)))
+    pd.testing.assert_frame_equal(*(each.loc["2024-03-16"].drop(columns="actual") for each in (result, changed)))
+    own_ends = sparkdl.backtest(rows, SPEC, 1, per_series=True, **BRIEFLY)
+    assert own_ends.groupby("id").size().tolist() == [7] * 5
+
+
+@pytest.mark.long
+def test_invalid_arguments(model):
+    with pytest.raises(ConfigError, match="quantiles must be numbers"):
+        model.forecast(make_sales(1), quantiles=[90])
+    with pytest.raises(ConfigError, match="cutoffs"):
+        sparkdl.backtest(make_sales(1), SPEC, 0)
+    with pytest.raises(DataError, match="first cutoff"):
+        sparkdl.backtest(make_sales(1), SPEC, 20)
+    with pytest.raises(ConfigError, match="frequency"):
+        replace(SPEC, frequency="fortnight")
+    with pytest.raises(ConfigError, match="distinct"):
+        replace(SPEC, future="y")
+
+
+@pytest.mark.long
+def test_the_example_runs(capsys):
+    results = runpy.run_path(str(ROOT / "examples" / "forecast.py"))["errors"].mean()
+    assert results["prediction"] < 0.7 * results["seasonal_naive"]
+    assert "beats the baseline" in capsys.readouterr().out
