@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from sparkdl.codec import ConfigLocation
 from sparkdl.config.choices import SCHEMA, build_missing_spec_error, find_keys_defining_network
 from sparkdl.config.sections import Config
-from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.tasks._registry import HISTORY_TASKS
 
@@ -25,7 +25,7 @@ def add_implied_keys(table: Mapping[str, Any], where: ConfigLocation) -> Mapping
         raise ConfigError(f"[{task.section}] and [{others[0].section}] cannot be combined. Remove one of them.")
     source = SCHEMA.convert(task.spec_type, table[task.section], where.locate_child(task.section))
     implied: dict[str, dict[str, Any]] = {
-        "data": {"features": list(source.columns), "task": task.name},
+        "data": {"features": list(source.columns), "text": list(source.identifiers), "task": task.name},
         "window": {"lookback": ALL_PARTITIONS, "replay": 0.0},
         "evaluation": {"holdout_fraction": 0.0},
     }
@@ -42,7 +42,7 @@ def check_history_config(config: Config) -> None:
             if config.data.spec._task_name == task.name or config.model.name == task.network:
                 raise build_missing_spec_error(task)
             continue
-        implied = vars(DataSpec(source.columns, task=task.name))
+        implied = vars(replace(type(task)(source).describe_table(), task=task.name))
         evaluation = config.evaluation
         is_set = {
             **{f"data.{name}": value != implied[name] for name, value in vars(config.data.spec).items()},

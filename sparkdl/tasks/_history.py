@@ -42,6 +42,11 @@ class HistorySpec(ABC):
         """All columns that are read."""
 
     @property
+    def identifiers(self) -> tuple[str, ...]:
+        """The columns of ids, which are read from text files as strings, so that "07" differs from "7"."""
+        return (self.group,)
+
+    @property
     def goal(self) -> object:
         """What is predicted. The promotion gate compares only models for which this is equal."""
         return self.group
@@ -114,7 +119,7 @@ class HistoryTask(Task, Generic[SpecT]):
 
     def describe_table(self) -> DataSpec:
         """Describe the table before it is turned into examples, for the readers of files."""
-        return DataSpec(self.source.columns, task=self)
+        return DataSpec(self.source.columns, text=self.source.identifiers, task=self)
 
     def with_arrays(self, tensors: Mapping[str, Array]) -> Self:
         """Return the task with the arrays among the tensors of a saved model."""

@@ -482,7 +482,7 @@ def test_histories_on_the_command_line(history_task, histories, tmp_path):
     require_success("evaluate", model, data, "--json", tmp_path / "metrics.json")
     assert history_task.primary_metric.name in json.loads((tmp_path / "metrics.json").read_text())
     require_success("predict", model, data, tmp_path / "out.parquet")
-    expected = apply_model(history_task, sparkdl.load(model), histories)
+    expected = apply_model(history_task, sparkdl.load(model), data)
     assert pq.read_table(tmp_path / "out.parquet").to_pylist() == expected.to_pylist()
 
 

@@ -41,7 +41,7 @@ RECENT_HORIZONS = 10  # origins come from the end of a series, unless that gives
 ENOUGH_WINDOWS = 50_000
 VALID_WINDOWS = 200  # with fewer series, each has several validation windows
 VALID_SHARE = 0.15  # of a series, beyond which only one horizon is held out
-UPDATES = 1200
+UPDATES = 600
 MAX_EPOCHS = 40
 GOLDEN_RATIO = (1 + 5**0.5) / 2
 PLOTTED_SERIES = 6
@@ -90,11 +90,11 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     def choose_defaults(self, info: DataInfo, is_warm_start: bool) -> Defaults:
         rows = info.train_rows
-        batch_size = max(min(max(rows // 64, 32), 256), min(rows // UPDATES, 4096))
-        updates = UPDATES // 3 if is_warm_start else UPDATES
+        batch_size = max(min(max(rows // 64, 32), 512), min(rows // 2000, 4096))
+        updates = UPDATES // 2 if is_warm_start else UPDATES
         epochs = min(math.ceil(updates * batch_size / rows), MAX_EPOCHS)
         return Defaults(
-            AdamW(5e-4 if is_warm_start else 1e-3, weight_decay=0.1),
+            AdamW(5e-4 if is_warm_start else 1.5e-3, weight_decay=0.1),
             WarmUp(epochs=min(0.1 * epochs, 0.5), then=Cosine()),
             Training(epochs, batch_size, clip=Clip(norm=1.0)),
             [BestModel("val_loss")] if info.valid_rows and rows < ENOUGH_WINDOWS else [],
