@@ -518,6 +518,14 @@ def test_histories_on_spark_give_the_local_results(history_task, histories, hist
     assert score(df.where(df.t < STEPS - 4), df.where(df.t >= STEPS - 4))[:2] == pytest.approx(local[:2], rel=1e-4)
 
 
+def test_the_data_checks_of_retraining_accept_histories(history_task, histories, spark, tmp_path):
+    days = pc.add(pc.divide(histories["t"], STEPS // 2), 1)
+    pq.write_to_dataset(histories.append_column("day", days), tmp_path / "lake", partition_cols=["day"])
+    sections = {name: TABLES[name] for name in ("lake", "registry")}
+    config = from_dict(sections | {history_task.section: HISTORIES[history_task.name][1]}, folder=str(tmp_path))
+    assert retrain(config, "2", spark=spark, dry_run=True).record["rows"] == len(histories) // 2
+
+
 def test_only_tasks_branch_on_the_meaning_of_the_label():
     package = Path(sparkdl.__file__).parent
     folders = ("api", "cli", "dashboard", "lake", "ml", "planner", "tracking", "tuning")

@@ -15,7 +15,7 @@ function describeKernels(statuses) {
 function describeFit({ name, about, kernels }) {
   if (!about) return name;
   const { label, classes } = about.data;
-  const task = `${classes.length ? "Classification" : "Regression"} of column “${label}”`;
+  const task = about.data.task ? capitalize(about.data.task) : `${classes.length ? "Classification" : "Regression"} of column “${label}”`;
   return [name !== label && name, task, `${about.parameters.toLocaleString("en")} parameters`, describeKernels(kernels)].filter(Boolean).join(" · ");
 }
 
@@ -57,12 +57,14 @@ function verdictPanel() {
       root.hidden = !verdict;
       if (!verdict) return;
       const names = Object.keys(verdict.metrics);
+      const isNamed = (verdict.baseline_name ?? "baseline") !== "baseline";
+      const baselineName = isNamed ? capitalize(verdict.baseline_name) : "Baseline that ignores the features";
       const row = (name, values) => h("tr", {}, h("th", { scope: "row" }, name), names.map((each) => h("td", {}, formatNumber(values[each]))));
       root.replaceChildren(
         h("h2", {}, capitalize(verdict.summary)),
         h("div", { class: "scroll" }, h("table", {},
           h("thead", {}, h("tr", {}, ["", ...names].map((name) => h("th", { scope: "col" }, title(name))))),
-          h("tbody", {}, row("Saved model", verdict.metrics), row("Baseline that ignores the features", verdict.baseline)))),
+          h("tbody", {}, row("Saved model", verdict.metrics), row(baselineName, verdict.baseline)))),
         ...verdict.warnings.map((text) => h("p", {}, `${capitalize(text)}.`)),
       );
     },

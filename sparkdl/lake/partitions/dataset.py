@@ -157,7 +157,8 @@ class LakeTable:
         spec = self._config.data.spec
         task = choose_task(spec, self._config.get_user_specified_section("loss"))
         if (source := self._config._histories) is not None:  # new keys and later times are no drift
-            spec = replace(spec, features=tuple(n for n in spec.features if n not in (source.group, source.order)))
+            features = tuple(name for name in spec.features if name not in (source.group, source.order))
+            spec = replace(spec, features=features, text=tuple(name for name in spec.text if name in features))
         kinds = group_columns_by_type(rows.fresh, spec, task.default_loss.target, has_tags=task is MULTILABEL)
         profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
         profile.rows = Counter(

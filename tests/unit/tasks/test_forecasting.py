@@ -14,6 +14,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks._forecasting.loss import MISSING, ForecastLoss
 from sparkdl.tasks._forecasting.task import Forecasting
 from sparkdl.tasks._history import Network
+from sparkdl.versions import create_dataframe
 from tests.support.commands import require_success
 from tests.support.spark_processes import ROOT
 
@@ -237,6 +238,25 @@ def test_no_value_after_a_cutoff_influences_its_forecast():
     pd.testing.assert_frame_equal(*(each.loc["2024-03-16"].drop(columns="actual") for each in (result, changed)))
     own_ends = sparkdl.backtest(rows, SPEC, 1, per_series=True, **BRIEFLY)
     assert own_ends.groupby("id").size().tolist() == [7] * 5
+
+
+def test_spark_forecasts_local_days_across_daylight_saving_time(model, spark):
+    rows = make_sales(2, 66)
+    rows["t"] = rows.t.dt.tz_localize("America/New_York")
+    zone = spark.conf.get("spark.sql.session.timeZone")
+    spark.conf.set("spark.sql.session.timeZone", "America/New_York")
+    try:
+        result = model.forecast(create_dataframe(spark, pa.table(rows))).toPandas().sort_values(["id", "t"])
+    finally:
+        spark.conf.set("spark.sql.session.timeZone", zone)
+    assert result.t.tolist() == 2 * pd.date_range("2024-03-07", periods=7).tolist()
+    np.testing.assert_allclose(result.prediction, model.forecast(rows).prediction, rtol=1e-5)
+
+
+@pytest.mark.long
+def test_series_ids_of_csv_files_keep_their_leading_zeros(model, tmp_path):
+    make_sales(2).replace({"s00": "07", "s01": "7"}).to_csv(tmp_path / "sales.csv", index=False)
+    assert model.forecast(tmp_path / "sales.csv")["id"].unique().to_pylist() == ["07", "7"]
 
 
 @pytest.mark.long
