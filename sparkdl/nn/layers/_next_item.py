@@ -16,7 +16,7 @@ from sparkdl.fields import check_positive
 from sparkdl.nn._row_sample import RowSample
 from sparkdl.nn.containers.sequential import Residual, Sequential
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.initializers import Ones, RandomNormal
+from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.activation import GELU
 from sparkdl.nn.layers.dense import Dense
@@ -39,8 +39,8 @@ LOSS, TARGETS, RANK = range(3)  # the columns of the output
 EMBEDDING_INIT = RandomNormal(0.02)
 INNER_DROPOUT = 0.75  # relative to the rate on the embeddings
 HEAD_ITEMS = 100  # the log-uniform distribution is nearly flat over this many of the most popular items
-BLOCK_LOGITS = 1 << 17  # of a training step, which stay in the CPU cache
-MIN_BLOCK_ROWS = 16  # each block reads all candidates
+BLOCK_ROWS = 192  # enough to repay reading the candidates, and few enough for sampled logits to stay in the CPU cache
+MAX_BLOCK_LOGITS = 1 << 24
 MASKED = -1e4  # a logit whose probability underflows to 0
 
 
@@ -102,7 +102,6 @@ class NextItem(Layer):
         specs = {ITEM_TABLE: ParamSpec((self.items + 1, self.width), EMBEDDING_INIT)}
         if self.ordered:
             specs["positions"] = ParamSpec((in_shape[0] - 1, self.width), EMBEDDING_INIT)
-            specs["pool_scale"] = ParamSpec((self.width,), Ones())
         for part, layer in self._parts.items():
             specs |= {f"{part}/{name}": spec for name, spec in layer.declare_params((self.width,)).items()}
         return specs
@@ -221,8 +220,7 @@ class _Encoding:
             h += p["positions"].take(self.positions, axis=0)
             h = self._apply("input", p, h)
             attended, self.saved["attention"] = attend_to_past(self._apply("qkv", p, h), self.buckets)
-            self.saved["pooled"] = pool_past(h, self.buckets)
-            y = self.saved["pooled"] * p["pool_scale"]
+            y = pool_past(h, self.buckets)
             y += self._apply("out", p, attended)
             y += h
         else:
@@ -238,8 +236,7 @@ class _Encoding:
             dy = np.zeros((len(self.items), self.net.width), dy.dtype)
             dy[scored] = dscored
         if self.net.ordered:
-            g["pool_scale"] += np.einsum("ed,ed->d", dy, self.saved["pooled"])
-            dh = pool_past(dy * p["pool_scale"], self.buckets, transpose=True)
+            dh = pool_past(dy, self.buckets, transpose=True)
             dh += dy
             dqkv = attend_to_past_grad(self._backprop("out", p, dy, g), self.buckets, self.saved["attention"])
             dh += self._backprop("qkv", p, dqkv, g)
@@ -292,7 +289,7 @@ class _SampledSoftmax:
         positive = np.einsum("td,td->t", self.h, self.positives)
         losses = np.empty(len(positive))
         ranks = np.empty(len(ranked))
-        step = max(MIN_BLOCK_ROWS, BLOCK_LOGITS // size)
+        step = min(BLOCK_ROWS, -(-MAX_BLOCK_LOGITS // size))
         for start in range(0, len(positive), step):
             block = slice(start, start + step)
             logits = matmul(self.h[block], self.candidates.T, None, correction)
@@ -300,8 +297,9 @@ class _SampledSoftmax:
             logits.put(masked[first:last] - start * size, MASKED)
             logits[:, 0] = positive[block]
             own = slice(*np.searchsorted(ranked, (start, block.stop)))
-            scores = logits[ranked[own] - start] - correction
-            ranks[own] = (scores > scores[:, :1]) @ weights
+            scores = logits[ranked[own] - start]
+            scores -= correction
+            ranks[own] = np.greater(scores, scores[:, :1].copy(), out=scores) @ weights
             losses[block] = softmax_loss_in_place(logits)
             if keep:
                 self.dlogits.append((block, logits))

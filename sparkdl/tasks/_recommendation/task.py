@@ -17,7 +17,7 @@ from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.optim import Adam, ConstantRate
+from sparkdl.optim import AdamW, ConstantRate
 from sparkdl.tasks._groups import (
     Frame,
     GroupFunction,
@@ -42,11 +42,14 @@ VALID_USERS = 2000  # at most; their last events are lost to training, and each 
 VALID_SHARE = 0.25
 MIN_STOPPING_ROWS = 100
 BATCH_EVENTS = 1500
-LR = 0.002  # for BATCH_EVENTS
+LR = 0.003  # for BATCH_EVENTS
+DECAY_EPOCHS = 16  # in which weight decay alone would shrink the weights by a factor of e
+MAX_WEIGHT_DECAY = 0.3
 MIN_STEPS = 16  # per epoch, below which the batch shrinks
 MAX_STEPS = 2000  # per epoch, above which it grows
 MAX_BATCH_EVENTS = 24_000
-PATIENCE_STEPS = 250
+PATIENCE_STEPS = 400
+MAX_PATIENCE = 12
 STEP_BUDGET = 20_000
 SIZES_SCHEMA = pa.schema([(name, pa.int64()) for name in ("users", "events", "rows")])
 
@@ -133,11 +136,12 @@ class Recommendation(HistoryTask[Interactions]):
         steps = math.ceil(info.train_rows / batch_size)
         stops_early = info.valid_rows >= MIN_STOPPING_ROWS
         epochs = min(max(STEP_BUDGET // steps, 3), 100 if stops_early else 30)
-        stopping = EarlyStopping("val_ndcg", patience=max(2, math.ceil(PATIENCE_STEPS / steps)))
+        stopping = EarlyStopping("val_ndcg", patience=min(max(math.ceil(PATIENCE_STEPS / steps), 2), MAX_PATIENCE))
+        lr = LR * math.sqrt(max(1, batch_events / BATCH_EVENTS))
         return Defaults(
-            Adam(lr=LR * math.sqrt(max(1, batch_events / BATCH_EVENTS))),
+            AdamW(lr=lr, weight_decay=min(1 / (lr * DECAY_EPOCHS * steps), MAX_WEIGHT_DECAY)),
             ConstantRate(),
-            Training(epochs=epochs, batch_size=batch_size, ema_decay=0.99),
+            Training(epochs=epochs, batch_size=batch_size, ema_decay=0.998),
             [stopping] if stops_early else [],
         )
 

@@ -36,8 +36,7 @@ def score_directly(model, params, context, target):
 @pytest.mark.parametrize("repeats", [False, True])
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_small_catalog_gets_the_exact_softmax_of_each_items_context(ordered, repeats, monkeypatch):
-    monkeypatch.setattr(_next_item, "MIN_BLOCK_ROWS", 2)
-    monkeypatch.setattr(_next_item, "BLOCK_LOGITS", 30)
+    monkeypatch.setattr(_next_item, "BLOCK_ROWS", 2)
     model, params = build(ordered=ordered, repeats=repeats)
     trained, _ = train_pass(model, params, X)
     evaluated = model.predict_raw(params, X)
