@@ -47,8 +47,10 @@ def open_ids(ids: Any, column: str) -> Frame | None:
         table = to_arrow_table(ids, [column])
         require_columns_exactly_once([column], table.column_names)
         return pa.table({column: decode_arrow_encodings(table[column].combine_chunks())})
+    listed = [ids] if isinstance(ids, str) or not isinstance(ids, Iterable) else list(ids)
+    is_unsigned = any(isinstance(value, int) and value >= 2**63 for value in listed)
     try:
-        values = pa.array([ids] if isinstance(ids, str) or not isinstance(ids, Iterable) else list(ids))
+        values = pa.array(listed, pa.uint64() if is_unsigned else None)
     except (pa.ArrowException, OverflowError) as e:
         raise DataError(f"The ids for column {column!r} must be all strings or all 64-bit integers: {e}") from e
     return pa.table({column: values.cast(pa.string()) if pa.types.is_null(values.type) else values})

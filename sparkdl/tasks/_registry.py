@@ -99,7 +99,7 @@ def name_fit(spec: DataSpec) -> str:
 
 def find_implied_task(loss: Loss) -> Task:
     """Return the built-in task that a loss implies."""
-    return next((task for task in BUILT_IN if task.accepts_loss(loss)), REGRESSION)
+    return next((task for task in BUILT_IN if task not in HISTORY_TASKS and task.accepts_loss(loss)), REGRESSION)
 
 
 def choose_task(spec: DataSpec, loss: Loss | None) -> Task:

@@ -50,6 +50,8 @@ class Interactions(HistorySpec):
     def __post_init__(self) -> None:
         if not all(isinstance(name, str) and name for name in self.columns) or len({*self.columns}) < len(self.columns):
             raise ConfigError(f"interactions.user, item and time must name different columns; got {self.columns}.")
+        if self.user == "recommendations" or self.item in ("similar", "embedding"):
+            raise ConfigError(f"The results have a column named like one of {self.columns[:2]}. Rename that column.")
         if not isinstance(self.repeats, bool):
             raise ConfigError(f"interactions.repeats must be true or false; got {self.repeats!r}.")
         for name in ("width", "window", "negatives"):

@@ -78,6 +78,12 @@ class Recommendation(HistoryTask[Interactions]):
     def map_users(self, data: Frame, function: GroupFunction, schema: pa.Schema, *extra: str) -> Frame:
         """Apply a group function to the events of whole users, in time order."""
         spec = self.source
+        if nested := [
+            field for field in get_schema(data) if field.name in spec.columns and pa.types.is_nested(field.type)
+        ]:
+            raise DataError(
+                f"column {nested[0].name!r} must hold one value per event; got {nested[0].type}. Give each event a row."
+            )
         columns = [spec.item, *extra] if spec.time is None else [spec.time, spec.item, *extra]
         return map_groups(data, function, schema, group=spec.user, order=None, columns=columns)
 
@@ -264,8 +270,11 @@ def _select_users(events: Frame, users: Frame, spec: Interactions) -> Frame:
         users = users if is_spark(users) else create_dataframe(events.sparkSession, users)
         wanted = users.select(quote_column(spec.user).cast(events.schema[spec.user].dataType).alias(spec.user))
         return wanted.distinct().join(events, spec.user, "left")
+    wanted = collect(users)
+    if not len(events):  # whose columns may have any type
+        return pa.table({name: pa.nulls(len(wanted)) for name in spec.columns} | {spec.user: wanted[spec.user]})
     try:
-        wanted = collect(users).cast(events.select([spec.user]).schema)
+        wanted = wanted.cast(events.select([spec.user]).schema)
     except pa.ArrowException as e:
         raise DataError(f"users must hold ids of the same type as column {spec.user!r}: {e}") from e
     own = events.filter(pc.is_in(events[spec.user], wanted[spec.user].combine_chunks()))

@@ -103,7 +103,9 @@ def test_unusable_events_are_explained(change, message):
         fit_state({"user": [1, 1, 2], "item": ["a", "b", "a"], "time": [1, 2, 3]} | change)
 
 
-@pytest.mark.parametrize("options", [{"item": "user"}, {"time": 3}, {"width": 0}, {"window": 1.5}, {"repeats": "no"}])
+@pytest.mark.parametrize(
+    "options", [{"item": "user"}, {"item": "similar"}, {"time": 3}, {"width": 0}, {"window": 1.5}, {"repeats": "no"}]
+)
 def test_invalid_interactions_are_rejected(options):
-    with pytest.raises(ConfigError, match=next(iter(options))):
+    with pytest.raises(ConfigError, match=f"{next(iter(options))}|similar"):
         Interactions(**options)

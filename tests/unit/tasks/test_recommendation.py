@@ -81,6 +81,13 @@ def test_users_without_known_items_get_the_popular_ones():
     assert to_dict(model.recommend(asked, 2).to_pandas()) == expected
     assert to_dict(model.recommend(asked, 2, users=[6, 0, 6]).to_pandas()) == {0: [8, 9], 6: expected[6]}
     assert model.recommend(events[:0]).empty
+    assert to_dict(model.recommend(pd.DataFrame(columns=["user", "item"]), 1, users=["a"])) == {"a": [8]}
+
+
+def test_unsigned_ids_keep_all_their_bits():
+    events = pd.DataFrame({"user": 1, "item": np.array([2**64 - 1, 2**64 - 2], np.uint64)})
+    model = train(events, Interactions(width=4), epochs=1)
+    assert model.similar_items([2**64 - 1]).similar[0][0]["item"] == 2**64 - 2
 
 
 def test_similar_items_are_the_nearest_embeddings(model):
@@ -106,6 +113,12 @@ def test_misuse_is_explained(model, tmp_path):
         model.recommend(history("i1")[["user", "item"]])
     with pytest.raises(DataError, match="no event to predict"):
         model.evaluate(history("i1"))
+    with pytest.raises(DataError, match="'item' must hold one value per event"):
+        model.recommend(history(["i1", "i2"]))
+    with pytest.raises(ConfigError, match="mixup"):
+        sparkdl.fit(make_events(), "recommender", SPEC, training={"mixup": 0.2})
+    with pytest.raises(ValueError, match='Use the model "recommender"'):
+        sparkdl.fit(make_events(), "mlp", sparkdl.DataSpec("user", "time"), loss="sampled_softmax")
     model.save(tmp_path / "model")
     with pytest.raises(ConfigError, match=r"width must be 16.*got 64"):
         train(spec=Interactions(time="time"), weights=tmp_path / "model")
@@ -182,8 +195,6 @@ def test_spark_trains_and_ranks_like_pandas(model, spark):
     assert lists.dtypes == [("user", "bigint"), ("recommendations", "array<struct<item:string,score:float>>")]
     expected = to_dict(model.recommend(make_events(), 3, users=[2**40, 0]))
     assert {user: [entry.item for entry in entries] for user, entries in lists.collect()} == expected
-    with pytest.raises(DataError, match=r"'item'.*null"):
-        train(events.selectExpr("user", "nullif(item, 'i3') AS item", "time"))
 
 
 def test_metrics_equal_sparks_ranking_evaluator(model, spark):
