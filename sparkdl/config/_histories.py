@@ -32,6 +32,8 @@ def add_implied_keys(table: Mapping[str, Any], where: ConfigLocation) -> Mapping
     if isinstance(model := table.get("model", {}), Mapping) and not find_keys_defining_network(model):
         implied["model"] = {"name": task.network}
     given = {section: table.get(section, {}) for section in implied}
+    if isinstance(given["data"], Mapping) and "features" in given["data"]:
+        del implied["data"]["text"]  # so that other features are reported as such
     return {**table, **{name: {**implied[name], **keys} for name, keys in given.items() if isinstance(keys, Mapping)}}
 
 

@@ -145,6 +145,21 @@ def lacks_label(spec: DataSpec) -> bool:
     return spec.label is None and task is not None and task.needs_label and not isinstance(task, HistoryTask)
 
 
+def rules_out_classes(spec: DataSpec) -> bool:
+    """Return whether `spec` declares that the label holds values or tags, and not one class per row."""
+    return spec.target == "values" or bool(spec.tags) or spec._task_name == MULTILABEL.name
+
+
+def takes_classes(loss: Loss | None) -> bool:
+    """Return whether a loss takes one class per row. None stands for the default loss, which does."""
+    return loss is None or loss.target == "classes"
+
+
+def predicts_probabilities(loss: Loss | None) -> bool:
+    """Return whether a given loss turns the outputs into probabilities that can be compared with the labels."""
+    return loss is not None and loss.from_logits and loss.comparable
+
+
 def attach_task(spec: DataSpec, task: Task) -> DataSpec:
     """Return `spec` with the task object in place of its name, so that the executors receive the task."""
     return replace(spec, task=None if task in IMPLIED_BY_LOSS else task)

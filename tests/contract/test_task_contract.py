@@ -466,6 +466,8 @@ def test_a_task_over_histories_needs_its_spec_and_its_network(history_task, hist
     assert from_dict(to_dict(from_dict(table)))._histories == spec
     with pytest.raises(ConfigError, match=r"data\.valid_fraction cannot be combined"):
         from_dict(table | {"data": {"train": "rows", "valid_fraction": 0.1}})
+    with pytest.raises(ConfigError, match=r"data\.features cannot be combined"):
+        from_dict(table | {"data": {"train": "rows", "features": ["x"], "label": "y"}})
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@ from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import FunctionLoss, Joint, Loss, OperatorGraph
 from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.losses._probing import ROWS, draw_outputs, takes_class_indices
+from sparkdl.tasks._registry import rules_out_classes
 
 MAX_PROBED_CLASSES = 100
 
@@ -64,7 +65,7 @@ def convert_loss(
 
 def _are_classes(spec: DataSpec, labels: Sequence[Column], classes: Sequence[Label] | None) -> bool | None:
     """Return whether the labels are classes, or None if that depends on the loss."""
-    if spec.target == "values" or spec.tags or len(labels) != 1 or labels[0].shape or spec._task_name == "multilabel":
+    if rules_out_classes(spec) or len(labels) != 1 or labels[0].shape:
         return False
     is_declared = spec.task == "classification" and not isinstance(spec.task, _InferredTaskName)
     return True if is_declared or classes is not None or labels[0].element == "string" else None

@@ -23,6 +23,7 @@ from sparkdl.nn import Layer, Loss, OperatorGraph
 from sparkdl.nn._imported import ImportRecord, get_import_record
 from sparkdl.nn._operators.program import REFERENCE, Argument, Step
 from sparkdl.nn._torch.importing import is_torch_module
+from sparkdl.tasks._registry import predicts_probabilities, takes_classes
 from sparkdl.train.metrics import AUC, Accuracy
 
 log = logging.getLogger(__name__)
@@ -86,9 +87,9 @@ def import_network_and_loss(
             f"The default loss needs one score per class, but the outputs have the shapes "
             f'{[y.shape for y in graph.outputs]} per row. Name a loss, such as "binary_cross_entropy" or "mse".'
         )
-    if classes is None and len(labels) == 1 and (loss is None or loss.target == "classes"):
+    if classes is None and len(labels) == 1 and takes_classes(loss):
         classes = _list_class_indices(labels[0], loss, graph)
-    is_binary = loss is not None and loss.from_logits and loss.comparable and width == 1
+    is_binary = predicts_probabilities(loss) and width == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
     spec = _declare_inputs(replace(spec, standardize_target=False), features, graph, settings.training.dtype)
     return Adapted(

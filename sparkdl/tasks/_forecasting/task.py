@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar
@@ -114,10 +115,11 @@ class Forecasting(HistoryTask[TimeSeries]):
         panel = self._build_panel(rows, starts)
         horizon = self.source.horizon
         series_count = self.state["series"]
+        phases = np.array([zlib.crc32(str(key).encode()) for key in panel.ids.to_pylist()]) / 2**32
         repeats = math.ceil(VALID_WINDOWS / series_count)
         usual = np.minimum(repeats * horizon, VALID_SHARE * panel.ends).astype(np.int64)
         split = panel.ends - np.maximum(usual, np.minimum(horizon, panel.ends // 4))
-        series, origins = _spread_origins(split, np.maximum(panel.ends - horizon, split), repeats)
+        series, origins = _spread_origins(split, np.maximum(panel.ends - horizon, split), repeats, phases)
         yield from self._cut_examples(panel, series, origins, panel.measure_naive_errors(split, self.state["season"]))
         panel.values = np.where(panel.position < split[panel.owner], panel.values, np.nan)
         last = split - np.minimum((horizon + 1) // 2, split // 4).clip(1)
@@ -125,7 +127,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         width = self.state["window"] + horizon * (1 + len(self.source.future))
         most = max(MIN_WINDOWS, STORED_VALUES // (width * series_count))
         first = np.maximum(last - span, np.minimum(2 * self.state["season"], last // 2)).clip(1)
-        yield from self._cut_examples(panel, *_spread_origins(first, last, most), None)
+        yield from self._cut_examples(panel, *_spread_origins(first, last, most, phases), None)
 
     def make_examples(self, data: Frame, spec: DataSpec) -> Frame:
         return map_series(data, self.source, self._cut_last_examples, EXAMPLES)
@@ -347,14 +349,14 @@ def _count_series(rows: pa.Table, starts: Array) -> int:
     return len(starts) - 1
 
 
-def _spread_origins(first: Array, last: Array, most: int) -> tuple[Array, Array]:
+def _spread_origins(first: Array, last: Array, most: int, phases: Array) -> tuple[Array, Array]:
     """Choose up to `most` origins from `first` to `last` in each series. Return the series and the origins."""
     available = (last - first + 1).clip(0)
     counts = np.minimum(available, most)
     series = np.repeat(np.arange(len(counts)), counts)
     index = np.arange(len(series)) - (np.cumsum(counts) - counts)[series]
-    # Evenly spaced origins could all fall on one phase of the season.
-    jitter = index * GOLDEN_RATIO % 1
+    # Evenly spaced origins could all fall on one phase of the season, and on the same times in every series.
+    jitter = (phases[series] + index * GOLDEN_RATIO) % 1
     return series, first[series] + ((index + jitter) * available[series] / counts[series]).astype(np.int64)
 
 

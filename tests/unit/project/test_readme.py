@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from sparkdl.config import from_dict
+from sparkdl.tasks._registry import HISTORY_TASKS
 from sparkdl.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -63,7 +64,8 @@ def test_python_blocks_run_in_order_in_one_namespace(
 def test_toml_blocks_are_parts_of_configurations(page: Path) -> None:
     for block in blocks(page.read_text(encoding="utf-8"), "toml"):
         table = tomllib.loads(block)
-        from_dict(BASE | table | {"data": BASE["data"] | table.get("data", {})}, str(page))
+        base = {"data": {"train": "rows"}} if any(task.section in table for task in HISTORY_TASKS) else BASE
+        from_dict(base | table | {"data": base["data"] | table.get("data", {})}, str(page))
 
 
 @pytest.mark.parametrize("page", named(PAGES))

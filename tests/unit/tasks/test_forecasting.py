@@ -142,6 +142,15 @@ def test_training_windows_do_not_see_the_held_out_values():
         np.testing.assert_array_equal(*(np.stack(each[column][~each.is_valid]) for each in (one, other)))
 
 
+def test_a_few_windows_per_series_cover_all_origins_together(monkeypatch):
+    monkeypatch.setattr("sparkdl.tasks._forecasting.task.STORED_VALUES", 1)
+    rows = make_sales(100).assign(y=np.tile(np.random.default_rng(0).random(90), 100))
+    task, table = prepare(rows)
+    examples = task.make_training_examples(table).to_pandas().query("not is_valid")
+    assert len(examples) == 8 * 100
+    assert len(np.unique(np.stack(examples.window), axis=0)) > 50
+
+
 def test_the_gradient_of_the_loss_equals_finite_differences():
     rng = np.random.default_rng(0)
     z, direction = rng.normal(size=(2, 5, 3, 4))
