@@ -341,7 +341,7 @@ class TrainedModel:
 
         Returns:
             "ndcg_at_K", "recall_at_K" and "hit_rate_at_K", averaged over the "users" of `later`. The same names with
-                the prefix "baseline_" measure the most popular items.
+                the prefix `baseline_` measure the most popular items.
 
         Raises:
             ConfigError: If the model is not a recommender, or k is below 1.
