@@ -2,8 +2,8 @@
 
     python bench/first_use.py
 
-Each network runs in two new processes: one with an empty kernel cache, and one with the cache that the first filled.
-Times are CPU seconds and include importing numba.
+Each network runs in three new processes: one with an empty kernel cache, one with the cache that the first filled, and
+one with only the portable code that `sparkdl pack` ships. Times are CPU seconds and include importing numba.
 """
 
 from __future__ import annotations
@@ -36,18 +36,24 @@ def run_first_step(name: str) -> None:
     grad, start = np.zeros_like(params), time.process_time()
     model.accumulate_gradients(params, grad, x, y, None, nn.Ctx(train=True, rng=rng))
     optimizer.step(params[:size], grad[:size], optimizer.init(params[:size]), optimizer.lr, ())
-    print(f"{time.process_time() - start:.1f}", kernel_status().loaded, hashlib.sha256(params.tobytes()).hexdigest())
+    print(f"{time.process_time() - start:.2f}", kernel_status().loaded, hashlib.sha256(params.tobytes()).hexdigest())
+
+
+def run_in_new_process(cache: str, *arguments: str) -> list[str]:
+    """Run Python with a kernel cache folder, and return the words that it prints."""
+    env = os.environ | {"NUMBA_CACHE_DIR": cache, "OPENBLAS_NUM_THREADS": "1"}
+    return subprocess.check_output([sys.executable, *arguments], env=env, text=True).split()
 
 
 def main() -> None:
     """Print one table row per network."""
-    rows = [("network", "kernels", "empty cache (s)", "filled cache (s)", "identical weights")]
-    for name in SHAPES:
-        with tempfile.TemporaryDirectory() as cache:
-            command = [sys.executable, __file__, name]
-            env = os.environ | {"NUMBA_CACHE_DIR": cache, "OPENBLAS_NUM_THREADS": "1"}
-            cold, warm = (subprocess.check_output(command, env=env, text=True).split() for _ in range(2))
-        rows.append((name, cold[1], cold[0], warm[0], str(cold[2] == warm[2])))
+    rows = [("network", "kernels", "empty cache (s)", "filled cache (s)", "portable code (s)", "identical weights")]
+    with tempfile.TemporaryDirectory() as packed:
+        run_in_new_process(packed, "-m", "sparkdl.compiled", "--portable", "--only", "float32")
+        for name in SHAPES:
+            with tempfile.TemporaryDirectory() as cache:
+                cold, warm, portable = (run_in_new_process(at, __file__, name) for at in (cache, cache, packed))
+            rows.append((name, cold[1], cold[0], warm[0], portable[0], str(cold[2] == warm[2])))
     print(format_table(rows))
 
 

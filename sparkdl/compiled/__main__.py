@@ -1,4 +1,4 @@
-"""Compile all kernels for this CPU ahead of time, such as in a container image. Jobs otherwise compile on first use."""
+"""Compile all kernels ahead of time, such as in a container image. Jobs otherwise compile on first use."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from sparkdl.compiled.cache import LOCK_TIMEOUT_S, find_writable_folder, hold_compile_lock
 from sparkdl.compiled.dispatch import diagnose_numba
-from sparkdl.compiled.fingerprint import list_kernel_modules
+from sparkdl.compiled.fingerprint import _list_portable_settings, cpu_name, list_kernel_modules
 from sparkdl.compiled.kernels import KERNEL_DTYPES, KERNELS, Kernel
 from sparkdl.resources import available_cpus
 
@@ -27,6 +27,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run `python -m sparkdl.compiled` and return its exit code."""
     parser = argparse.ArgumentParser(prog="python -m sparkdl.compiled", description=__doc__)
     parser.add_argument("--only", choices=KERNEL_DTYPES, help="compile one dtype only; training defaults to float32")
+    parser.add_argument("--portable", action="store_true", help="compile for all CPUs with AVX2 or AVX-512")
     parser.add_argument("--quiet", action="store_true", help="print nothing if all kernels are already compiled")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--export", type=Path, help=argparse.SUPPRESS)  # the cache root of a packed environment
@@ -38,6 +39,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.worker:
         compile_modules(dtypes)
         return 0
+    if args.portable and (levels := _list_portable_settings()):
+        # numba reads its target once, so each level needs a process.
+        command = _build_command(args, *["--quiet"] * args.quiet, *(("--export", args.export) if args.export else ()))
+        return int(any(subprocess.run(command, env=os.environ | level, check=False).returncode for level in levels))
     code = _compile_in_processes(args, dtypes)
     if args.export and not code:
         for kernel in KERNELS:
@@ -55,13 +60,17 @@ def _compile_in_processes(args: argparse.Namespace, dtypes: Sequence[str]) -> in
     if (folder := find_writable_folder(prefer_package=not args.export)) is None:
         print("No kernel cache folder is writable. Set NUMBA_CACHE_DIR to a writable folder.", file=sys.stderr)
         return 1
-    print(f"Compiling the kernels for this CPU into {folder} ...", flush=True)
-    python = [sys.executable, "-I"] if sys.flags.isolated else [sys.executable]
-    command = [*python, "-m", "sparkdl.compiled", "--worker", *(("--only", args.only) if args.only else ())]
+    print(f"Compiling the kernels for {cpu_name()} into {folder} ...", flush=True)
+    command = _build_command(args, "--worker")
     environment = os.environ | {"NUMBA_CACHE_DIR": str(folder.parent)}
     for process in [subprocess.Popen(command, env=environment) for _ in range(min(available_cpus(), MAX_PROCESSES))]:
         process.wait()
     return 0 if _are_all_kernels_cached(dtypes) else 1
+
+
+def _build_command(args: argparse.Namespace, *options: str | Path) -> list[str | Path]:
+    python = [sys.executable, "-I"] if sys.flags.isolated else [sys.executable]
+    return [*python, "-m", "sparkdl.compiled", *(("--only", args.only) if args.only else ()), *options]
 
 
 def compile_modules(dtypes: Sequence[str]) -> None:

@@ -3,7 +3,7 @@
 Each file holds one kernel for one argument signature: a SHA-256 checksum followed by numba's pickle of the machine
 code. The folder name identifies the format version and the compilation target, and the file name identifies the source
 code, so outdated files are never read. Files are written atomically, and reach other hosts only as part of the user's
-own Python environment.
+own Python environment. There, code for the CPU's instruction set level stands in for code for its exact model.
 
 Loading a file executes its content. Files are therefore ignored unless they belong to the current user, root or the
 owner of the installed package or Python environment, and are not world-writable.
@@ -26,7 +26,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from sparkdl.compiled.fingerprint import hash_compile_target
+from sparkdl.compiled.fingerprint import _hash_portable_target, hash_compile_target
 
 __all__ = ["KernelCache", "find_writable_folder", "hold_compile_lock"]
 
@@ -75,15 +75,20 @@ def _list_cache_roots(prefer_package: bool) -> Iterator[Path]:
 
 def _iter_cache_folders() -> Iterator[Path]:
     """Yield the kernel cache folders to search: the writable folder and any read-only ones of higher priority."""
-    yield Path(sys.prefix, ENVIRONMENT_FOLDER, _make_cache_folder_name())
+    environment = Path(sys.prefix, ENVIRONMENT_FOLDER)
+    if (portable := _hash_portable_target()) is not None:
+        # These come first, so that all hosts of a level round alike, whatever their own caches hold.
+        roots = environment, next(_list_cache_roots(prefer_package=True))
+        yield from (root / _make_cache_folder_name(portable) for root in roots)
+    yield environment / _make_cache_folder_name()
     for root in _list_cache_roots(prefer_package=True):
         yield (folder := root / _make_cache_folder_name())
         if folder == find_writable_folder():
             return
 
 
-def _make_cache_folder_name() -> str:
-    return f"kernels-v{FORMAT_VERSION}-{hash_compile_target()}"
+def _make_cache_folder_name(target: str | None = None) -> str:
+    return f"kernels-v{FORMAT_VERSION}-{target or hash_compile_target()}"
 
 
 def _has_trusted_permissions(info: os.stat_result) -> bool:
@@ -113,7 +118,7 @@ class KernelCache:
             with suppress(OSError), os.fdopen(os.open(folder / name, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
                 if _has_trusted_permissions(os.fstat(file.fileno())):
                     checksum, payload = file.read(CHECKSUM_BYTES), file.read()
-                    if checksum == _compute_checksum(name, payload):
+                    if checksum == _compute_checksum(folder / name, payload):
                         return payload
         return None
 
@@ -127,7 +132,7 @@ class KernelCache:
             folder.mkdir(mode=0o755, parents=True, exist_ok=True)  # the cache may be deleted at any time
             with tempfile.TemporaryDirectory(dir=folder) as staging:
                 path = Path(staging, name)
-                path.write_bytes(_compute_checksum(name, payload) + payload)
+                path.write_bytes(_compute_checksum(folder / name, payload) + payload)
                 path.chmod(0o644)
                 path.replace(folder / name)
         except OSError as error:
@@ -138,7 +143,7 @@ class KernelCache:
         if (payload := self.read(signature)) is not None:
             path = root / _make_cache_folder_name() / self._make_file_name(signature)
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(_compute_checksum(path.name, payload) + payload)
+            path.write_bytes(_compute_checksum(path, payload) + payload)
 
     def load_overload(self, signature: tuple[Any, ...], target_context: Any) -> Any:
         """Return numba's cached compilation result for the argument types, or None on a cache miss."""
@@ -162,9 +167,9 @@ class KernelCache:
         return f"{self.name}-{hashlib.sha256(' '.join(map(str, signature)).encode()).hexdigest()[:12]}.kernel"
 
 
-def _compute_checksum(name: str, payload: bytes) -> bytes:
+def _compute_checksum(path: Path, payload: bytes) -> bytes:
     """Hash a cache file's content together with its key, so that a misplaced file is rejected too."""
-    return hashlib.sha256(f"{_make_cache_folder_name()}/{name}".encode() + payload).digest()
+    return hashlib.sha256(f"{path.parent.name}/{path.name}".encode() + payload).digest()
 
 
 @functools.cache

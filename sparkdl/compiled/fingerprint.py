@@ -21,6 +21,12 @@ NUMBA_SETTINGS = ("OPT", "BOUNDSCHECK", "LOOP_VECTORIZE", "SLP_VECTORIZE", "USIN
 DECORATORS = "sparkdl.compiled.kernels"  # sets the compiler options of every kernel
 # The modules with code that kernels can call.
 INLINED = ("sparkdl.ops.fast.", *(f"sparkdl.compiled.{name}" for name in ("byte_tiles", "emitter", "simd", "tiles")))
+_V3 = frozenset({
+    "avx", "avx2", "bmi", "bmi2", "cx16", "f16c", "fma", "lzcnt", "movbe", "popcnt", "sahf", "sse3", "sse4.1", "sse4.2",
+    "ssse3", "xsave",
+})  # fmt: skip
+# The levels of the x86-64 ABI with AVX2 and with AVX-512, by LLVM's name, and the extensions that each guarantees.
+_LEVELS = {"x86-64-v3": _V3, "x86-64-v4": _V3 | {"avx512bw", "avx512cd", "avx512dq", "avx512f", "avx512vl"}}
 
 
 @functools.cache
@@ -58,12 +64,35 @@ def hash_compile_target() -> str:
 
     The OS release and /proc/cpuinfo are left out: they differ between hosts that can run the same machine code.
     """
+    return _hash_target(cpu_name(), cpu_features())
+
+
+@functools.cache
+def _hash_portable_target() -> str | None:
+    """Hash the target of the portable machine code that this CPU can use, or return None if there is none.
+
+    A lower level is no substitute, because the callers of kernels choose their tile sizes for this CPU's vectors.
+    """
+    name = "x86-64-v4" if "avx512f" in cpu_features() else "x86-64-v3"
+    return _hash_target(name, _LEVELS[name]) if _LEVELS[name] <= cpu_features() else None
+
+
+def _list_portable_settings() -> list[dict[str, str]]:
+    """List the environment variables that make numba compile for each level. Other architectures have no levels."""
+    return [
+        {"NUMBA_CPU_NAME": name, "NUMBA_CPU_FEATURES": ",".join(f"+{feature}" for feature in sorted(features))}
+        for name, features in _LEVELS.items()
+        if platform.machine() == "x86_64"
+    ]
+
+
+def _hash_target(name: str, features: frozenset[str]) -> str:
     import llvmlite
     import numba
 
     versions = sys.implementation.cache_tag, numba.__version__, llvmlite.__version__, np.__version__.split(".")[:2]
     settings = [getattr(numba.config, name, None) for name in NUMBA_SETTINGS]
-    return _hash_parts(sys.platform, platform.machine(), cpu_name(), sorted(cpu_features()), versions, settings)
+    return _hash_parts(sys.platform, platform.machine(), name, sorted(features), versions, settings)
 
 
 @functools.cache

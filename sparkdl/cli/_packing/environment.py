@@ -95,10 +95,10 @@ class Environment:
         self._run_python("import the packed libraries", "-c", "import numba, pandas, pyarrow.parquet, sparkdl")
 
     def add_kernels(self) -> None:
-        """Add the float32 kernels for this machine's CPU model."""
+        """Add the float32 kernels for each instruction set level."""
         target = str(self._folder / ENVIRONMENT_FOLDER)
         step = "compile the kernels (--no-kernels skips this)"
-        self._run_python(step, "-m", "sparkdl.compiled", "--only", "float32", "--export", target)
+        self._run_python(step, "-m", "sparkdl.compiled", "--portable", "--only", "float32", "--export", target)
 
     def list_versions(self) -> dict[str, str]:
         """Return the version of each installed distribution."""

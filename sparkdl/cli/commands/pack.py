@@ -21,7 +21,7 @@ from pathlib import Path
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
 from sparkdl.cli._packing.requirements import MATCHED, choose_spark_version, list_requirements, pin_local_versions
 from sparkdl.cli.command import create_parser, parse_columns
-from sparkdl.compiled.fingerprint import cpu_name
+from sparkdl.compiled.fingerprint import _list_portable_settings, cpu_name
 from sparkdl.errors import ConfigError
 from sparkdl.storage._location import Location
 from sparkdl.storage.files import LocalFiles
@@ -49,7 +49,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "-r", "--requirements", action="append", default=[], metavar="FILE", help="a requirements file of pip"
     )
-    parser.add_argument("--no-kernels", action="store_true", help="leave out the compiled kernels for this CPU model")
+    parser.add_argument("--no-kernels", action="store_true", help="leave out the compiled kernels")
     return parser.parse_args(argv)
 
 
@@ -88,7 +88,8 @@ def run(args: argparse.Namespace) -> int:
     if different := [pin for name in MATCHED if (pin := f"{name}=={packed.get(name)}") != local.get(name)]:
         print(f"for client deploy mode, give the driver the same versions: pip install {' '.join(different)}")
     if not args.no_kernels:
-        print(f"kernels: compiled for this CPU model ({cpu_name()}); other models compile on first use")
+        cpus = "all CPUs with AVX2 or AVX-512" if _list_portable_settings() else f"this CPU model ({cpu_name()})"
+        print(f"kernels: compiled for {cpus}; others compile on first use")
     print(f"the nodes need: {python} at {interpreter.path}, {system}, and Spark {spark}")
     print(f"next: sparkdl submit --master yarn --environment {shlex.quote(str(target))} COMMAND ...")
     return 0

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import sparkdl
+from sparkdl.compiled.fingerprint import _list_portable_settings
 
 RunProgram = Callable[..., dict[str, Any]]
 
@@ -93,6 +94,16 @@ def test_different_cpus_can_share_a_home(run: RunProgram) -> None:
     reports = [run(SUM), run(SUM, NUMBA_CPU_NAME="generic"), run(SUM)]
     assert [r["compiled"] for r in reports] == [1, 1, 0]
     assert reports[1]["cpu"] == "generic"
+
+
+@pytest.mark.long
+def test_portable_code_runs_on_this_cpu_without_compiling(run: RunProgram, tmp_path: Path) -> None:
+    cache = str(tmp_path / "portable")
+    program = "from sparkdl.ops.fast import norm; norm._sum_columns.load_or_compile('float32')"
+    for level in _list_portable_settings():
+        assert run(program, NUMBA_CACHE_DIR=cache, **level)["compiled"] == 1
+    report = run(SUM, NUMBA_CACHE_DIR=cache)
+    assert (report["loaded"], report["compiled"]) == (1, 0)
 
 
 def test_command_compiles_both_dtypes(run: RunProgram) -> None:

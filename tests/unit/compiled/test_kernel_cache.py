@@ -152,6 +152,32 @@ def test_key_depends_on_cpu_and_compiler_but_not_os_release(
     assert (read_entry() is not None) == hit
 
 
+V3, V4 = (",".join(f"+{name}" for name in features) for features in fingerprint._LEVELS.values())
+
+
+@pytest.mark.parametrize(
+    ("features", "expected"),
+    [
+        pytest.param(f"{V3},+sha,-avx512f", b"x86-64-v3", id="AVX2"),
+        pytest.param(f"{V4},+avx512vnni", b"x86-64-v4", id="AVX-512"),
+        pytest.param(f"{V3},+avx512f", None, id="incomplete AVX-512"),
+        pytest.param("+sse4.2,+avx", None, id="AVX"),
+    ],
+)
+def test_a_cpu_reads_the_portable_code_of_its_level(tmp_path, monkeypatch, features, expected) -> None:
+    def use_cpu(name, features):
+        monkeypatch.setattr(numba.config, "CPU_NAME", name)
+        monkeypatch.setattr(numba.config, "CPU_FEATURES", features)
+        clear_memoized()
+
+    for name, level in zip(fingerprint._LEVELS, (V3, V4), strict=True):
+        use_cpu(name, level)
+        KernelCache("example").write(SIGNATURE, name.encode())
+        KernelCache("example").export(SIGNATURE, tmp_path / "package")
+    use_cpu("another model", features)
+    assert read_entry() == expected
+
+
 @pytest.mark.parametrize(
     ("kernel", "edited", "old", "new", "changes"),
     [
