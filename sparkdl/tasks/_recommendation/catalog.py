@@ -26,8 +26,22 @@ def choose_id_type(kind: pa.DataType, column: str) -> pa.DataType:
     raise DataError(f"column {column!r} must hold strings or integers as item ids; got {kind}. Cast it to strings.")
 
 
+def check_ids_exact(ids: pa.Array, column: str) -> None:
+    """Raise DataError if the ids are floats so large that neighboring integers have been rounded to the same one."""
+    if not pa.types.is_floating(ids.type):
+        return
+    values = ids.to_numpy(zero_copy_only=False)
+    bits = np.finfo(values.dtype).nmant + 1
+    if (rounded := values[np.abs(values) >= 2.0**bits]).size:
+        raise DataError(
+            f"column {column!r} holds ids as floats, which are exact only below 2**{bits}; got {rounded[0]}. Read the "
+            'ids as integers or strings. In pandas, integers with gaps need the dtype "Int64".'
+        )
+
+
 def cast_ids(ids: pa.Array, kind: pa.DataType, column: str) -> pa.Array:
     """Convert item ids to `kind` without loss. NaN becomes null."""
+    check_ids_exact(ids, column)
     try:
         if pa.types.is_floating(ids.type):
             ids = pc.if_else(pc.is_nan(ids), None, ids).cast(pa.int64())

@@ -13,12 +13,14 @@ from sparkdl._typing import Array
 from sparkdl.data.shards.hashing import hash_column, mix64
 from sparkdl.errors import DataError
 from sparkdl.ops._histories import concat_ranges
-from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids
+from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids, check_ids_exact
 from sparkdl.tasks._recommendation.spec import Interactions
 
 MAX_EVENTS = 5000  # of one user in training or in a set, so that a bot neither dominates the model nor slows a task
 MAX_HELD_OUT = 4  # events of one validation user
 EVENTS_PER_HELD_OUT = 8
+# A year and then zero-padded fields, as in ISO 8601, or a long number such as 20240131 or a Unix time.
+SORTABLE_TIME = r"^(\d{4}[-/.W]+\d\d|\d{8,})(\D+\d\d+|:\d\d\.\d)*\D*$"
 EXAMPLE_SCHEMA = pa.schema([("items", pa.list_(pa.int32())), ("popularity_rank", pa.float64()), ("valid", pa.bool_())])
 
 
@@ -89,6 +91,17 @@ def read_item_ids(rows: pa.Table, spec: Interactions, kind: pa.DataType, allow_e
     return ids
 
 
+def _check_times_sortable(times: pa.ChunkedArray, column: str) -> None:
+    """Raise DataError for strings such as "12/1/2010" or "9", whose alphabetical order is not their order in time."""
+    if not (pa.types.is_string(times.type) or pa.types.is_large_string(times.type)):
+        return
+    if (at := pc.index(pc.match_substring_regex(times, SORTABLE_TIME), False).as_py()) >= 0:
+        raise DataError(
+            f"column {column!r} must hold numbers, dates, timestamps or ISO 8601 strings; got {times[at].as_py()!r}, "
+            "which may not sort in time order. Convert it, for example with to_timestamp or pandas.to_datetime."
+        )
+
+
 def read_histories(
     rows: pa.Table, starts: Array, spec: Interactions, catalog: Catalog, where: Array | None = None
 ) -> Histories:
@@ -97,6 +110,7 @@ def read_histories(
     Simultaneous events are ordered by a hash of the user and the item, since any natural order would be learned.
     """
     users = rows[spec.user].take(starts[:-1]).combine_chunks()
+    check_ids_exact(users, spec.user)
     coded = read_item_ids(rows, spec, catalog.ids.type, allow_empty=True).dictionary_encode()
     is_event = coded.is_valid().to_numpy(zero_copy_only=False)
     events = np.flatnonzero(is_event if where is None else is_event & where)
@@ -105,6 +119,7 @@ def read_histories(
     is_later = np.diff(owners, prepend=-1) > 0
     if spec.time is not None and len(events):
         times = rows[spec.time].take(events)
+        _check_times_sortable(times, spec.time)
         is_later[1:] |= pc.not_equal(times[1:], times[:-1]).to_numpy()
     if not is_later.all():
         ties = hash_column(users)[owners] + mix64(hash_column(coded.dictionary))[codes]

@@ -66,6 +66,10 @@ class Interactions(HistorySpec):
         return self.time
 
     @property
+    def identifiers(self) -> tuple[str, ...]:
+        return self.user, self.item
+
+    @property
     def goal(self) -> object:
         return self.user, self.item
 

@@ -160,11 +160,13 @@ class Recommendation(HistoryTask[Interactions]):
     ) -> Recommender:
         """Check the options of a ranking. `items` is a frame with the item column, whose values may be listed."""
         k = check_count("k, the length of a list,", k)
+        if exclude_seen not in (None, True, False):
+            raise ConfigError(f"exclude_seen must be True, False or None; got {exclude_seen!r}.")
         allowed = None
         if items is not None:
             ids = count_values(items, self.source.item)["value"].combine_chunks()
             allowed = np.setdiff1d(self.catalog.find(cast_ids(ids, self.catalog.ids.type, self.source.item)), [0])
-        exclude_seen = not self.source.repeats if exclude_seen is None else exclude_seen
+        exclude_seen = not self.source.repeats if exclude_seen is None else bool(exclude_seen)
         return Recommender(self.source, self.catalog, net, k, exclude_seen, allowed)
 
     def recommend(self, net: Network, data: Frame, users: Frame | None = None, **options: Any) -> Frame:
@@ -265,17 +267,32 @@ def _score_users(recommender: Recommender, rows: pa.Table, starts: Array) -> Ite
 def _select_users(events: Frame, users: Frame, spec: Interactions) -> Frame:
     """Keep the events of `users`, and add a row without an item for each of them."""
     if is_spark(events):
-        from sparkdl.data.spark.columns import quote_column
-
-        users = users if is_spark(users) else create_dataframe(events.sparkSession, users)
-        wanted = users.select(quote_column(spec.user).cast(events.schema[spec.user].dataType).alias(spec.user))
-        return wanted.distinct().join(events, spec.user, "left")
+        return _convert_spark_users(users, events, spec.user).distinct().join(events, spec.user, "left")
     wanted = collect(users)
     if not len(events):  # whose columns may have any type
         return pa.table({name: pa.nulls(len(wanted)) for name in spec.columns} | {spec.user: wanted[spec.user]})
-    try:
-        wanted = wanted.cast(events.select([spec.user]).schema)
-    except pa.ArrowException as e:
-        raise DataError(f"users must hold ids of the same type as column {spec.user!r}: {e}") from e
+    wanted = _convert_users(wanted, events, spec.user)
     own = events.filter(pc.is_in(events[spec.user], wanted[spec.user].combine_chunks()))
     return pa.concat_tables([own, wanted], promote_options="default")
+
+
+def _convert_users(users: pa.Table, events: Frame, column: str) -> pa.Table:
+    """Convert user ids to their type in `events`, without loss."""
+    try:
+        return users.cast(pa.schema([(column, get_schema(events).field(column).type)]))
+    except pa.ArrowException as e:
+        raise DataError(f"users must hold ids of the same type as column {column!r}: {e}") from e
+
+
+def _convert_spark_users(users: Frame, events: Frame, column: str) -> Frame:
+    """Do the same on Spark, whose cast can wrap around or truncate an id to that of another user."""
+    from pyspark.sql import functions as F
+
+    from sparkdl.data.spark.columns import quote_column
+
+    if not is_spark(users):
+        users = create_dataframe(events.sparkSession, _convert_users(users, events, column))
+    given = quote_column(column)
+    kind = events.schema[column].dataType
+    error = F.raise_error(f"users must hold ids of the same type as column {column!r}, {kind.simpleString()}.")
+    return users.select(F.when(given.cast(kind) != given, error).otherwise(given.cast(kind)).alias(column))

@@ -90,6 +90,30 @@ def test_unsigned_ids_keep_all_their_bits():
     assert model.similar_items([2**64 - 1]).similar[0][0]["item"] == 2**64 - 2
 
 
+@pytest.mark.parametrize("column", ["user", "item"])
+@pytest.mark.parametrize("ids", [np.float64([2**60 + 1, 2**60 + 2]), np.float32([2**24, 2**24 + 1])], ids=["64", "32"])
+def test_ids_that_were_rounded_to_floats_are_refused(model, column, ids):
+    with pytest.raises(DataError, match=f"'{column}' holds ids as floats"):
+        model.recommend(history("i1", "i2").assign(**{column: ids}))
+
+
+def test_item_ids_in_a_csv_file_keep_their_leading_zeros(tmp_path):
+    history("007", "7", "0451524934").to_csv(tmp_path / "events.csv", index=False)
+    assert {*train(tmp_path / "events.csv", epochs=1).item_embeddings().item} == {"007", "7", "0451524934"}
+
+
+@pytest.mark.parametrize("times", [("9/1/2010", "12/1/2010"), ("9", "10"), ("2010-9-1", "2010-12-1"), ("Jan", "Feb")])
+def test_times_that_do_not_sort_as_strings_are_refused(model, times):
+    with pytest.raises(DataError, match="may not sort in time order"):
+        model.recommend(history("i1", "i2").assign(time=times))
+
+
+@pytest.mark.parametrize("form", ["2010-{:02}", "2010{:02}01", "2010/{:02}/01 08:00", "2010-{:02}-01T08:00:00.5+01:00"])
+def test_times_may_be_strings_that_start_with_the_year(model, form):
+    events = history("i2", "i1")
+    assert model.recommend(events.assign(time=[form.format(9), form.format(12)])).equals(model.recommend(events))
+
+
 def test_similar_items_are_the_nearest_embeddings(model):
     table = model.item_embeddings()
     vectors = np.stack(table.embedding)
@@ -109,6 +133,8 @@ def test_a_saved_model_gives_the_same_lists_for_categorical_columns(model, tmp_p
 def test_misuse_is_explained(model, tmp_path):
     with pytest.raises(ConfigError, match="positive integer; got 0"):
         model.recommend(history("i1"), k=0)
+    with pytest.raises(ConfigError, match="exclude_seen must be"):
+        model.recommend(history("i1"), exclude_seen="no")
     with pytest.raises(DataError, match="time"):
         model.recommend(history("i1")[["user", "item"]])
     with pytest.raises(DataError, match="no event to predict"):
@@ -195,6 +221,14 @@ def test_spark_trains_and_ranks_like_pandas(model, spark):
     assert lists.dtypes == [("user", "bigint"), ("recommendations", "array<struct<item:string,score:float>>")]
     expected = to_dict(model.recommend(make_events(), 3, users=[2**40, 0]))
     assert {user: [entry.item for entry in entries] for user, entries in lists.collect()} == expected
+
+
+def test_spark_does_not_truncate_an_id_to_that_of_another_user(model, spark):
+    events = spark.createDataFrame([(1, "i1", 0)], "user int, item string, time int")
+    with pytest.raises(DataError, match="same type as column 'user'"):
+        model.recommend(events, users=[2**32 + 1])
+    with pytest.raises(Exception, match="same type as column 'user', int"):
+        model.recommend(events, users=spark.createDataFrame([(1.5,)], ["user"])).collect()
 
 
 def test_metrics_equal_sparks_ranking_evaluator(model, spark):
