@@ -33,7 +33,14 @@ def open_histories(task: HistoryTask[Any], data: Any, *, is_complete: bool = Tru
     table = to_arrow_table(data, names)
     require_columns_exactly_once(names if is_complete else (), table.column_names)
     table = select_columns(table, names)
-    return pa.table([decode_arrow_encodings(column.combine_chunks()) for column in table.columns], table.column_names)
+    return pa.table([_decode(column.combine_chunks()) for column in table.columns], table.column_names)
+
+
+def _decode(column: pa.Array) -> pa.Array:
+    """Convert a column to a plain type. A pandas period, which is stored as a number, becomes its start time."""
+    if getattr(column.type, "extension_name", None) == "pandas.period":
+        return pa.array(column.to_pandas().dt.start_time)
+    return decode_arrow_encodings(column)
 
 
 def open_ids(ids: Any, column: str) -> Frame | None:

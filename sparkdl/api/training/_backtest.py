@@ -37,7 +37,8 @@ def backtest(
         cutoffs: Number of cutoffs. The last lies one horizon before the latest value in `data`.
         step: Steps between cutoffs. Defaults to the horizon.
         quantiles: Levels of further columns, as in `TrainedModel.forecast`.
-        per_series: Count back from each series' own last value, for series that cover unrelated periods.
+        per_series: Count back from each series' own last value, for series that cover unrelated periods. The
+            network may then learn from other series' values that are later than a series' cutoff.
         **arguments: Further arguments of `fit`, such as training and workers.
 
     Returns:

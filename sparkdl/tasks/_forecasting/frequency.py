@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -35,7 +35,9 @@ ALIASES = {
 }
 # Units, and whether they follow the local clock.
 CANDIDATES = tuple((unit, is_local) for unit in ("month", "microsecond", "weekday") for is_local in (True, False))
-AFTER_MIDNIGHT = ("", False, 0)  # among the counts of distances, the number of times that are not midnight in UTC
+# Among the counts of distances, the numbers of times that are not midnight in UTC and on the local clock.
+AFTER_UTC_MIDNIGHT = ("", False, 0)
+AFTER_LOCAL_MIDNIGHT = ("", True, 0)
 MAX_SEASON = 1440
 MAX_COUNTED_STEPS = 1000  # distinct distances per chunk of rows; regular series have only a few
 MIN_REGULAR_SHARE = 0.1  # of the distances between consecutive rows that must be exactly one step
@@ -177,10 +179,11 @@ def count_distances(times: Times, starts: Array) -> Counter[tuple[str, bool, int
     """
     is_pair = np.ones(len(times.values) - 1, bool)
     is_pair[starts[1:-1] - 1] = False
-    counts = Counter({AFTER_MIDNIGHT: int(np.count_nonzero(times.values % DAY))})
+    counts = Counter[tuple[str, bool, int]]()
     for unit, is_local in [("integer", False)] if times.is_integer else CANDIDATES:
         grid = Frequency(unit, 1, is_local)
         clock = grid.to_clock(times)
+        counts[AFTER_LOCAL_MIDNIGHT if is_local else AFTER_UTC_MIDNIGHT] = int(np.count_nonzero(clock % DAY))
         distances = np.diff(grid.count_units(clock))
         if unit in ("month", "weekday"):
             distances[np.diff(clock % DAY) != 0] = 0
@@ -198,7 +201,8 @@ def choose_frequency(
 ) -> tuple[Frequency, bool]:
     """Choose the grid on which most consecutive rows are one step apart. Also return whether enough of them are."""
     wanted = None if given is None else parse_frequency(given)
-    is_utc = bool(zone) and not counts.get(AFTER_MIDNIGHT)  # UTC dates, seen from another time zone
+    # UTC dates, seen from another time zone. London's dates in winter are midnight on both clocks, and are local.
+    is_utc = bool(counts.get(AFTER_LOCAL_MIDNIGHT)) and not counts.get(AFTER_UTC_MIDNIGHT)
     options = []
     for unit, is_local in (("integer", False), *CANDIDATES):
         found = {key[2]: n for key, n in counts.items() if key[:2] == (unit, is_local) and key[2]}
@@ -221,11 +225,18 @@ def choose_frequency(
     return best, wanted is not None or regular >= MIN_REGULAR_SHARE * pairs
 
 
-def sum_autocorrelations(values: Array, starts: Array) -> Array:
-    """Sum the autocorrelations (MAX_SEASON + 2,) of the detrended series. Entry 0 counts the series."""
+def spells_dates(integers: Array) -> bool:
+    """Return whether all integers read as months or all as days, such as 202401 or 20240131."""
+    is_day = integers.min() >= 10**7
+    months = integers // 100 if is_day else integers
+    is_date = (months // 100 >= 1900) & (months // 100 < 2200) & (months % 100 >= 1) & (months % 100 <= 12)
+    return bool(is_date.all() and ((integers % 100 >= 1) & (integers % 100 <= 31)).all())
+
+
+def sum_autocorrelations(series: Iterable[Array]) -> Array:
+    """Sum the autocorrelations (MAX_SEASON + 2,) of the detrended series, with NaN in gaps. Entry 0 counts them."""
     total = np.zeros(MAX_SEASON + 2)
-    for y in np.split(values, starts[1:-1]):
-        y = y[-4 * MAX_SEASON :]
+    for y in series:
         t = np.flatnonzero(~np.isnan(y))
         if len(t) < 8 or np.ptp(y[t]) == 0:
             continue
@@ -235,10 +246,11 @@ def sum_autocorrelations(values: Array, starts: Array) -> Array:
     return total
 
 
-def choose_season(autocorrelations: Array) -> int:
+def choose_season(autocorrelations: Array, values: int) -> int:
     """Return the first lag with about the highest peak of the autocorrelation, or 1 if no peak stands out."""
     r = autocorrelations / (autocorrelations[0] or 1)
     lags = np.arange(2, len(r) - 1)
-    is_clear = (r[lags] > 0.2) & (r[lags] - np.minimum.accumulate(r)[lags] > 0.2)
+    least = max(0.2, 3 / values**0.5)  # three standard errors of the autocorrelation of noise
+    is_clear = (r[lags] > least) & (r[lags] - np.minimum.accumulate(r)[lags] > 0.2)
     peaks = lags[is_clear & (r[lags] > r[lags - 1]) & (r[lags] >= r[lags + 1])]
     return int(peaks[r[peaks] >= 0.9 * r[peaks].max()][0]) if len(peaks) else 1

@@ -31,6 +31,8 @@ COVERAGES = np.array([0, 0.2, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 0.95, 0.98, 0.99, 0.
 NORMAL = np.array([NormalDist().inv_cdf(0.5 + p / 2) for p in COVERAGES]) / NormalDist().inv_cdf(1 - TAIL)
 EDGES = np.geomspace(1e-3, 1e3, 1383)  # neighbors differ by 1 %
 PRIOR_VALUES = 10  # errors expected beyond a quantile at which they count as much as the normal distribution
+ENOUGH_HORIZONS = 100  # held out in all series, from which the errors are taken at face value
+WIDENING = 0.5  # of the intervals if one horizon is held out; measured on single monthly and quarterly series
 
 
 def build_targets(windows: Windows, naive_errors: Array | None = None) -> Array:
@@ -144,8 +146,16 @@ class IntervalCoverage(_WindowMean):
 
 @dataclass(frozen=True)
 class CalibrationFactors(Metric):
-    """Estimates `below` and `above` of `ForecastLoss` from histograms of errors over predicted distances."""
+    """Estimates `below` and `above` of `ForecastLoss` from histograms of errors over predicted distances.
 
+    The errors within one horizon are strongly correlated. In a few horizons they lean to one side by chance, and
+    understate later errors, so the factors then move toward a symmetric and wider interval.
+
+    Args:
+        horizons: Number of held-out horizons that do not overlap, in all series.
+    """
+
+    horizons: float
     target = "values"
 
     @property
@@ -166,8 +176,14 @@ class CalibrationFactors(Metric):
     def result(self, acc: Array) -> list[Any]:
         factors = []
         beyond = acc.sum() * (1 - COVERAGES) / 2
-        for counts in acc.reshape(2, -1).cumsum(axis=1):
+        sides = acc.reshape(2, -1).cumsum(axis=1)
+        pooled = sides.sum(axis=0)
+        symmetric = np.where(COVERAGES > 0, EDGES[np.searchsorted(pooled, COVERAGES * pooled[-1])], 0)
+        cautious = np.maximum(symmetric, NORMAL) * (1 + WIDENING / self.horizons)
+        caution = max(1 - self.horizons / ENOUGH_HORIZONS, 0) ** 2
+        for counts in sides:
             trust = beyond / (beyond + PRIOR_VALUES)
             measured = np.where(COVERAGES > 0, EDGES[np.searchsorted(counts, counts[-1] - beyond)], 0)
-            factors.append(np.maximum.accumulate(trust * measured + (1 - trust) * NORMAL).tolist())
+            own = np.maximum.accumulate(trust * measured + (1 - trust) * NORMAL)
+            factors.append((caution * cautious + (1 - caution) * own).tolist())
         return factors

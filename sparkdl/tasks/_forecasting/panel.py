@@ -15,6 +15,8 @@ from sparkdl.tasks._forecasting.frequency import Frequency, find_days_of_month, 
 from sparkdl.tasks._forecasting.spec import TimeSeries
 
 MAX_STANDARD_DEVIATIONS = 10.0
+MIN_COARSE_ROWS = 12  # evenly spaced rows that show that a series has a lower frequency, rather than gaps
+MAX_COARSE_RATIO = 1.15  # of the longest to the shortest distance between them, since months differ in length
 
 
 def read_numbers(rows: pa.Table, name: str, series: str) -> Array:
@@ -50,7 +52,7 @@ class Panel:
         ends: For each series, the position after its last value, or 0 if it has none.
 
     Raises:
-        DataError: If a series has two rows for one time, or a time is off the grid.
+        DataError: If a series has two rows for one time, a time off the grid, or a lower frequency than the inferred.
     """
 
     def __init__(self, rows: pa.Table, starts: Array, spec: TimeSeries, frequency: Frequency) -> None:
@@ -102,6 +104,22 @@ class Panel:
         is_off = self._to_clock(self.owner, self.position) != self.clock
         if is_off.any():
             raise self.build_spacing_error(int(is_off.argmax()))
+        if self.spec.frequency is None:
+            self._reject_lower_frequencies()
+
+    def _reject_lower_frequencies(self) -> None:
+        distances = np.diff(self.position, prepend=0).astype(np.float64)
+        distances[self._starts] = np.nan
+        shortest = np.fmin.reduceat(distances, self._starts)
+        is_even = np.fmax.reduceat(distances, self._starts) <= MAX_COARSE_RATIO * shortest
+        is_coarse = is_even & (shortest > 1) & (np.bincount(self.owner) >= MIN_COARSE_ROWS)
+        if is_coarse.any():
+            series = int(is_coarse.argmax())
+            raise DataError(
+                f"All series must have the frequency {str(self.frequency)!r}; series {self.ids[series].as_py()!r} has "
+                f"a row only every {shortest[series]:.0f} steps. Train another model for it, or set the frequency to "
+                "treat the other steps as gaps."
+            )
 
     def build_spacing_error(self, row: int) -> DataError:
         """Build the error for a row that does not follow its predecessor regularly."""

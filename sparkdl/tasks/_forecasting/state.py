@@ -16,7 +16,7 @@ from sparkdl.data.io.arrow import is_text
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks._forecasting import frequency as grids
 from sparkdl.tasks._forecasting.frequency import Frequency
-from sparkdl.tasks._forecasting.panel import Panel, read_numbers
+from sparkdl.tasks._forecasting.panel import Panel, read_numbers, take
 from sparkdl.tasks._forecasting.spec import TimeSeries
 from sparkdl.tasks._groups import Frame, GroupFunction, collect, count_values, get_schema, map_groups
 
@@ -48,15 +48,24 @@ def fit_state(data: Frame, spec: TimeSeries) -> dict[str, Any]:
     categories = [name for name in (*spec.static, *spec.future) if is_text(schema.field(name).type)]
     numbers = [name for name in (*spec.static, *spec.future) if name not in categories]
     parts = summarize(data, spec, partial(_summarize_chunk, spec, numbers))
-    if not sum(part["values"] for part in parts):
+    values = sum(part["values"] for part in parts)
+    if not values:
         raise DataError(f"column {spec.target!r} must have values to learn from; got none. Check the table.")
+    if spec.frequency is None and all(part["spells_dates"] for part in parts):
+        raise DataError(
+            f"Integer times must count steps; column {spec.time!r} holds dates written like 202401 or 20240131. "
+            'Convert it to dates, or set frequency="1" if the numbers do count steps.'
+        )
     distances = Counter[tuple[str, bool, int]]()
     for part in parts:
         distances.update({(unit, is_local, distance): n for unit, is_local, distance, n in part["distances"]})
     frequency, is_regular = grids.choose_frequency(distances, parts[0]["zone"], spec.frequency)
     if not is_regular:
         summarize(data, spec, partial(_reject_uneven_steps, spec, frequency))
-    season = spec.season or frequency.season or grids.choose_season(np.sum([p["correlations"] for p in parts], axis=0))
+    season = spec.season or frequency.season
+    if season is None:
+        correlations = summarize(data, spec, partial(_correlate_chunk, spec, frequency))
+        season = grids.choose_season(np.sum(correlations, axis=0), values)
     encodings = {name: _fit_scaling(np.array([part["moments"][name] for part in parts])) for name in numbers}
     for name in categories:
         limit = MAX_STATIC_VALUES if name in spec.static else MAX_FUTURE_VALUES
@@ -74,7 +83,6 @@ def fit_state(data: Frame, spec: TimeSeries) -> dict[str, Any]:
 def _summarize_chunk(spec: TimeSeries, numbers: list[str], rows: pa.Table, starts: Array) -> dict[str, Any]:
     times = grids.read_times(rows[spec.time].chunk(0), spec.time)
     values = read_numbers(rows, spec.target, spec.series)
-    needs_season = times.is_integer and spec.season is None
     moments = {}
     for name in numbers:
         column = read_numbers(rows, name, spec.series)
@@ -86,9 +94,19 @@ def _summarize_chunk(spec: TimeSeries, numbers: list[str], rows: pa.Table, start
         "is_negative": bool((values < 0).any()),
         "zone": times.zone,
         "distances": [[*key, n] for key, n in grids.count_distances(times, starts).items()],
-        "correlations": grids.sum_autocorrelations(values, starts).tolist() if needs_season else [],
+        "spells_dates": times.is_integer and grids.spells_dates(times.values),
         "moments": moments,
     }
+
+
+def _correlate_chunk(spec: TimeSeries, frequency: Frequency, rows: pa.Table, starts: Array) -> Any:
+    """Sum the autocorrelations on the grid, where a missing row does not shorten the lags across it."""
+    panel = Panel(rows, starts, spec, frequency)
+    recent = (
+        take(panel.values, panel.find_rows(np.array([i]), np.arange(max(end - 4 * grids.MAX_SEASON, 0), end)[None]))[0]
+        for i, end in enumerate(panel.ends)
+    )
+    return grids.sum_autocorrelations(recent).tolist()
 
 
 def _reject_uneven_steps(spec: TimeSeries, frequency: Frequency, rows: pa.Table, starts: Array) -> None:

@@ -42,6 +42,7 @@ RECENT_HORIZONS = 10  # origins come from the end of a series, unless that gives
 ENOUGH_WINDOWS = 50_000
 VALID_WINDOWS = 200  # with fewer series, each has several validation windows
 VALID_SHARE = 0.15  # of a series, beyond which only one horizon is held out
+FEW_HORIZONS = 10  # held out in all series, below which a fit warns about its quantiles
 UPDATES = 600
 MAX_EPOCHS = 40
 GOLDEN_RATIO = (1 + 5**0.5) / 2
@@ -102,7 +103,16 @@ class Forecasting(HistoryTask[TimeSeries]):
         )
 
     def calibrate(self, loss: nn.Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> nn.Loss:
-        return ForecastLoss(*map(tuple, measure(CalibrationFactors())))
+        # The further validation windows of a series start about one step apart.
+        series = min(self.state["series"], valid_rows)
+        horizons = series + (valid_rows - series) / self.source.horizon
+        if horizons < FEW_HORIZONS:
+            log.warning(
+                "the quantiles are rough, because the held-out values span only %.1f horizons. Add more or longer "
+                "series, or check their coverage with sparkdl.backtest",
+                horizons,
+            )
+        return ForecastLoss(*map(tuple, measure(CalibrationFactors(horizons))))
 
     def _build_panel(self, rows: pa.Table, starts: Array) -> Panel:
         return Panel(rows, starts, self.source, Frequency(**self.state["frequency"]))

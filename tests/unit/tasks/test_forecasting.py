@@ -60,6 +60,7 @@ def model():
         ("2024-10-28 01:00", "15min", "Europe/Berlin", 96),
         ("2024-03-12", "D", "America/New_York", 7),
         ("2024-11-20", "D", "America/New_York", 7),
+        ("2024-04-03", "D", "Europe/London", 7),
         ("2024-03-05", "B", None, 5),
         ("2024-04-14", "W", "Europe/Berlin", 52),
         ("2024-05-31", "ME", None, 12),
@@ -101,6 +102,52 @@ def test_the_season_of_integer_times_comes_from_the_values(pattern, season):
     series, t = np.divmod(np.arange(1200), 120)
     y = np.resize(pattern, 1200) + 0.05 * t + np.random.default_rng(0).normal(0, 0.1, (10, 120)).cumsum(axis=1).ravel()
     assert prepare(pd.DataFrame({"id": series, "t": t, "y": y}))[0].state["season"] == season
+
+
+def test_missing_rows_do_not_shorten_the_season():
+    t = np.flatnonzero(np.random.default_rng(0).random(600) > 0.15)
+    assert prepare(pd.DataFrame({"id": 1, "t": t, "y": np.sin(t * np.pi / 12)}))[0].state["season"] == 24
+
+
+def test_short_noise_has_no_season():
+    noise = np.random.default_rng(0).normal(size=(10, 60))
+    assert {prepare(pd.DataFrame({"id": 1, "t": range(60), "y": y}))[0].state["season"] for y in noise} == {1}
+
+
+@pytest.mark.parametrize(("frequency", "pattern"), [("MS", "%Y%m"), ("D", "%Y%m%d")])
+def test_dates_written_as_integers_are_refused(frequency, pattern):
+    times = pd.date_range("2020-01-01", periods=40, freq=frequency).strftime(pattern).astype(int)
+    rows = pd.DataFrame({"id": 1, "t": times, "y": 1.0})
+    with pytest.raises(DataError, match="Convert it to dates"):
+        prepare(rows)
+    assert prepare(rows, replace(SPEC, frequency="1"))[0].state["frequency"]["unit"] == "integer"
+
+
+def test_a_series_of_a_lower_frequency_is_named():
+    monthly = pd.DataFrame({"id": "rent", "t": pd.date_range("2023-01-01", periods=15, freq="MS"), "y": 1.0})
+    rows = pd.concat([make_sales(2), monthly])
+    with pytest.raises(DataError, match="series 'rent' has a row only every 28 steps"):
+        forecast_untrained(rows)
+    assert len(forecast_untrained(rows, replace(SPEC, frequency="D"))[1]) == 3 * 7
+
+
+@pytest.mark.long
+def test_pandas_periods_are_times(model):
+    rows = make_sales(1)
+    pd.testing.assert_frame_equal(model.forecast(rows.assign(t=rows.t.dt.to_period("D"))), model.forecast(rows))
+
+
+@pytest.mark.long
+def test_the_intervals_of_single_series_cover_later_values(caplog):
+    spec = replace(SPEC, horizon=12)
+    months = pd.date_range("2000-01-01", periods=240, freq="MS")
+    covered = []
+    for y in np.random.default_rng(0).normal(size=(8, 240)).cumsum(axis=1):
+        rows = pd.DataFrame({"id": 1, "t": months, "y": y + 3 * np.sin(months.month * np.pi / 6)})
+        result = sparkdl.backtest(rows, spec, 10, quantiles=[0.1, 0.9], workers=1, training={"epochs": 10})
+        covered.append(result.actual.between(result.p10, result.p90).mean())
+    assert 0.75 < np.mean(covered) < 0.92
+    assert "the quantiles are rough" in caplog.text
 
 
 def test_gaps_take_the_value_of_an_earlier_season():
