@@ -160,6 +160,10 @@ class LakeTable:
             features = tuple(name for name in spec.features if name not in (source.group, source.order))
             spec = replace(spec, features=features, text=tuple(name for name in spec.text if name in features))
         kinds = group_columns_by_type(rows.fresh, spec, task.default_loss.target, has_tags=task is MULTILABEL)
+        if source is not None:  # nor are new items, so only their nulls are counted
+            ids = [name for name in source.identifiers if name in spec.features]
+            numbers, categories, others = (tuple(name for name in names if name not in ids) for names in kinds)
+            kinds = kinds._replace(numbers=numbers, categories=categories, others=(*others, *ids))
         profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
         profile.rows = Counter(
             {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}

@@ -16,6 +16,8 @@ import sparkdl
 from sparkdl import Interactions
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.partitions.dataset import LakeTable
+from sparkdl.lake.partitions.window import plan_training_window
 from sparkdl.lake.registry.store import Registry
 from sparkdl.ml import NeuralNetworkRecommender
 from sparkdl.tasks._recommendation import Recommendation
@@ -295,3 +297,20 @@ def test_retraining_adds_items_and_is_gated_on_later_events(tmp_path):
     evaluation = second.record["evaluation"]
     assert (second.decision, evaluation["metric"]) == ("promoted", "ndcg_at_10")
     assert evaluation["score"]["champion"] <= 0.5 < 0.8 < evaluation["score"]["challenger"]
+
+
+def test_new_item_numbers_are_no_drift(spark, tmp_path):
+    events = make_events(days=range(2)).eval("item = user + time").eval("day = time")
+    events.to_parquet(tmp_path / "lake", partition_cols=["day"], index=False)
+    sections = {
+        "interactions": {"time": "time"},
+        "lake": {"path": "lake", "partition": "day", "type": "int"},
+        "evaluation": {"holdout": 1},
+    }
+    config = from_dict(sections, folder=str(tmp_path))
+    with LakeTable(config, spark) as lake:
+        manifest = lake.list_partitions("1")
+        window = plan_training_window(config.window, config.evaluation, manifest, None)
+        report = lake.check_data_quality(lake.read_training_window(manifest, window), window, None)
+    assert report.rows == {"0": 120}
+    assert report.now["item"].low is None  # no range is recorded to compare later ids with
