@@ -135,6 +135,17 @@ def select_columns(data: Frame, columns: Sequence[str]) -> Frame:
     return data.select(*(quote_column(name) for name in columns if name in present))
 
 
+def select_cast_exactly(data: Frame, column: str, kind: Any, message: str) -> Frame:
+    """Select a Spark column as the type `kind`. A cast that would wrap around or truncate a value fails the job."""
+    from pyspark.sql import functions as F
+
+    from sparkdl.data.spark.columns import quote_column
+
+    given = quote_column(column)
+    cast = given.cast(kind)
+    return data.select(F.when(cast != given, F.raise_error(message)).otherwise(cast).alias(column))
+
+
 def select_groups(data: Frame, group: str, keys: Sequence[Any]) -> Frame:
     """Keep the rows whose `group` is one of a few `keys`."""
     if not is_spark(data):

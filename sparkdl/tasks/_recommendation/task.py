@@ -27,6 +27,7 @@ from sparkdl.tasks._groups import (
     get_schema,
     is_spark,
     map_groups,
+    select_cast_exactly,
 )
 from sparkdl.tasks._history import BASELINE_PREFIX, Defaults, HistoryTask, Network
 from sparkdl.tasks._recommendation import histories
@@ -285,14 +286,9 @@ def _convert_users(users: pa.Table, events: Frame, column: str) -> pa.Table:
 
 
 def _convert_spark_users(users: Frame, events: Frame, column: str) -> Frame:
-    """Do the same on Spark, whose cast can wrap around or truncate an id to that of another user."""
-    from pyspark.sql import functions as F
-
-    from sparkdl.data.spark.columns import quote_column
-
+    """Do the same for events on Spark."""
     if not is_spark(users):
         users = create_dataframe(events.sparkSession, _convert_users(users, events, column))
-    given = quote_column(column)
     kind = events.schema[column].dataType
-    error = F.raise_error(f"users must hold ids of the same type as column {column!r}, {kind.simpleString()}.")
-    return users.select(F.when(given.cast(kind) != given, error).otherwise(given.cast(kind)).alias(column))
+    message = f"users must hold ids of the same type as column {column!r}, {kind.simpleString()}."
+    return select_cast_exactly(users, column, kind, message)
