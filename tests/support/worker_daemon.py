@@ -4,12 +4,15 @@ It does not load sparkdl, so workers import that as they do on a cluster. Tests 
 """
 
 import importlib
+from contextlib import suppress
 
-from numba.core.registry import cpu_target
 from pyspark import daemon
 
 if __name__ == "__main__":
-    for name in ("pandas", "pyspark.ml", "pyspark.worker"):
-        importlib.import_module(name)
-    cpu_target.target_context.refresh()  # numba does this before it loads its first kernel
+    with suppress(ImportError):  # some tests give the workers an interpreter without packages
+        for name in ("pandas", "pyspark.ml", "pyspark.worker"):
+            importlib.import_module(name)
+        from numba.core.registry import cpu_target
+
+        cpu_target.target_context.refresh()  # numba does this before it loads its first kernel
     daemon.manager()
