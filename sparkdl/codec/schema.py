@@ -12,7 +12,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass
-from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NamedTuple, TypeVar, cast, get_args, get_origin
 
 from sparkdl._compat import upgrade_keys
 from sparkdl.codec.annotations import (
@@ -20,6 +20,7 @@ from sparkdl.codec.annotations import (
     MAPPINGS,
     UNIONS,
     ConfigKey,
+    _resolve_annotations,
     describe_type,
     get_field_default,
     is_variable_length_sequence,
@@ -347,7 +348,9 @@ class Schema:
             if (field_path := (*path, name)) in values:
                 arguments[name] = values[field_path]
             else:
-                arguments[name] = self._construct_dataclass(get_type_hints(cls)[name], values, field_path, location)
+                arguments[name] = self._construct_dataclass(
+                    split_annotated(_resolve_annotations(cast(type, cls))[name])[0], values, field_path, location
+                )
         try:
             return cls(**arguments)
         except (TypeError, ValueError) as e:

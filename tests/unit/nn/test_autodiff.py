@@ -50,7 +50,7 @@ FORMULAS = [  # x (N, 3, 4), W (4, 4)
     lambda x, W: x.var(axis=(1, 2), keepdims=True) + np.std(x, -1, ddof=1, keepdims=True) + np.trace(W),
     lambda x, W: x.prod(1) + np.cumsum(x, 1)[:, -1] + np.cumprod(x, axis=2)[:, 0] + np.average(x, 1, 1 + W[0, :3] ** 2),
     lambda x, W: sum(np.linalg.norm(x, order, axis=1) for order in (None, 1, 3, np.inf)) * np.linalg.norm(W),
-    lambda x, W: x @ W + (x @ x.mT) @ x + (x @ W[0])[..., None] + (W[0, :3] @ x)[:, None] + np.dot(x, W),
+    lambda x, W: x @ W + (x @ x.swapaxes(1, 2)) @ x + (x @ W[0])[..., None] + (W[0, :3] @ x)[:, None] + np.dot(x, W),
     lambda x, W: np.tensordot(x, W[:3], 2)[:, None] * np.outer(W[0], W[1]).ravel(),
     lambda x, W: np.einsum("ntd,de->nte", x, W) + np.einsum("...d,ed", x, W) + np.einsum("ntd,dd->ntd", x, W),
     lambda x, W: np.einsum("ntd,ntd,ef->nt", x, x[:, :1], W) + np.einsum("ntd,ntd->nt", x[:, :1], x),

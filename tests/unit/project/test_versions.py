@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import fields
 from datetime import date, datetime, timedelta, timezone
 from pathlib import Path
 
@@ -15,7 +16,8 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 from pyspark.sql import SparkSession
 
-from sparkdl import versions
+from sparkdl import Interactions, TimeSeries, nn, versions
+from sparkdl.codec.annotations import list_config_keys
 from tests.support.spark_processes import ROOT
 
 
@@ -78,6 +80,12 @@ def test_scoring_workers_do_not_import_pandas() -> None:
 
 
 @pytest.mark.versions
+@pytest.mark.parametrize("cls", [nn.Quantile, Interactions, TimeSeries])
+def test_keyword_only_fields_are_configuration_keys(cls: type) -> None:
+    assert list(list_config_keys(cls)) == [field.name for field in fields(cls)]
+
+
+@pytest.mark.versions
 @pytest.mark.long
 def test_every_module_imports() -> None:
     paths = [path.relative_to(ROOT).with_suffix("") for path in sorted((ROOT / "sparkdl").rglob("[a-z]*.py"))]
@@ -86,7 +94,7 @@ for name in {[".".join(path.parts) for path in paths]}:
     try:
         __import__(name)
     except ImportError as error:
-        if not any(extra in str(error).lower() for extra in ("mlflow", "optuna", "tensorboard")):
+        if not any(extra in str(error).lower() for extra in ("mlflow", "optuna", "tensorboard", "torch")):
             raise
 """
     assert not (stderr := run_python(code)), stderr
