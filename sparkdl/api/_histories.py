@@ -1,4 +1,4 @@
-"""Tables of histories, such as time series, on their way to a task and back to the user."""
+"""Conversion of the input and output frames of recommendation and forecasting."""
 
 from __future__ import annotations
 

@@ -402,7 +402,7 @@ class TrainedModel:
         return task
 
     def _apply_task(self, kind: type[HistoryTask[Any]], method: str, data: Any, **options: Any) -> Any:
-        """Call a method of a task over histories on the user's table, and return the same kind of frame."""
+        """Call a `HistoryTask` method on `data`, and return a Spark, pandas or Arrow result to match `data`."""
         task = self._require_task(kind, method)
         return convert_like(getattr(task, method)(self._network, open_histories(task, data), **options), data)
 

@@ -48,7 +48,7 @@ class HistorySpec(ABC):
 
     @property
     def goal(self) -> object:
-        """What is predicted. The promotion gate compares only models for which this is equal."""
+        """The prediction target. The promotion gate compares only models for which this is equal."""
         return self.group
 
 

@@ -1,4 +1,4 @@
-"""Conversion of the losses that are no `Loss`: NumPy functions, PyTorch losses, and lists with one loss per output."""
+"""Conversion to `Loss` objects of NumPy functions, PyTorch losses, and lists with one loss per output."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ def sum_holdout_scores(
 
 
 def _sum_by_bucket(scores: Frame, group: str) -> Array:
-    """Return the total, the weight and the number of histories (BUCKETS, 3), by hash of the history's key."""
+    """Sum the scores, weights and counts of users or series into hash buckets (BUCKETS, 3) for the bootstrap."""
     if is_spark(scores):
         bucket = F.crc32(quote_column(group).cast("string").cast("binary")) % BUCKETS
         table = collect(scores.groupBy(bucket).agg(F.sum("total"), F.sum("weight"), F.count("*")))

@@ -57,7 +57,7 @@ class LookupTracer:
         self._mark_other_uses(results)
 
     def list_lookups(self) -> dict[str, Lookup]:
-        """Return the tables whose rows can be renumbered without changing any result."""
+        """Return the embedding tables that allow sparse updates, because their indices have no other use."""
         offsets: dict[int, set[int]] = {position: {0} for position in self.padding_tested}
         for code in set().union(*self.tables.values()):
             offsets.setdefault(code % OFFSET_STEP, set()).add(code // OFFSET_STEP)

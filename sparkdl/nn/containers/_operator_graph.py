@@ -64,7 +64,7 @@ class OperatorGraph(Layer):
 
     @property
     def in_shape(self) -> Shape:
-        """The shape of one sample for `Model`: that of a single float input, or else all inputs side by side."""
+        """The `in_shape` for `Model`: the shape of the only float input, or all inputs flattened and concatenated."""
         if len(self.inputs) == 1 and self.inputs[0].dtype == "float":
             return self.inputs[0].shape
         return Inputs(Input(x.name.removeprefix("input:"), x.shape) for x in self.inputs)

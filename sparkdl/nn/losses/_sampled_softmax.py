@@ -14,7 +14,7 @@ from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 
 @dataclass(frozen=True)
 class SampledSoftmax(Loss):
-    """The mean cross-entropy over all targets of `NextItem`, which sums it for each row.
+    """Sampled softmax cross-entropy for `NextItem`. The network sums it per row, and this loss averages the sums.
 
     Shapes: outputs (N, 3). The loss ignores the targets (N,), which are for the metrics.
     """

@@ -117,7 +117,7 @@ class Frequency:
         return next((n for n in steps if 1 < n <= MAX_SEASON), 1)
 
     def to_clock(self, times: Times) -> Array:
-        """Return what the grid's clock shows at the given times."""
+        """Convert times to the clock that the frequency uses: local time or UTC."""
         if not (self.is_local and times.zone):
             return times.values
         local = to_naive_local_time(pa.array(times.values), self.zone or times.zone)

@@ -18,7 +18,7 @@ from sparkdl.nn.losses.basic import resolve_sample_weights
 from sparkdl.tasks._forecasting.windows import Windows
 from sparkdl.tasks._history import BASELINE_PREFIX
 from sparkdl.train import Metric
-from sparkdl.train.metrics.base import divide_or_zero
+from sparkdl.train.metrics.regression import _RowAveragedMetric
 
 CHANGE = -3
 MASE_FACTOR = -2  # converts a scaled error to MASE; 0 if that is undefined
@@ -101,20 +101,8 @@ class ForecastLoss(Loss):
         return (2, *out_shape[1:])
 
 
-class _WindowMean(Metric):
-    """A metric that is a ratio of two sums."""
-
-    target = "values"
-
-    def accumulator_size(self, out_shape: Shape) -> int:
-        return 2
-
-    def result(self, acc: Array) -> float:
-        return divide_or_zero(acc[0], acc[1])
-
-
 @dataclass(frozen=True)
-class MASE(_WindowMean):
+class MASE(_RowAveragedMetric):
     """The mean absolute scaled error of the network or the seasonal naive forecast, where it is defined."""
 
     of_baseline: bool = False
@@ -130,7 +118,7 @@ class MASE(_WindowMean):
 
 
 @dataclass(frozen=True)
-class IntervalCoverage(_WindowMean):
+class IntervalCoverage(_RowAveragedMetric):
     """The share of values between the 10 % and 90 % quantiles, over windows that are not constant."""
 
     @property

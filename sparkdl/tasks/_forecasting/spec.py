@@ -78,5 +78,5 @@ class TimeSeries(HistorySpec):
 
     @property
     def goal(self) -> object:
-        """What is predicted. The promotion gate compares only models for which this is equal."""
+        """The prediction target. The promotion gate compares only models for which this is equal."""
         return self.series, self.target, self.horizon

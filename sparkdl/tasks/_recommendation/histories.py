@@ -105,7 +105,7 @@ def _check_times_sortable(times: pa.ChunkedArray, column: str) -> None:
 def read_histories(
     rows: pa.Table, starts: Array, spec: Interactions, catalog: Catalog, where: Array | None = None
 ) -> Histories:
-    """Read the sorted rows of whole users, or those in the mask `where`. Rows without an item are no events.
+    """Convert rows sorted by user and time to histories. Skip rows without an item or outside the mask `where`.
 
     Simultaneous events are ordered by a hash of the user and the item, since any natural order would be learned.
     """

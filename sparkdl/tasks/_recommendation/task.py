@@ -286,7 +286,7 @@ def _convert_users(users: pa.Table, events: Frame, column: str) -> pa.Table:
 
 
 def _convert_spark_users(users: Frame, events: Frame, column: str) -> Frame:
-    """Do the same for events on Spark."""
+    """Convert user ids to their type in the Spark DataFrame `events`, without loss."""
     if not is_spark(users):
         users = create_dataframe(events.sparkSession, _convert_users(users, events, column))
     kind = events.schema[column].dataType

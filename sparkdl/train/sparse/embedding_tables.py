@@ -50,7 +50,7 @@ class SparseEmbeddings:
         """Find the embedding tables worth updating sparsely at the given global batch size.
 
         Return None if they hold under half of the trainable parameters. The large token table of a text
-        encoder always qualifies, since most of its lookups are padding or repeated words. So does a large table
+        encoder always qualifies, since most of its lookups are padding or repeated words. So does an embedding
         whose rows the network samples.
         """
         shapes = {s.name: s.shape for s in model.layout.trainable_segments}
