@@ -19,6 +19,7 @@ from sparkdl.nn.gradients import add_gradient, get_accumulator
 from sparkdl.nn.initializers import MemberUniform, Signs, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
+from sparkdl.ops._members import scale_copies, scale_copies_grad
 
 __all__ = ["MemberDense", "MemberMean", "Members"]
 
@@ -52,11 +53,12 @@ class Members(Layer):
         return {"r": ParamSpec(self.out_shape(in_shape), self.init)}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
-        return x[:, None] * p["r"], x
+        return scale_copies(x, p["r"]), x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        add_gradient(get_accumulator(g, "r"), np.einsum("nd,nkd->kd", cache, dy))
-        return np.einsum("nkd,kd->nd", dy, p["r"]) if ctx.dx else dy
+        dx, dr = scale_copies_grad(cache, p["r"], dy)
+        add_gradient(get_accumulator(g, "r"), dr)
+        return dx if ctx.dx else dy
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         return add_memory_cost(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))

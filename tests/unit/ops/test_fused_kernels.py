@@ -38,6 +38,7 @@ LAYERS = {
     "depthwise-3x3-overpadded": (nn.Conv2D(8, 3, padding=4, groups=8), (1, 2, 8)),
     "gelu-in-place": (nn.Sequential([nn.Dense(37), nn.GELU(), nn.Dense(5)]), (9,)),
     "relu-dropout": (nn.Sequential([nn.Dense(37), nn.ReLU(), nn.Dropout(0.3), nn.Dense(5)]), (9,)),
+    "members": (nn.Members(3), (37,)),
     "batch-norm": (nn.BatchNorm(), (7, 3, 37)),
     "pool-narrow": (nn.MaxPool2D(), (7, 9, 6)),
     "pool-wide": (nn.MaxPool2D(), (4, 6, 37)),

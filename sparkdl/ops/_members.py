@@ -1,0 +1,20 @@
+"""Scaled copies of a batch for the members of an ensemble."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.compiled import dispatch_to
+
+
+@dispatch_to("sparkdl.ops.fast._members")
+def scale_copies(x: Array, scales: Array) -> Array:
+    """Compute y[n, k] = x[n] * scales[k] for x (N, D) and scales (K, D)."""
+    return np.asarray(x[:, None] * scales)
+
+
+@dispatch_to("sparkdl.ops.fast._members")
+def scale_copies_grad(x: Array, scales: Array, dy: Array) -> tuple[Array, Array]:
+    """Return the gradients of x and of the scales."""
+    return np.einsum("nkd,kd->nd", dy, scales), np.einsum("nd,nkd->kd", x, dy)
