@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.data.shards._seeding import create_generator
 from sparkdl.errors import ConfigError, DataError
 
 __all__ = ["Array", "BatchPlan"]
@@ -96,7 +97,7 @@ class BatchPlan:
         last_turn = (np.cumsum(longer) - longer)[turn]  # of the strata that have one more row
         positions, rows = [np.empty(0, np.int64)], [np.empty(0, np.int64)]
         for q in np.flatnonzero((edges[:-1] < stop) & (edges[1:] > start)).tolist():
-            row = edges[q] - start + np.random.default_rng((self.seed, SHUFFLE, epoch, q)).permutation(size[q])
+            row = edges[q] - start + create_generator(self.seed, SHUFFLE, epoch, q).permutation(size[q])
             position = np.arange(size[q]) * strata + turn[q]
             position[full:] = full * strata + last_turn[q]
             own = (row >= 0) & (row < stop - start)

@@ -16,6 +16,7 @@ import numpy as np
 from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.data import ShardHandle, ShardReader, augment
+from sparkdl.data.shards._seeding import create_generator
 from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.nn._row_sample import RowSample
 from sparkdl.nn.model import Objective
@@ -41,6 +42,7 @@ PROFILE_DELAY_S = 1.0
 PROFILE_INTERVAL_S = 5.0
 MAX_OPEN = 2 * max(4, available_cpus())  # enough for two fits with one shard per core
 _PRELOAD_BYTES = 24 << 20  # of float64 network inputs and targets, per worker
+_SEEDED_STEPS = 16  # seeding generators together is several times faster, because the code stays in the CPU's caches
 _TRAINING = Ctx(train=True)
 
 
@@ -131,6 +133,7 @@ class ShardWorker:
         self._prefetch_s = 0.0
         self._gathered: Array = np.empty(0)
         self._transient_sums: StepVector | None = None
+        self._generators: dict[tuple[int, ...], np.random.Generator] = {}  # unused ones, by step
         allocator.retain_freed_memory()
 
     def prefetch_minibatches(self, epoch: int, step: int) -> EmbeddingWorkingSet | None:
@@ -233,10 +236,12 @@ class ShardWorker:
             step: Position of the optimizer step in the epoch, counted from 0.
             profile: Collects the time spent in each layer. None disables timing.
         """
-        key = (self.task.training.seed, DROPOUT, epoch, step, self.share.number)
-        # NumPy converts a tuple to this array, but slowly.
-        rng = np.random.default_rng(np.array(key, np.uint32) if min(key) >= 0 and max(key) < 2**32 else key)
-        return _TRAINING._replace(rng=rng, clock=profile, _sample=self._sample_rows(epoch, step), _step_key=key[:-1])
+        key = (self.task.training.seed, DROPOUT, epoch, step)
+        if key not in self._generators:
+            upcoming = [(*key[:-1], later) for later in range(step, step + _SEEDED_STEPS)]
+            self._generators = {each: create_generator(*each, self.share.number) for each in upcoming}
+        rng = self._generators.pop(key)
+        return _TRAINING._replace(rng=rng, clock=profile, _sample=self._sample_rows(epoch, step), _step_key=key)
 
     def _sample_rows(self, epoch: int, step: int) -> RowSample | None:
         """Draw the embedding rows that all workers use in a step, if the network samples any."""

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sparkdl.data import BatchPlan
+from sparkdl.data.shards._seeding import create_generator
 from sparkdl.errors import ConfigError, DataError
 
 
@@ -125,3 +126,8 @@ def test_plans_pickle_and_compare():
 def test_impossible_plans_are_rejected(arguments, error, words):
     with pytest.raises(error, match=words):
         BatchPlan(*arguments)
+
+
+@pytest.mark.parametrize("seed", [0, 2**32 - 1, 2**32, 2**70])
+def test_generator_of_a_key_equals_numpys(seed):
+    assert create_generator(seed, 2, 0, 7).random() == np.random.default_rng((seed, 2, 0, 7)).random()

@@ -1,0 +1,10 @@
+"""Random generators for keys such as (seed, stream, epoch, step)."""
+
+from __future__ import annotations
+
+import numpy as np
+
+
+def create_generator(*key: int) -> np.random.Generator:
+    """Return `np.random.default_rng(key)`, but skip NumPy's slow conversion of the tuple to an array."""
+    return np.random.default_rng(np.array(key, np.uint32) if min(key) >= 0 and max(key) < 2**32 else key)
