@@ -55,7 +55,6 @@ def draw_params(model):
     ("main", "pattern", "least"),
     [
         (partial(strassen.main, epochs=1, workers=2), r"StrassenDense: test accuracy (\S+)", 0.6),
-        (partial(gan.main, epochs=1), r"error of generated digits: (\S+)", 0.1),
         (partial(belief.main, epochs=2), r"tuned features: test accuracy (\S+)", 0.2),
         (partial(treenets.main, epochs=1, workers=2), r"MultipleChoice +\S+ +\S+ +(\S+)", 0.5),
         (partial(stacking.main, modules=2, steps=3), r"module 2: test accuracy (\S+)", 0.7),
@@ -79,6 +78,12 @@ def test_strassen_layer_equals_dense_on_integers(levels, rows, inputs, units):
     y, cache = layer.forward({"W": W, "b": b}, x, nn.Ctx())
     dx = layer.backward({"W": W, "b": b}, cache, dy, g, nn.Ctx())
     np.testing.assert_equal([y, dx, g], [x @ W + b, dy @ W.T, {"W": 1 + x.T @ dy, "b": 1 + dy.sum(axis=0)}])
+
+
+def test_gan_learns_correlations_between_pixels(capsys):
+    gan.main(workers=1)
+    generated, independent = map(float, re.findall(r"covariance error of .*: (\S+)", capsys.readouterr().out))
+    assert generated < 0.8 * independent
 
 
 def test_gan_gives_each_player_the_gradient_of_its_own_loss():
