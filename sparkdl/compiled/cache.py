@@ -32,7 +32,7 @@ __all__ = ["KernelCache", "find_writable_folder", "hold_compile_lock"]
 
 log = logging.getLogger(__name__)
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 LOCK_TIMEOUT_S = 60.0  # after this, assume that the lock's holder hangs, and compile without the lock
 PACKAGE_ROOT = Path(__file__).parent / "__pycache__"  # filled by `python -m sparkdl.compiled`
 # Below `sys.prefix`, and filled by `sparkdl pack`. A package that is shipped as a zip file finds it too.
@@ -160,8 +160,13 @@ class KernelCache:
         """Store numba's compilation result for the argument types."""
         from numba.core.serialize import dumps
 
-        if not result.library.has_dynamic_globals:  # such code contains addresses of this process
-            self.write(signature, dumps(result._reduce()))  # type: ignore[no-untyped-call]
+        if result.library.has_dynamic_globals:  # such code contains addresses of this process
+            return
+        *fields, environments = result._reduce()
+        # An environment holds a linked function's Python objects. Loading even an empty one imports the function's
+        # module, which for numba's versions of NumPy functions takes up to 13 MB and includes SciPy.
+        used = tuple(environment for environment in environments if environment.consts)
+        self.write(signature, dumps((*fields, used)))  # type: ignore[no-untyped-call]
 
     def _make_file_name(self, signature: tuple[Any, ...]) -> str:
         return f"{self.name}-{hashlib.sha256(' '.join(map(str, signature)).encode()).hexdigest()[:12]}.kernel"

@@ -124,6 +124,15 @@ def test_portable_code_runs_on_this_cpu_without_compiling(run: RunProgram, tmp_p
     assert (report["loaded"], report["compiled"]) == (1, 0)
 
 
+@pytest.mark.long
+def test_loading_a_kernel_does_not_import_numbas_library_of_numpy_functions(run: RunProgram) -> None:
+    program = (
+        "import sys; from sparkdl.optim import fast; fast._update_adam_moments_kernel.load_or_compile('float32')\n"
+        "result = 'numba.np.arraymath' in sys.modules"
+    )
+    assert [run(program)["result"] for _ in ("compiling", "loading")] == [True, False]
+
+
 def test_command_compiles_both_dtypes(run: RunProgram) -> None:
     report = run(AHEAD_OF_TIME)
     assert (report["compiled"], report["result"]) == (4, 0)  # the module has two kernels
