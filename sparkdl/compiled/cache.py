@@ -162,11 +162,15 @@ class KernelCache:
 
         if result.library.has_dynamic_globals:  # such code contains addresses of this process
             return
-        *fields, environments = result._reduce()
+        code, *fields, environments = result._reduce()
         # An environment holds a linked function's Python objects. Loading even an empty one imports the function's
-        # module, which for numba's versions of NumPy functions takes up to 13 MB and includes SciPy.
-        used = tuple(environment for environment in environments if environment.consts)
-        self.write(signature, dumps((*fields, used)))  # type: ignore[no-untyped-call]
+        # module, which for numba's versions of NumPy functions takes up to 13 MB and includes SciPy. Code that raises
+        # an exception with runtime arguments needs an empty one too, and contains numba's message for its absence.
+        content = pickle.dumps(code)
+        used = tuple(
+            env for env in environments if env.consts or f"missing Environment: {env.env_name}".encode() in content
+        )
+        self.write(signature, dumps((code, *fields, used)))  # type: ignore[no-untyped-call]
 
     def _make_file_name(self, signature: tuple[Any, ...]) -> str:
         return f"{self.name}-{hashlib.sha256(' '.join(map(str, signature)).encode()).hexdigest()[:12]}.kernel"

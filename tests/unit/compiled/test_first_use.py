@@ -46,6 +46,17 @@ from sparkdl.compiled._background import compile_in_background
 first, second = compile_in_background.__wrapped__(), compile_in_background.__wrapped__()
 result = [first and first.wait(), second, "numba" in sys.modules]
 """
+RAISE_IN_HELPER = """
+from sparkdl.compiled.cache import KernelCache
+from sparkdl.compiled.kernels import Kernel, inline
+@inline
+def reject(rows):
+    raise ValueError("too many rows", rows)
+try:
+    Kernel(lambda rows: reject(rows), exact=False, dtypes=(), cache=KernelCache("reject"))(3)
+except ValueError as error:
+    result = error.args
+"""
 REPORT = """
 import json, sys, sparkdl.compiled
 assert ".zip" in sparkdl.__file__
@@ -131,6 +142,12 @@ def test_loading_a_kernel_does_not_import_numbas_library_of_numpy_functions(run:
         "result = 'numba.np.arraymath' in sys.modules"
     )
     assert [run(program)["result"] for _ in ("compiling", "loading")] == [True, False]
+
+
+@pytest.mark.long
+@pytest.mark.versions
+def test_loaded_kernel_raises_its_helpers_error(run: RunProgram) -> None:
+    assert [run(RAISE_IN_HELPER)["result"] for _ in ("compiling", "loading")] == [["too many rows", 3]] * 2
 
 
 def test_command_compiles_both_dtypes(run: RunProgram) -> None:
