@@ -196,6 +196,24 @@ def test_encrypted_shards_are_copied_in_chunks_over_tls(monkeypatch, expected):
     assert_same_bits(train(REDUNDANT, backend=Cluster(reported=2)), expected)
 
 
+def test_worker_that_hangs_in_a_shard_copy_is_replaced(monkeypatch, expected):
+    write_chunk = worker._Worker._write_chunk
+    is_first = threading.Semaphore(1)
+    released = threading.Event()
+
+    def hang_once(*arguments):
+        if is_first.acquire(blocking=False):
+            released.wait(60)
+        write_chunk(*arguments)
+
+    monkeypatch.setattr(worker._Worker, "_write_chunk", hang_once)
+    cluster = Cluster(slots=5)
+    strategy = ParameterServer("bsp", redundant=True, max_restarts=0, network=TransportOptions(operation_timeout_s=3))
+    model = train(strategy, backend=cluster, callbacks=[After(1, lambda run: released.set())])
+    assert_same_bits(model, expected)
+    assert len(cluster.started) > 4
+
+
 def test_replaying_the_trace_gives_the_same_weights(tmp_path, monkeypatch):
     """The oracle is damped SGD on the gradients that the workers computed, at the weights that the trace names."""
     computed = {}

@@ -202,8 +202,9 @@ class WorkerPool:
                 self._lose(job, error, is_collected=True)
         limit_s = self._network.operation_timeout_s
         for member, job in list(self._members.items()):
-            if member.work is not None and now - member.since > limit_s:
-                self._lose(job, TrainingError(f"{job.name} has not finished its share within {limit_s:g} s"))
+            if (member.work is not None or member in self._copying) and now - member.since > limit_s:
+                request = "copying a part of a shard" if member.work is None else "its share"
+                self._lose(job, TrainingError(f"{job.name} has not finished {request} within {limit_s:g} s"))
         if orphans := self._list_orphans():
             self._request_shards(orphans, now)
             return
@@ -368,6 +369,7 @@ class WorkerPool:
             member = copy.source if copy.chunk is None else copy.target
             if copy not in in_flight and member.work is None and member not in self._copying:
                 self._copying[member] = copy
+                member.since = now
                 position = {"shard": copy.shard, "file": copy.file, "offset": copy.offset}
                 arrays = {} if copy.chunk is None else {"bytes": copy.chunk}
                 self._jobs.send(self._members[member], Message(WRITE if arrays else READ, position, arrays))

@@ -27,7 +27,7 @@ class Member:
         executor: Identifies the workers that are likely to be lost together.
         shards: The shards that it holds.
         work: What it is computing, if anything.
-        since: When it received that work.
+        since: When it received that work, or the request to copy a part of a shard.
         durations: Its latest durations in seconds, by kind of work.
     """
 
