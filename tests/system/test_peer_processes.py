@@ -82,6 +82,7 @@ def rank_process(rank: int) -> int:
     return next(p.pid for p in multiprocessing.active_children() if p.name == f"sparkdl-rank-{rank}" and p.pid)
 
 
+@pytest.mark.long
 def test_processes_equal_threads(undisturbed: TrainedModel) -> None:
     model = train("processes")
     assert np.array_equal(model.params, undisturbed.params)

@@ -47,6 +47,7 @@ def load_error(path: Path) -> str:
 
 
 @pytest.mark.parametrize("name", FILES)
+@pytest.mark.long
 def test_bit_flips_and_truncation_are_detected(model: Path, name: str) -> None:
     path, rng = model / name, np.random.default_rng(0)
     data = path.read_bytes()

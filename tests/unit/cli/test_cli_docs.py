@@ -15,6 +15,7 @@ import pytest
 from tests.support.spark_processes import ROOT, environment
 
 
+@pytest.mark.long
 def test_troubleshooting_quotes_only_messages_from_the_package() -> None:
     messages = []
     for path in (ROOT / "sparkdl").rglob("*.py"):

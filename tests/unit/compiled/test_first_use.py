@@ -150,6 +150,7 @@ def test_loaded_kernel_raises_its_helpers_error(run: RunProgram) -> None:
     assert [run(RAISE_IN_HELPER)["result"] for _ in ("compiling", "loading")] == [["too many rows", 3]] * 2
 
 
+@pytest.mark.long
 def test_command_compiles_both_dtypes(run: RunProgram) -> None:
     report = run(AHEAD_OF_TIME)
     assert (report["compiled"], report["result"]) == (4, 0)  # the module has two kernels

@@ -170,6 +170,7 @@ def test_incomplete_environment_is_recreated(machine: Path, project: Path) -> No
     assert "venv --clear .venv" in (machine.parent / "log").read_text()
 
 
+@pytest.mark.long
 def test_bundled_data_matches_its_generator(tmp_path: Path) -> None:
     pytest.importorskip("sklearn")
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}

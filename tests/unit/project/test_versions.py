@@ -67,6 +67,7 @@ def test_oldest_environment_pins_the_declared_lower_bounds() -> None:
         ("grpc", "classic", {}),
     ],
 )
+@pytest.mark.long
 def test_backend_imports_without_the_other_backends_library(
     missing: str, backend: str, environment: dict[str, str]
 ) -> None:

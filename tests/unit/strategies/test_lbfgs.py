@@ -29,6 +29,7 @@ def train(strategy, net=None, epochs=8, workers=3, data=ROWS, dtype="float64", *
 
 
 @pytest.mark.parametrize(("through", "dtype", "atol"), [("peers", "float64", 1e-6), ("driver", "float32", 2e-3)])
+@pytest.mark.long
 def test_reaches_scipy_optimum_of_regularized_logistic_regression(through, dtype, atol):
     x, y, w = (np.array(ROWS[name].to_pylist()) for name in ("features", "label", "weight"))
 

@@ -298,6 +298,7 @@ def test_resume_from_incremental_checkpoint_is_bitwise_identical(
     [AllReduce(), ModelAveraging(7), ParameterServer("bsp", servers=2)],
     ids=["allreduce", "averaging", "servers"],
 )
+@pytest.mark.long
 def test_workers_report_only_modified_rows(
     strategy: Strategy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

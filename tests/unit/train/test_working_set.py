@@ -67,6 +67,7 @@ def fit(rows: pa.Table, optimizer: Optimizer, strategy: Strategy | None = None, 
 @pytest.mark.parametrize(
     "optimizer", [SGD(0.05), pytest.param(AdaGrad(0.05), marks=pytest.mark.long)], ids=["sgd", "adagrad"]
 )
+@pytest.mark.long
 def test_sparse_sgd_equals_dense_sgd(rows: pa.Table, optimizer: Optimizer, monkeypatch: pytest.MonkeyPatch) -> None:
     rows = rows.slice(0, 400)
     strategies = (TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp"))

@@ -149,6 +149,7 @@ print(rows, used() - before)
 """
 
 
+@pytest.mark.long
 def test_memory_is_bounded_whatever_the_size_of_row_groups(tmp_path):
     """Loading a whole row group would take 100 MB per file."""
     rng = np.random.default_rng(0)

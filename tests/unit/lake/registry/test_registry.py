@@ -127,6 +127,7 @@ def test_corrupt_promotions_and_versions_are_skipped(registry: Registry, caplog:
     [add_version, lambda r: add_version(r, serves=False), Registry.rollback, registry_retire],
     ids=["publish and promote", "publish", "rollback", "retire"],
 )
+@pytest.mark.long
 def test_registry_is_consistent_after_a_crash_at_any_write(
     act: Callable[[Registry], Any], atomic: bool, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

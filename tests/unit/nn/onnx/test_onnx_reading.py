@@ -452,6 +452,7 @@ def test_dynamic_sizes_and_missing_batch_axis_are_reported() -> None:
         from_onnx(model_of(RELU), rows=2)
 
 
+@pytest.mark.long
 def test_onnx_conformance_cases_pass_or_are_rejected() -> None:
     """The pooling cases take seconds to generate and run in bench/onnx_models.py instead."""
     cases = collect_supported_cases(without=("averagepool", "maxpool"))

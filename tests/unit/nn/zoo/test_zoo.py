@@ -151,6 +151,7 @@ def passes(net: Layer, x: Array) -> dict[str, Array]:
 @pytest.mark.parametrize(
     "build", [densenet121, googlenet, inception_v3, mobilenet_v1, resnet20, vgg11_bn], ids=lambda f: f.__name__
 )
+@pytest.mark.long
 def test_gradients_reach_all_parameters_of_networks_for_images(build: Callable[..., Layer]) -> None:
     shape = (28, 28, 1)
     x = np.random.default_rng(1).standard_normal((2, *shape)).astype(np.float32)
