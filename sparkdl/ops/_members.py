@@ -10,11 +10,11 @@ from sparkdl.compiled import dispatch_to
 
 @dispatch_to("sparkdl.ops.fast._members")
 def scale_copies(x: Array, scales: Array) -> Array:
-    """Compute y[n, k] = x[n] * scales[k] for x (N, D) and scales (K, D)."""
+    """Multiply the batch x (N, D) by each ensemble member's scales (K, D), giving (N, K, D)."""
     return np.asarray(x[:, None] * scales)
 
 
 @dispatch_to("sparkdl.ops.fast._members")
 def scale_copies_grad(x: Array, scales: Array, dy: Array) -> tuple[Array, Array]:
-    """Return the gradients of x and of the scales."""
+    """Return the gradients of `scale_copies` with respect to x and the scales, given dy (N, K, D)."""
     return np.einsum("nkd,kd->nd", dy, scales), np.einsum("nd,nkd->kd", x, dy)

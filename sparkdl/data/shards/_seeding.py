@@ -1,4 +1,4 @@
-"""Random generators for keys such as (seed, stream, epoch, step)."""
+"""Random number generators that are seeded by a tuple of integers, such as (seed, stream, epoch, step)."""
 
 from __future__ import annotations
 

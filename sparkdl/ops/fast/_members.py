@@ -13,7 +13,7 @@ from sparkdl.ops.scratch import allocate_aligned
 
 
 def scale_copies(x: Array, scales: Array) -> Any:
-    """Compute y[n, k] = x[n] * scales[k] for x (N, D) and scales (K, D)."""
+    """Multiply the batch x (N, D) by each ensemble member's scales (K, D), giving (N, K, D)."""
     if not supports_dtypes(x, scales) or x.shape[1:] != scales.shape[1:]:
         return NotImplemented
     y = allocate_aligned((len(x), *scales.shape), x.dtype)
@@ -22,7 +22,7 @@ def scale_copies(x: Array, scales: Array) -> Any:
 
 
 def scale_copies_grad(x: Array, scales: Array, dy: Array) -> Any:
-    """Return the gradients of x and of the scales."""
+    """Return the gradients of `scale_copies` with respect to x and the scales, given dy (N, K, D)."""
     if not supports_dtypes(x, scales, dy) or x.shape[1:] != scales.shape[1:] or dy.shape != (len(x), *scales.shape):
         return NotImplemented
     dx, dscales = allocate_aligned(x.shape, x.dtype), np.zeros(scales.shape, x.dtype)
