@@ -144,6 +144,77 @@ def record_tasks(folder, scratch):
     return expected
 
 
+def make_histories():
+    index = np.arange(240)
+    days = np.datetime64("2024-01-01") + index // 8
+    return pa.table({"key": index % 8, "day": days, "item": index * 7 % 45, "value": (5 + np.sin(index / 9)).round(6)})
+
+
+def fit_later_model(case, scratch):
+    """Train one of the kinds of model that exist since 0.3.0."""
+    rows = make_mixed_rows()
+    features = {"features": ["a", "color", "time"]}
+    if case == "bagged":
+        net, spec = {"name": "tabular", "hidden": 4, "members": 2, "dim": 2, "bags": 2}, features | {"label": "label"}
+    elif case == "anomaly":
+        net, spec = {"name": "anomaly", "hidden": 8, "contamination": 0.1}, features
+    elif case == "autoencoder":
+        net, spec = {"name": "autoencoder", "hidden": 8, "dim": 2}, features
+    elif case == "pairs":
+        encoder = str(shutil.copytree(GOLDEN.parent / "pretrained" / "bert", scratch / "pair-encoder"))
+        columns = {"note": {"kind": "text", "encoder": encoder, "tune": "lora"}}
+        net, spec = "tabular", {"features": ["note", "color"], "task": "text_pairs", "columns": columns}
+    elif case == "forecaster":
+        rows = make_histories()
+        net, spec = "forecaster", sparkdl.TimeSeries("key", "day", "value", horizon=2)
+    else:
+        rows = make_histories()
+        net, spec = "recommender", sparkdl.Interactions("key", "item", time="day", width=4, window=4, negatives=8)
+    return sparkdl.fit(rows, net, spec, training={"epochs": 2, "batch_size": 32}, workers=1)
+
+
+def score_later_model(case, model):
+    if case == "forecaster":
+        forecasts = model.forecast(make_histories()).sort_by([("key", "ascending"), ("day", "ascending")])
+        return forecasts["prediction"].to_pylist()
+    if case == "recommender":
+        lists = model.recommend(make_histories(), k=2).sort_by("key")["recommendations"].to_pylist()
+        return [[entry["item"], entry["score"]] for entries in lists for entry in entries]
+    rows = make_mixed_rows(100).slice(0, 6)
+    return (model.embed(rows) if case == "autoencoder" else model.predict(rows)).tolist()
+
+
+def train_module(folder, seed, **options):
+    """Train a PyTorch module with a frozen first layer, whose weights depend on the seed, with Muon and averaging."""
+    import torch
+
+    torch.manual_seed(seed)
+    module = torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.Tanh(), torch.nn.Linear(4, 4), torch.nn.Linear(4, 2))
+    module[0].requires_grad_(False)
+    return sparkdl.fit(
+        make_rows(),
+        module,
+        sparkdl.DataSpec(("a", "b"), "label"),
+        optimizer=optim.Muon(0.02),
+        training=sparkdl.Training(epochs=EPOCHS, batch_size=16, dtype="float64", ema_decay=0.5),
+        checkpoints=sparkdl.CheckpointPlan(str(folder), keep_last=1),
+        workers=1,
+        **options,
+    )
+
+
+def record_later_models(folder, scratch):
+    expected = {}
+    for case in ("bagged", "anomaly", "autoencoder", "pairs", "forecaster", "recommender"):
+        model = fit_later_model(case, scratch)
+        model.save(str(folder / "models" / case))
+        expected[f"models/{case}"] = score_later_model(case, model)
+    train_module(folder / "module" / "unfinished", 0, callbacks=[StopMidEpoch()])
+    model = train_module(scratch / "module", 0)
+    model.save(str(folder / "module" / "saved"))
+    return expected | {"module": predict(model)}
+
+
 def search(folder, on_trial=None):
     from sparkdl import samplers, tuning
 
@@ -233,6 +304,8 @@ def record(folder, scratch):
         expected |= record_search(folder, scratch) | record_spark(folder, scratch)
     if not sparkdl.__version__.startswith("0.1."):
         expected |= record_tasks(folder, scratch)
+    if not sparkdl.__version__.startswith(("0.1.", "0.2.")):
+        expected |= record_later_models(folder, scratch)
     shutil.copytree(Path(sparkdl.__file__).parents[1] / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__*"))
     (folder / "predictions.json").write_text(json.dumps(expected) + "\n")
 

@@ -41,6 +41,28 @@ def test_saved_model_of_each_task_predicts_the_same(path):
     np.testing.assert_allclose(predictions, read_expected(path.parts[-3], f"tasks/{path.name}"), rtol=1e-4)
 
 
+@pytest.mark.parametrize("path", sorted(GOLDEN.glob("*/models/*")), ids=lambda path: f"{path.parts[-3]}-{path.name}")
+def test_saved_model_of_each_later_kind_scores_the_same(path):
+    scores = releases.score_later_model(path.name, sparkdl.load(str(path)))
+    np.testing.assert_allclose(scores, read_expected(path.parts[-3], f"models/{path.name}"), rtol=1e-4, atol=1e-6)
+
+
+@releases_with("module")
+def test_saved_pytorch_module_predicts_the_same(release):
+    model = sparkdl.load(str(GOLDEN / release / "module/saved"))
+    np.testing.assert_allclose(predict(model), read_expected(release, "module"), rtol=1e-9)
+
+
+@pytest.mark.long
+@releases_with("module")
+def test_resuming_a_pytorch_module_restores_its_frozen_weights(release, tmp_path):
+    pytest.importorskip("torch")
+    folder = shutil.copytree(GOLDEN / release / "module/unfinished", tmp_path / "checkpoints")
+    model = releases.train_module(folder, seed=1)
+    assert model.updates == 3 * EPOCHS - STOP_STEP
+    np.testing.assert_allclose(predict(model), read_expected(release, "module"), rtol=1e-6)
+
+
 def test_pickled_model_that_had_predicted_one_row_predicts_the_same():
     # Version 0.2.0 pickled the model together with its prediction for this row.
     model, expected = pickle.loads((GOLDEN / "aff6cf51/used_model.pickle").read_bytes())
