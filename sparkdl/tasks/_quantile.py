@@ -19,6 +19,7 @@ from sparkdl.train import Metric
 from sparkdl.train.metrics import Pinball
 
 MIN_TAIL_ROWS = 10  # with fewer validation rows expected beyond a quantile, its shift would be mostly noise
+TOLERANCE = 1e-6  # relative; in floating point, 100 * (1 - 0.9) is below 10 and 100 * 0.07 is above 7
 EDGES = 1e-8 * np.sinh(np.linspace(-40, 40, 8001))  # in standard deviations; neighbors differ by 1 %
 
 
@@ -39,7 +40,7 @@ class QuantileRegression(Task):
         inner = _unwrap_quantile_loss(loss)
         if not inner.calibrate:
             return loss
-        is_reliable = [valid_rows * min(q, 1 - q) >= MIN_TAIL_ROWS for q in inner.levels]
+        is_reliable = [valid_rows * min(q, 1 - q) >= MIN_TAIL_ROWS * (1 - TOLERANCE) for q in inner.levels]
         shifts = np.where(is_reliable, measure(_ResidualQuantiles(inner, _find_transform(loss))) or 0.0, 0.0)
         shifted = replace(inner, offsets=(shifts + (inner.offsets or 0.0)).tolist())
         return _replace_innermost_loss(loss, shifted)
@@ -54,8 +55,12 @@ class QuantileRegression(Task):
 def compute_weighted_quantiles(values: Array, w: Array, levels: Sequence[float]) -> Array:
     """For each level q, find the smallest of N values at which their cumulative weight reaches the share q."""
     order = np.argsort(values)
-    cumulative = w[order].cumsum()
-    return np.asarray(values[order][np.searchsorted(cumulative, np.multiply(levels, cumulative[-1]))])
+    return np.asarray(values[order][_locate_shares(w[order].cumsum(), levels)])
+
+
+def _locate_shares(cumulative: Array, levels: float | Sequence[float]) -> Array:
+    """Find the first positions at which cumulative weights reach these shares of their total."""
+    return np.asarray(np.searchsorted(cumulative, np.multiply(levels, cumulative[-1] * (1 - TOLERANCE))))
 
 
 def _find_transform(loss: Loss) -> AsinhScaled | None:
@@ -94,4 +99,4 @@ class _ResidualQuantiles(Metric):
 
     def result(self, acc: Array) -> list[Any]:
         pairs = zip(self.loss.levels, acc.reshape(-1, len(EDGES)).cumsum(axis=1), strict=True)
-        return [self.loss.std * float(EDGES[np.searchsorted(counts, q * counts[-1])]) for q, counts in pairs]
+        return [self.loss.std * float(EDGES[_locate_shares(counts, q)]) for q, counts in pairs]
