@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 import numpy as np
 import pyarrow as pa
 
+from sparkdl.api._python_times import unify_time_columns
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
@@ -377,7 +378,7 @@ def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
         if required_columns and {*required_columns} <= {*data.columns}:
             data = data[[*dict.fromkeys(required_columns)]]
         try:
-            return pa.Table.from_pandas(_nest_arrays(data), preserve_index=False)
+            return pa.Table.from_pandas(_nest_arrays(unify_time_columns(data)), preserve_index=False)
         except (ValueError, TypeError, OverflowError, NotImplementedError) as e:
             raise DataError(
                 f"Each DataFrame column must have a unique name and a single type: {'; '.join(map(str, e.args))}. "

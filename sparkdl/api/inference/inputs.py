@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import date
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.api._python_times import unify_time_columns
 from sparkdl.api.inference._image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import DataInfo
@@ -59,24 +59,4 @@ def _convert_dicts_to_dataframe(rows: Any) -> pd.DataFrame:
         frame = pd.DataFrame(rows, dtype=object)  # object, because pandas would turn integers with nulls into floats
     except ValueError as e:
         raise DataError(f"A dict of columns must have the same number of values in each column: {e}") from e
-    for name, values in frame.items():
-        if pd.api.types.infer_dtype(values) in ("date", "datetime", "datetime64", "mixed"):
-            frame[name] = pd.Series(_unify_times(values), dtype=object)
-    return frame
-
-
-def _unify_times(values: pd.Series) -> list[Any]:
-    """Convert times to a form that Arrow reads faithfully. It would give all of them the type and zone of the first."""
-    converted = [
-        None if is_missing else _convert_numpy_time(v) for v, is_missing in zip(values, values.isna(), strict=True)
-    ]
-    forms = {(type(value), getattr(value, "tzinfo", None)) for value in converted if value is not None}
-    return [v.isoformat() if isinstance(v, date) else v for v in converted] if len(forms) > 1 else converted
-
-
-def _convert_numpy_time(value: Any) -> Any:
-    """Convert a NumPy time of any unit to a date or datetime, and return any other value unchanged."""
-    if not isinstance(value, np.datetime64):
-        return value
-    is_date = np.datetime_data(value.dtype)[0] in ("Y", "M", "W", "D")
-    return value.astype("datetime64[D]" if is_date else "datetime64[us]").item()
+    return unify_time_columns(frame, keeps_offsets=True)

@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api.inference.inputs import _convert_numpy_time
+from sparkdl.api._python_times import convert_numpy_time
 from sparkdl.api.inference.scoring import log_unseen_categories
 from sparkdl.data import DataInfo, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.schema import RowStorageSpec
@@ -106,7 +106,7 @@ class RawColumnValueEncoder:
         cacheable = len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | None)
         if cacheable and (cached := self._cache.get((type(value), value))) is not None:
             return cached
-        x: list[float] = self.encode_batch([_convert_numpy_time(value)])[0].tolist()
+        x: list[float] = self.encode_batch([convert_numpy_time(value)])[0].tolist()
         if self._feature._vocabulary is not None and UNSEEN in x:
             log_unseen_categories({self._name: 1}, 1)
         if cacheable and len(self._cache) < MAX_CACHED:

@@ -64,7 +64,8 @@ class TableEncoder:
             DataError: If a column's type has changed, or the vocabularies exceed the size limit.
         """
         if initial_encoder is not None:
-            align_column_types(initial_encoder.columns, columns, "the model was trained on")
+            observed = [feature._observed_column for feature in initial_encoder.features]
+            align_column_types(observed, columns, "the model was trained on")
         features = []
         for i, (column, own) in enumerate(zip(columns, stats._split_by_column(columns), strict=True)):
             previous = None if initial_encoder is None else initial_encoder.features[i]
@@ -192,5 +193,6 @@ def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None
         if (old.column.source, new.source) == ("text", "whole") and old._vocabulary and old._vocabulary.accepts_integers
     ]
     trained = "the model was trained on"
-    table = align_column_types(preprocess.columns, packing.features.table, trained, digit_strings=digit_strings)
+    observed = [feature._observed_column for feature in preprocess.features]
+    table = align_column_types(observed, packing.features.table, trained, digit_strings=digit_strings)
     return replace(packing, features=replace(packing.features, table=table), learns_vocabularies=preprocess.grows)

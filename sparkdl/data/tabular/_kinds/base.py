@@ -228,6 +228,11 @@ class Feature(ABC):
         return {}
 
     @property
+    def _observed_column(self) -> TableColumn:
+        """The column with the narrowest type that holds its training values, which new data must match."""
+        return self.column
+
+    @property
     def _vocabulary(self) -> Vocabulary | None:
         """The vocabulary whose indices `encode` returns, if any."""
         return None

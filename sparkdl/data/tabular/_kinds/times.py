@@ -30,6 +30,7 @@ NO_TIME = np.iinfo(np.int64).min  # a missing time
 TREND_BOUND = 3**0.5  # ranks within this bound have variance 1
 DEFAULT_PARTS = (("hour", "weekday", "yearday"), ("weekday", "yearday"))  # of timestamps and of dates
 MINUTE = 60_000_000  # microseconds
+DAY = 1440 * MINUTE
 ROUNDS = {"minute": 60.0, "hour": 24.0, "weekday": 7.0, "monthday": 31.0, "yearday": 365.25, "month": 12.0}
 LOCAL_TIME = re.compile(r"(19|20)\d\d-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d{1,6})?)?", re.ASCII)
 
@@ -126,7 +127,8 @@ class Time(Kind):
         return TimeFeatureEncoder.fit(column, stats.sample, stats.legacy_defaults)
 
     def _restore(self, column: TableColumn, state: base.State) -> Feature:
-        return TimeFeatureEncoder(column, knots=tuple(map(float, state.get("knots", ()))))
+        knots = tuple(map(float, state.get("knots", ())))
+        return TimeFeatureEncoder(column, knots=knots, is_daily=state.get("is_daily", _are_midnights(knots)))
 
 
 @dataclass(frozen=True, eq=False)
@@ -135,9 +137,12 @@ class TimeFeatureEncoder(Feature):
 
     Attributes:
         knots: Quantiles of the training times, in microseconds. If there are any, the time's rank is appended.
+        is_daily: Whether the sampled training times were all midnights, so that dates lose nothing. It is stored only
+            if the knots suggest otherwise.
     """
 
     knots: tuple[float, ...] = field(default=(), kw_only=True)
+    is_daily: bool = field(default=False, kw_only=True)
 
     @classmethod
     def fit(cls, column: TableColumn, times: Array, legacy_defaults: bool = False) -> TimeFeatureEncoder:
@@ -150,7 +155,11 @@ class TimeFeatureEncoder(Feature):
         trend = kind.parts in DEFAULT_PARTS and not legacy_defaults if kind.trend is None else kind.trend
         varies = len(times) > 0 and times.min() < times.max()
         knots = compute_bin_edges(times, base.COARSE_BINS).tolist() if trend and varies else ()
-        return cls(column, knots=tuple(knots))
+        return cls(column, knots=tuple(knots), is_daily=_are_midnights(times))
+
+    @property
+    def _observed_column(self) -> TableColumn:
+        return replace(self.column, source="date") if self.is_daily else self.column
 
     @property
     def trend_values_at_quantiles(self) -> Array:
@@ -179,7 +188,10 @@ class TimeFeatureEncoder(Feature):
         return f"time, by {', '.join(cast(Time, self.column.kind).parts)}{' and trend' if self.knots else ''}"
 
     def export_fitted_state(self) -> dict[str, Any]:
-        return {"knots": list(self.knots)} if self.knots else {}
+        state: dict[str, Any] = {"knots": list(self.knots)} if self.knots else {}
+        if self.column.source == "time" and self.is_daily != _are_midnights(self.knots):
+            state["is_daily"] = self.is_daily
+        return state
 
     def _decode(self, values: Array) -> pa.Array:
         """Estimate times from encoded values (N, width): the trend, moved to the nearest encoded hour.
@@ -191,13 +203,12 @@ class TimeFeatureEncoder(Feature):
             return pa.nulls(len(values), dtype)
         times = np.interp(values[:, -1], self.trend_values_at_quantiles, self.knots)
         parts = cast(Time, self.column.kind).parts
-        day = 1440 * MINUTE
         if dtype == pa.date32():
-            return pa.array(np.rint(times / day).astype(np.int32)).cast(dtype)
+            return pa.array(np.rint(times / DAY).astype(np.int32)).cast(dtype)
         if "hour" in parts:
             at = 2 * parts.index("hour")
             turn = np.arctan2(values[:, at], values[:, at + 1]) / (2 * np.pi)
-            times = (np.rint(times / day - turn) + turn) * day
+            times = (np.rint(times / DAY - turn) + turn) * DAY
         local = pa.array(np.rint(times).astype(np.int64)).cast(dtype)
         zone = cast(Time, self.column.kind).zone
         return _attach_zone(local, zone) if zone else local
@@ -217,6 +228,11 @@ class TimeFeatureEncoder(Feature):
         trend = {"microseconds": list(self.knots), "values": self.trend_values_at_quantiles.tolist()}
         cycles = {"parts": list(kind.parts), "periods": [ROUNDS[p] for p in kind.parts], "zone": kind.zone or None}
         return {"trend": trend, **cycles} if self.knots else cycles
+
+
+def _are_midnights(times: Array | Sequence[float]) -> bool:
+    """Return whether there are times, in microseconds, and all of them are midnights."""
+    return len(times) > 0 and not np.mod(times, DAY).any()
 
 
 def _compute_cycle_position(times: Array, cycle_name: str) -> Array:

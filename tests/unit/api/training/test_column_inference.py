@@ -217,14 +217,8 @@ def test_one_row_accepts_every_type_of_time(trained, others):
     aware = moment.replace(tzinfo=ZoneInfo("Asia/Tokyo"))
     same = [moment, aware, pd.Timestamp(moment), pd.Timestamp(aware), "2018-03-04", aware.isoformat()]
     same += [np.datetime64(moment, unit) for unit in ("ns", "s", "m", "h")] + [np.str_("2018-03-04 00:00")]
-    dates = [moment.date(), np.datetime64(moment, "D")]
+    same += [moment.date(), np.datetime64(moment, "D")]
     missing = [None, np.nan, pd.NaT, pd.NA, np.datetime64("NaT"), ""]
-    if trained[0].__class__ is dt.date:
-        same += dates
-    else:
-        for date in dates:
-            with pytest.raises(DataError, match="'t' holds dates"):
-                model.predict({"t": date, **others})
     for values, column in ((same, [moment]), (missing, pd.to_datetime([None]))):
         expected = model.predict(pd.DataFrame({"t": column, **others}))
         for value in values:
