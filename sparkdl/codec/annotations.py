@@ -164,7 +164,7 @@ def _iter_dataclass_config_keys(
 ) -> Iterator[tuple[str, ConfigKey]]:
     hints = _resolve_annotations(cls)
     for f in fields(cls):
-        if not f.init or (inline and f.name in inline.without):
+        if not f.init or f.metadata.get("is_derived") or (inline and f.name in inline.without):
             continue
         kind, field_path = hints[f.name], (*path, f.name)
         plain, markers = split_annotated(kind)

@@ -147,7 +147,7 @@ def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
         tag, name = NAMES.get(type(value), ("kind", config_name_of(type(value))))
         yield f"{key}.{tag}", name
         for f in fields(value):
-            if f.init:
+            if f.init and not f.metadata.get("is_derived"):
                 yield from _flatten_to_dotted_keys(f"{key}.{f.name}", getattr(value, f.name))
     elif isinstance(value, Mapping):
         for name, item in value.items():

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Literal, Protocol, TypeVar
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._typing import Array
 from sparkdl.codec import Schema
 from sparkdl.data.tabular.column_types import Kind, Number, parse_column_kind
 from sparkdl.errors import ConfigError
@@ -34,6 +35,18 @@ class _NamedTask(Protocol):
 
     def make_targets(self, rows: pa.RecordBatch, spec: DataSpec) -> pa.RecordBatch:
         """Compute the targets of rows that have no label."""
+
+
+class _RestrictedLoss(Protocol):
+    """A `sparkdl.nn.Loss` that does not take all targets."""
+
+    @property
+    def _domain(self) -> str: ...
+
+    @property
+    def _has_domain(self) -> bool: ...
+
+    def _find_invalid_targets(self, y: Array) -> Array: ...
 
 
 class _InferredTaskName(str):
@@ -153,6 +166,10 @@ class DataSpec:
     category_dropout: float = field(default=OverridableDefaultFloat(0.0), kw_only=True)
     defaults_version: int = field(default=2, kw_only=True)
     task: str | _NamedTask | None = field(default=None, kw_only=True, compare=False, repr=False)
+    # The loss whose domain decides which labels are invalid. Training and scoring set it, and it is not saved.
+    _loss: _RestrictedLoss | None = field(
+        default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
 
     def __post_init__(self) -> None:
         self._coerce_arguments()
@@ -197,6 +214,11 @@ class DataSpec:
     def _target_maker(self) -> _NamedTask | None:
         """The attached task if it computes the targets in place of a label column, and otherwise None."""
         return None if isinstance(self.task, str | None) or self.task.needs_label else self.task
+
+    def _restrict_labels(self, loss: _RestrictedLoss) -> DataSpec:
+        """Return a spec for which a row is invalid if its label is outside the domain of `loss`."""
+        restricted = loss if loss._has_domain else None
+        return self if restricted is self._loss else replace(self, _loss=restricted)
 
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""

@@ -102,7 +102,7 @@ def distill(
     check_compatibility(
         requested, training, optimizer=fit_settings.resolved_components.optimizer, net=net, distillation=True
     )
-    spec = _build_student_data_spec(info, valid is not None)
+    spec = _build_student_data_spec(info, valid is not None)._restrict_labels(unwrap_loss(loss))
     request = resolve_arguments(
         data, spec, fit_settings, valid=valid, strategy=requested, workers=workers, backend=backend
     )

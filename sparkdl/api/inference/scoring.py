@@ -6,7 +6,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from typing import TYPE_CHECKING, Protocol
 
@@ -19,7 +19,7 @@ from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arra
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Model
+from sparkdl.nn import Model, unwrap_loss
 from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks._classification import expand_binary_probabilities
 from sparkdl.tasks._decoders import LABEL_TYPES
@@ -70,6 +70,11 @@ class Scorer:
     params: Array
     data: DataInfo
     outputs: OutputColumns = field(default_factory=OutputColumns)
+
+    def __post_init__(self) -> None:
+        spec = self.data.spec._restrict_labels(unwrap_loss(self.model.loss))
+        if spec is not self.data.spec:
+            object.__setattr__(self, "data", replace(self.data, spec=spec))
 
     @property
     def _task(self) -> Task:

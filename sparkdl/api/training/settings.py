@@ -39,6 +39,7 @@ from sparkdl.nn import (
     OperatorGraph,
     Sequential,
     TableEmbedding,
+    unwrap_loss,
 )
 from sparkdl.nn._bags import get_first_bag
 from sparkdl.nn._imported import get_import_record
@@ -245,6 +246,7 @@ class FitSettings:
         spec = replace(
             spec, target=loss.target, dtype=self.training.dtype, unlabelled=getattr(loss, "ignore_index", None)
         )
+        spec = spec._restrict_labels(unwrap_loss(loss))
         if spec.label is not None and not (task.needs_label or task._evaluates_label):
             raise ConfigError(f"The task {task.name!r} takes no label; got {spec.label!r}. Remove data.label.")
         spec = task.adapt_spec(attach_task(spec, task), has_validation_set)

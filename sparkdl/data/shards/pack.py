@@ -33,7 +33,7 @@ from sparkdl.data.shards.hashing import (
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
-from sparkdl.data.stats.invalid_rows import POSITION, InvalidRowCollector
+from sparkdl.data.stats.invalid_rows import OUTSIDE_DOMAIN, POSITION, InvalidRowCollector
 from sparkdl.data.tabular._long_values import VocabularyGuard
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.entries import expand_vectors
@@ -234,7 +234,7 @@ class _ShardFormatConverter:
         else:
             x, self.features = read_columns_as_matrix(self.features, batch, problems)
         y = self._read_target_column(batch, problems)
-        w = None if spec.weight is None else _read_sample_weights(spec.weight, batch, problems)
+        w = None if spec.weight is None else _read_sample_weights(spec.weight, spec.dtype, batch, problems)
         for name in filter(None, (*spec.key, spec.valid_column)):
             problems.add(name, "null", np.flatnonzero(null_mask(get_decoded_column(batch, name))), "null")
         self.stats.add_invalid_rows(problems)
@@ -266,6 +266,7 @@ class _ShardFormatConverter:
             return _to_fixed_binary(encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing))
         if self.label.kind in ("list", "vector", "scalars"):
             y, self.label = read_columns_as_matrix(self.label, batch, problems)
+            self._check_domain(y, problems)
             return _to_fixed_binary(y)
         if self.label.kind == "float" and is_text((values := get_decoded_column(batch, name)).type):
             is_validation = bool(self._is_validation)
@@ -276,7 +277,22 @@ class _ShardFormatConverter:
             values = get_decoded_column(batch, name)
             for marker in markers:
                 problems.add(name, f"the missing value {marker!r}", find_rows_with(values, [marker]), marker)
-        return read_scalar_column(self.label, batch, problems)
+        labels = read_scalar_column(self.label, batch, problems)
+        if self.label.kind == "float":
+            self._check_domain(labels.to_numpy()[:, None], problems)
+        return labels
+
+    def _check_domain(self, y: Array, problems: InvalidRowCollector) -> None:
+        """Add the rows whose targets (N, T) the loss cannot take to `problems`."""
+        loss = self.spec._loss
+        if loss is None:
+            return
+        usable = np.flatnonzero(~problems.bad)
+        rows = usable[loss._find_invalid_targets(y[usable].astype(self.spec.dtype))]
+        if len(rows):
+            example = y[rows[0]].tolist() if y.shape[1] > 1 else y[rows[0], 0]
+            reason = f"{OUTSIDE_DOMAIN} ({type(loss).__name__} needs {loss._domain})"
+            problems.add(", ".join(self.label.columns), reason, rows, example)
 
     def _compute_labeled_row_mask(self, y: pa.Array, unlabeled_value: int) -> Array:
         """Return a mask (N,) of the labeled rows, meaning those whose label is not `unlabeled_value`."""
@@ -326,8 +342,9 @@ def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
 
 
-def _read_sample_weights(name: str, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
-    w = read_scalar_column(StorageField((name,), "float", "float64"), batch, problems)
+def _read_sample_weights(name: str, dtype: str, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
+    field = StorageField((name,), "float", "float64", largest=float(np.finfo(dtype).max))
+    w = read_scalar_column(field, batch, problems)
     negative = np.flatnonzero(w.to_numpy() < 0)
     if len(negative):
         problems.add(name, "negative weight", negative, w[int(negative[0])].as_py())

@@ -16,6 +16,7 @@ from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
 from sparkdl.data.stats._label_stats import LabelStats
 from sparkdl.data.stats.invalid_rows import (
+    OUTSIDE_DOMAIN,
     Found,
     InvalidRowCollector,
     InvalidRowSummary,
@@ -322,6 +323,11 @@ def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: RowStora
         return (
             "A regression target must be numeric: write plain numbers such as 1250.5, without units. For "
             "classification, use the loss softmax_cross_entropy."
+        )
+    if any(reason.startswith(OUTSIDE_DOMAIN) for _, reason in problems):
+        return (
+            'Fix the labels, or drop such rows with data.handle_invalid = "skip". For classes use the loss '
+            '"softmax_cross_entropy", and for regression a loss such as "mse".'
         )
     if spec.tags and (spec.label, "null") in problems:
         return 'Write [] for a row without tags, or drop such rows with data.handle_invalid = "skip".'

@@ -15,6 +15,7 @@ __all__ = ["Array", "Found", "InvalidRowCollector", "InvalidRowSummary", "Sizes"
 POSITION = "_sparkdl_position"
 PARTITION_ROWS = 1 << 33
 NOT_AN_IMAGE = "not an image"
+OUTSIDE_DOMAIN = "out of range"  # followed by the rule of a loss
 EXCERPT = 80  # characters of a value that a message shows
 
 

@@ -136,7 +136,7 @@ class _MultiModelEvaluator:
         task = models[0]._scorer._task
         targets = task._merge_targets([m.data for m in models])
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
-        specs = tuple(replace(m.data.evaluation_spec, **shared_columns) for m in models)
+        specs = tuple(replace(m._scorer.data.evaluation_spec, **shared_columns) for m in models)
         metric_sets = []
         for m in models:
             shape = m._scorer._task._align_outputs(np.empty((0, *m.model.out_shape)), m.data, targets).shape[1:]

@@ -72,6 +72,20 @@ class Loss(ABC):  # noqa: B024 - a subclass implements one of two methods
         """Number of rows to pass in one call if the loss compares them with each other, and otherwise None."""
         return None
 
+    @property
+    def _domain(self) -> str:
+        """The targets that the loss takes, such as "targets >= 0", or "" if it takes all finite ones."""
+        return ""
+
+    @property
+    def _has_domain(self) -> bool:
+        """Whether `_domain` applies. A user's subclass may take further targets, such as -1 for an unknown one."""
+        return bool(self._domain) and type(self).__module__.startswith("sparkdl.")
+
+    def _find_invalid_targets(self, y: Array) -> Array:
+        """Return a mask (N,) of the rows of y (N, T) that are outside `_domain`."""
+        return np.zeros(len(y), bool)
+
     def forward(self, z: Array, y: Array) -> Array:
         """Compute the unweighted losses of a batch with NumPy functions, which `__call__` differentiates.
 
@@ -295,8 +309,15 @@ class BinaryCrossEntropy(ElementwiseLoss):
 
     from_logits = True
 
+    @property
+    def _domain(self) -> str:
+        return "targets in [0, 1]"
+
+    def _find_invalid_targets(self, y: Array) -> Array:
+        return np.asarray(~((y >= 0) & (y <= 1)).all(axis=1))  # also finds NaN
+
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
-        bad = np.flatnonzero(~((y >= 0) & (y <= 1)))  # also finds NaN
+        bad = np.flatnonzero(self._find_invalid_targets(y.reshape(-1, 1)))
         if bad.size:
             raise InvalidValueError(
                 f"BinaryCrossEntropy takes targets in [0, 1]; got {y.flat[bad[0]]} ({bad.size} invalid in the batch). "

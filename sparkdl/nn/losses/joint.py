@@ -11,8 +11,9 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.basic import MSE, ElementwiseLoss, Loss, resolve_sample_weights
-from sparkdl.nn.losses.margin import check_placeholder_target
+from sparkdl.nn.losses._focal import Focal
+from sparkdl.nn.losses.basic import MSE, ElementwiseLoss, Loss, SoftmaxCrossEntropy, resolve_sample_weights
+from sparkdl.nn.losses.margin import Hinge, check_placeholder_target
 
 __all__ = ["Joint", "Reconstruction"]
 
@@ -106,6 +107,26 @@ class Joint(Loss):
         for loss, shape in zip(losses, shapes, strict=True):
             loss.check_shapes(shape)
 
+    @property
+    def _domain(self) -> str:
+        domains = [loss._domain for loss in self.losses if loss._has_domain]
+        domains += ["class indices" for loss in self.losses if _takes_class_indices(loss)]
+        return " and ".join(dict.fromkeys(domains))
+
+    def _find_invalid_targets(self, y: Array) -> Array:
+        is_invalid = np.zeros(len(y), bool)
+        slices = self._build_target_slices()
+        if y.shape[1] != slices[-1].stop:  # `check_shapes` explains this
+            return is_invalid
+        for loss, shape, columns in zip(self.losses, self.shapes, slices, strict=True):
+            if _takes_class_indices(loss):
+                index = np.trunc(y[:, columns.start])
+                is_ignored = index == getattr(loss, "ignore_index", None)
+                is_invalid |= ~is_ignored & ((index < 0) | (index >= math.prod(shape)))
+            elif loss._has_domain:
+                is_invalid |= loss._find_invalid_targets(y[:, columns])
+        return is_invalid
+
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
@@ -157,6 +178,10 @@ class Joint(Loss):
         return _build_consecutive_slices(
             [math.prod(s) if per_element else 1 for s, per_element in zip(self.shapes, compared, strict=True)]
         )
+
+
+def _takes_class_indices(loss: Loss) -> bool:
+    return type(loss) in (SoftmaxCrossEntropy, Focal, Hinge)
 
 
 def _build_consecutive_slices(widths: Sequence[int]) -> list[slice]:

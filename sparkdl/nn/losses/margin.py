@@ -106,8 +106,15 @@ class BinaryHinge(ElementwiseLoss):
     def __post_init__(self) -> None:
         _check_margin(self)
 
+    @property
+    def _domain(self) -> str:
+        return "targets 0 and 1"
+
+    def _find_invalid_targets(self, y: Array) -> Array:
+        return np.asarray(((y != 0) & (y != 1)).any(axis=1))
+
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
-        bad = np.flatnonzero((y != 0) & (y != 1))
+        bad = np.flatnonzero(self._find_invalid_targets(y.reshape(-1, 1)))
         if bad.size:
             raise InvalidValueError(
                 f"BinaryHinge takes targets 0 and 1; got {y.flat[bad[0]]} ({bad.size} invalid in the batch)."

@@ -111,6 +111,13 @@ class LogLinkLoss(ElementwiseLoss, TargetScalingLoss):
             raise InvalidValueError(f"{type(self).__name__} needs a finite, positive scale; got {self.scale}.")
         object.__setattr__(self, "unit", float(np.mean(np.power(self.scale, 2 - self.power))))
 
+    @property
+    def _domain(self) -> str:
+        return "targets > 0" if self.power == 2 else "targets >= 0"
+
+    def _find_invalid_targets(self, y: Array) -> Array:
+        return np.asarray(_is_outside_tweedie_range(y, self.power).any(axis=1))
+
     def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         _check_tweedie_target_range(y, self.power)  # before scaling, so that the message shows the user's value
         y, mu = y / np.array(self.scale), np.exp(z.clip(-MAX_LOG_MEAN, MAX_LOG_MEAN), dtype=np.float64)
@@ -181,8 +188,12 @@ def parse_quantiles(quantiles: float | Sequence[float]) -> tuple[float, ...]:
     return levels
 
 
+def _is_outside_tweedie_range(y: Array, power: float) -> Array:
+    return y <= 0 if power == 2 else y < 0
+
+
 def _check_tweedie_target_range(y: Array, power: float) -> None:
-    if (invalid := y <= 0 if power == 2 else y < 0).any():
+    if (invalid := _is_outside_tweedie_range(y, power)).any():
         name = "Poisson" if power == 1 else f"Tweedie(power={power:g})"
         raise InvalidValueError(
             f"{name} needs targets {'>' if power == 2 else '>='} 0; got {y[invalid][0]:g}. Remove such rows, or use "
