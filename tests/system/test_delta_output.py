@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake._output.delta import DeltaWriter
 from sparkdl.lake.delta_output import DeltaOutput
 
 if TYPE_CHECKING:
@@ -45,6 +46,15 @@ def test_partitions_are_replaced_one_by_one(spark: SparkSession, tmp_path: Path)
     assert read_table(path, "x", "new") == [(ONE, 1, None), (ONE, 2, None), (TWO, 4, None)]
     deltalake.DeltaTable(str(path)).delete(f"day = '{ONE}'")  # by somebody who wants them written again
     assert put(spark, path, ONE, "x int", (1,)) == 1
+
+
+@pytest.mark.long
+def test_new_column_arrives_with_any_combination_of_partitions(spark: SparkSession, tmp_path: Path) -> None:
+    grid = spark.sql("SELECT string(id % 2) day, id div 2 shop, id x FROM range(0, 4, 1, 1)")
+    writer = DeltaWriter(str(tmp_path))
+    writer.write(grid, ["day", "shop"])
+    writer.write(grid.where("x IN (0, 3)").selectExpr("day", "shop", "x + 10 new"), ["day", "shop"])
+    assert read_table(tmp_path, "x", "new") == [("0", 2, None), ("0", None, 10), ("1", 1, None), ("1", None, 13)]
 
 
 def test_rejected_write_leaves_the_table_unchanged(spark: SparkSession, tmp_path: Path) -> None:

@@ -274,6 +274,9 @@ class DeltaWriter:
                 actions, "overwrite", schema, columns, condition, commit_properties=properties
             )
         else:
+            # An append ignores its schema, so new columns need a commit of their own, which changes no row.
+            if new_columns := schema.fields[len(table.schema().fields) :]:
+                table.alter.add_columns(new_columns)
             for file in removal.files:
                 values = {name: _format_partition_value(value) for name, value in file["partition"].items()}
                 actions.append(RemoveAction(unquote(file["path"]), True, now, file["size_bytes"], values))
