@@ -112,9 +112,9 @@ def needs_spark_to_read(path: str, file_format: str | None, options: Mapping[str
         return True
     _, options = split_sheet_option(options)
     file_format = _choose_format(files, file_format)
-    if file_format in TEXT_FORMATS:
-        return bool(ReaderOptions.parse(options).unsupported)
-    return file_format != "parquet" or bool(options) or _has_spark_ml_columns(files[0])
+    if ReaderOptions.parse(options).unsupported:
+        return True
+    return file_format not in TEXT_FORMATS and (file_format != "parquet" or _has_spark_ml_columns(files[0]))
 
 
 def may_name_table(path: str) -> bool:

@@ -95,9 +95,8 @@ def _write_files(
     """Write plain files, or hand the rows to the connector of another format than Delta and Iceberg."""
     spark = scored.sparkSession
     options = {name.lower(): str(value).lower() for name, value in output.options.items()}
-    check_file_options(
-        spark, output.format, [name for name in output.options if name.lower() != "escapeformulas"], writing=True
-    )
+    spark_options = {name: value for name, value in output.options.items() if name.lower() != "escapeformulas"}
+    check_file_options(spark, output.format, spark_options, writing=True)
     location = locate(spark, output.path)
     if output.format not in FILES and output.partition_by and location.kind not in ("missing", "empty"):
         raise ConfigError(

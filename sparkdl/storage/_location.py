@@ -34,6 +34,12 @@ BOOKKEEPING = re.compile(
     r"([^/]+=[^/]*/)*(_SUCCESS|_(common_)?metadata|_(started|committed)_\w+|\.[^/]+\.crc|[^/]*_\$folder\$|\.DS_Store"
     r"|\.gitkeep|(_temporary|\.spark-staging-[^/]+|scored-[0-9a-f]{32})/.*)"
 )
+# Names of the files by which schedulers and file managers mark a folder.
+_STATES = "done|ready|success|ok|completed?|finished|keep|placeholder|flag|marker|trigger"
+EMPTY_MARKER = re.compile(rf"(?i)[_.].*|[^.]*|(.*[-_.])?({_STATES})([-_.].*)?")
+# These may hold a time, a run id or display settings.
+SMALL_MARKER = re.compile(rf"(?i)[_.]({_STATES})(\.(txt|flag|marker))?|\._.+|desktop\.ini")
+MAX_MARKER_BYTES = 4096
 
 
 class TableRoot(NamedTuple):
@@ -106,6 +112,17 @@ class Location:
         names = _walk(self.files, self.path) if self.entries else ()
         return sorted(name for name in names if not BOOKKEEPING.fullmatch(name))
 
+    def is_marker(self, name: str) -> bool:
+        """Return whether a file of `contents` is a marker such as `_DONE`, which holds no data."""
+        base = posixpath.basename(name)
+        limit = MAX_MARKER_BYTES if SMALL_MARKER.fullmatch(base) else 0
+        if not limit and not EMPTY_MARKER.fullmatch(base):
+            return False
+        try:
+            return self.files.size(posixpath.join(self.path, name)) <= limit
+        except OSError:  # a link to a folder
+            return False
+
     @property
     def is_model(self) -> bool:
         """Whether the path is a model folder. A damaged model may lack one file, but one match may be a coincidence."""
@@ -123,9 +140,10 @@ class Location:
             return "model" if name in MODEL_FILES and Location(self.files, folder).is_model else "file"
         if self.is_model:
             return "model"
-        if not self.contents:
-            return "empty"
-        return "part_files" if all(map(PART_FILE.fullmatch, self.contents)) else "other_files"
+        others = [name for name in self.contents if not PART_FILE.fullmatch(name)]
+        if not all(map(self.is_marker, others)):
+            return "other_files"
+        return "part_files" if len(others) < len(self.contents) else "empty"
 
     def read_iceberg_log(self) -> tuple[list[str], str]:
         """Return the names in this Iceberg table's metadata folder, and the contents of its version hint or ""."""

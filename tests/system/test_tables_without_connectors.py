@@ -64,6 +64,8 @@ def test_earlier_predictions_are_replaced_but_not_a_file_beside_them(rows, tmp_p
     out = tmp_path / "out"
     require_success("predict", MODEL, rows, out, *options)
     first = read_files(out)
+    (out / "READY").touch()
+    (next(out.rglob("part-*")).parent / "_DONE").touch()
     require_success("predict", MODEL, rows, out, *options, "--overwrite")
     assert {name for name in read_files(out) if "part-" in name}.isdisjoint(first)
     (next(out.rglob("part-*")).parent / "notes.txt").write_text("the only copy")
@@ -92,7 +94,7 @@ def test_folder_can_be_scored_in_place(rows, tmp_path):
 
 
 @pytest.mark.versions
-def test_option_that_a_file_format_would_ignore_is_rejected(spark, rows, tmp_path):
+def test_option_that_selects_rows_is_never_ignored(spark, rows, tmp_path):
     assert read_data(spark, rows, options={"mergeSchema": True, "pathGlobFilter": "*", "fs.any": 1}).count() == 48
     (tmp_path / "a.csv").write_text("x\n1\n")
     for read in (
@@ -105,6 +107,22 @@ def test_option_that_a_file_format_would_ignore_is_rejected(spark, rows, tmp_pat
             read({"branch": "b"})
     result = run_command("predict", MODEL, rows, tmp_path / "out", "--output-option", "replaceWhere=day = 2")
     assert (result.code, "'replaceWhere'" in result.text) == (2, True)
+
+
+@pytest.mark.versions
+def test_option_that_cannot_change_the_rows_is_ignored_with_a_warning(spark, rows, tmp_path, caplog):
+    deltalake.write_deltalake(tmp_path / "delta", make_rows())
+    make_rows().select(["a"]).to_pandas().to_csv(tmp_path / "a.csv", index=False)
+    for path in (rows, tmp_path / "delta", tmp_path / "a.csv"):
+        assert read_data(spark, path, options={"header": True, "inferSchema": True, "owner": "risk"}).count() == 48
+        for name in ("versionAsOf1", "snapshot-id", "readChangeFeed", "pathGlobFiltr" if path.is_file() else "brnach"):
+            with pytest.raises(ConfigError, match=f"'{name}'"):
+                read_data(spark, path, options={name: "1"})
+    assert "has no option 'owner'" in caplog.text
+    for name in ("parquet", "delta"):
+        command = ("predict", MODEL, rows, tmp_path / f"{name}-out", "--output-format", name, "--output-option")
+        assert run_command(*command, "mode=append").code == 2
+        require_success(*command, "header=true", "--output-option", "mode=overwrite", "--option", "sep=;")
 
 
 def test_deltalake_receives_the_hdfs_settings_of_the_session(spark):

@@ -6,8 +6,12 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Literal, NamedTuple
 
+from sparkdl._text import find_closest_choice
 from sparkdl.credentials import redact
+from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.errors import ConfigError
+
+log = get_reader_logger(__name__)
 
 # Options that select a version, in lower case -> what their value is.
 SELECTORS: dict[str, dict[str, Literal["version", "branch", "tag", "timestamp", "epoch_ms"]]] = {
@@ -57,6 +61,13 @@ CONNECTOR_WRITE_OPTIONS = {
         r"|validate-from-snapshot-id|compression(-codec|-level|-strategy)?|distribution-mode|snapshot-property\..+"
     ),
 }
+# The start of each `name=value` that decides which rows are read or replaced. Such an option is never ignored.
+SELECTS_ROWS = (
+    r"[^=]*(version|snapshot|as.?of|branch|change.*feed|where|filter|predicate|query|endpoint)"
+    r"|starting|ending|modified|(tag|limit|nrows)="
+)
+REPLACES_ROWS = r"[^=]*(where|branch|partition.?by|endpoint|mode=(append|ignore|static))|tag=|txn"
+TYPO_SIMILARITY = 0.8
 
 
 class Revision(NamedTuple):
@@ -95,6 +106,49 @@ def split_revision(table_format: str, options: Mapping[str, Any]) -> tuple[Revis
 def find_unknown_options(names: Collection[str], pattern: str) -> list[str]:
     """Return the option names that do not match a pattern such as `LIBRARY_OPTIONS["delta"]`, in any letter case."""
     return [name for name in names if not re.fullmatch(pattern, name, re.IGNORECASE)]
+
+
+def find_essential_options(options: Mapping[str, Any], *, writing: bool) -> list[str]:
+    """Return the names of the options that decide which rows are read, or with `writing`, which rows are replaced."""
+    pattern = REPLACES_ROWS if writing else SELECTS_ROWS
+    return [name for name, value in options.items() if re.match(pattern, f"{name}={value}", re.IGNORECASE)]
+
+
+def check_unknown_options(
+    options: Mapping[str, Any], subject: str, advice: str = "", *, writing: bool = False, known: Collection[str] = ()
+) -> None:
+    """Warn about the options that a reader or writer ignores, if the rows are the same without them.
+
+    Args:
+        options: The options that cannot be applied.
+        subject: The reader or writer, as the subject of a sentence.
+        advice: A further sentence for the error.
+        writing: Whether the options are a writer's.
+        known: The options that do change the rows, in lower case. A name that resembles one is taken for a typo.
+
+    Raises:
+        ConfigError: If ignoring an option could give other rows than the user asked for.
+    """
+    for name in options:
+        if intended := find_closest_choice(name.lower(), {*known} - {name.lower()}, cutoff=TYPO_SIMILARITY):
+            reject_options([name], subject, f"Did you mean {intended!r}?")
+    reject_options(find_essential_options(options, writing=writing), subject, advice)
+    for name in options:
+        log.warning("%s has no option %r, which is ignored", subject, name)
+
+
+def drop_unknown_table_options(
+    options: Mapping[str, str], unknown: Collection[str], subject: str, advice: str = "", *, writing: bool = False
+) -> dict[str, str]:
+    """Return a table's options without the `unknown` ones, after `check_unknown_options` has accepted those.
+
+    Storage settings and table properties are never ignored, because they may select another table.
+    """
+    essential = "|".join([*LIBRARY_OPTIONS.values(), r".+\..+", "overwrite-?schema"])
+    reject_options([name for name in unknown if re.fullmatch(essential, name, re.IGNORECASE)], subject, advice)
+    known = ["replacewhere"] if writing else SELECTORS["iceberg"]
+    check_unknown_options({name: options[name] for name in unknown}, subject, advice, writing=writing, known=known)
+    return {name: value for name, value in options.items() if name not in unknown}
 
 
 def reject_options(names: Collection[str], reader: str, advice: str = "") -> None:

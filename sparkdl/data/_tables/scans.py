@@ -16,8 +16,8 @@ from sparkdl.data._tables.options import (
     LIBRARY_OPTIONS,
     SELECTORS,
     Revision,
+    drop_unknown_table_options,
     find_unknown_options,
-    reject_options,
     split_revision,
 )
 from sparkdl.errors import ConfigError, DataError, SparkdlError
@@ -84,7 +84,8 @@ class TableSource:
             ConfigError: If the library cannot apply an option.
         """
         revision, settings = split_revision(self.format, self.options)
-        reject_options(
+        settings = drop_unknown_table_options(
+            settings,
             find_unknown_options(settings, LIBRARY_OPTIONS[self.format]),
             f"{LIBRARIES[self.format]}, which reads {self},",
             f"It takes storage settings, and one of {', '.join(SELECTORS[self.format])} to select a version.",

@@ -26,6 +26,7 @@ from sparkdl.data._tables.opening import (
     reject_table_files,
     to_plain_type,
 )
+from sparkdl.data._tables.options import check_unknown_options
 from sparkdl.data._tables.scans import TableSource, run_scan, sum_file_row_counts
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import _image_files, decoding
@@ -42,6 +43,7 @@ from sparkdl.data.io.options import (
     OPTION_FIELDS,
     TEXT_FORMATS,
     DataFiles,
+    ReaderOptions,
     SavedReaderSettings,
     detect_format,
     is_backup_file,
@@ -53,7 +55,7 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.vision._values import IMAGE_NAME
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.storage._location import Location, find_nested_table
+from sparkdl.storage._location import EMPTY_MARKER, Location, find_nested_table
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote, open_filesystem
 
@@ -343,10 +345,13 @@ def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, o
             "Without Spark, the format must be parquet, feather, csv, json, excel, delta or iceberg; got "
             f"{reader.format!r}. {advice}"
         )
-    if reader.format == "feather" and options:
-        raise ConfigError(f"Feather files have no reader options; got {', '.join(options)}. Remove them.")
-    if reader.format == "parquet" and options:
-        raise ConfigError(f"Reader options for Parquet files require Spark; got {', '.join(options)}. {advice}")
+    if reader.format not in TEXT_FORMATS:
+        unknown = ", ".join(ReaderOptions.parse(options).unsupported)
+        if unknown and reader.format == "feather":
+            raise ConfigError(f"Feather files have no reader options; got {unknown}. Remove them.")
+        if unknown:
+            raise ConfigError(f"Reader options for Parquet files require Spark; got {unknown}. {advice}")
+        check_unknown_options(options, f"The {reader.format} reader")
     for name in reader.options.unsupported:
         if name in OPTION_FIELDS:
             raise ConfigError(
@@ -478,6 +483,7 @@ def _list_files(path: str, declared_format: str | None) -> list[_DataFile]:
         entries = filesystem.get_file_info(fs.FileSelector(root, recursive=True))
     except OSError as error:
         raise DataError(f"Cannot list the files at {name}: {error}") from error
+    entries = [entry for entry in entries if entry.size or not EMPTY_MARKER.fullmatch(entry.base_name)]
     relative = sorted(
         (entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file
     )

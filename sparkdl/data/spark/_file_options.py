@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Mapping
 from typing import Any
 
 from pyspark.sql import SparkSession
 
-from sparkdl.data._tables.options import SELECTORS, reject_options
+from sparkdl.data._tables.options import check_unknown_options, find_essential_options, reject_options
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.session import is_connect_session
 
@@ -24,25 +24,31 @@ READER_OPTIONS = {"basepath", "pathglobfilter", "recursivefilelookup", "modified
 READER_OPTIONS |= {"ignorecorruptfiles", "ignoremissingfiles", "ignoreinvalidpartitionpaths", "mergeschema"}
 WRITER_OPTIONS = {"maxrecordsperfile", "partitionoverwritemode", "timezone"}
 LOOKUP_ERRORS: tuple[type[Exception], ...] = (TypeError, *SPARK_ERRORS)  # Py4J takes an unknown class for a package
-TABLE_OPTIONS = {*SELECTORS["iceberg"], "replacewhere"}
 
 
-def check_file_options(spark: SparkSession, file_format: str, names: Collection[str], *, writing: bool = False) -> None:
-    """Raise ConfigError for an option that Spark's reader of a file format lacks, or with `writing`, its writer.
+def check_file_options(
+    spark: SparkSession, file_format: str, options: Mapping[str, Any], *, writing: bool = False
+) -> list[str]:
+    """Warn about the options that Spark's reader or writer of a file format ignores, and return their names.
 
-    Names with a dot are Hadoop settings and always pass. Spark Connect cannot list a format's options, so only the
-    options of table formats are rejected there.
+    Names with a dot are Hadoop settings and always pass. Spark Connect cannot list a format's options, so only those
+    that select rows are recognized there.
+
+    Raises:
+        ConfigError: If ignoring an option could give other rows than the user asked for.
     """
-    names = [name for name in names if "." not in name]
-    if not names or file_format not in OPTION_LISTS:
-        return
+    common = WRITER_OPTIONS if writing else READER_OPTIONS
+    options = {name: value for name, value in options.items() if "." not in name and name.lower() not in common}
+    if not options or file_format not in OPTION_LISTS:
+        return []
+    subject = f"The {file_format} {'writer' if writing else 'reader'}"
     known = None if is_connect_session(spark) else _list_options(spark._jvm, file_format)
     if known is None:
-        unknown = [name for name in names if name.lower() in TABLE_OPTIONS]
-    else:
-        known |= WRITER_OPTIONS if writing else READER_OPTIONS
-        unknown = [name for name in names if name.lower() not in known]
-    reject_options(unknown, f"The {file_format} {'writer' if writing else 'reader'}")
+        reject_options(find_essential_options(options, writing=writing), subject)
+        return []
+    unknown = {name: value for name, value in options.items() if name.lower() not in known}
+    check_unknown_options(unknown, subject, writing=writing, known=() if writing else known | common)
+    return list(unknown)
 
 
 def _list_options(jvm: Any, file_format: str) -> set[str] | None:

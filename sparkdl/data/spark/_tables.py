@@ -26,6 +26,7 @@ from sparkdl.data._tables.options import (
     CONNECTOR_READ_OPTIONS,
     LIBRARY_OPTIONS,
     Revision,
+    drop_unknown_table_options,
     find_unknown_options,
     reject_options,
     split_revision,
@@ -101,9 +102,9 @@ def read_table(spark: SparkSession, source: TableSource) -> DataFrame:
     if source.path is not None and has_connector(spark, source.format):
         revision, options = split_revision(source.format, source.options)
         unknown = find_unknown_options(options, CONNECTOR_READ_OPTIONS.get(source.format, ".*"))
-        if not unknown:
+        if unknown == find_unknown_options(unknown, LIBRARY_OPTIONS.get(source.format, "")):
+            options = drop_unknown_table_options(options, unknown, f"The reader of {source}")
             return _read_with_connector(spark, source, revision, options)
-        reject_options(find_unknown_options(unknown, LIBRARY_OPTIONS[source.format]), f"The reader of {source}")
     reader = open_table(add_session_settings(spark, source))
     return scan_files(spark, str(source), reader, reader.files, to_spark_schema(reader.schema, None))
 
@@ -118,7 +119,8 @@ def read_catalog_table(spark: SparkSession, name: str, options: Mapping[str, Any
         provider = get_provider(spark, name) if options else ""
         revision, others = split_revision(provider, options)
         unknown = find_unknown_options(others, CONNECTOR_READ_OPTIONS.get(provider, ""))
-        reject_options(unknown, f"The catalog table {name}", "Storage settings belong in the Spark configuration.")
+        advice = "Storage settings belong in the Spark configuration."
+        others = drop_unknown_table_options(others, unknown, f"The catalog table {name}", advice)
         if revision is None:
             rows = spark.read.options(**others).table(name)
         else:  # Spark 3.5 ignores the options for time travel on a catalog table

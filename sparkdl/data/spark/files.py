@@ -146,9 +146,9 @@ def read_files(
             if images is not None:
                 return images
         file_format = file_format or "parquet"
-        check_file_options(
-            spark, file_format, [key for key in options if key.lower() not in _list_own_options(file_format)]
-        )
+        spark_options = {key: options[key] for key in options if key.lower() not in _list_own_options(file_format)}
+        ignored = check_file_options(spark, file_format, spark_options)
+        options = {key: options[key] for key in options if key not in ignored}
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
         reader = CsvJsonReader(
             file_format,

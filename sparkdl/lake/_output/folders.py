@@ -60,7 +60,7 @@ def require_earlier_predictions(
         raise ConfigError(f"{location} is a model, which writing there would delete. Choose another output path.")
     names = [name for name in location.contents if not partition_by or _is_affected(name, partition_by[0], value)]
     for name in names if partition_by else ():
-        if _list_partition_columns(name) != list(partition_by):
+        if _list_partition_columns(name) != list(partition_by) and not location.is_marker(name):
             raise ConfigError(
                 f"{location} contains {name}, so it is not partitioned by {', '.join(map(repr, partition_by))}. "
                 "Choose another output path."
@@ -70,9 +70,10 @@ def require_earlier_predictions(
         inputs = {_resolve_uri(uri) for uri in (scored if isinstance(scored, list) else scored.inputFiles())}
         if all(path.startswith(folder) for path in inputs):
             names = [name for name in names if not _is_input(folder + name, inputs)]
-    foreign = [name for name in names if not PART_FILE.fullmatch(name)]
+    others = (name for name in names if not PART_FILE.fullmatch(name) and not location.is_marker(name))
+    foreign = list(islice(others, 1))
     if not foreign:
-        sample = _sample_part_files(names)
+        sample = _sample_part_files([name for name in names if PART_FILE.fullmatch(name)])
         spark = None if isinstance(scored, list) else scored.sparkSession
         foreign = [name for name in sample if not _has_marker(spark, location, name, markers, has_header)]
     if foreign:

@@ -22,6 +22,7 @@ from sparkdl.data._tables.iceberg_metadata import is_hadoop_table
 from sparkdl.data._tables.options import (
     CONNECTOR_WRITE_OPTIONS,
     LIBRARY_OPTIONS,
+    drop_unknown_table_options,
     find_unknown_options,
     reject_options,
     to_text_options,
@@ -71,7 +72,8 @@ class TableOutput:
             return True
         if self.format != "delta" or isinstance(self.target, str) or not find_spec("deltalake"):
             return False
-        if find_unknown_options(self.options, DELTALAKE_OPTIONS):
+        unknown = find_unknown_options(self.options, DELTALAKE_OPTIONS)
+        if unknown != find_unknown_options(unknown, CONNECTOR_WRITE_OPTIONS["delta"]):
             return False
         try:
             table = create_delta_writer(self.target, self.options).open_table()
@@ -85,7 +87,7 @@ class TableOutput:
         """Return whether the session's connector can write the table. deltalake's storage settings rule it out."""
         if isinstance(self.target, Location) and self.format == "delta":
             unknown = find_unknown_options(self.options, CONNECTOR_WRITE_OPTIONS["delta"])
-            if unknown and not find_unknown_options(unknown, DELTALAKE_OPTIONS):
+            if unknown != find_unknown_options(unknown, DELTALAKE_OPTIONS):
                 return False
         return has_connector(self.spark, self.format)
 
@@ -171,11 +173,10 @@ class TableOutput:
             if is_partitioned and options.pop(name, "dynamic").lower() != "dynamic":
                 raise ConfigError(f"With partition columns, the option {name} must be dynamic. Remove the option.")
         unknown = find_unknown_options(options, CONNECTOR_WRITE_OPTIONS[self.format])
+        subject = f"The writer of {self.target}"
         if isinstance(self.target, str):
-            unknown += [
-                name for name in ("replacewhere", "partitionoverwritemode", "overwriteschema") if name in options
-            ]
-        reject_options(unknown, f"The writer of {self.target}")
+            reject_options(options.keys() & {"replacewhere", "partitionoverwritemode", "overwriteschema"}, subject)
+        options = drop_unknown_table_options(options, unknown, subject, writing=True)
         if self.format == "iceberg" and "compression" in options:
             options["compression-codec"] = options.pop("compression")
         return options
@@ -277,9 +278,12 @@ def _require_iceberg_connector(spark: SparkSession, path: str, table_format: str
 def create_delta_writer(location: Location, options: Mapping[str, Any]) -> DeltaWriter:
     """Create the deltalake writer for a table's folder. Raises ConfigError for an option that it cannot apply."""
     advice = "Other options need Delta's Spark connector, which takes storage settings from the Spark configuration."
-    reject_options(find_unknown_options(options, DELTALAKE_OPTIONS), f"deltalake, which writes {location},", advice)
+    options = to_text_options(options)
+    unknown = find_unknown_options(options, DELTALAKE_OPTIONS)
+    subject = f"deltalake, which writes {location},"
+    options = drop_unknown_table_options(options, unknown, subject, advice, writing=True)
     uri, settings = resolve_for_deltalake(get_active_session(), location.path, options, writes=True)
-    settings |= to_text_options(options)
+    settings |= options
     codec = settings.pop("compression", "snappy").lower()
     return DeltaWriter(uri, settings, "none" if codec == "uncompressed" else codec)
 

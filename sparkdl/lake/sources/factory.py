@@ -10,7 +10,7 @@ from pyspark.sql import SparkSession
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data._tables.options import reject_options
+from sparkdl.data._tables.options import check_unknown_options
 from sparkdl.data._tables.scans import TableSource
 from sparkdl.data.spark._location import locate
 from sparkdl.data.spark._tables import add_session_settings
@@ -60,7 +60,7 @@ def open_source(
     elif lake.path is not None:
         base = FileSource(spark, lake) if lake.sql else FileSource(spark, lake, required_columns, spec=spec, info=info)
     elif lake.table is None:
-        reject_options(lake.options, "lake.sql without lake.path or lake.table")
+        check_unknown_options(lake.options, "lake.sql without lake.path or lake.table")
     return base if base is not None and lake.sql is None else QuerySource(spark, lake, base)
 
 

@@ -5,6 +5,7 @@ from datetime import timedelta
 
 import pandas as pd
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
@@ -14,9 +15,39 @@ from sparkdl.cli._text_output import format_csv
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError
-from tests.support.commands import run_command
+from tests.support.commands import read_files, require_success, run_command
+from tests.support.releases import GOLDEN, make_rows
 
 ROWS = pd.DataFrame({"x": [-1.0, 1.0] * 10, "y": ["a", "b"] * 10})
+MODEL = GOLDEN / "aff6cf51/classification/model"
+
+
+@pytest.fixture
+def predict(tmp_path, monkeypatch):
+    """The arguments of a command that has already scored the folder `in` into `out`, without Spark."""
+    monkeypatch.setattr("sparkdl.cli.commands.predict.is_spark_requested", lambda _: False)
+    (tmp_path / "in").mkdir()
+    pq.write_table(make_rows(), tmp_path / "in/rows.parquet")
+    command = ("predict", MODEL, tmp_path / "in", tmp_path / "out", "--overwrite")
+    require_success(*command)
+    return command
+
+
+def test_markers_and_text_options_do_not_stop_predict(predict, tmp_path):
+    markers = dict.fromkeys(["_DONE", ".keep", "READY", "job-7.done", "_checked.flag"], "") | {"_OK": "run 7"}
+    for name, text in markers.items():
+        for folder in ("in", "out"):
+            (tmp_path / folder / name).write_text(text)
+    require_success(*predict, "--option", "header=true")
+    assert pq.read_table(tmp_path / "out").num_rows == 48
+
+
+@pytest.mark.parametrize(("name", "size"), [("_notes.txt", 9), ("DONE", 9), ("_DONE", 5000), ("sales.csv", 0)])
+def test_file_that_may_be_data_is_no_marker(predict, tmp_path, name, size):
+    (tmp_path / "out" / name).write_text("x" * size)
+    before = read_files(tmp_path / "out")
+    result = run_command(*predict)
+    assert (result.code, name in result.text, read_files(tmp_path / "out")) == (2, True, before)
 
 
 @pytest.fixture
