@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,10 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
+from scripts import flag_reference
+from sparkdl.__main__ import main
+from sparkdl.cli.commands import COMMANDS
+from tests.support.commands import require_success
 from tests.support.spark_processes import ROOT, environment
 
 
@@ -42,3 +47,51 @@ def test_quickstart_commands_run(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment(), check=True, timeout=800)
     assert len(pd.read_csv(tmp_path / "out/predictions.csv")) == 2000
     assert (tmp_path / "out/model/report.html").exists()
+
+
+def list_local_commands(page: str) -> list[list[str]]:
+    """List the arguments of a page's `sparkdl` commands and local `spark-submit` jobs."""
+    text = (ROOT / page).read_text(encoding="utf-8")
+    text = re.sub(r"(?m)^spark-submit --master 'local\[2\]' jobs/(\w+)\.py", r"sparkdl \1", text)
+    lines = "".join(re.findall(r"(?s)```bash\n(.*?)```", text)).splitlines()
+    return [shlex.split(line)[1:] for line in lines if line.startswith("sparkdl ") and "spark://" not in line]
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("spark")
+@pytest.mark.parametrize(
+    ("page", "outputs"),
+    [
+        ("README.md", ["digits-allreduce/model/report.html", "registry/flights/versions/000001"]),
+        ("docs/distributed.md", ["digits-allreduce/model/report.html", "checkpoints"]),
+    ],
+)
+def test_commands_run_on_the_shared_session(
+    page: str, outputs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "data").symlink_to(ROOT / "data")
+    shutil.copytree(ROOT / "conf", tmp_path / "conf")  # outputs are relative to the configuration file
+    monkeypatch.chdir(tmp_path)
+    tested_without_spark = list_local_commands("docs/quickstart.md")
+    for arguments in list_local_commands(page):
+        if arguments not in tested_without_spark:
+            require_success(*arguments)
+    assert [path for path in outputs if not (tmp_path / "out" / path).exists()] == []
+
+
+def test_flag_reference_is_current() -> None:
+    page = flag_reference.PAGE.read_text(encoding="utf-8")
+    assert page == flag_reference.render_page(), "Run scripts/flag_reference.py."
+
+
+@pytest.mark.parametrize(
+    "command", [*(name for name in COMMANDS if name != "registry"), "predict --registry=x", "registry rollback"]
+)
+def test_flag_reference_has_the_flags_of_the_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main([*command.split(), "--help"])
+    in_help = set(re.findall(r"(?m)^  (?:-\w[ A-Z]*, )?(--[\w-]+)", capsys.readouterr().out))
+    page = flag_reference.PAGE.read_text(encoding="utf-8")
+    section = page.partition(f"## `sparkdl {command.removesuffix('=x')}`\n")[2].partition("\n## ")[0]
+    in_page = set(re.findall(r"(?m)^\| (?:`-\w[ A-Z]*`, )?`(--[\w-]+)", section))
+    assert in_page | {"--help", "--verbose"} == in_help
