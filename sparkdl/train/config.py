@@ -63,7 +63,8 @@ class Training:
         embedding_updates: "sparse" updates only the rows of large embedding tables that a minibatch uses (as in lazy
             Adam), and "dense" updates all rows. "auto" is sparse if the strategy supports it, and warns otherwise.
         ema_decay: Decay per update of an exponential moving average of the weights, such as 0.99. Validation and the
-            trained model then use the average. Update t uses at most (1 - 1/t)^4. None or 0 turns averaging off.
+            trained model then use the average. Update t uses at most (1 - 1/t)^4. 0 turns averaging off. None leaves
+            the choice to the defaults, which average the weights of bagged and some large-batch "tabular" models.
         microbatch_size: Most rows that a worker passes through the network at once, which bounds its memory for any
             batch size. Batch normalization uses the statistics of each microbatch. The large-batch defaults set it.
 

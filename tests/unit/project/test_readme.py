@@ -13,7 +13,7 @@ from sparkdl.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")]
-PAGES += [ROOT / "examples" / "README.md"]
+PAGES += [ROOT / "CHANGELOG.md", ROOT / "examples" / "README.md", ROOT / "bench" / "README.md"]
 PAGES += sorted(page for page in (ROOT / "docs").rglob("*.md") if "reference" not in page.relative_to(ROOT).parts)
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"(?<!`)\[[^\]\[]*\]\(([^)\s]+)\)")
@@ -77,11 +77,14 @@ def test_links_lead_to_files_and_headings(page: Path) -> None:
             continue
         path, _, heading = link.partition("#")
         target = page.parent / path if path else page
-        if target.parent.name == "reference":  # written from the code by `make docs`
-            assert f'"{target.stem}": ' in (ROOT / "docs" / "reference_pages.py").read_text(encoding="utf-8")
-            continue
+        assert target.parent.name != "reference", f"{page.relative_to(ROOT)}: {link} exists only after `make docs`"
         assert target.exists(), f"{page.relative_to(ROOT)}: {link}"
         assert not heading or heading in anchors(target), f"{page.relative_to(ROOT)}: {link}"
+
+
+def test_benchmark_index_lists_every_script() -> None:
+    links = LINK.findall((ROOT / "bench" / "README.md").read_text(encoding="utf-8"))
+    assert {link for link in links if link.endswith(".py")} == {path.name for path in ROOT.glob("bench/[!_]*.py")}
 
 
 def anchors(page: Path) -> set[str]:
