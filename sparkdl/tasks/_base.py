@@ -14,12 +14,16 @@ import pyarrow as pa
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Loss, Reduce, has_affine_output
+from sparkdl.nn import Layer, Loss, Quantile, Reduce, has_affine_output, unwrap_loss
+from sparkdl.nn.losses.basic import ElementwiseLoss
 from sparkdl.nn.losses.standardized import count_required_outputs, supports_standardized_targets
 from sparkdl.tasks._analysis import ErrorAnalysis, analyze_residuals
 from sparkdl.tasks._decoders import Decoder
 from sparkdl.tasks._scaling import scale_targets
 from sparkdl.train import Metric, default_metrics
+
+MAX_PRIOR_OUTPUT = 8.0  # a logit, or a number of standard deviations
+BISECTIONS = 16
 
 
 class Task(ABC):
@@ -229,6 +233,20 @@ class Task(ABC):
     def _compute_initial_bias(self, data: DataInfo) -> Array | None:
         """Return the initial bias (outputs,) of a new network's output layer, or None to keep the layer's own."""
         return None
+
+    def _compute_prior_outputs(self, loss: Loss, out_shape: Shape, data: DataInfo) -> Array | None:
+        """Return the constant outputs (outputs,) that suit the training labels best, or None if they are unknown."""
+        inner = unwrap_loss(loss)
+        is_scaled = data.target_scale is not None or inner.from_logits
+        if data._target_sample is None or not is_scaled or not isinstance(inner, ElementwiseLoss | Quantile):
+            return None
+        y = data._target_sample.reshape(-1, *data.target_shape)
+        # These losses are sums of convex terms of single outputs, so each output bisects its own gradient.
+        z = np.zeros(out_shape[-1])
+        for step in MAX_PRIOR_OUTPUT * 0.5 ** np.arange(1, BISECTIONS):
+            dz = loss(np.broadcast_to(z, (len(y), *out_shape)), y, None)[2]
+            z -= step * np.sign(dz.reshape(-1, len(z)).sum(axis=0))
+        return z
 
     def _check_output_shape(self, loss: Loss, out_shape: Shape, data: DataInfo) -> None:
         """Raise ValueError unless a network with this output shape can predict the targets."""

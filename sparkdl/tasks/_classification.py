@@ -12,12 +12,13 @@ import pyarrow as pa
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, LabelMap
 from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER
-from sparkdl.nn import Layer, Log, Loss, Reduce, Softmax, SoftmaxCrossEntropy
+from sparkdl.nn import Focal, Layer, Log, Loss, Reduce, Softmax, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.tasks._analysis import ErrorAnalysis, analyze_confusion
 from sparkdl.tasks._base import Task
 from sparkdl.tasks._decoders import DOUBLE_LIST, LABEL_TYPES, Decoder, OutputColumns
 from sparkdl.train.metrics import LogLoss
 
+MIN_PRIOR_SHARE = 1e-5  # keeps the logit of a class without rows finite
 ABSENT_CLASS_LOGIT = -1e9  # has probability 0 after softmax but, unlike -inf, is valid JSON
 
 
@@ -47,6 +48,16 @@ class Classification(Task):
 
     def _collects_tags(self, loss: Loss | None) -> bool:
         return loss is None  # the label column then decides between this task and multi-label classification
+
+    def _compute_prior_outputs(self, loss: Loss, out_shape: Shape, data: DataInfo) -> Array | None:
+        inner = unwrap_loss(loss)
+        sizes = data._label_summary.weighted_rows or data.class_counts
+        if not sizes or not isinstance(inner, SoftmaxCrossEntropy | Focal):
+            return None
+        weights = SoftmaxCrossEntropy(class_weights=inner.class_weights).build_class_weights(len(sizes))
+        shares = weights * np.array(sizes)
+        logits = np.log(shares + MIN_PRIOR_SHARE * shares.sum())
+        return np.asarray(logits - logits.mean())
 
     def _check_output_shape(self, loss: Loss, out_shape: Shape, data: DataInfo) -> None:
         loss.check_shapes(out_shape, len(data.classes), None)

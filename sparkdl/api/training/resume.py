@@ -20,6 +20,7 @@ from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
 from sparkdl.api.training._frozen_weights import restore_frozen_weights, save_frozen_weights
 from sparkdl.api.training._histories import read_previous_task
+from sparkdl.api.training.defaults import _text as text_defaults
 from sparkdl.api.training.presets import SAVED_BAGS, find_legacy_target_scale, inherit_preprocessing_defaults
 from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend
@@ -364,7 +365,10 @@ def find_starting_point(
 def _initialize_output_bias(task: FitSpec, params: Array) -> None:
     """Set the bias of the output layer, in place, if the task has an initial value for it."""
     model = task.model
-    bias = get_task(task.info, model.loss)._compute_initial_bias(task.info)
+    own = get_task(task.info, model.loss)
+    bias = own._compute_initial_bias(task.info)
+    if bias is None and text_defaults.starts_from_prior(task.info):
+        bias = own._compute_prior_outputs(model.loss, model.out_shape, task.info)
     if bias is not None and has_affine_output(model.net) and get_import_record(model.net) is None:
         views = model.layout.view_by_name(params)
         last = BAG_PREFIX.sub("", [*views][-1])

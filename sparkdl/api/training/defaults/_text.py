@@ -49,6 +49,15 @@ def needs_text_defaults(spec: DataSpec) -> bool:
     return has_finetuned_encoder(spec) or all(kind is not None and kind._is_variable_length for kind in kinds)
 
 
+def starts_from_prior(info: DataInfo) -> bool:
+    """Return whether the output bias starts at the labels' prior, as it does with only n-grams and sparse vectors.
+
+    Training hardly moves that bias, and it alone scores a row that is blank or has only unknown words.
+    """
+    spec = info.spec
+    return spec.defaults_version >= 3 and needs_text_defaults(spec) and not select_pretrained(spec.columns)
+
+
 def fill_components(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
     training = components.training
