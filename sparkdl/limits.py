@@ -6,8 +6,13 @@ out-of-memory crash.
 
 from __future__ import annotations
 
-from sparkdl.errors import ConfigError
+from contextlib import suppress
 
+from sparkdl.errors import ConfigError
+from sparkdl.resources import _measure_process_headroom, available_memory
+
+MIN_CHECKED_BYTES = 1 << 28  # less is never refused, which spares the measurement of free memory
+MAX_INTEGER = (1 << 63) - 1  # of any size that reaches NumPy or Arrow
 MAX_CONFIG_BYTES = 16 << 20
 MAX_CONFIG_DEPTH = 64  # nested TOML tables and arrays
 MAX_VIRTUAL_WORKERS = 65_536
@@ -16,6 +21,9 @@ MAX_PARAMETERS = 1 << 38  # of one model; 1 TiB as float32
 MAX_BLOCKS = 1_000  # repeated blocks of a zoo model, or stacked recurrent layers
 MAX_TRIALS = 1_000_000
 MAX_RUNGS = 32
+MAX_BAGS = 10_000
+MAX_REPEATS = 100_000  # random permutations of an attribution, or shuffles of one feature
+MAX_HISTOGRAM_BINS = 1 << 24
 
 MAX_HASH_BUCKETS = 1 << 31
 MAX_LIST_LENGTH = 100_000
@@ -30,7 +38,34 @@ MAX_VOCABULARY_BYTES = 256 << 20  # all columns together; the model's JSON can b
 MAX_RECORD_BYTES = 128 << 20  # one CSV row or JSON value
 
 
-def check_limit(key: str, value: int, limit: int) -> None:
-    """Raise ConfigError, naming the setting `key`, if `value` exceeds `limit`."""
+def check_limit(key: str, value: int, limit: int, *, lowest: int | None = None) -> None:
+    """Raise ConfigError, naming the setting `key`, if `value` exceeds `limit` or is below `lowest`."""
+    if lowest is not None and value < lowest:
+        raise ConfigError(f"{key} must be at least {lowest}; got {value:,}.")
     if value > limit:
         raise ConfigError(f"{key} must be at most {limit:,}; got {value:,}. See docs/limits.md.")
+
+
+def check_memory(needed: int, purpose: str, remedy: str) -> None:
+    """Raise ConfigError unless this process can allocate `needed` bytes.
+
+    `needed` must be a lower bound, so that nothing is refused that could run. `purpose` names the settings and their
+    values, and `remedy` ends the message.
+    """
+    if needed >= MIN_CHECKED_BYTES and needed > (free := measure_free_memory()):
+        raise ConfigError(
+            f"{purpose} needs at least {format_bytes(needed)} of memory, but {format_bytes(free)} is available. "
+            f"{remedy}"
+        )
+
+
+def measure_free_memory() -> int:
+    """Return the bytes that this process can still allocate, or MAX_INTEGER if the platform does not report them."""
+    with suppress(OSError, KeyError):
+        return min(available_memory(), _measure_process_headroom())
+    return MAX_INTEGER
+
+
+def format_bytes(size: int) -> str:
+    """Format a size in GB or MB."""
+    return f"{size / 1e9:,.1f} GB" if size >= 1e9 else f"{size / 1e6:,.1f} MB"

@@ -20,6 +20,7 @@ __all__ = ["BASE_BYTES", "available_cpus", "available_memory"]
 BASE_BYTES = 200 << 20  # memory that a worker needs in addition to parameters, gradients and optimizer state
 
 PROC = "/proc"
+PROCESS_LIMITS = {"VmSize": resource.RLIMIT_AS, "VmData": resource.RLIMIT_DATA}  # by the field that counts their use
 # Limit file, usage file, and the key of the reclaimable page cache in memory.stat: for cgroup v2, then v1.
 MEMORY_FILES = (
     ("memory.max", "memory.current", "inactive_file"),
@@ -46,6 +47,14 @@ def available_memory() -> int:
                 limits[-1] += int(statistics.get(cache, 0))
     address_space = resource.getrlimit(resource.RLIMIT_AS)[0]
     return max(0, min(limits if address_space == resource.RLIM_INFINITY else [*limits, address_space]))
+
+
+def _measure_process_headroom() -> int:
+    """Return the bytes that `ulimit -v` and `ulimit -d` leave this process. Raise OSError or KeyError off Linux."""
+    status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
+    limits = {field: resource.getrlimit(limit)[0] for field, limit in PROCESS_LIMITS.items()}
+    left = [n - 1024 * int(status[field].split()[0]) for field, n in limits.items() if n != resource.RLIM_INFINITY]
+    return max(0, min(left, default=sys.maxsize))
 
 
 def available_cpus() -> int:

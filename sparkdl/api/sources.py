@@ -30,6 +30,7 @@ from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.limits import MAX_WORKERS, check_limit
 from sparkdl.resources import _is_cluster_driver, _list_local_dirs, available_cpus
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ def create_backend(data: object, workers: int = 0, master: Master | Backend = "t
 
     `master` selects the type of local backend. `workers=0` uses all CPUs.
     """
+    check_limit("workers", workers or 0, MAX_WORKERS, lowest=0)
     if is_spark_frame(data):
         # Imported lazily: Spark Connect needs no JVM gateway, classic Spark no gRPC, and local training neither.
         from sparkdl.data.spark.session import is_connect_session

@@ -134,6 +134,8 @@ class ModelConfig:
             net = builder(**given, **self.args)
         except (TypeError, ValueError) as e:
             raise ConfigError(f"[model] {self.name or self.function}: {e}") from e
+        except OverflowError as e:
+            raise ConfigError(f"[model] {self.name or self.function}: a size in {dict(self.args)} is too large.") from e
         if is_torch_module(net):
             raise ConfigError(f"[model] {self.function}: {MODULE_FACTORY_RULE}")
         if not isinstance(net, Layer):

@@ -19,7 +19,7 @@ from sparkdl.config.retraining import (
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval
-from sparkdl.limits import MAX_WORKERS, check_limit
+from sparkdl.limits import MAX_TRIALS, MAX_WORKERS, check_limit
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
@@ -277,8 +277,9 @@ class TuneConfig:
     folder: Path | None = None
 
     def __post_init__(self) -> None:
-        check_limit("tune.slots", self.slots, MAX_WORKERS)
-        check_limit("tune.workers", self.workers, MAX_WORKERS)
+        check_limit("tune.slots", self.slots, MAX_WORKERS, lowest=0)
+        check_limit("tune.workers", self.workers, MAX_WORKERS, lowest=0)
+        check_limit("tune.ensemble", min(self.ensemble, MAX_TRIALS), MAX_TRIALS, lowest=1)
         if self.monitor is not None:
             get_metric_direction(self.monitor, self.mode)
 

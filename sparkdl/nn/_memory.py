@@ -10,6 +10,7 @@ from typing import Any
 from sparkdl._typing import Shape
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
+from sparkdl.limits import format_bytes
 from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.sequential import Container
 from sparkdl.nn.layer import Layer
@@ -17,7 +18,6 @@ from sparkdl.nn.layer import Layer
 Model = Any  # `nn.Model`, which imports this module
 MemoryEstimate = Callable[[Model], Mapping[str, int]]  # lower bounds in bytes, by purpose
 
-MIN_CHECKED_BYTES = 1 << 28  # smaller models are never refused, which spares the measurement of free memory
 HEADROOM = 4  # a suggested model needs this fraction of the memory, because the estimates omit temporary arrays
 MAX_HALVINGS = 200
 MAX_CANDIDATES = 8
@@ -40,14 +40,14 @@ def require_memory(
     needs = estimate(model)
     if sum(needs.values()) <= available:
         return
-    parts = ", ".join(f"{purpose} {_format_bytes(size)}" for purpose, size in needs.items())
+    parts = ", ".join(f"{purpose} {format_bytes(size)}" for purpose, size in needs.items())
     largest = max(model.layout.segments, key=lambda segment: segment.stop - segment.start)
     sizes = _find_sizes_that_fit(model, lambda smaller: sum(estimate(smaller).values()), available // HEADROOM)
     changes = [_describe_change(model, columns or {}, old, new) for old, new in sizes.items()]
     remedy = f"It fits if you lower {', and '.join(changes)}." if changes else "Use a smaller model."
     raise ConfigError(
-        f"The model needs at least {_format_bytes(sum(needs.values()))} of memory {where} ({parts}), but "
-        f"{_format_bytes(available)} is available. Its largest parameter is {largest.name}, of shape {largest.shape}. "
+        f"The model needs at least {format_bytes(sum(needs.values()))} of memory {where} ({parts}), but "
+        f"{format_bytes(available)} is available. Its largest parameter is {largest.name}, of shape {largest.shape}. "
         f"{remedy} {advice}".rstrip()
     )
 
@@ -141,7 +141,3 @@ def _describe_change(model: Model, columns: Mapping[str, object], old: int, new:
 def _round_down(value: int) -> int:
     """Keep two significant digits."""
     return int(str(value)[:2].ljust(len(str(value)), "0"))
-
-
-def _format_bytes(size: int) -> str:
-    return f"{size / 1e9:,.1f} GB" if size >= 1e9 else f"{size / 1e6:,.1f} MB"

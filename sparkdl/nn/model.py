@@ -18,8 +18,9 @@ from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
+from sparkdl.limits import MIN_CHECKED_BYTES
 from sparkdl.nn._imported import drop_imported_values
-from sparkdl.nn._memory import MIN_CHECKED_BYTES, require_memory
+from sparkdl.nn._memory import require_memory
 from sparkdl.nn._step_plan import StepPlan
 from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients

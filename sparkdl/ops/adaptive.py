@@ -8,6 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.limits import MAX_BINS, check_limit
 from sparkdl.ops.pool import max_pool, max_pool_grad
 from sparkdl.ops.resample import resample_separable
 from sparkdl.ops.window import Pair, Window
@@ -23,6 +24,7 @@ __all__ = [
 
 def compute_window_bounds(size: int, out: int) -> tuple[Array, Array]:
     """Return the start and stop indices, each (out,), of the adaptive pooling windows along one axis."""
+    check_limit("The size of adaptive pooling", out, MAX_BINS)
     at = np.arange(out + 1) * size
     return at[:-1] // out, -(-at[1:] // out)
 

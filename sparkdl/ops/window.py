@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import operator
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -11,6 +12,7 @@ from numpy.lib.stride_tricks import as_strided
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.limits import MAX_INTEGER, MIN_CHECKED_BYTES, check_limit, check_memory
 
 __all__ = [
     "Array",
@@ -86,6 +88,7 @@ def to_height_width(name: str, value: Any, least: int = 1) -> Pair:
         raise InvalidValueError(
             f"{name} must be an integer >= {least} or a pair of such integers, (height, width); got {value!r}"
         )
+    check_limit(name, max(result), MAX_INTEGER)
     return result
 
 
@@ -145,7 +148,11 @@ def extract_padded_patch(x: Array, block: Block, win: Window, width: int, fill: 
     inside = x[images, a0:a1, b0:b1]
     if inside.shape[1:3] == (h1 - h0, w1 - w0):
         return inside
-    padded = np.full((len(inside), h1 - h0, w1 - w0, x.shape[3]), fill, x.dtype)
+    shape = (len(inside), h1 - h0, w1 - w0, x.shape[3])
+    if (needed := x.itemsize * math.prod(shape)) >= MIN_CHECKED_BYTES:
+        purpose = f"A layer with the window size {win.kernel}, dilation {win.dilation} and padding {win.pads}"
+        check_memory(needed, purpose, "Lower the largest of these.")
+    padded = np.full(shape, fill, x.dtype)
     padded[:, a0 - h0 : a1 - h0, b0 - w0 : b1 - w0] = inside
     return padded
 

@@ -175,6 +175,18 @@ class HistoryTask(Task, Generic[SpecT]):
         their sums.
         """
 
+    def describe_sizes(self) -> str:
+        """Name the settings that size the network and the examples, with their values."""
+        return repr(self.source)
+
+    def count_parameters(self) -> int:
+        """Return a lower bound on the network's parameters, given the fitted state."""
+        return 0
+
+    def count_example_bytes(self, data: Frame) -> int:
+        """Return the size of a local table's training examples, or an upper bound that fits in memory."""
+        return 0
+
     def list_grown_tables(self, previous: Self) -> set[tuple[int, int]]:
         """Return the old and new row count of each embedding table that has grown since `previous`."""
         return set()

@@ -10,7 +10,8 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo
-from sparkdl.nn import AsinhScaled, Loss, MemberMean, unwrap_loss
+from sparkdl.limits import check_memory
+from sparkdl.nn import AsinhScaled, Layer, Loss, MemberMean, unwrap_loss
 from sparkdl.nn.losses.regression import Quantile
 from sparkdl.nn.losses.standardized import _replace_innermost_loss
 from sparkdl.tasks._base import Task
@@ -32,6 +33,14 @@ class QuantileRegression(Task):
 
     def accepts_loss(self, loss: Loss) -> bool:
         return isinstance(unwrap_loss(loss), Quantile)
+
+    def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
+        inner = _unwrap_quantile_loss(loss)
+        if inner.calibrate and data.valid_rows:
+            needed = 2 * len(inner.levels) * EDGES.nbytes  # the histograms and their cumulative sums
+            remedy = "List fewer in loss.quantiles, or set loss.calibrate = false."
+            check_memory(needed, f"The calibration of {len(inner.levels):,} quantiles", remedy)
+        return super().adapt_loss(loss, net, data)
 
     def calibrate(self, loss: Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> Loss:
         # A network fits its training rows better than new rows, so its outer quantiles tend to be too narrow. As in

@@ -11,7 +11,7 @@ from sparkdl.data import Augmentation, BatchPlan, DataInfo
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, FRACTION, POSITIVE, Interval, OverridableDefaultInt, check_fields
 from sparkdl.inputs import Inputs
-from sparkdl.limits import MAX_VIRTUAL_WORKERS, check_limit
+from sparkdl.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
 from sparkdl.optim import Clip, ConstantRate, Muon, Optimizer, Schedule
 from sparkdl.optim.rule import ElementwiseRule
@@ -96,6 +96,7 @@ class Training:
 
     def __post_init__(self) -> None:
         check_fields(self)
+        check_limit("training.batch_size", self.batch_size, MAX_INTEGER)
         check_limit("training.virtual_workers", self.virtual_workers or 0, MAX_VIRTUAL_WORKERS)
         parse_listen_address(self.dashboard)
 

@@ -182,7 +182,7 @@ def fit_ensemble(
         ConfigError: If a setting is invalid.
         TrainingError: If all members fail.
     """
-    check_limit("members", members, MAX_TRIALS)
+    check_limit("members", members, MAX_TRIALS, lowest=1)
     seed = (convert_argument_to_config(Training, arguments.get("training"), "training") or Training()).seed
     columns = convert_argument_to_config(DataSpec, spec, "spec")
     held_out = arguments.get("valid") is not None or columns.valid_fraction or columns.valid_column

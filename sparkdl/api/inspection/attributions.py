@@ -22,6 +22,7 @@ from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
+from sparkdl.limits import MAX_REPEATS, check_limit
 from sparkdl.tasks._denoising.network import DenoisingLoss
 
 __all__ = ["PERMUTATIONS", "Attributions", "Explainer", "map_features_to_input_slices"]
@@ -147,7 +148,10 @@ def _draw_feature_permutations(features: int, permutations: int) -> Array:
     Each row holds each feature's position: entry [p, f] is the position of feature f in ordering p.
     All orderings are used if there are few enough. Otherwise, random ones are paired with their reverses.
     """
-    if math.factorial(features) <= permutations:
+    orderings = math.factorial(features)
+    if orderings > MAX_REPEATS:
+        check_limit("permutations", permutations, MAX_REPEATS)
+    if orderings <= permutations:
         return np.array(list(itertools.permutations(range(features))))
     ranks = np.random.default_rng(0).random(((permutations + 1) // 2, features)).argsort()
     return np.concatenate([ranks, features - 1 - ranks])[:permutations]

@@ -16,6 +16,7 @@ from sparkdl._typing import Array, Label, Shape
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.evaluate import sum_metrics, sum_over_data_shards
 from sparkdl.errors import ConfigError, InvalidValueError
+from sparkdl.limits import check_limit
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.metrics.base import divide_or_zero
 
@@ -70,7 +71,12 @@ class Calibration:
 
         Returns:
             One point per non-empty bin.
+
+        Raises:
+            ConfigError: If `num_bins` is below 1.
         """
+        num_bins = min(num_bins, BINS)  # finer bins would repeat the stored ones
+        check_limit("num_bins", num_bins, BINS, lowest=1)
         starts = np.arange(num_bins) * BINS // num_bins
         negatives, positives, sums = np.add.reduceat(self.counts, starts, axis=1)
         bins = zip(negatives + positives, positives, sums, strict=True)

@@ -21,6 +21,7 @@ from sparkdl.api.inspection.attributions import map_features_to_input_slices
 from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
 from sparkdl.config import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.limits import MAX_REPEATS, check_limit, check_memory
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.train.metrics import find_metric_for_loss
@@ -108,6 +109,7 @@ def _measure_importance(
 ) -> Importance:
     if repeats < 1 or rows < 1:
         raise ConfigError(f"importance requires repeats >= 1 and rows >= 1; got repeats={repeats}, rows={rows}.")
+    check_limit("repeats", repeats, MAX_REPEATS)
     columns = map_features_to_input_slices(scorer.data, "importance")
     model = scorer.model
     metric = metric or find_metric_for_loss(model.loss) or scorer._task.primary_metric
@@ -117,6 +119,7 @@ def _measure_importance(
     (metric,) = metrics.metrics
     sign = get_metric_direction(metric.name)
     size = (1 + len(columns) * repeats) * metrics.accumulator_size
+    check_memory(8 * size, f"The importance of {len(columns):,} features with repeats = {repeats:,}", "Lower repeats.")
     reducer = functools.partial(
         _sum_metrics_with_shuffled_features, metrics, tuple(columns.values()), repeats, rows, seed
     )

@@ -56,10 +56,10 @@ def backtest(
         if not isinstance(value, int | np.integer) or value < 1:
             raise ConfigError(f"backtest({name}=...) must be a whole number of at least 1; got {value!r}.")
     levels = name_quantiles(quantiles)
-    distances = [spec.horizon + i * step for i in reversed(range(cutoffs))]
     rows = open_histories(Forecasting(spec), data)
     whole = Forecasting(spec).fit_state(rows, None)  # only places the cutoffs
-    latest = whole.find_end(rows, distances[0])
+    latest = whole.find_end(rows, int(cutoffs), int(step))
+    distances = range(spec.horizon, spec.horizon + cutoffs * step, step)[::-1]
     end = None if per_series else latest
     model = fit(whole.drop_last_steps(rows, distances[0], end), whole.network, spec, **arguments)
     task = model._require_task(Forecasting, "backtest")

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import fields, replace
 from typing import Any
 
+import numpy as np
+
 from sparkdl.api._histories import open_histories
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training.defaults._components import FitComponents
@@ -13,11 +15,16 @@ from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.fields import OverridableDefaultInt
-from sparkdl.tasks._groups import Frame
+from sparkdl.limits import check_memory
+from sparkdl.tasks._groups import Frame, is_spark
 from sparkdl.tasks._history import Defaults, HistorySpec, HistoryTask
 from sparkdl.tasks._registry import describe_histories, find_history_task
 from sparkdl.train import Training
 from sparkdl.train.checkpoint.warm_start import SavedWeights
+
+# Of the parameters. The driver has two, and local workers add the optimizer's two moments.
+DRIVER_COPIES = 2
+LOCAL_COPIES = 4
 
 
 def resolve_spec(spec: DataSpec | HistorySpec | Mapping[str, Any]) -> DataSpec:
@@ -54,8 +61,21 @@ def make_history_examples(
             f"The checkpoint belongs to another run: the data or {task.source} changed. Choose another checkpoint "
             'folder, or set the checkpoint option resume="never" to train from scratch.'
         )
+    _check_sizes(task, rows, dtype)
     spec = replace(task.describe_examples(), task=task, target=task.default_loss.target, dtype=dtype)
     return task.make_training_examples(rows), spec
+
+
+def _check_sizes(task: HistoryTask[Any], rows: Frame, dtype: Any) -> None:
+    """Raise ConfigError if the network or a local table's examples, which do not exist yet, cannot fit in memory."""
+    copies = DRIVER_COPIES if is_spark(rows) else LOCAL_COPIES
+    needed = copies * np.dtype(dtype).itemsize * task.count_parameters()
+    purpose = f"A {task.network} with {task.describe_sizes()}"
+    remedy = "Lower the largest of these settings."
+    check_memory(needed, purpose, remedy)
+    if not is_spark(rows):
+        remedy = f"{remedy} With a Spark DataFrame, the examples are not held in memory."
+        check_memory(task.count_example_bytes(rows), purpose, remedy)
 
 
 def fill_history_defaults(defaults: Defaults, given: FitComponents) -> FitComponents:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 import socket
 from collections import Counter
 from collections.abc import Sequence
@@ -19,15 +18,16 @@ import numpy as np
 from sparkdl.api.training._workload import find_frozen_parameters
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import ShardHandle
+from sparkdl.limits import MIN_CHECKED_BYTES
 from sparkdl.nn import Model
-from sparkdl.nn._memory import MIN_CHECKED_BYTES, count_largest_activation, require_memory
-from sparkdl.resources import available_memory
+from sparkdl.nn._memory import count_largest_activation, require_memory
+from sparkdl.resources import _measure_process_headroom, available_memory
 from sparkdl.strategies import Strategy
 from sparkdl.strategies._traits import get_traits
+from sparkdl.tasks._registry import find_history_task
 from sparkdl.train import BestModel, Callback, FitSpec
 
 ACTIVATION_COPIES = 3  # of the widest layer: its output, the next layer's, and a gradient
-PROCESS_LIMITS = {"VmSize": resource.RLIMIT_AS, "VmData": resource.RLIMIT_DATA}  # by the field that counts their use
 ADVICE = (
     "Fewer workers per host or a smaller batch can also help, and so can a partitioned model: strategy.shard_tables, "
     'or the strategy "model_parallel".'
@@ -116,6 +116,9 @@ def check_training_memory(
     footprint = _Footprint(task, strategy, len(shards.handles), frozen, keeps_best)
     if sum(footprint.estimate(model, driver=True, workers=footprint.workers).values()) < MIN_CHECKED_BYTES:
         return
+    advice = ADVICE
+    if (history := find_history_task(task.info.spec)) is not None:
+        advice = f"The sizes of this network follow from {history.describe_sizes()}. {ADVICE}"
     slots = backend.slots()
     threads = slots.within == "process"
     own = _measure_memory()
@@ -133,7 +136,7 @@ def check_training_memory(
             free,
             where=f"for {' and '.join(users)} on {pool.host}",
             columns=getattr(task.info.preprocess, "column_kinds", None),
-            advice=ADVICE,
+            advice=advice,
         )
 
 
@@ -141,10 +144,7 @@ def _measure_memory(_: ShardHandle | None = None) -> list[tuple[_MemoryPool, int
     """Return this process's memory pool with its free bytes, or nothing if the platform does not report them."""
     with suppress(OSError, KeyError):
         shared = available_memory()
-        status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
-        limits = {field: resource.getrlimit(limit)[0] for field, limit in PROCESS_LIMITS.items()}
-        own = [n - 1024 * int(status[field].split()[0]) for field, n in limits.items() if n != resource.RLIM_INFINITY]
-        free = max(0, min([shared, *own]))
+        free = min(shared, _measure_process_headroom())
         pid = os.getpid() if free < shared else None
         return [(_MemoryPool(socket.gethostname(), Path("/proc/self/cgroup").read_text(), pid), free)]
     return []

@@ -168,8 +168,9 @@ def find_frozen_parameters(task: FitSpec, freeze: Sequence[str]) -> set[str]:
     model = task.model
     if list_finetuned_encoders(task.info):
         freeze = [*list_frozen_encoder_param_globs(model.net, model.in_shape), *freeze]
+    shapes = model.layout.shapes()
     try:
-        return set(match_parameters(model.layout.shapes(), freeze))
+        return set(match_parameters(shapes, freeze))
     except ValueError as e:
         raise ConfigError(f"model.freeze: {e}") from e
 

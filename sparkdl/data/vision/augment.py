@@ -91,9 +91,11 @@ class RandomCrop(Augmentation):
             raise InvalidValueError(
                 f"RandomCrop(padding={self.padding}): reflect padding must be smaller than the {h} x {w} image."
             )
-        sides = ((0, 0), (self.padding, self.padding), (self.padding, self.padding), (0, 0))
+        margin = min(self.padding, max(h, w))  # a crop that lies further out is all zeros, too
+        sides = ((0, 0), (margin, margin), (margin, margin), (0, 0))
+        shifts = np.floor(u * float(2 * self.padding + 1)) - float(self.padding)
         padded = np.pad(x, sides, "constant" if self.mode == "zeros" else "reflect")
-        for i, (top, left) in enumerate((u * (2 * self.padding + 1)).astype(int)):
+        for i, (top, left) in enumerate(shifts.clip(-margin, margin).astype(int) + margin):
             x[i] = padded[i, top : top + h, left : left + w]
         return x
 
@@ -150,7 +152,7 @@ class Cutout(Augmentation):
     def __call__(self, x: Array, u: Array) -> Array:
         _, h, w, _ = x.shape
         exact = np.int64 if x.dtype.kind in "iu" else np.float64
-        for image, (row, col) in zip(x, (u * (h, w)).astype(int), strict=True):
+        for image, (row, col) in zip(x, (u * (h, w)).astype(int).tolist(), strict=True):
             top, left = row - self.size // 2, col - self.size // 2
             hole = image[max(top, 0) : top + self.size, max(left, 0) : left + self.size]
             mean = image.sum(axis=0, dtype=exact).sum(axis=0) / (h * w)  # summing rows first vectorizes better

@@ -6,6 +6,7 @@ from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.inputs import Inputs
+from sparkdl.limits import MAX_BAGS, check_limit
 from sparkdl.nn._bags import join_bags
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.initializers import LecunUniform
@@ -52,6 +53,7 @@ def tabular(
             "Use 'mlp', or list scalar columns in data.features."
         )
     check_positive("tabular", "bags", bags)
+    check_limit("bags", bags, MAX_BAGS)
     block = [Dense(hidden, init=LecunUniform()), ReLU(), *optional_dropout(dropout)]
     net = Sequential((TableEmbedding(in_shape.parts, dim), Members(members), *block, *block, MemberDense(classes)))
     return net if bags == 1 else join_bags(net, bags, in_shape)

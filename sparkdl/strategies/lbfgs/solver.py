@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
+from sparkdl.limits import check_memory
 from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, deterministic_dot, search_strong_wolfe
 from sparkdl.train import FitSpec, PartialResult, ShardWorker, StepResult, StepStats, StepVector, TrainState
 
@@ -43,6 +44,8 @@ def allocate_curvature_history(run: TrainState, history_size: int) -> None:
     """
     shape = (history_size, run.params.size)
     if np.shape(run.strategy_state.get(STATE_KEYS[0], ())) != shape:
+        needed = 2 * history_size * run.params.nbytes
+        check_memory(needed, f"L-BFGS with strategy.history = {history_size:,}", "Lower strategy.history.")
         arrays = np.zeros(shape, run.params.dtype), np.zeros(shape, run.params.dtype), np.zeros(history_size)
         run.strategy_state.update(zip(STATE_KEYS, arrays, strict=True))
 

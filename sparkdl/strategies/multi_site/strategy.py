@@ -71,7 +71,8 @@ class MultiSite(PeerStrategy):
     def _assign_sites(self, comm: Transport) -> list[list[int]]:
         """Group the ranks by data center (site), starting with the group of rank 0. All ranks must call this."""
         site_ids = np.zeros(comm.size, np.int64)
-        site_ids[comm.rank] = self._find_site_of_local_host() if self.hosts else comm.rank * self.sites // comm.size
+        sites = min(self.sites, comm.size)
+        site_ids[comm.rank] = self._find_site_of_local_host() if self.hosts else comm.rank * sites // comm.size
         allreduce(comm, site_ids, algorithm="tree")
         return sorted(np.flatnonzero(site_ids == site).tolist() for site in np.unique(site_ids))
 

@@ -16,6 +16,7 @@ from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.limits import MAX_INTEGER, check_limit
 
 SECOND = 10**6
 HOUR = 3600 * SECOND
@@ -169,7 +170,9 @@ def parse_frequency(text: str) -> tuple[str, int]:
             f"integer times; got {text!r}."
         )
     unit, size = ALIASES[match[2] or match[3] or ""]
-    return unit, size * int(match[1] or 1)
+    multiple = int(match[1] or 1)
+    check_limit("The number in frequency", multiple, MAX_INTEGER // size)
+    return unit, size * multiple
 
 
 def count_distances(times: Times, starts: Array) -> Counter[tuple[str, bool, int]]:

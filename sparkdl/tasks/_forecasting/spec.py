@@ -6,6 +6,7 @@ from dataclasses import KW_ONLY, dataclass, field
 
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, check_fields
+from sparkdl.limits import MAX_INTEGER, check_limit
 from sparkdl.tasks._forecasting.frequency import parse_frequency
 from sparkdl.tasks._history import HistorySpec
 
@@ -28,7 +29,7 @@ class TimeSeries(HistorySpec):
         window: Number of past steps that the network reads. Defaults to at least four horizons and two seasons.
 
     Raises:
-        ConfigError: If a column is named twice, or the frequency is unknown.
+        ConfigError: If a column is named twice, the frequency is unknown, or a number is too large.
         ValueError: If a number is below 1.
 
     Example:
@@ -55,6 +56,7 @@ class TimeSeries(HistorySpec):
         for name in ("horizon", "season", "window"):
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, int(value))  # NumPy integers cannot be saved
+                check_limit(name, value, MAX_INTEGER)
         if not all(isinstance(name, str) for name in self.columns) or len({*self.columns}) < len(self.columns):
             raise ConfigError(f"The columns of a TimeSeries must be distinct names; got {list(self.columns)}.")
         if self.frequency is not None:

@@ -19,13 +19,14 @@ from sparkdl._typing import Array
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.limits import measure_free_memory
 from sparkdl.optim import AdamW, Clip, Cosine, WarmUp
 from sparkdl.tasks._forecasting.frequency import Frequency
 from sparkdl.tasks._forecasting.loss import MASE, CalibrationFactors, ForecastLoss, IntervalCoverage, build_targets
 from sparkdl.tasks._forecasting.panel import Panel, take
 from sparkdl.tasks._forecasting.spec import TimeSeries
 from sparkdl.tasks._forecasting.state import fit_state, map_series, summarize
-from sparkdl.tasks._forecasting.windows import Windows, cut_windows
+from sparkdl.tasks._forecasting.windows import MASK_STRIDE, Windows, cut_windows
 from sparkdl.tasks._groups import Frame, concat_marked, count_values, get_schema, select_columns, select_groups
 from sparkdl.tasks._history import Defaults, HistoryTask, Network
 from sparkdl.train import BestModel, Metric, Training
@@ -123,21 +124,52 @@ class Forecasting(HistoryTask[TimeSeries]):
     def _cut_training_examples(self, rows: pa.Table, starts: Array) -> Iterator[pa.RecordBatch]:
         """Hold out the end of each series. No value of that part is in a training window."""
         panel = self._build_panel(rows, starts)
+        split, valid, train = self._choose_origins(panel)
+        yield from self._cut_examples(panel, *valid, panel.measure_naive_errors(split, self.state["season"]))
+        panel.values = np.where(panel.position < split[panel.owner], panel.values, np.nan)
+        yield from self._cut_examples(panel, *train, None)
+
+    def _choose_origins(self, panel: Panel) -> tuple[Array, tuple[Array, Array], tuple[Array, Array]]:
+        """Return where the held-out part of each series starts, and the validation and training windows."""
         horizon = self.source.horizon
         series_count = self.state["series"]
         phases = np.array([zlib.crc32(str(key).encode()) for key in panel.ids.to_pylist()]) / 2**32
-        repeats = math.ceil(VALID_WINDOWS / series_count)
+        repeats, most = self._limit_windows()
         usual = np.minimum(repeats * horizon, VALID_SHARE * panel.ends).astype(np.int64)
         split = panel.ends - np.maximum(usual, np.minimum(horizon, panel.ends // 4))
-        series, origins = _spread_origins(split, np.maximum(panel.ends - horizon, split), repeats, phases)
-        yield from self._cut_examples(panel, series, origins, panel.measure_naive_errors(split, self.state["season"]))
-        panel.values = np.where(panel.position < split[panel.owner], panel.values, np.nan)
+        valid = _spread_origins(split, np.maximum(panel.ends - horizon, split), repeats, phases)
         last = split - np.minimum((horizon + 1) // 2, split // 4).clip(1)
         span = max(RECENT_HORIZONS * horizon, ENOUGH_WINDOWS // series_count)
-        width = self.state["window"] + horizon * (1 + len(self.source.future))
-        most = max(MIN_WINDOWS, STORED_VALUES // (width * series_count))
         first = np.maximum(last - span, np.minimum(2 * self.state["season"], last // 2)).clip(1)
-        yield from self._cut_examples(panel, *_spread_origins(first, last, most, phases), None)
+        return split, valid, _spread_origins(first, last, most, phases)
+
+    def _limit_windows(self) -> tuple[int, int]:
+        """Return the most validation and training windows of one series."""
+        series = self.state["series"]
+        return math.ceil(VALID_WINDOWS / series), max(MIN_WINDOWS, STORED_VALUES // (self._width * series))
+
+    @property
+    def _width(self) -> int:
+        """A lower bound on the values in one example."""
+        return int(self.state["window"] + self.source.horizon * (1 + len(self.source.future)))
+
+    def describe_sizes(self) -> str:
+        return f"horizon {self.source.horizon:,}, season {self.state['season']:,} and window {self.state['window']:,}"
+
+    def count_parameters(self) -> int:
+        inputs = self.state["window"] + self.state["window"] // MASK_STRIDE
+        return int(inputs * (WIDTH + 3 * self.source.horizon))
+
+    def count_example_bytes(self, data: Frame) -> int:
+        size = np.dtype(np.float32).itemsize * self._width
+        most = int(size * self.state["series"] * sum(self._limit_windows()))
+        if most <= measure_free_memory():  # which spares a pass over the rows
+            return most
+        return int(size * sum(summarize(data, self.source, self._count_windows)))
+
+    def _count_windows(self, rows: pa.Table, starts: Array) -> int:
+        _, valid, train = self._choose_origins(self._build_panel(rows, starts))
+        return len(valid[0]) + len(train[0])
 
     def make_examples(self, data: Frame, spec: DataSpec) -> Frame:
         return map_series(data, self.source, self._cut_last_examples, EXAMPLES)
@@ -241,8 +273,9 @@ class Forecasting(HistoryTask[TimeSeries]):
         keys = {self.source.series: panel.ids.take(series), self.source.time: panel.get_times(series, positions)}
         return keys | {name: values.ravel() for name, values in self._compute_forecasts(net, levels, windows).items()}
 
-    def find_end(self, data: Frame, steps: int) -> int:
-        """Return the grid's clock at the latest value. Raise DataError unless values lie `steps` before it."""
+    def find_end(self, data: Frame, cutoffs: int, step: int) -> int:
+        """Return the grid's clock at the latest value. Raise DataError unless values precede the first cutoff."""
+        steps = self.source.horizon + (cutoffs - 1) * step
         spans = [span for span in summarize(data, self.source, self._find_span) if span]
         first = np.min(spans)
         end = np.max(spans)
@@ -250,7 +283,8 @@ class Forecasting(HistoryTask[TimeSeries]):
         if (length := int(np.ptp(frequency.count_units(np.array([first, end]))) // frequency.count) + 1) < steps + 2:
             raise DataError(
                 f"The first cutoff lies {steps} steps before the end, but the series span only {length}. Use fewer "
-                "cutoffs or a smaller step."
+                f"cutoffs than {cutoffs:,}, a smaller step than {step:,} or a shorter horizon than "
+                f"{self.source.horizon:,}."
             )
         return int(end)
 

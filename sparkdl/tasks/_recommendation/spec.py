@@ -6,6 +6,7 @@ from dataclasses import KW_ONLY, dataclass
 from numbers import Integral
 
 from sparkdl.errors import ConfigError
+from sparkdl.limits import MAX_EMBEDDING_DIM, check_limit
 from sparkdl.tasks._history import HistorySpec
 
 
@@ -56,6 +57,7 @@ class Interactions(HistorySpec):
             raise ConfigError(f"interactions.repeats must be true or false; got {self.repeats!r}.")
         for name in ("width", "window", "negatives"):
             object.__setattr__(self, name, check_count(f"interactions.{name}", getattr(self, name)))
+        check_limit("interactions.width", self.width, MAX_EMBEDDING_DIM)
 
     @property
     def group(self) -> str:

@@ -17,6 +17,7 @@ from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.optim import AdamW, ConstantRate
 from sparkdl.tasks._groups import (
     Frame,
@@ -39,6 +40,8 @@ from sparkdl.train import EarlyStopping, Metric, Training
 from sparkdl.versions import create_dataframe
 
 K = 10
+MAX_K = 1 << 31  # no list is longer, and sums with it do not overflow
+ENTRY_BYTES = 8  # at least, for the id and the score of a listed item
 VALID_USERS = 2000  # at most; their last events are lost to training, and each is scored against the whole catalog
 VALID_SHARE = 0.25
 MIN_STOPPING_ROWS = 100
@@ -90,15 +93,20 @@ class Recommendation(HistoryTask[Interactions]):
 
     def fit_state(self, data: Frame, previous: Self | None) -> Self:
         spec = self.source
+        # Training reads at most MAX_EVENTS of a user, so a window that stands for "all" needs no more positions.
+        is_unbounded = spec.window > MAX_LIST_LENGTH
+        window = histories.MAX_EVENTS if is_unbounded else spec.window
         kind = choose_id_type(get_schema(data).field(spec.item).type, spec.item)
         if previous is not None:
             _check_same_network(spec, previous.source)
             kind = previous.catalog.ids.type
+            window = previous._effective_spec.window
         pairs = self.map_users(data, partial(_list_distinct_items, spec, kind), pa.schema([("item", kind)]))
         counted = count_values(pairs, "item")
         counted = counted.set_column(0, "value", counted["value"].cast(kind))
         catalog = Catalog.from_counts(counted, None if previous is None else previous.catalog)
-        sizes = collect(self.map_users(data, partial(_count_examples, spec, catalog), SIZES_SCHEMA))
+        count = partial(_count_examples, replace(spec, window=window), catalog)
+        sizes = collect(self.map_users(data, count, SIZES_SCHEMA))
         state = {name: pc.sum(sizes[name], min_count=0).as_py() for name in sizes.column_names}
         if not state["events"]:
             raise DataError(
@@ -106,20 +114,40 @@ class Recommendation(HistoryTask[Interactions]):
                 f"no value of column {spec.user!r} has that many. Check that it identifies users and not events."
             )
         state |= {"items": len(catalog.ids), "checksum": catalog.compute_checksum()}
+        if window != spec.window:
+            state["window"] = window
         return type(self)(spec, state, catalog.to_arrays())
+
+    @property
+    def _effective_spec(self) -> Interactions:
+        """The user's settings, with the window that the network has."""
+        return replace(self.source, window=self.state.get("window", self.source.window))
+
+    def describe_sizes(self) -> str:
+        return f"width {self.source.width:,} and window {self.source.window:,}"
+
+    def count_parameters(self) -> int:
+        net = self._build_layer()
+        return sum(math.prod(p.shape) for p in net.declare_params((self._effective_spec.window + 1,)).values())
+
+    def count_example_bytes(self, data: Frame) -> int:
+        return int(np.dtype(np.int32).itemsize * self.state["rows"] * (self._effective_spec.window + 1))
 
     def describe_examples(self) -> DataSpec:
         return DataSpec(("items",), "popularity_rank", target="values", valid_column="valid", standardize_target=False)
 
     def make_training_examples(self, data: Frame) -> Frame:
         share = min(VALID_SHARE, VALID_USERS / self.state["users"])
-        cut = partial(histories.cut_examples, self.source, self.catalog, share)
+        cut = partial(histories.cut_examples, self._effective_spec, self.catalog, share)
         return self.map_users(data, cut, histories.EXAMPLE_SCHEMA)
 
     def make_examples(self, data: Frame, spec: DataSpec) -> Frame:
         return self.make_training_examples(data)  # `evaluate` reads whole histories instead
 
     def build_network(self, data: DataInfo) -> nn.Layer:
+        return self._build_layer()
+
+    def _build_layer(self) -> nn.Layer:
         spec = self.source
         events_per_item = self.state["events"] / self.state["items"]
         return nn.NextItem(
@@ -168,19 +196,22 @@ class Recommendation(HistoryTask[Interactions]):
             ids = count_values(items, self.source.item)["value"].combine_chunks()
             allowed = np.setdiff1d(self.catalog.find(cast_ids(ids, self.catalog.ids.type, self.source.item)), [0])
         exclude_seen = not self.source.repeats if exclude_seen is None else bool(exclude_seen)
-        return Recommender(self.source, self.catalog, net, k, exclude_seen, allowed)
+        return Recommender(self._effective_spec, self.catalog, net, min(k, MAX_K), exclude_seen, allowed)
 
     def recommend(self, net: Network, data: Frame, users: Frame | None = None, **options: Any) -> Frame:
         """List the best items of each user in `data`, or else in `users`."""
         recommender = self.create_recommender(net, **options)
         if users is not None:
             data = _select_users(data, users, self.source)
+        _check_list_memory(recommender, data, self.source.user)
         fields = [get_schema(data).field(self.source.user), ("recommendations", recommender.list_type)]
         return self.map_users(data, recommender.recommend, pa.schema(fields))
 
     def find_similar_items(self, net: Network, data: Frame | None, k: int) -> Frame:
         """List the nearest items of each item in `data`, or else in the catalog."""
         recommender = self.create_recommender(net, k)
+        item = self.source.item
+        _check_list_memory(recommender, pa.table({item: self.catalog.ids}) if data is None else data, item)
         return self._map_items(data, recommender.find_similar, pa.field("similar", recommender.list_type))
 
     def embed_items(self, net: Network, data: Frame | None) -> Frame:
@@ -220,6 +251,17 @@ class Recommendation(HistoryTask[Interactions]):
         events = concat_marked(history, holdout, self.source.columns, LATER)
         fields = [get_schema(events).field(self.source.user), ("total", pa.float64()), ("weight", pa.float64())]
         return self.map_users(events, partial(_score_users, self.create_recommender(net)), pa.schema(fields), LATER)
+
+
+def _check_list_memory(recommender: Recommender, data: Frame, column: str) -> None:
+    """Raise ConfigError if the lists for the distinct values in a column of a local table cannot fit in memory."""
+    if is_spark(data):
+        return
+    size = ENTRY_BYTES * min(recommender.k, len(recommender.candidates))
+    if size * len(data) >= MIN_CHECKED_BYTES:
+        lists = len(data[column].unique())
+        purpose = f"A result of {lists:,} lists with k = {recommender.k:,}"
+        check_memory(size * lists, purpose, "Lower k, ask for fewer lists, or pass a Spark DataFrame.")
 
 
 def _check_same_network(spec: Interactions, previous: Interactions) -> None:

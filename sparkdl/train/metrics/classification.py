@@ -12,6 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.limits import MAX_HISTOGRAM_BINS, check_limit
 from sparkdl.train.metrics.base import Metric, divide_or_zero
 
 __all__ = [
@@ -320,6 +321,7 @@ class AUC(Metric):
     def __post_init__(self) -> None:
         if self.bins < 2:
             raise InvalidValueError(f"AUC needs an integer bins >= 2; got {self.bins}.")
+        check_limit("The bins of AUC", self.bins, MAX_HISTOGRAM_BINS)
 
     @property
     def name(self) -> str:

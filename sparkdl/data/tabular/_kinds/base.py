@@ -31,6 +31,7 @@ FIELD_LIMITS = {
     "max_length": limits.MAX_LIST_LENGTH,
     "bins": limits.MAX_BINS,
     "dim": limits.MAX_EMBEDDING_DIM,
+    "min_count": limits.MAX_INTEGER,
 }
 COARSE_BINS = 32  # for time trends, and for adaptive columns whose values rarely repeat
 MAX_EXACT_INTEGER = 2**53  # in float64
