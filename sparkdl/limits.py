@@ -23,6 +23,7 @@ MAX_TRIALS = 1_000_000
 MAX_RUNGS = 32
 MAX_BAGS = 10_000
 MAX_REPEATS = 100_000  # random permutations of an attribution, or shuffles of one feature
+MAX_SIMULATED_STEPS = 1_000_000
 MAX_HISTOGRAM_BINS = 1 << 24
 
 MAX_HASH_BUCKETS = 1 << 31

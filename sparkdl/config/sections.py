@@ -19,7 +19,7 @@ from sparkdl.config.retraining import (
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval
-from sparkdl.limits import MAX_TRIALS, MAX_WORKERS, check_limit
+from sparkdl.limits import MAX_SIMULATED_STEPS, MAX_TRIALS, MAX_WORKERS, check_limit
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
@@ -248,6 +248,9 @@ class SimulateConfig:
     link_file: Path | None = None
     steps: Count = 20
     seed: Natural = 0
+
+    def __post_init__(self) -> None:
+        check_limit("simulate.steps", self.steps, MAX_SIMULATED_STEPS)
 
 
 @dataclass(frozen=True)

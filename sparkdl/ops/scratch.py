@@ -11,6 +11,7 @@ from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
 from sparkdl.compiled.emitter import BYTES
+from sparkdl.limits import MIN_CHECKED_BYTES, check_memory
 
 __all__ = ["allocate_aligned", "get_scratch_buffer", "reuse_or_allocate"]
 
@@ -27,6 +28,9 @@ def allocate_aligned(shape: tuple[int, ...], dtype: DTypeLike) -> Array:
     size = math.prod(shape)
     if size < MIN_ALIGNED_ELEMENTS:
         return np.empty(shape, dtype)
+    if (needed := size * np.dtype(dtype).itemsize) >= MIN_CHECKED_BYTES:
+        remedy = "Lower training.batch_size, set training.microbatch_size, or lower the length of list or text columns."
+        check_memory(needed, f"A layer's array of shape {shape}", remedy)
     memory = np.empty(size + BYTES, dtype)
     return np.ndarray(shape, dtype, memory, -ctypes.addressof(ctypes.c_char.from_buffer(memory.data)) % BYTES)
 

@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.errors import DataError
+from sparkdl.limits import MAX_INTEGER
 from sparkdl.tasks._forecasting.frequency import Frequency, find_days_of_month, read_times, write_times
 from sparkdl.tasks._forecasting.spec import TimeSeries
 
@@ -82,6 +83,8 @@ class Panel:
         self.ends = np.maximum.reduceat(np.where(np.isnan(self.values), 0, self.position + 1), self._starts)
         # Keys increase over all rows, so one binary search finds any step of any series without storing the gaps.
         self._lengths = self.position[starts[1:] - 1] + 1
+        if self._lengths.sum(dtype=np.float64) >= MAX_INTEGER:
+            raise DataError(f"The series together must span fewer than 2^63 steps; {self.describe_longest_gap()[1]}")
         self._offsets = np.cumsum(self._lengths) - self._lengths
         self._keys = self._offsets[self.owner] + self.position
 
@@ -127,6 +130,16 @@ class Panel:
         return DataError(
             f"The times of a series must be regularly spaced; series {name} has {time}, which does not fit the "
             f"frequency {str(self.frequency)!r}. Aggregate the rows to regular times, or set the frequency."
+        )
+
+    def describe_longest_gap(self) -> tuple[int, str]:
+        """Return the most steps between consecutive rows of a series, and a message that says where they are."""
+        distances = np.diff(self.position, prepend=0)
+        row = int(distances.argmax())
+        name, time = self._describe_row(row)
+        return int(distances[row]), (
+            f"series {name} has a gap of {distances[row]:,} steps between {self._describe_row(row - 1)[1]} and {time}. "
+            "Correct or drop the row if one of these times is wrong."
         )
 
     def _describe_row(self, row: int) -> tuple[str, str]:

@@ -44,6 +44,7 @@ ENOUGH_WINDOWS = 50_000
 VALID_WINDOWS = 200  # with fewer series, each has several validation windows
 VALID_SHARE = 0.15  # of a series, beyond which only one horizon is held out
 FEW_HORIZONS = 10  # held out in all series, below which a fit warns about its quantiles
+STRAY_WINDOWS = 1000  # a gap of more windows suggests a wrong time
 UPDATES = 600
 MAX_EPOCHS = 40
 GOLDEN_RATIO = (1 + 5**0.5) / 2
@@ -127,7 +128,16 @@ class Forecasting(HistoryTask[TimeSeries]):
         split, valid, train = self._choose_origins(panel)
         yield from self._cut_examples(panel, *valid, panel.measure_naive_errors(split, self.state["season"]))
         panel.values = np.where(panel.position < split[panel.owner], panel.values, np.nan)
-        yield from self._cut_examples(panel, *train, None)
+        has_examples = False
+        for batch in self._cut_examples(panel, *train, None):
+            has_examples = True
+            yield batch
+        steps, description = panel.describe_longest_gap()
+        if steps <= STRAY_WINDOWS * self.state["window"]:
+            return
+        if not has_examples and len(panel.ids) == self.state["series"]:
+            raise DataError(f"The series leave no window to train on; {description}")
+        log.warning("%s Its other values may otherwise be lost to training and forecasts", description)
 
     def _choose_origins(self, panel: Panel) -> tuple[Array, tuple[Array, Array], tuple[Array, Array]]:
         """Return where the held-out part of each series starts, and the validation and training windows."""

@@ -13,6 +13,7 @@ import pytest
 
 import sparkdl
 from sparkdl import limits, nn, tuning
+from sparkdl.config.sections import SimulateConfig
 from sparkdl.data import Cutout, RandomCrop
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import LBFGS
@@ -56,8 +57,18 @@ def fit_recommender(**sizes: int) -> sparkdl.TrainedModel:
 
 
 def apply_to_image(layer: nn.Layer) -> Any:
-    model = nn.Model(layer, nn.MSE(), (4, 4, 1))
+    model = nn.Model(nn.Sequential([layer, nn.GlobalAvgPool()]), nn.MSE(), (4, 4, 1))
     return model.predict_raw(model.init(np.random.default_rng(0)), np.ones((1, 4, 4, 1), np.float32))
+
+
+def attend_to_list(length: int) -> Any:
+    rows = ROWS[:2].append_column("list", pa.array([["a", "b"]] * 2))
+    spec = sparkdl.DataSpec("list", "y", columns={"list": {"kind": "categories", "length": length}})
+    return sparkdl.fit(rows, "list_transformer", spec, **QUICK)
+
+
+def move_last_row(rows: pa.Table, time: int) -> pa.Table:
+    return rows.set_column(1, "t", pa.array([*rows["t"].to_pylist()[:-1], time]))
 
 
 # The setting that the error must name, its values, and the call.
@@ -89,6 +100,9 @@ REFUSED: list[tuple[str, list[int], Callable[[Any], Any]]] = [
     ("slots", [-1], lambda n: tuning.search(ROWS, "mlp", SPEC, {"training.seed": [0]}, slots=n)),
     ("ensemble", [0], lambda n: tuning.search(ROWS, "mlp", SPEC, {"training.seed": [0]}, ensemble=n)),
     ("dilation", [10**6, HUGE], lambda n: apply_to_image(nn.Conv2D(1, 3, padding="same", dilation=n))),
+    ("length", [10_000], attend_to_list),
+    ("steps", [10**9], lambda n: SimulateConfig(steps=n)),
+    ("gap", [10**15], lambda n: fit_forecaster(move_last_row(make_series(count=1), 38 + n))),
     ("size", [10**9], lambda n: apply_to_image(nn.AdaptiveAvgPool2D(n))),
 ]
 
@@ -107,10 +121,10 @@ def test_horizon_may_exceed_the_series() -> None:
     assert len(fit_forecaster(horizon=100).forecast(make_series())) == 400
 
 
-def test_stray_time_does_not_allocate_its_gap() -> None:
-    rows = make_series()
-    rows = rows.set_column(1, "t", pa.array([*rows["t"].to_pylist()[:-1], 10**15]))
+def test_stray_time_does_not_allocate_its_gap(caplog: pytest.LogCaptureFixture) -> None:
+    rows = move_last_row(make_series(), 10**15)
     assert fit_forecaster(rows).forecast(rows)["t"].to_pylist()[-2:] == [10**15 + 1, 10**15 + 2]
+    assert "series 3 has a gap" in caplog.text
 
 
 @pytest.mark.parametrize("k", [10**9, sys.maxsize, HUGE])
