@@ -50,9 +50,8 @@ def summarize_by_airport(model: sparkdl.TrainedModel, flights: DataFrame) -> Dat
     )
 
 
-def main(path: str = FLIGHTS.as_uri()) -> None:
+def main(spark: SparkSession, path: str = FLIGHTS.as_uri()) -> None:
     """Train on the earlier days, and print the results on the last two weeks."""
-    spark = SparkSession.builder.appName("late flights").getOrCreate()
     training_rows, test_rows = read_flights(spark, path)
     model = train(training_rows)
     print(f"test AUC: {model.evaluate(test_rows)['auc']:.3f}")
@@ -60,4 +59,6 @@ def main(path: str = FLIGHTS.as_uri()) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    with SparkSession.builder.appName("late flights").getOrCreate() as session:
+        session.sparkContext.setLogLevel("WARN")
+        main(session, *sys.argv[1:])

@@ -15,7 +15,7 @@ def test_flights_train_on_two_workers_and_are_summarized_by_airport(spark, monke
     models = []
     train = spark_flights.train
     monkeypatch.setattr(spark_flights, "train", lambda rows: models.append(train(rows)) or models[0])
-    spark_flights.main(str(tmp_path))
+    spark_flights.main(spark, str(tmp_path))
     lines = capsys.readouterr().out.splitlines()
 
     assert len(models[0].history[-1]["compute_s"]) == 2
