@@ -12,6 +12,7 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
 import jinja2
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -23,8 +24,9 @@ from sparkdl.data import DataFiles
 from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.schema import require_columns_exactly_once
-from sparkdl.data.tabular._string_columns import choose_kind, examine_strings, is_formatted
+from sparkdl.data.tabular._string_columns import MAX_CODES, MIN_CODE_DIGITS, choose_kind, examine_strings, is_formatted
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import DataError
 from sparkdl.tasks._inference import MAX_TEXT_LABELS, infer_task
@@ -40,6 +42,7 @@ log = logging.getLogger(__name__)
 
 SAMPLE_ROWS = 1000
 MAX_LIST_LENGTH = 200
+MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost a leading zero
 # What a row index is called once it has been saved, or read back and saved again.
 FIRST_UNNAMED = r"Unnamed(: |\.\.|_+)0(\.\d+)*|row\.?names"
 INDEX_NAME = r"index|level_0|Unnamed: \d+|\.\.\.\d+"
@@ -56,6 +59,7 @@ class InferredConfig:
         skipped: Reason for leaving out each remaining column.
         regression: Whether the label is a regression target.
         multilabel: Whether the label is a list of tags or several 0/1 columns.
+        ambiguous: Numeric features that may be codes.
         network: "anomaly" or "autoencoder" for a task without a label.
     """
 
@@ -64,6 +68,7 @@ class InferredConfig:
     skipped: dict[str, str]
     regression: bool
     multilabel: bool = False
+    ambiguous: tuple[str, ...] = field(default=(), kw_only=True)
     network: str | None = field(default=None, kw_only=True)
 
     def to_toml(self) -> str:
@@ -154,7 +159,19 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
     if args.task in DENOISING_TASKS:
         return InferredConfig(data, features, skipped, regression=False, network=args.task)
     task = infer_task(spec, get_logical_type(sample[spec.label_columns[0]].type), labels, args.task)
-    return InferredConfig(data, features, skipped, not task.is_classification, task is MULTILABEL)
+    ambiguous = tuple(name for name in features if _may_hold_codes(name, sample[name]))
+    return InferredConfig(data, features, skipped, not task.is_classification, task is MULTILABEL, ambiguous=ambiguous)
+
+
+def _may_hold_codes(name: str, values: pa.ChunkedArray) -> bool:
+    """Return whether numbers look like postal codes or customer numbers: many long integers of similar length."""
+    if not (pa.types.is_integer(values.type) or pa.types.is_floating(values.type)) or IDENTIFIER_NAME.search(name):
+        return False
+    x = values.drop_null().unique().cast(pa.float64(), safe=False).to_numpy()
+    x = x[~np.isnan(x)]
+    if len(x) <= MAX_CODES or (x != np.floor(x)).any():
+        return False
+    return bool(x.min() >= 10 ** (MIN_CODE_DIGITS - 1) and x.max() < MAX_CODE_RATIO * x.min())
 
 
 def _read_sample_rows_and_labels(

@@ -236,7 +236,7 @@ def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     fields = asdict(replace(spec, columns={}, numbers=None, _loss=None))
     del fields["_loss"]
     fields["task"] = spec._task_name
-    for name in ("task", "target_center", "target_width"):
-        if fields[name] is None:
+    for name in ("task", "target_center", "target_width", "ambiguous"):
+        if not fields[name]:
             del fields[name]  # which keeps the model readable by releases without these keys
     return fields | {"columns": columns, "numbers": numbers}

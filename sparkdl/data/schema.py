@@ -28,6 +28,7 @@ from sparkdl.data.io.arrow import (
 )
 from sparkdl.data.shards.records import format_column_dtypes, parse_record_layout
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular._companions import add_companions
 from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype, resolve_column_encoding
 from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.data.vision._values import holds_image_files
@@ -132,7 +133,8 @@ class RowStorageSpec:
         """The DataSpec for a separate validation set, which encodes each column in the same way as this dataset."""
         if not self.features.table:
             return self.spec
-        return replace(self.spec, columns={column.name: column.kind for column in self.features.table}, numbers=None)
+        kinds = {column.name: column.kind for column in self.features.table if not column.origin}
+        return replace(self.spec, columns=kinds, numbers=None)
 
 
 def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
@@ -252,7 +254,8 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     scoring_numbers = is_scored_array and math.prod(spec.shape or (0,)) == len(kinds)
     if scoring_numbers and spec.numbers is None and all(is_number(k) or is_text(k) or k == pa.null() for k in kinds):
         return _choose_scalar_column_storage(spec, kinds)
-    if spec.image == "none" and (spec.columns or not (_is_single_array_column(kinds) or all(map(is_number, kinds)))):
+    is_declared = spec.columns or spec.ambiguous
+    if spec.image == "none" and (is_declared or not (_is_single_array_column(kinds) or all(map(is_number, kinds)))):
         return _choose_tabular_storage(declare_integer_categories(spec, schema), kinds)
     if spec.numbers is not None:
         if not all(map(is_number, kinds)):
@@ -303,10 +306,11 @@ def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> S
             f"{cause}, but data.{conflicts[0]} applies only to numeric arrays. Remove that option, and configure "
             "tabular features with data.columns and data.numbers."
         )
-    table = tuple(
+    columns = [
         resolve_column_encoding(name, kind, spec.columns.get(name), spec.numbers)
         for name, kind in zip(spec.features, arrow_types, strict=True)
-    )
+    ]
+    table = tuple(add_companions(columns, spec.ambiguous, spec.numbers))
     return StorageField(spec.features, "table", f"V{build_record_dtype(table).itemsize}", (), table=table)
 
 

@@ -84,6 +84,9 @@ class DataSpec:
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
             Without `columns` and `numbers`, all-numeric features form one plain array.
+        ambiguous: Features whose values may be codes or quantities. A number or time also gets an embedding per value
+            if its values repeat, and a category also becomes a number if many of its values are rare. `fit` adds the
+            columns whose kind it has guessed from their values.
         entries: Names for the elements of vector or array columns, to be used in `features` and `columns`.
         missing: Strings that mean a missing value in tabular features and labels. Surrounding whitespace is ignored.
         weight: Sample weight column.
@@ -120,9 +123,9 @@ class DataSpec:
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
             "tabular" model uses 10.
         defaults_version: The rules for defaults: 1 for those of sparkdl 0.1.0 and 2 for those of 0.2.0. 3 adds checks
-            and encodings for messy columns and labels, and 4 adds large batches on large data and bagging on small
-            tables. If omitted, a new model gets the newest rules that its strategy supports.
-            Resuming and fine-tuning use the version of the stored model.
+            and encodings for messy columns and labels, 4 adds large batches on large data and bagging on small
+            tables, and 5 detects `ambiguous` columns. If omitted, a new model gets the newest rules that its strategy
+            supports. Resuming and fine-tuning use the version of the stored model.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -138,6 +141,7 @@ class DataSpec:
     tags: tuple[int | str, ...] = field(default=(), kw_only=True)
     columns: Mapping[str, Kind] = field(default_factory=dict, hash=False, kw_only=True)
     numbers: Number | None = field(default=None, kw_only=True)
+    ambiguous: tuple[str, ...] = field(default=(), kw_only=True)
     entries: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False, kw_only=True)
     missing: tuple[str, ...] = field(default=("", "?", "NA", "N/A", "NaN", "null"), kw_only=True)
     weight: str | None = None
@@ -180,12 +184,13 @@ class DataSpec:
             ("resize", self.resize, ("none", "stretch", "crop")),
             ("channels", self.channels, (None, 1, 3, 4)),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
-            ("defaults_version", self.defaults_version, (1, 2, 3, 4)),
+            ("defaults_version", self.defaults_version, (1, 2, 3, 4, 5)),
             ("dtype", self.dtype, ("float32", "float64")),
         ):
             if value not in allowed:
                 raise ConfigError(f"data.{name} must be one of {', '.join(map(repr, allowed))}; got {value!r}.")
-        for name, columns in (("features", self.features), ("key", self.key), ("text", self.text)):
+        for name in ("features", "key", "text", "ambiguous"):
+            columns = getattr(self, name)
             if not _is_string_tuple(columns) or len(set(columns)) != len(columns):
                 raise ConfigError(f"data.{name} must be a list of distinct column names, all strings; got {columns!r}.")
         if not _is_string_tuple(self.missing):
@@ -223,7 +228,7 @@ class DataSpec:
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""
         scaling = ("mean", "std", "target_mean", "target_std", "target_center", "target_width")
-        for name in ("features", "key", "text", "missing", "shape", *scaling):
+        for name in ("features", "key", "text", "ambiguous", "missing", "shape", *scaling):
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, _to_tuple(value))
         columns: object = self.columns or {}
@@ -304,6 +309,9 @@ class DataSpec:
                 raise ConfigError(
                     f"data.columns describes {name!r}, which is not in data.features. Correct one of them."
                 )
+        for name in self.ambiguous:
+            if name not in self.features:
+                raise ConfigError(f"data.ambiguous names {name!r}, which is not in data.features. Correct one of them.")
         if self.image == "none":
             for name, is_set in (("channels", self.channels is not None), ("resize", self.resize != "none")):
                 if is_set:

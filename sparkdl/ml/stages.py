@@ -113,8 +113,8 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
     @property
     def numFeatures(self) -> int:
         """Number of feature columns, or of values in a vector or array feature."""
-        shape = self.trained.data.shape
-        return len(shape.parts) if isinstance(shape, Inputs) else math.prod(shape)
+        data = self.trained.data
+        return len(data.spec.features) if isinstance(data.shape, Inputs) else math.prod(data.shape)
 
     def setAttributionsCol(self, value: str) -> Self:
         """Set `attributionsCol` and return this model.

@@ -21,7 +21,7 @@ from sparkdl._compat import resolve_renamed_argument
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec
-from sparkdl.api.training._column_kinds import allows_column_inference
+from sparkdl.api.training._column_kinds import allows_ambiguous_columns, allows_column_inference
 from sparkdl.api.training.defaults._large_batch import choose_defaults_version
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.resume import find_starting_point
@@ -67,6 +67,7 @@ log = logging.getLogger(__name__)
 MAX_SHOWN_FAILURES = 3  # errors listed if all trials fail
 
 INFERS_KINDS = "data.infers_kinds"  # a saved setting, which searches of earlier releases lack
+MARKS_AMBIGUOUS = "data.marks_ambiguous"  # likewise
 
 
 def search(
@@ -246,10 +247,21 @@ def run_search(
         saved_settings = read_search_settings(files, folder)
         is_for_tables = settings.to_fit_settings()._is_network_for_tables and allows_column_inference(settings.data)
         infer_kinds = saved_settings.get(INFERS_KINDS, False) if saved_settings else is_for_tables
+        marks_ambiguous = allows_ambiguous_columns(settings.data)
+        if saved_settings:
+            marks_ambiguous = saved_settings.get(MARKS_AMBIGUOUS, False)
         settings = _pin_default_hyperparameters_version(settings, tune, start.known, saved_settings)
         detect_text = detect_text and settings.data.defaults_version > 1
         shard_cache = ShardCache(
-            data, valid, classes, start, tune.workers, master, detect_text=detect_text, infer_kinds=infer_kinds
+            data,
+            valid,
+            classes,
+            start,
+            tune.workers,
+            master,
+            detect_text=detect_text,
+            infer_kinds=infer_kinds,
+            marks_ambiguous=marks_ambiguous,
         )
         stack.enter_context(shard_cache)
         trials = TrialFactory(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
@@ -362,6 +374,7 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         "tune.ensemble": trial_factory.tune.ensemble,
         "data.rows": info.checksum,
         INFERS_KINDS: trial_factory.shard_cache.infers_kinds,
+        MARKS_AMBIGUOUS: trial_factory.shard_cache.marks_ambiguous,
     }
     return trial_factory.settings.to_json() | sampler | space | rest
 

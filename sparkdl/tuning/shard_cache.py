@@ -52,6 +52,7 @@ class ShardCache:
         *,
         detect_text: bool = False,
         infer_kinds: bool = False,
+        marks_ambiguous: bool = False,
     ) -> None:
         self.data = data
         self.held_out = valid is not None
@@ -64,7 +65,10 @@ class ShardCache:
             adapt_spec_to_text_columns, should_detect=detect_text and self._start.is_from_scratch
         )
         self.infers_kinds = infer_kinds and self._start.is_from_scratch
-        self._options["infer"] = infer_column_kinds if self.infers_kinds else None
+        self.marks_ambiguous = marks_ambiguous
+        self._options["infer"] = (
+            partial(infer_column_kinds, marks_ambiguous=marks_ambiguous) if self.infers_kinds else None
+        )
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack = ExitStack()
         self._lock = threading.Lock()

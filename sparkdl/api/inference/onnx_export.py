@@ -43,7 +43,7 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
     writer = GraphWriter()
     dtypes = _choose_input_dtypes(data, input_dtype)
     if isinstance(data.preprocess, TableEncoder):
-        for feature in data.preprocess.features:
+        for feature in data.preprocess._used_features:
             name = feature.column.name
             part = feature._emit_onnx(_ColumnExporter(writer, name, dtypes[name]))
             writer.parts[name] = _emit_cast(writer, part, "float64", "float32") if dtypes[name] == "float64" else part
@@ -64,7 +64,7 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
         name: {"kind": "number", "dtype": dtype} for name, dtype in _choose_input_dtypes(data, input_dtype).items()
     }
     if isinstance(data.preprocess, TableEncoder):
-        for feature in data.preprocess.features:
+        for feature in data.preprocess._used_features:
             inputs[feature.column.name] |= _describe_feature_encoding(feature)
     return {
         "format_version": FORMAT_VERSION,
@@ -75,8 +75,9 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
 
 
 def _describe_feature_encoding(feature: Feature) -> dict[str, Any]:
+    origin = {"column": feature.column.origin} if feature.column.origin else {}
     try:
-        return {"kind": type(feature.column.kind).__name__.lower(), **feature._describe_onnx_input()}
+        return {"kind": type(feature.column.kind).__name__.lower(), **origin, **feature._describe_onnx_input()}
     except NotImplementedError as e:
         raise build_export_error(feature.column.name, str(e)) from None
 
@@ -86,7 +87,7 @@ def _choose_input_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
     preprocess = data.preprocess
     names = data.spec.features
     if isinstance(preprocess, TableEncoder):
-        return {feature.column.name: feature._choose_onnx_dtype(requested) for feature in preprocess.features}
+        return {feature.column.name: feature._choose_onnx_dtype(requested) for feature in preprocess._used_features}
     mean, std = preprocess.mean, preprocess.std
     lossy = np.broadcast_to(mean is not None and std is not None and is_lossy_in_float32(mean, std), data.shape)
     by_column = np.asarray(lossy.reshape(len(names), -1).any(axis=1))

@@ -158,8 +158,8 @@ class Scorer:
             return {}
         return {
             feature.column.name: position
-            for feature, (_, position) in zip(encoder.features, encoder.shape.iter_column_slices(), strict=True)
-            if feature._vocabulary is not None
+            for feature, position in encoder._iter_slices()
+            if feature._vocabulary is not None and not feature.column.origin
         }
 
     def score(self, batch: pa.RecordBatch) -> pa.StructArray:
@@ -228,7 +228,7 @@ class Scorer:
             Number(scale="asinh"),
         ):
             return False
-        return all(column.source in ("number", "whole") for column in encoder.columns)
+        return all(column.source in ("number", "whole") for column in encoder.columns if not column.origin)
 
     def _apply_to_array_chunks(self, function: Callable[[Array], Array], x: Array) -> Array:
         if isinstance(self.data.shape, Inputs):

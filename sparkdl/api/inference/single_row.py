@@ -44,7 +44,9 @@ class RowEncoder:
         features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
         self._supported = not info.spec.entries and not any(feature.column.is_variable_length for feature in features)
         self._columns = [
-            RawColumnValueEncoder(info, feature).build_single_value_encoder() for feature in features if self._supported
+            RawColumnValueEncoder(info, feature).build_single_value_encoder()
+            for feature in features
+            if self._supported and not feature.column.origin
         ]
 
     def encode(self, row: Mapping[str, Any]) -> Array | None:
@@ -80,8 +82,12 @@ class RawColumnValueEncoder:
     def __init__(self, info: DataInfo, feature: Feature) -> None:
         self._feature = feature
         self._name = feature.column.name
-        spec = replace(info.spec, features=(self._name,), columns={}, entries={}, text=(), handle_invalid="error")
-        self._info = replace(info, spec=spec, preprocess=TableEncoder((feature,)))
+        used = info.preprocess._used_features if isinstance(info.preprocess, TableEncoder) else ()
+        companions = [each for each in used if each.column.origin == self._name]
+        self._has_companion = bool(companions)
+        alone: dict[str, Any] = {"features": (self._name,), "columns": {}, "entries": {}, "text": ()}
+        spec = replace(info.spec, **alone, ambiguous=(self._name,) * len(companions), handle_invalid="error")
+        self._info = replace(info, spec=spec, preprocess=TableEncoder((feature, *companions)))
         self._packings: dict[pa.DataType, RowStorageSpec] = {}
         self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
 
@@ -100,14 +106,17 @@ class RawColumnValueEncoder:
         if values := self._feature._list_frequent_values(MAX_CACHED // 2):
             codes = self.encode_batch(values).tolist()
             self._cache = {(type(value), value): x for value, x in zip(values, codes, strict=True)}
+        if self._has_companion:
+            return self._encode_value_with_cache
         return self._feature._build_value_encoder(self._encode_value_with_cache, self._info.spec.missing)
 
     def _encode_value_with_cache(self, value: Any) -> Sequence[float]:
-        cacheable = len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | None)
+        cacheable = len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | float | None)
+        cacheable = cacheable and value == value  # no NaN finds another in the cache
         if cacheable and (cached := self._cache.get((type(value), value))) is not None:
             return cached
         x: list[float] = self.encode_batch([convert_numpy_time(value)])[0].tolist()
-        if self._feature._vocabulary is not None and UNSEEN in x:
+        if self._feature._vocabulary is not None and UNSEEN in x[: self._feature.input_spec.width]:
             log_unseen_categories({self._name: 1}, 1)
         if cacheable and len(self._cache) < MAX_CACHED:
             self._cache[type(value), value] = x

@@ -21,7 +21,6 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.errors import ConfigError
-from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_REPEATS, check_limit
 from sparkdl.tasks._denoising.network import DenoisingLoss
 
@@ -132,8 +131,12 @@ def map_features_to_input_slices(info: DataInfo, purpose: str) -> dict[str, slic
 
     Raise ConfigError for multidimensional samples such as images. `purpose` names the operation in that error.
     """
-    if isinstance(info.shape, Inputs):
-        return {part.name: at for part, at in info.shape.iter_column_slices()}
+    if isinstance(info.preprocess, TableEncoder):
+        slices: dict[str, slice] = {}
+        for feature, at in info.preprocess._iter_slices():
+            name = feature.column.origin or feature.column.name  # a companion directly follows its origin
+            slices[name] = slice(slices.get(name, at).start, at.stop)
+        return slices
     names = info.spec.features
     if len(info.shape) != 1:
         raise ConfigError(f"{purpose} requires tabular or one-dimensional samples; got shape {tuple(info.shape)}.")
@@ -179,7 +182,8 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
     """
     fitted = info.preprocess
     if isinstance(fitted, TableEncoder):
-        row = {feature: values.get(feature.column.name, feature._choose_baseline()) for feature in fitted.features}
+        features = [feature for feature in fitted.features if not feature.column.origin]
+        row = {feature: values.get(feature.column.name, feature._choose_baseline()) for feature in features}
         return np.hstack([RawColumnValueEncoder(info, feature).encode_batch([value]) for feature, value in row.items()])
     means = np.zeros(len(names)) if fitted.mean is None else fitted.mean / fitted.scale
     try:

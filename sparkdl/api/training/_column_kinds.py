@@ -13,9 +13,16 @@ from sparkdl.api.training.defaults.tabular import fill_unset_spec_fields
 from sparkdl.data import Category, DataSpec, Number
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER, Kind
-from sparkdl.data.tabular._string_columns import choose_kind, list_number_warnings, may_hold_numbers_or_times
+from sparkdl.data.tabular._string_columns import (
+    choose_kind,
+    holds_numeric_codes,
+    holds_padded_integers,
+    list_number_warnings,
+    may_hold_numbers_or_times,
+)
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, _holds_integer_categories
 from sparkdl.fields import OverridableDefaultInt
+from sparkdl.tasks._registry import DENOISING_TASKS
 
 if TYPE_CHECKING:
     from sparkdl.api.sources import _LocalSource, _SparkSource
@@ -23,6 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 VERSION = 3  # of the defaults that introduced these rules
+AMBIGUOUS_VERSION = 5  # from which a guess keeps both readings of a column
 # Values that occur once would be memorized, and would leave the embedding of unseen values untrained.
 IDENTIFIER_DEFAULTS = {"min_category_count": OverridableDefaultInt(2)}
 
@@ -33,8 +41,18 @@ def allows_column_inference(requested: DataSpec) -> bool:
     return isinstance(version, OverridableDefaultInt) or version >= VERSION
 
 
-def infer_column_kinds(spec: DataSpec, source: _SparkSource | _LocalSource) -> DataSpec:
-    """Return the spec of a new network for tables, with kinds for the columns that their type would misrepresent."""
+def allows_ambiguous_columns(requested: DataSpec) -> bool:
+    """Return whether a new model may read guessed columns in two ways. A denoising network restores only one."""
+    version = requested.defaults_version
+    is_current = isinstance(version, OverridableDefaultInt) or version >= AMBIGUOUS_VERSION
+    return is_current and requested._task_name not in DENOISING_TASKS
+
+
+def infer_column_kinds(spec: DataSpec, source: _SparkSource | _LocalSource, *, marks_ambiguous: bool) -> DataSpec:
+    """Return the spec of a new network for tables, with kinds for the columns that their type would misrepresent.
+
+    With `marks_ambiguous`, each column whose kind is a guess is added to `DataSpec.ambiguous`.
+    """
     if spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none":
         return spec
     fields = source.get_fields([name for name in spec.features if name not in (*spec.columns, *spec.text)])
@@ -45,16 +63,27 @@ def infer_column_kinds(spec: DataSpec, source: _SparkSource | _LocalSource) -> D
     floats = [f.name for f in fields if pa.types.is_floating(f.type) and IDENTIFIER_NAME.search(f.name)]
     sample = source.sample([*strings, *floats])
     kinds: dict[str, Kind] = {name: Category() for name in floats if _holds_whole_numbers(sample[name])}
+    guessed = set(kinds)
     if is_numeric and spec.numbers is None and (kinds or any(map(_holds_integer_categories, fields))):
         # `numbers` makes the features a table instead of an array, and standardizes the other columns.
         spec = fill_unset_spec_fields(replace(spec, numbers=Number(), standardize=False), IDENTIFIER_DEFAULTS)
-    if candidates := [name for name in strings if may_hold_numbers_or_times(name, sample[name], spec.missing)]:
+        guessed.update(f.name for f in fields if _holds_integer_categories(f))
+    candidates = [name for name in strings if may_hold_numbers_or_times(name, sample[name], spec.missing)]
+    if marks_ambiguous:
+        guessed.update(name for name in strings if holds_padded_integers(name, sample[name], spec.missing))
+    if candidates:
         for name, findings in source.examine_strings(candidates, spec.missing).items():
-            if (kind := choose_kind(name, findings, spec.numbers)) is not None:
+            kind = choose_kind(name, findings, spec.numbers)
+            if marks_ambiguous and holds_numeric_codes(name, findings, kind):
+                guessed.add(name)
+            elif kind is not None:
+                guessed.add(name)
                 kinds[name] = kind
-            for warning in list_number_warnings(name, findings, spec.numbers) if isinstance(kind, Number) else ():
-                log.warning("%s", warning)
-    return replace(spec, columns={**spec.columns, **kinds}) if kinds else spec
+            if isinstance(kinds.get(name), Number):
+                for warning in list_number_warnings(name, findings, spec.numbers, marks_ambiguous):
+                    log.warning("%s", warning)
+    ambiguous = [name for name in spec.features if name in spec.ambiguous or (marks_ambiguous and name in guessed)]
+    return replace(spec, columns={**spec.columns, **kinds}, ambiguous=tuple(ambiguous))
 
 
 def _holds_whole_numbers(sample: pa.Array) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import cast
 
 from sparkdl.api.sources import Detect, _open_source, create_backend, expand_vector_features_in_spec
-from sparkdl.api.training._column_kinds import allows_column_inference, infer_column_kinds
+from sparkdl.api.training._column_kinds import allows_ambiguous_columns, allows_column_inference, infer_column_kinds
 from sparkdl.api.training._columns import describe_columns
 from sparkdl.api.training._histories import make_history_examples
 from sparkdl.api.training._request import FitRequest
@@ -142,7 +142,7 @@ def _read(request: FitRequest, teacher: DataInfo | None, cleanup: ExitStack) -> 
     cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
     if teacher is None and task is None:
         if start.is_from_scratch and settings._is_network_for_tables and allows_column_inference(request.spec):
-            spec = infer_column_kinds(spec, source)
+            spec = infer_column_kinds(spec, source, marks_ambiguous=allows_ambiguous_columns(request.spec))
         spec = _adapt_to_text(request, spec, settings, start, source.detect_column_kinds)
     count = cluster.most if cluster.is_fixed else cluster.round_count(source.guess_shard_count(spec, cluster.most))
     placement = cluster.place(count)

@@ -30,11 +30,11 @@ def list_leak_candidates(info: DataInfo) -> dict[str, int]:
     if isinstance(info.preprocess, TableEncoder):
         columns = info.preprocess.columns
         is_scalar = [not column.is_variable_length and not np.dtype(column.dtype).shape for column in columns]
-        names = [column.name for column in columns]
+        names = ["" if column.origin else column.name for column in columns]
     else:
         names = list(info.spec.features)
         is_scalar = [info.shape == (len(names),)] * len(names)
-    return {name: i for i, name in enumerate(names) if is_scalar[i] and len(names) > 1}
+    return {name: i for i, name in enumerate(names) if name and is_scalar[i] and len(info.spec.features) > 1}
 
 
 def find_leaks(task: Task, info: DataInfo, train: Rows, valid: Rows | None) -> tuple[str, ...]:

@@ -171,11 +171,10 @@ class StartingPoint:
         kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **self._get_target_scaling())
         kept = inherit_preprocessing_defaults(kept, self.known.spec)
         known = self.known.preprocess
-        return (
-            replace(kept, columns=self.known._add_file_formats(known.resolve_fine_tuning_encodings(spec)), numbers=None)
-            if isinstance(known, TableEncoder)
-            else kept
-        )
+        if not isinstance(known, TableEncoder):
+            return kept
+        columns = self.known._add_file_formats(known.resolve_fine_tuning_encodings(spec))
+        return replace(kept, columns=columns, numbers=None, ambiguous=self.known.spec.ambiguous)
 
     def _get_target_scaling(self) -> dict[str, Any]:
         """Return the `DataSpec` fields that reproduce the stored model's target scaling."""

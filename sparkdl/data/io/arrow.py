@@ -81,6 +81,11 @@ def is_list(kind: pa.DataType) -> bool:
     return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
 
 
+def get_element_type(kind: pa.DataType) -> pa.DataType:
+    """Return the type of a list's elements, and any other type unchanged."""
+    return kind.value_type if is_list(kind) else kind
+
+
 def is_text(kind: pa.DataType) -> bool:
     """Return whether a type is any kind of string."""
     return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind) or pa.types.is_string_view(kind))

@@ -34,6 +34,7 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
 from sparkdl.data.stats.invalid_rows import OUTSIDE_DOMAIN, POSITION, InvalidRowCollector
+from sparkdl.data.tabular._companions import select_identifying_bytes
 from sparkdl.data.tabular._long_values import VocabularyGuard
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.entries import expand_vectors
@@ -305,7 +306,12 @@ class _ShardFormatConverter:
         spec = self.spec
         # A label that only the metrics read must affect neither the split nor the minibatches.
         is_label_unused = spec._target_maker is not None and spec._target_maker._evaluates_label
-        h = _compute_row_hashes(spec.key, batch, x, None if is_label_unused else y, w)
+        content = x
+        if spec.ambiguous:
+            content = select_identifying_bytes(
+                self.features.table, x[:, 0].view(build_record_dtype(self.features.table))
+            )
+        h = _compute_row_hashes(spec.key, batch, content, None if is_label_unused else y, w)
         if self._is_validation is not None:
             valid = np.full(len(x), self._is_validation)
         elif spec.valid_column is not None:

@@ -6,6 +6,7 @@ neither the order of the rows nor their division into tasks, as far as the decis
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -24,6 +25,10 @@ MAX_CODES = 20  # up to this many different integers are a category
 MIN_CODE_DIGITS = 4  # integers that all have the same length are codes if they are at least this long
 CODE = r"^(0\d+$|\+\d{7,}$)"  # postal codes and phone numbers
 INTEGER = r"^-?\d+$"
+PADDED_INTEGER = r"^0\d+$"
+LONG_INTEGER = r"^-?\d{16,}(\.0*)?$"  # float64 rounds such numbers
+PADDED_FRACTION = r"^\d+\.\d+0$"
+CODE_WORD = re.compile(r"\d[A-Za-z]|[A-Za-z]\d")  # such as "85123A"
 MAX_WORDS = 50  # different strings that a column of numbers may have besides them
 MAX_WORD_SHARE = 0.1  # of the rows with a value
 MAX_FREQUENT_WORDS = 3  # this many words may exceed that share, among more than MAX_CODES different numbers
@@ -41,6 +46,13 @@ def may_hold_numbers_or_times(name: str, sample: pa.Array, missing: Sequence[str
     if _matches_all(texts, INTEGER) and len(texts) <= MAX_CODES:
         return False
     return bool(_list_fitting_formats(name, examine_strings(sample, missing)))
+
+
+def holds_padded_integers(name: str, sample: pa.Array, missing: Sequence[str]) -> bool:
+    """Return whether the first rows are many different integers, some with leading zeros as in postal codes."""
+    texts, _ = _count_distinct(sample, missing)
+    is_padded = pc.match_substring_regex(texts, PADDED_INTEGER).true_count > 0
+    return is_padded and len(texts) > MAX_CODES and _matches_all(texts, INTEGER) and not IDENTIFIER_NAME.search(name)
 
 
 def is_formatted(name: str, sample: pa.Array, missing: Sequence[str]) -> bool:
@@ -84,6 +96,11 @@ def _describe_numbers(numbers: pa.Array) -> Iterator[Finding]:
     yield from (("number", text) for text in smallest.to_pylist())
     if pc.match_substring_regex(numbers, CODE).true_count:
         yield ("code",)
+    for keyword, pattern in (("long", LONG_INTEGER), ("padded", PADDED_FRACTION)):
+        if pc.match_substring_regex(numbers, pattern).true_count:
+            yield (keyword,)
+    (fractions,) = pc.extract_regex(numbers, r"\.(?P<fraction>\d+)$").flatten()
+    yield from (("places", str(length)) for length in pc.unique(pc.binary_length(fractions)).drop_null().to_pylist())
     if _matches_all(numbers, INTEGER):
         yield from (("digits", str(length)) for length in pc.unique(pc.binary_length(numbers)).to_pylist())
     else:
@@ -129,8 +146,24 @@ def choose_kind(name: str, findings: Findings, numbers: Number | None) -> Kind |
     return replace(kind, decimal=".", format="", markers=markers)._with_format(choice)
 
 
-def list_number_warnings(name: str, findings: Findings, numbers: Number | None) -> Iterator[str]:
+def holds_numeric_codes(name: str, findings: Findings, kind: Kind | None) -> bool:
+    """Return whether strings are numbers that must stay categories. `kind` is the result of `choose_kind`.
+
+    Either they look like codes, or reading them as numbers could merge different values, such as "1.1" and "1.10".
+    """
+    if formats.PLAIN not in _list_fitting_formats(name, findings) or not findings:
+        return False
+    if kind is None:
+        return _has_only_integers(findings)
+    if not isinstance(kind, Number) or kind.format != formats.DECIMAL_POINT:
+        return False
+    has_twins = ("padded",) in findings and len(_list_arguments(findings, "places")) > 1
+    return has_twins or ("long",) in findings or any(map(CODE_WORD.search, _list_arguments(findings, "word")))
+
+
+def list_number_warnings(name: str, findings: Findings, numbers: Number | None, is_ambiguous: bool) -> Iterator[str]:
     """Yield what may be wrong with reading a column as the `Number` that `choose_kind` has returned."""
+    both = ", and also as categories if its values repeat" if is_ambiguous else ""
     if words := sorted(_list_arguments(findings, "word"), key=lambda word: -findings["word", word]):
         rows = sum(findings["word", word] for word in words)
         named = ", ".join(repr(word[:40]) for word in words[:MAX_NAMED])
@@ -141,7 +174,7 @@ def list_number_warnings(name: str, findings: Findings, numbers: Number | None) 
         )
     elif _has_only_integers(findings):
         yield (
-            f"column {name!r} holds integers as strings, and is read as numbers. If they are codes, list it in "
+            f"column {name!r} holds integers as strings, and is read as numbers{both}. If they are codes, list it in "
             "data.text."
         )
     is_declared = numbers is not None and (numbers.format or numbers.decimal == ",")

@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import get_logical_type
+from sparkdl.data.io.arrow import get_element_type, get_logical_type
 from sparkdl.data.tabular._kinds.base import ColumnSource, Kind, TableColumn
 from sparkdl.data.tabular.column_types import Number, infer_column_kind
 
@@ -50,8 +50,10 @@ def align_column_types(
     """
     matched = []
     for a, b in zip(training_columns, new_columns, strict=True):
-        source = a.kind._align_source(a.source, b, training_phrase, a.name in digit_strings)
-        matched.append(b if source == b.source else replace(b, source=source))
+        is_boolean = pa.types.is_boolean(get_element_type(b.arrow_type))
+        takes_numbers = a.name in digit_strings or (a.scale is not None and not is_boolean)
+        source = a.kind._align_source(a.source, b, training_phrase, takes_numbers)
+        matched.append(b if (source, a.scale) == (b.source, b.scale) else replace(b, source=source, scale=a.scale))
     return tuple(matched)
 
 

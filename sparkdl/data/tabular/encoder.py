@@ -10,9 +10,11 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.data.io.arrow import get_element_type, is_number
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
+from sparkdl.data.tabular._companions import MIN_COUNT, UnusedCompanion, fit_companion
 from sparkdl.data.tabular._long_values import check_vocabulary_bytes
 from sparkdl.data.tabular.column_types import Kind, has_same_encoding
 from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype
@@ -29,7 +31,8 @@ __all__ = ["Preparation", "TableEncoder", "match_training_types"]
 class TableEncoder:
     """Fitted preprocessing that converts N stored tabular rows to a network input matrix (N, width).
 
-    Each feature column becomes one named input, which occupies one or more columns of the matrix.
+    Each feature column becomes one named input, which occupies one or more columns of the matrix. A column in
+    `DataSpec.ambiguous` may be followed by a second input, its companion.
 
     Args:
         features: The fitted encoder of each column.
@@ -66,15 +69,27 @@ class TableEncoder:
         if initial_encoder is not None:
             observed = [feature._observed_column for feature in initial_encoder.features]
             align_column_types(observed, columns, "the model was trained on")
-        features = []
-        for i, (column, own) in enumerate(zip(columns, stats._split_by_column(columns), strict=True)):
+        features = list[Feature]()
+        by_column = list(stats._split_by_column(columns))
+        origins = {column.origin for column in columns}
+        min_count = 1 if spec is None else spec.min_category_count
+        for i, (column, own) in enumerate(zip(columns, by_column, strict=True)):
+            is_ambiguous = bool(column.origin) or column.name in origins
             previous = None if initial_encoder is None else initial_encoder.features[i]
             own = own._replace(
                 initial_vocabulary=None if previous is None else previous._vocabulary,
-                min_category_count=1 if spec is None else spec.min_category_count,
+                min_category_count=max(min_count, MIN_COUNT) if is_ambiguous else min_count,
                 legacy_defaults=spec is not None and spec.defaults_version == 1,
             )
-            features.append(column.kind._fit(column, own) if previous is None or column.kind._is_refitted else previous)
+            if previous is None and column.origin:
+                features.append(fit_companion(column, own, features[-1], by_column[i - 1]))
+            elif previous is None:
+                features.append(column.kind._fit(column, own))
+            elif column.kind._is_refitted and not isinstance(previous, UnusedCompanion):
+                column = previous.column if column.origin else replace(column, scale=previous.column.scale)
+                features.append(column.kind._fit(column, own))
+            else:
+                features.append(previous)
         check_vocabulary_bytes({f.column.name: f._vocabulary.values.nbytes for f in features if f._vocabulary})
         return cls(tuple(features))
 
@@ -86,12 +101,22 @@ class TableEncoder:
     @property
     def column_kinds(self) -> dict[str, Kind]:
         """The encoding of each column, such as Number or Category, by column name."""
-        return {column.name: column.kind for column in self.columns}
+        return {column.name: column.kind for column in self.columns if not column.origin}
 
     @property
     def shape(self) -> Inputs:
         """The shape of one encoded sample, together with the name and size of each column's slice of it."""
-        return Inputs(feature.input_spec for feature in self.features)
+        return Inputs(feature.input_spec for feature in self._used_features)
+
+    @property
+    def _used_features(self) -> list[Feature]:
+        """The encoders that produce a network input, in the order of `shape.parts`."""
+        return [feature for feature in self.features if not isinstance(feature, UnusedCompanion)]
+
+    def _iter_slices(self) -> Iterator[tuple[Feature, slice]]:
+        """Yield each used encoder with the columns of the network input that it fills."""
+        for feature, (_, at) in zip(self._used_features, self.shape.iter_column_slices(), strict=True):
+            yield feature, at
 
     def __call__(self, x: Array) -> Array:
         """Encode stored tabular rows as network inputs.
@@ -123,6 +148,12 @@ class TableEncoder:
             raise ConfigError(
                 f"data.features names {', '.join(spec.features)}, but the initial model was trained on "
                 f"{', '.join(self.column_kinds)}. Name the same columns in the same order."
+            )
+        origins = [column.origin for column in self.columns]
+        if added := [name for name in spec.ambiguous if name not in origins]:
+            raise ConfigError(
+                f"data.ambiguous names {added[0]!r}, which the initial model reads in one way. Fine-tuning cannot "
+                "change a column's encoding, so remove it from data.ambiguous."
             )
         for name, kind in spec.columns.items():
             old = self.column_kinds[name]
@@ -156,7 +187,7 @@ class TableEncoder:
 
     def describe(self) -> Iterator[str]:
         """Yield one line per column that summarizes its encoding."""
-        for feature in self.features:
+        for feature in self._used_features:
             yield f"{feature.column.name}: {feature.describe()}"
 
     def to_json(self) -> dict[str, Any]:
@@ -187,12 +218,18 @@ def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None
     """
     if not isinstance(preprocess, TableEncoder) or not packing.features.table:
         return packing
-    digit_strings = [
-        new.name
-        for old, new in zip(preprocess.features, packing.features.table, strict=True)
-        if (old.column.source, new.source) == ("text", "whole") and old._vocabulary and old._vocabulary.accepts_integers
-    ]
+    columns = [feature._observed_column for feature in preprocess.features]
+    digit_strings = []
+    for i, (old, new) in enumerate(zip(preprocess.features, packing.features.table, strict=True)):
+        is_numeric = is_number(get_element_type(new.arrow_type))
+        if not is_numeric or old.column.source != "text" or old._vocabulary is None or old.column.scale is not None:
+            continue
+        if new.source == "whole" and old._vocabulary.accepts_integers:
+            digit_strings.append(new.name)
+        elif old._vocabulary._scale is None and new.name in packing.spec.ambiguous:
+            columns[i] = replace(old.column, scale=0)  # numbers match their shortest spelling
+        else:
+            columns[i] = replace(old.column, scale=old._vocabulary._scale)
     trained = "the model was trained on"
-    observed = [feature._observed_column for feature in preprocess.features]
-    table = align_column_types(observed, packing.features.table, trained, digit_strings=digit_strings)
+    table = align_column_types(columns, packing.features.table, trained, digit_strings=digit_strings)
     return replace(packing, features=replace(packing.features, table=table), learns_vocabularies=preprocess.grows)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, get_args
 
+from sparkdl.data.tabular._companions import UnusedCompanion
 from sparkdl.data.tabular._kinds.base import ColumnSource, Feature, TableColumn
 from sparkdl.data.tabular._kinds.categories import CategoryFeatureEncoder
 from sparkdl.data.tabular._kinds.numeric import NumberFeatureEncoder, SequenceFeatureEncoder
@@ -26,7 +27,11 @@ __all__ = [
 def feature_to_json(feature: Feature) -> dict[str, Any]:
     """Return a column's fitted encoder as a JSON-serializable dict."""
     column = feature.column
-    identity = {"name": column.name, "source": column.source}
+    identity: dict[str, Any] = {"name": column.name, "source": column.source}
+    if column.scale is not None:
+        identity["scale"] = column.scale
+    if column.origin:
+        identity |= {"origin": column.origin, "used": not isinstance(feature, UnusedCompanion)}
     return identity | {"kind": kind_to_json(column.kind), "learnt": feature.export_fitted_state()}
 
 
@@ -38,4 +43,5 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
             f"the saved preprocessing is corrupt: a column has an invalid name or type (name {data['name']!r}, type "
             f"{data['source']!r})"
         )
-    return kind._restore(TableColumn(data["name"], kind, data["source"]), data["learnt"])
+    column = TableColumn(data["name"], kind, data["source"], origin=data.get("origin", ""), scale=data.get("scale"))
+    return kind._restore(column, data["learnt"]) if data.get("used", True) else UnusedCompanion(column)

@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from sparkdl._typing import Array
 from sparkdl.data.io.normalize import NUMBER, WITH_COMMA, decode_arrow_encodings, record_unparsable_rows
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular._companions import read_companion
 from sparkdl.data.tabular._kinds.base import EncodedCategories
 from sparkdl.data.tabular._kinds.times import NO_TIME
 from sparkdl.data.tabular.columns import TableColumn, build_record_dtype
@@ -33,12 +34,17 @@ def columns_to_structured_array(
     x = np.zeros(batch.num_rows, build_record_dtype(columns))
     categories: dict[str, EncodedCategories] = {}
     for i, column in enumerate(columns):
-        values = decode_arrow_encodings(batch.column(column.name))
+        values = decode_arrow_encodings(batch.column(column.origin or column.name))
         if column.source == "nothing":
             values = _record_non_null_values_as_invalid(column, values, invalid_rows)
         if column.is_variable_length:  # filled by `serialize_variable_length_columns`
             continue
-        stored = column.kind._read(column, values, missing, invalid_rows)
+        if column.origin:
+            origin = columns[i - 1]
+            values = pa.nulls(len(values)) if origin.source == "nothing" else values
+            stored = read_companion(column, origin, values, x[f"f{i - 1}"], missing)
+        else:
+            stored = column.kind._read(column, values, missing, invalid_rows)
         if isinstance(stored, EncodedCategories):
             categories[column.name] = stored
             stored = np.append(hash_categories(stored.values), np.uint64(0)).take(stored.which)

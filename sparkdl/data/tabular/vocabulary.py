@@ -20,6 +20,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled import are_kernels_enabled
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
+from sparkdl.data.tabular._decimals import find_scale
 from sparkdl.errors import InvalidTypeError
 
 __all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "ValueCounts", "Vocabulary", "hash_categories"]
@@ -232,6 +233,11 @@ class Vocabulary:
         """
         numbers = self.values.filter(pc.match_substring_regex(self.values, NUMBER))
         return bool(pc.all(pc.match_substring_regex(numbers, r"^(0|-?[1-9]\d*)$")).as_py())
+
+    @cached_property
+    def _scale(self) -> int | None:
+        """The decimal places of the numbers in a string vocabulary, or None if they are spelled irregularly."""
+        return find_scale(self.values)
 
     @cached_property
     def _sorted_category_hashes(self) -> tuple[Array, Array]:

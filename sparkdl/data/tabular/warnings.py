@@ -48,7 +48,10 @@ def find_suspicious_columns(
     """
     numeric = (column.name for column in columns if column.kind._statistic == "joint")
     samples = dict(zip(numeric, stats.sample.feature_matrix.T, strict=True))
+    ambiguous = {column.origin for column in columns}
     for column in columns:
+        if column.origin:
+            continue
         name, present = column.name, stats.rows - stats.missing.get(column.name, 0)
         counts = stats.get_value_counts(name) if name in stats.counts else None
         if counts is not None and (warning := _build_pruning_warning(column, stats.counts[name], counts)):
@@ -63,7 +66,9 @@ def find_suspicious_columns(
         elif name in declared:
             continue
         elif counts is not None:
-            if warning := _build_categorical_column_warning(column, counts, present):
+            is_plain_text = column.source == "text" and name not in ambiguous
+            warning = _build_string_type_warning(name, counts) if is_plain_text else None
+            if warning := warning or _build_identifier_warning(column, counts, present):
                 yield warning
         elif name in samples and DATE_NAME.search(name) and not _is_outside_range(samples[name], *SERIAL_DATES):
             yield f"column {name!r} is treated as a number, but looks like spreadsheet dates. Export it as dates."
@@ -127,11 +132,9 @@ def _build_string_type_warning(name: str, counts: pa.Table) -> str | None:
     return None
 
 
-def _build_categorical_column_warning(column: TableColumn, counts: pa.Table, non_null_rows: int) -> str | None:
+def _build_identifier_warning(column: TableColumn, counts: pa.Table, non_null_rows: int) -> str | None:
     name = column.name
     values = counts["value"]
-    if column.source == "text" and (warning := _build_string_type_warning(name, counts)):
-        return warning
     if not column.kind._list_length and len(values) >= MIN_SHARE * non_null_rows >= MIN_SHARE * MIN_ID_ROWS:
         return (
             f"column {name!r} has {len(values):,} different values in {non_null_rows:,} rows. If it is an identifier, "

@@ -113,6 +113,11 @@ class DenoisingTask(Task):
                 f"The network {self.name!r} reads the columns of a table and adds its own scaling and noise. Remove "
                 "data.shape, data.image, data.scale, data.mean and data.category_dropout."
             )
+        if spec.ambiguous:
+            raise ConfigError(
+                f"The network {self.name!r} restores each column in one way; got data.ambiguous = "
+                f"{list(spec.ambiguous)}. Set the kinds of these columns in data.columns instead."
+            )
         numbers = {name: self._rescale(kind, name) for name, kind in spec.columns.items() if isinstance(kind, Number)}
         is_split = has_validation_set or spec.valid_column or not _is_default(spec.valid_fraction)
         return replace(

@@ -9,12 +9,13 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.data.shards.hashing import GOLDEN, mix64
-from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN
+from sparkdl.data.tabular.vocabulary import UNSEEN
 
 __all__ = ["CategoryDropout"]
 
 STREAM = 11  # random stream ID in the seed tuple (seed, stream, epoch)
 MIN_RATE, MAX_RATE = 0.01, 0.5
+MIN_COMPANION_RATE = 0.25  # new numbers and later dates are common, so the network must also learn without it
 
 
 class CategoryDropout:
@@ -29,11 +30,12 @@ class CategoryDropout:
         strength = info.spec.category_dropout
         encoder = info.preprocess
         rates = dict[int, float]()
-        if strength and isinstance(encoder, TableEncoder):
-            for feature, (part, at) in zip(encoder.features, encoder.shape.iter_column_slices(), strict=True):
-                if feature._vocabulary is not None and part.size > FIRST:
-                    rate = strength / (strength + info.train_rows / (part.size - FIRST))
-                    rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, MIN_RATE), MAX_RATE))
+        for feature, at in encoder._iter_slices() if isinstance(encoder, TableEncoder) else ():
+            values = 0 if feature._vocabulary is None else len(feature._vocabulary.values)
+            if values and (strength or feature.column.origin):
+                rate = strength / (strength + info.train_rows / values) if strength else 0.0
+                lowest = MIN_COMPANION_RATE if feature.column.origin else MIN_RATE
+                rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, lowest), MAX_RATE))
         self._seed = seed
         self._columns = np.array(list(rates), np.intp)
         self._thresholds = np.array([int(rate * 2**64) for rate in rates.values()], np.uint64)

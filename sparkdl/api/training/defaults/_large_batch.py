@@ -26,6 +26,7 @@ from sparkdl.strategies import Strategy
 from sparkdl.strategies._traits import get_traits
 
 VERSION = 4
+NEWEST_VERSION = 5
 MANY_ROWS = 100_000
 WARM_UP_FRACTION = 0.05
 BETA2 = 0.95
@@ -70,7 +71,7 @@ def choose_defaults_version(version: int, strategy: Strategy, is_new: bool) -> i
     """
     if is_new and not isinstance(version, OverridableDefaultInt):
         return version
-    newest = VERSION if get_traits(strategy).suits_large_batches else VERSION - 1
+    newest = NEWEST_VERSION if get_traits(strategy).suits_large_batches else VERSION - 1
     return newest if is_new else min(version, newest)
 
 

@@ -186,12 +186,16 @@ class TableColumn:
         kind: How the column is encoded for the network.
         source: Logical type of its values. "whole" means integers; "nothing" means that all values must be missing.
         arrow_type: Physical type in the current data. It is not stored with a model.
+        origin: For a companion, which reads another column in a second way, the name of that column.
+        scale: For categories that are compared as strings, the decimal places with which numbers are spelled.
     """
 
     name: str
     kind: Kind
     source: ColumnSource
     arrow_type: pa.DataType = field(default=pa.null(), compare=False, repr=False, kw_only=True)
+    origin: str = field(default="", repr=False, kw_only=True)
+    scale: int | None = field(default=None, compare=False, repr=False, kw_only=True)
 
     @property
     def is_variable_length(self) -> bool:

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from typing_extensions import Self
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import fits_int64, is_number, is_text
+from sparkdl.data.io.arrow import fits_int64, get_element_type, is_number, is_text
 from sparkdl.data.io.normalize import (
     normalize_string_array,
     nullify_oversized_strings,
@@ -20,6 +20,7 @@ from sparkdl.data.io.normalize import (
     trim_and_mask_missing,
 )
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
+from sparkdl.data.tabular._decimals import respell_numbers
 from sparkdl.data.tabular._kinds import base
 from sparkdl.data.tabular._kinds.base import ColumnSource, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
@@ -29,6 +30,7 @@ from sparkdl.inputs import Input
 from sparkdl.limits import MAX_CATEGORY_BYTES
 
 MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more distinct values
+INEXACT = "not exact as a float; name the column in data.text"
 
 
 @dataclass(frozen=True)
@@ -57,6 +59,12 @@ class Category(Kind):
     def _has_vocabulary(self) -> bool:
         return not self.hash
 
+    def _resolve_column(self, name: str, arrow_type: pa.DataType) -> TableColumn:
+        column = super()._resolve_column(name, arrow_type)
+        element = get_element_type(arrow_type)
+        is_decimal = column.source == "text" and pa.types.is_decimal(element)
+        return replace(column, scale=element.scale) if is_decimal else column
+
     def _infer_source(self, name: str, arrow_type: pa.DataType) -> ColumnSource:
         if not is_text(arrow_type) and not is_number(arrow_type):
             raise base.build_type_error(name, arrow_type, "strings, integers or booleans")
@@ -84,7 +92,11 @@ class Category(Kind):
     def _read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Any:
         """Dictionary-encode the values, as normalized strings if the column holds text, otherwise as integers."""
         text = column.source == "text"
-        if not text or pa.types.is_floating(values.type):
+        is_float = pa.types.is_floating(values.type)
+        respells = text and column.scale is not None and column.scale != _get_printed_scale(values.type)
+        if respells and is_float:
+            values = _read_exact_floats(column, values, problems)
+        elif not text or is_float:
             values = _read_integers(column, values, missing, problems)
         if text:
             values = nullify_oversized_strings(column.name, values.cast(pa.string()), MAX_CATEGORY_BYTES, problems)
@@ -94,7 +106,10 @@ class Category(Kind):
         if text and (distinct := normalize_string_array(trim_and_mask_missing(distinct, missing))).null_count:
             present = distinct.is_valid().to_numpy(zero_copy_only=False)
             index = np.append(np.where(present, np.cumsum(present) - 1, -1), -1)[index]
-        return base.EncodedCategories(distinct.drop_null(), index)
+        distinct = distinct.drop_null()
+        if respells:
+            distinct = respell_numbers(distinct, cast(int, column.scale))
+        return base.EncodedCategories(distinct, index)
 
     def _find_missing(self, stored: Array) -> Array:
         return np.asarray(stored == 0)
@@ -180,6 +195,20 @@ class CategoryFeatureEncoder(Feature):
         return {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": self.vocabulary.values.to_pylist()}
 
 
+def _get_printed_scale(arrow_type: pa.DataType) -> int | None:
+    """Return the decimal places that values of a type have as strings, or None if that depends on the value."""
+    if pa.types.is_decimal(arrow_type):
+        return int(arrow_type.scale)
+    return 0 if pa.types.is_integer(arrow_type) else None
+
+
+def _read_exact_floats(column: TableColumn, values: pa.Array, problems: InvalidRowCollector) -> pa.Array:
+    """Replace NaN with null, and reject floats that are too large to tell neighboring integers apart."""
+    x = pc.if_else(pc.is_nan(values), None, values)
+    exact = pc.if_else(pc.less_equal(pc.abs(x.cast(pa.float64())), float(base.MAX_EXACT_INTEGER)), x, None)
+    return record_unparsable_rows(column.name, INEXACT, x, exact, problems)
+
+
 def _read_integers(column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> pa.Array:
     """Convert a column of any numeric or string type to int64, exactly."""
     if fits_int64(values.type):
@@ -190,6 +219,4 @@ def _read_integers(column: TableColumn, values: pa.Array, missing: Markers, prob
     x = pc.if_else(pc.is_nan(values), None, values).cast(pa.float64())  # pandas stores nullable integers as floats
     integral = pc.if_else(pc.and_(pc.is_finite(x), pc.equal(pc.floor(x), x)), x, None)
     record_unparsable_rows(column.name, "not an integer", x, integral, problems)
-    exact = pc.if_else(pc.less_equal(pc.abs(x), float(base.MAX_EXACT_INTEGER)), integral, None)
-    reason = "not exact as a float; name the column in data.text"
-    return record_unparsable_rows(column.name, reason, integral, exact, problems).cast(pa.int64())
+    return _read_exact_floats(column, integral, problems).cast(pa.int64())

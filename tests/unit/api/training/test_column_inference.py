@@ -115,7 +115,7 @@ def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings,
         ([str(k % 21) for k in range(60)], Number, "integers as strings"),
         ([f"{k:03}" for k in range(60)], Category, ""),
         ([str(100 + k) for k in range(60)], Number, "integers as strings"),
-        ([str(1000 + k) for k in range(60)], Category, "100% of its values are numbers"),
+        ([str(1000 + k) for k in range(60)], Category, ""),
         ([f"10.0.0.{k}" for k in range(60)], Category, ""),
         (pd.Categorical(AMOUNTS.astype(str)), Category, "100% of its values are numbers"),
         ([f"{k % 9}.5" for k in range(1100)] + ["on request"], Number, "'on request' as missing .1 of 1,101"),
@@ -151,7 +151,8 @@ def test_words_among_numbers_are_missing_values_of_that_column(tmp_path, strings
     fit(data, features=["c", "kind"]).save(tmp_path / "m")
     assert ["'on request'" in message for message in caplog.messages] == [True]
     model = sparkdl.load(tmp_path / "m")
-    assert model.data.checksum == fit(numbers, features=["c", "kind"]).data.checksum
+    (number, *_), (plain, _) = (each.data.preprocess.features for each in (model, fit(numbers, features=["c", "kind"])))
+    assert number.export_fitted_state() == plain.export_fitted_state()
     assert fit(data, features=["c", "kind"], weights=tmp_path / "m").data.checksum == model.data.checksum
     expected = model.predict(numbers)
     np.testing.assert_array_equal(model.predict(data), expected)
