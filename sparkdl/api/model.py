@@ -425,7 +425,7 @@ class TrainedModel:
     ) -> DataFrame | Array:
         """Compute each row's embedding, which is the flattened input of the network's final dense layer.
 
-        For an autoencoder it is the bottleneck.
+        For an autoencoder it is the bottleneck. For "tabular" its width is bags x members x hidden units.
 
         `column` names the output column. The inputs are always the model's feature columns.
 
