@@ -211,5 +211,5 @@ def test_spark_and_the_estimator_read_the_same_inputs(spark):
     assert model.data.preprocess.to_json() == local.data.preprocess.to_json()
     scored = model.transform(df).toPandas()
     np.testing.assert_allclose(scored["prediction"], local.predict(scored).ravel(), atol=1e-4)
-    stage = NeuralNetworkRegressor(featuresCols=FEATURES, labelCol="y", network="mlp", maxIter=1, numWorkers=1).fit(df)
+    stage = NeuralNetworkRegressor(featuresCol=FEATURES, labelCol="y", network="mlp", maxIter=1, numWorkers=1).fit(df)
     assert (stage.numFeatures, list_inputs(stage.trained)) == (len(FEATURES), INPUTS)
