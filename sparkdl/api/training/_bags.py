@@ -7,9 +7,10 @@ alone in one task, on a copy of the preprocessed rows, so the result does not de
 from __future__ import annotations
 
 import logging
+import math
 import operator
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -23,7 +24,7 @@ from sparkdl.api.training._dataset import Dataset
 from sparkdl.api.training._plan import FitPlan
 from sparkdl.api.training._request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.backends.base import BroadcastRef
+from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
@@ -51,6 +52,10 @@ from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 log = logging.getLogger(__name__)
 
 BAG_SEEDS = 12  # random stream ID in the seed tuple (seed, stream, bag)
+JOB_VALUES = 1 << 22  # of the rows, that one job brings to the driver
+
+
+_Part = tuple[bool, tuple[int, int, int], Batch]  # whether the rows validate, their position, and the rows
 
 
 class _Rows(NamedTuple):
@@ -148,7 +153,7 @@ def _train_bags(
 ) -> list[_Bag]:
     backend = dataset.backend
     shards = dataset.shards
-    rows = _join_rows(backend.tree_aggregate(shards, partial(_read_rows, shards.info), operator.add, 1))
+    rows = _collect_rows(shards, backend)
     callbacks = list(_copy_epoch_selection(plan.callbacks))
     work = _Work(plan.task, callbacks, freeze, rows, plan.bags, rotates, plan.bag_tasks, signals)
     with ExitStack() as stack:
@@ -169,18 +174,31 @@ def _copy_epoch_selection(callbacks: Iterable[Callback]) -> Iterator[EarlyStoppi
             yield BestModel(each.monitor, each.mode)
 
 
-def _read_rows(info: DataInfo, handle: ShardHandle) -> list[tuple[bool, int, Batch]]:
-    """Return a shard's batches, each with whether it validates and with the shard's position among all rows."""
-    reader = ShardReader(handle, info)
+def _collect_rows(shards: Shards, backend: Backend) -> _Rows:
+    """Bring all rows to the driver, in as many jobs as keep each result small."""
+    info = shards.info
+    values = (info.train_rows + info.valid_rows) * (math.prod(info.shape) + math.prod(info.target_shape))
+    jobs = math.ceil(values / JOB_VALUES)
+    parts = []
+    for job in range(jobs):
+        parts += backend.tree_aggregate(shards, partial(_read_rows, info, job, jobs), operator.add, 1)
+    return _join_rows(parts)
+
+
+def _read_rows(info: DataInfo, job: int, jobs: int, handle: ShardHandle) -> list[_Part]:
+    """Return one job's share of each batch of a shard."""
     start = info.get_shard_start_row(handle.part)
-    try:
-        train = [(False, start, batch) for batch in reader.iter_training_batches(CHUNK_ROWS)]
-        return train + [(True, start, batch) for batch in reader.iter_validation_batches(CHUNK_ROWS)]
-    finally:
-        reader.close()
+    parts = []
+    with closing(ShardReader(handle, info)) as reader:
+        splits = reader.iter_training_batches(CHUNK_ROWS), reader.iter_validation_batches(CHUNK_ROWS)
+        for is_valid, batches in zip((False, True), splits, strict=True):
+            for number, batch in enumerate(batches):
+                share = np.array_split(np.arange(len(batch[1])), jobs)[job]
+                parts.append((is_valid, (start, number, job), _take_rows(batch, share)))
+    return parts
 
 
-def _join_rows(parts: Iterable[tuple[bool, int, Batch]]) -> _Rows:
+def _join_rows(parts: Iterable[_Part]) -> _Rows:
     ordered = sorted(parts, key=lambda part: part[:2])
     x, y, w = zip(*(batch for _, _, batch in ordered), strict=True)
     batch = np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)

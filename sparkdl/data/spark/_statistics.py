@@ -1,68 +1,152 @@
-"""Bring the statistics of all shards to the driver, in an amount that does not grow with the number of shards.
+"""Bring the statistics of all tasks to the driver, in results of a bounded size.
 
-Small statistics arrive with the result of the job that writes the shards. Larger ones stay on the executors, where a
-second job merges them in a tree.
+Small statistics go straight to the driver. Larger ones stay on the executors, which merge them in a tree, and the driver
+fetches the result one page per job. Statistics are ASCII JSON of any size, so the JVM only sees them in small pieces.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
+from pyspark import StorageLevel, TaskContext
 from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
+from sparkdl.data.spark._jobs import is_connect_session
 from sparkdl.data.spark.columns import repartition_by_id
+from sparkdl.data.spark.errors import SPARK_ENDED
 from sparkdl.data.spark.shuffle import repartition_batches
-from sparkdl.data.stats.dataset import DatasetStats
 
 if TYPE_CHECKING:
     from pyspark import RDD
 
-DIRECT_BYTES = 32 << 20  # of all shards together, that bypass the tree
+DIRECT_BYTES = 32 << 20  # of all tasks together, that bypass the tree
+PIECE_BYTES = 256 << 10  # Spark's serializers buffer 100 rows
+PAGE_PIECES = 64  # pieces that one job returns
+MAX_PAGES = 1024  # partitions of an RDD's pages
 FAN_IN = 4
-NODES = "parent int, node int, stats string"
+NODES = "parent int, node int, piece int, page int, size long, stats string"  # size: of all pieces of the node
+
+Merge = Callable[[Iterable[str]], str]
 
 
-def get_direct_limit(shard: Any, shards: int) -> Any:
-    """Return how many bytes of statistics the shard with this index, an integer or a Column, may send directly.
+def get_direct_limit(task: Any, tasks: int) -> Any:
+    """Return how many bytes of statistics the task with this index, an integer or a Column, may send directly.
 
-    The limits add up to less than DIRECT_BYTES. The first shards get more, because they receive the statistics of a
+    The limits add up to less than DIRECT_BYTES. The first tasks get more, because they receive the statistics of a
     small input, which few tasks read.
     """
-    return math.inf if shards == 1 else DIRECT_BYTES / 2 / shards + DIRECT_BYTES / 2 / (shard + 1.0) / (shard + 2.0)
+    return DIRECT_BYTES / 2 / tasks + DIRECT_BYTES / 2 / (task + 1.0) / (task + 2.0)
 
 
-def create_tree_node(index: int, stats: str) -> pa.RecordBatch:
-    """Return a row of NODES, which holds JSON statistics."""
-    return pa.record_batch(
-        {"parent": pa.array([index // FAN_IN], pa.int32()), "node": pa.array([index], pa.int32()), "stats": [stats]}
-    )
+def split_into_pieces(stats: str) -> list[str]:
+    """Split statistics into at least one piece."""
+    return [stats[start : start + PIECE_BYTES] for start in range(0, max(1, len(stats)), PIECE_BYTES)]
 
 
-def merge_in_tree(nodes: DataFrame | RDD[pa.RecordBatch], count: int) -> str:
-    """Merge rows of NODES, with indices below `count`, on the executors. Return the result as JSON."""
+def create_tree_node(index: int, stats: str) -> Iterator[pa.RecordBatch]:
+    """Yield the rows of NODES that hold the pieces of `stats`."""
+    for number, piece in enumerate(split_into_pieces(stats)):
+        position = {"parent": index // FAN_IN, "node": index, "piece": number, "page": number // PAGE_PIECES}
+        columns = {name: pa.array([value], pa.int32()) for name, value in position.items()}
+        yield pa.record_batch(columns | {"size": [len(stats)], "stats": [piece]})
+
+
+def collect_statistics(
+    rows: DataFrame, tasks: int, compute: Callable[[Iterator[pa.RecordBatch]], str], merge: Merge
+) -> list[str]:
+    """Compute statistics in at most `tasks` tasks. Return them in task order, with the large ones merged at the end."""
+    with _cache(rows.coalesce(tasks).mapInArrow(partial(_compute_leaf, compute), NODES)) as leaves:
+        is_small = F.col("size") <= get_direct_limit(F.col("node"), tasks)
+        sent = leaves.where(is_small | (F.col("piece") == 0))
+        pieces = sent.select("node", "piece", F.when(is_small, F.col("stats")).otherwise("").alias("stats")).collect()
+        by_task = dict(_join_pieces(row.asDict() for row in pieces))
+        collected = [stats for stats in by_task.values() if stats]
+        if withheld := [task for task, stats in by_task.items() if not stats]:
+            collected.append(merge_in_tree(leaves.where(~is_small), max(withheld) + 1, merge))
+    return collected
+
+
+def merge_in_tree(nodes: DataFrame | RDD[pa.RecordBatch], count: int, merge: Merge) -> str:
+    """Merge rows of NODES, with indices below `count`, on the executors. Return the result."""
+    merge_children = partial(_merge_children, merge)
     while count > 1:
         count = math.ceil(count / FAN_IN)
         if isinstance(nodes, DataFrame):
-            nodes = repartition_by_id(nodes, count, "parent").mapInArrow(_merge_children, NODES)
+            nodes = repartition_by_id(nodes, count, "parent").mapInArrow(merge_children, NODES)
         else:
-            nodes = repartition_batches(nodes, count, "parent").mapPartitions(_merge_children)
-    root = nodes.toArrow() if isinstance(nodes, DataFrame) else pa.Table.from_batches(nodes.collect())
-    return str(root["stats"][0].as_py())
+            nodes = repartition_batches(nodes, count, "parent").mapPartitions(merge_children)
+    if isinstance(nodes, DataFrame):
+        with _cache(nodes) as root:
+            return _fetch_pages(lambda page: [row.asDict() for row in root.where(F.col("page") == page).collect()])
+    pages = repartition_batches(nodes, MAX_PAGES, "page")  # later jobs reuse the shuffle files
+    return _fetch_pages(lambda page: pages.context.runJob(pages, partial(_select_page, page), [page % MAX_PAGES]))
 
 
-def _merge_children(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+@contextmanager
+def _cache(df: DataFrame) -> Iterator[DataFrame]:
+    """Yield `df` cached row by row. `DataFrame.persist` would join 10,000 pieces in one buffer."""
+    spark = df.sparkSession
+    if is_connect_session(spark):
+        yield df.localCheckpoint() if hasattr(spark, "registerProgressHandler") else df  # both since Spark 4.0
+        return
+    frame: Any = df._jdf
+    rows = frame.rdd().persist(spark.sparkContext._getJavaStorageLevel(StorageLevel.DISK_ONLY))
+    try:
+        yield DataFrame(spark._jsparkSession.createDataFrame(rows, frame.schema()), spark)
+    finally:
+        with suppress(*SPARK_ENDED):
+            rows.unpersist(False)
+
+
+def _fetch_pages(fetch: Callable[[int], list[dict[str, Any]]]) -> str:
+    rows = fetch(0)
+    for page in range(1, math.ceil(rows[0]["size"] / PIECE_BYTES / PAGE_PIECES)):
+        rows += fetch(page)
+    ((_, stats),) = _join_pieces(rows)
+    return stats
+
+
+def _select_page(page: int, batches: Iterable[pa.RecordBatch]) -> Iterator[dict[str, Any]]:
+    return (row for row in _iter_rows(batches) if row["page"] == page)
+
+
+def _iter_rows(batches: Iterable[pa.RecordBatch]) -> Iterator[dict[str, Any]]:
+    return itertools.chain.from_iterable(batch.to_pylist() for batch in batches)
+
+
+def _join_pieces(rows: Iterable[dict[str, Any]]) -> Iterator[tuple[int, str]]:
+    """Yield the index and the statistics of each node, in the order of the indices."""
+    nodes = defaultdict[int, dict[int, str]](dict)
+    for row in rows:
+        nodes[row["node"]][row["piece"]] = row["stats"]
+    for index in sorted(nodes):
+        pieces = nodes.pop(index)
+        yield index, "".join(pieces.pop(number) for number in range(len(pieces)))
+
+
+def _compute_leaf(
+    compute: Callable[[Iterator[pa.RecordBatch]], str], batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    context = TaskContext.get()
+    assert context is not None
+    return create_tree_node(context.partitionId(), compute(batches))
+
+
+def _merge_children(merge: Merge, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Merge in the order of the indices, because the values that survive pruning depend on the order."""
-    children = {row["node"]: row["stats"] for batch in batches for row in batch.to_pylist()}
+    children = dict(_join_pieces(_iter_rows(batches)))
     if not children:
         return
     parent = min(children) // FAN_IN
     if len(children) == 1:
-        yield create_tree_node(parent, *children.values())
-        return
-    merged = DatasetStats()
-    for index in sorted(children):
-        merged.merge(DatasetStats.from_json(children.pop(index)))
-    yield create_tree_node(parent, merged.to_json())
+        yield from create_tree_node(parent, *children.values())
+    else:
+        yield from create_tree_node(parent, merge(children.pop(index) for index in list(children)))

@@ -7,6 +7,8 @@ shuffle, so it copies the shard files, and goes back to the source if one is los
 
 from __future__ import annotations
 
+import uuid
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -26,6 +28,7 @@ from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.shards.writer import TrainValidWriter
 from sparkdl.data.spark._disks import claim_scratch_folder, list_scratch_folders
 from sparkdl.data.spark._parallelism import distribute_rows, distribute_scan
+from sparkdl.data.spark._statistics import split_into_pieces
 from sparkdl.data.spark.columns import TableReader, repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.handles import (
@@ -34,8 +37,8 @@ from sparkdl.data.spark.handles import (
     ShardLocationDataFrame,
     ShardLocationRdd,
     exclude_modules_from_gc,
+    iter_handle_rows,
     persist_shard_locations,
-    shard_handle_to_arrow,
     shard_handles_from_arrow,
 )
 from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, try_build_pyarrow_scan
@@ -178,24 +181,24 @@ def _regroup_shard_files(placement: Placement, handles: Iterable[pa.RecordBatch]
 
 
 def _write_shard(folder: str, packings: Any, key: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Write one shard's rows to the executor's disk, and yield a row with the file paths and statistics."""
+    """Write one shard's rows to the executor's disk, and yield rows with the file paths and statistics."""
     part = _get_partition_index()
     with TrainValidWriter(part, claim_scratch_folder(folder, part), packing=packings.value[0], key=key) as writer:
-        for block in _deserialize_blocks(batches):
+        for block in _join_notes(_deserialize_blocks(batches)):
             assert block.part == writer.part, (block.part, writer.part)
             writer.add(block)
         handle = writer.close()
     exclude_modules_from_gc()
-    yield shard_handle_to_arrow(handle)
+    yield from iter_handle_rows(handle)
 
 
 def _serialize_blocks(blocks: Iterable[ShardWriterMessage]) -> Iterator[pa.RecordBatch]:
-    """Convert blocks to batches of about FLUSH_BYTES, with one row per block."""
+    """Convert blocks to batches of about FLUSH_BYTES, with one row per block or piece of a note."""
     pending: list[ShardWriterMessage] = []
     size = 0
-    for block in blocks:
+    for block in _split_notes(blocks):
         pending.append(block)
-        size += 0 if block.rows is None else block.rows.nbytes
+        size += len(block.note or "") if block.rows is None else block.rows.nbytes
         if size >= FLUSH_BYTES:
             yield _blocks_to_arrow(pending)
             pending.clear()
@@ -203,6 +206,31 @@ def _serialize_blocks(blocks: Iterable[ShardWriterMessage]) -> Iterator[pa.Recor
     if pending:
         yield _blocks_to_arrow(pending)
     exclude_modules_from_gc()
+
+
+def _split_notes(blocks: Iterable[ShardWriterMessage]) -> Iterator[ShardWriterMessage]:
+    """Replace each note by pieces. Each starts with the note's key, its own number and the number of pieces."""
+    for block in blocks:
+        if not block.note:
+            yield block
+            continue
+        key = uuid.uuid4().hex
+        pieces = split_into_pieces(block.note)
+        for number, piece in enumerate(pieces):
+            yield block._replace(note=f"{key} {number} {len(pieces)} {piece}")
+
+
+def _join_notes(blocks: Iterable[ShardWriterMessage]) -> Iterator[ShardWriterMessage]:
+    """Undo `_split_notes`, in whatever order the shuffle delivers the pieces."""
+    notes = defaultdict[str, dict[int, str]](dict)
+    for block in blocks:
+        if not block.note:
+            yield block
+            continue
+        key, number, count, piece = block.note.split(" ", 3)
+        notes[key][int(number)] = piece
+        if len(notes[key]) == int(count):
+            yield block._replace(note="".join(piece for _, piece in sorted(notes.pop(key).items())))
 
 
 def _blocks_to_arrow(blocks: list[ShardWriterMessage]) -> pa.RecordBatch:

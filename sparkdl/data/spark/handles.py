@@ -1,15 +1,18 @@
 """Cache the locations of the workers' data files (shards) in Spark, with one partition per shard.
 
 Spark prefers to run a task where its partition is cached, so training tasks run on the executor that has their files.
-A shard's column statistics can take megabytes, so they are collected once and are not passed to later tasks.
+A shard's column statistics can take gigabytes, so they are collected once and are not passed to later tasks. Where the
+JVM holds them, a shard is a run of handles or rows that each carry one piece.
 """
 
 from __future__ import annotations
 
 import gc
+import itertools
 import json
+import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -18,14 +21,15 @@ import pyarrow as pa
 from pyspark import Accumulator, AccumulatorParam, StorageLevel
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import StringType, StructField, StructType
+from pyspark.sql.types import LongType, StringType, StructField, StructType
 
 from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
 from sparkdl.data.spark._jobs import SparkJobTracker, locate_cached_partitions
-from sparkdl.data.spark._statistics import NODES, create_tree_node, get_direct_limit, merge_in_tree
+from sparkdl.data.spark._statistics import NODES, create_tree_node, get_direct_limit, merge_in_tree, split_into_pieces
 from sparkdl.data.spark._waits import WaitMonitor, watch_jobs
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.session import count_task_slots, fail_if_no_executors, is_connect_session
+from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
 
 if TYPE_CHECKING:
@@ -42,7 +46,10 @@ __all__ = [
     "shard_handles_from_arrow",
 ]
 
-HANDLES = StructType([StructField("handle", StringType()), StructField("stats", StringType())])
+# Only the first row of a shard has its handle. `size` is the length of all its pieces of statistics.
+HANDLES = StructType(
+    [StructField("handle", StringType()), StructField("stats", StringType()), StructField("size", LongType())]
+)
 NOWHERE = ShardHandle(0, ShardFileInfo("", 0, 0, 0), ShardFileInfo("", 0, 0, 0), "")
 SWEPT = 1 << 14  # more rows than any cluster has cores
 WRITE_ATTEMPTS = 3
@@ -93,17 +100,30 @@ class ShardLocationRdd:
     def __init__(self, written: DataFrame | RDD[ShardHandle]) -> None:
         if isinstance(written, DataFrame):
             with fail_if_no_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
-                written = written.rdd.map(_shard_handle_from_row)
+                written = written.rdd.mapPartitions(_shard_handles_from_rows)
+        self._written = written
         self._stats = written.context.accumulator(dict[int, str](), _StatisticsByShard())
-        shards = written.getNumPartitions()
-        # Keeps the statistics that are too large to send. Both RDDs of a shard are cached by the same task.
-        self._with_statistics = written.persist(StorageLevel.DISK_ONLY) if shards > 1 else None
-        report = partial(_send_statistics_to_driver, self._stats, shards)
+        # Caching the statistics takes a second Python worker per task. A single shard rarely needs that.
+        self._cache(keeps_statistics=written.getNumPartitions() > 1)
+
+    def _cache(self, keeps_statistics: bool) -> None:
+        """Define the cached RDDs. Both partitions of a shard are cached by the same task."""
+        written = self._written
+        self._with_statistics: RDD[ShardHandle] | None = None
+        if keeps_statistics:
+            self._with_statistics = written.flatMap(_split_statistics).persist(StorageLevel.DISK_ONLY)
+            written = self._with_statistics.mapPartitions(_join_statistics)
+        report = partial(_send_statistics_to_driver, self._stats, written.getNumPartitions())
         self.rdd = written.map(report).persist(StorageLevel.MEMORY_AND_DISK)
 
     def write(self) -> tuple[ShardHandle, ...]:
         for _ in range(WRITE_ATTEMPTS):
             handles, stats = self.collect(), self._stats.value
+            if self._with_statistics is None and "" in stats.values():
+                self.foreach(_remove_shard_files)
+                self.unpersist()
+                self._cache(keeps_statistics=True)
+                return self.write()
             if len(stats) == len(handles):
                 handles = tuple(handle._replace(stats=stats.pop(handle.part)) for handle in handles)
                 return _add_withheld_statistics(handles, self._merge_statistics)
@@ -116,8 +136,9 @@ class ShardLocationRdd:
 
     def _merge_statistics(self, parts: list[int]) -> str:
         assert self._with_statistics is not None
+        leaves = self._with_statistics.mapPartitions(_join_statistics).flatMap(partial(_create_leaves, set(parts)))
         with fail_if_no_executors(self.rdd.context):
-            return merge_in_tree(self._with_statistics.flatMap(partial(_create_leaves, set(parts))), max(parts) + 1)
+            return merge_in_tree(leaves, max(parts) + 1, _merge_dataset_statistics)
 
     def collect(self) -> tuple[ShardHandle, ...]:
         with fail_if_no_executors(self.rdd.context):
@@ -175,7 +196,7 @@ class ShardLocationDataFrame:
 
         The first access writes the shards.
         """
-        return self._ensure_checkpoint().select("handle")
+        return self._ensure_checkpoint().where(F.col("handle") != "").select("handle")
 
     def write_from(self, equivalent: DataFrame) -> None:
         """Write the shards with a cheaper query that gives the same rows. Lost shards are rewritten by `written`."""
@@ -189,7 +210,7 @@ class ShardLocationDataFrame:
         return self._checkpoint
 
     def write(self) -> tuple[ShardHandle, ...]:
-        is_small = F.octet_length("stats") <= get_direct_limit(F.spark_partition_id(), self._shards)
+        is_small = F.col("size") <= get_direct_limit(F.spark_partition_id(), self._shards)
         sent = self._ensure_checkpoint().select("handle", F.when(is_small, F.col("stats")).otherwise(""))
         with watch_jobs(sent.sparkSession, "locate the data shards"):
             handles = tuple(sorted(shard_handles_from_arrow(sent.toArrow().to_batches())))
@@ -198,7 +219,7 @@ class ShardLocationDataFrame:
     def _merge_statistics(self, parts: list[int]) -> str:
         leaves = self._ensure_checkpoint().mapInArrow(partial(_create_leaves_from_arrow, set(parts)), NODES)
         with watch_jobs(leaves.sparkSession, "merge the column statistics"):
-            return merge_in_tree(leaves, max(parts) + 1)
+            return merge_in_tree(leaves, max(parts) + 1, _merge_dataset_statistics)
 
     def collect(self) -> tuple[ShardHandle, ...]:
         with watch_jobs(self.written.sparkSession, "locate the data shards"):
@@ -228,14 +249,22 @@ def persist_shard_locations(written: DataFrame, *, shards: int = 1) -> ShardLoca
 
 
 def shard_handle_to_arrow(handle: ShardHandle) -> pa.RecordBatch:
-    """Serialize a shard's file locations and statistics as an Arrow batch with one row of two JSON strings."""
-    return pa.record_batch({"handle": [json.dumps(handle[:3])], "stats": [handle.stats]})
+    """Serialize a shard's file locations and statistics as rows of HANDLES."""
+    return pa.Table.from_batches(iter_handle_rows(handle)).combine_chunks().to_batches()[0]
+
+
+def iter_handle_rows(handle: ShardHandle) -> Iterator[pa.RecordBatch]:
+    """Yield the rows of `shard_handle_to_arrow` as one batch each."""
+    locations = json.dumps(handle[:3])
+    for piece in split_into_pieces(handle.stats):
+        yield pa.record_batch({"handle": [locations], "stats": [piece], "size": [len(handle.stats)]})
+        locations = ""
 
 
 def shard_handles_from_arrow(batches: Any) -> Iterator[ShardHandle]:
     """Yield each shard's file locations and statistics from Arrow batches that `shard_handle_to_arrow` created."""
-    for batch in batches:
-        yield from map(_shard_handle_from_json, *(column.to_pylist() for column in batch.columns))
+    rows = (zip(*(column.to_pylist() for column in batch.columns), strict=True) for batch in batches)
+    return _shard_handles_from_rows(itertools.chain.from_iterable(rows))
 
 
 def exclude_modules_from_gc() -> None:
@@ -259,6 +288,12 @@ def _call_for_each_shard(
     return iter(())
 
 
+def _remove_shard_files(handle: ShardHandle) -> None:
+    for file in (handle.train, handle.valid):
+        with suppress(OSError):  # the shards' folder is deleted later anyway
+            os.remove(file.path)
+
+
 def _add_withheld_statistics(
     handles: tuple[ShardHandle, ...], merge: Callable[[list[int]], str]
 ) -> tuple[ShardHandle, ...]:
@@ -269,8 +304,16 @@ def _add_withheld_statistics(
     )
 
 
-def _create_leaves(parts: set[int], handle: ShardHandle) -> list[pa.RecordBatch]:
-    return [create_tree_node(handle.part, handle.stats)] if handle.part in parts else []
+def _create_leaves(parts: set[int], handle: ShardHandle) -> Iterator[pa.RecordBatch]:
+    if handle.part in parts:
+        yield from create_tree_node(handle.part, handle.stats)
+
+
+def _merge_dataset_statistics(parts: Iterable[str]) -> str:
+    merged = DatasetStats()
+    for part in parts:
+        merged.merge(DatasetStats.from_json(part))
+    return merged.to_json()
 
 
 def _create_leaves_from_arrow(parts: set[int], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -285,10 +328,24 @@ def _send_statistics_to_driver(stats: Accumulator[dict[int, str]], shards: int, 
     return handle._replace(stats="")
 
 
-def _shard_handle_from_row(row: tuple[str, str]) -> ShardHandle:
-    return _shard_handle_from_json(*row)
+def _split_statistics(handle: ShardHandle) -> list[ShardHandle]:
+    return [handle._replace(stats=piece) for piece in split_into_pieces(handle.stats)]
 
 
-def _shard_handle_from_json(locations: str, stats: str = "") -> ShardHandle:
-    part, train, valid = json.loads(locations)
-    return ShardHandle(part, ShardFileInfo(*train), ShardFileInfo(*valid), stats)
+def _join_statistics(pieces: Iterable[ShardHandle]) -> Iterator[ShardHandle]:
+    for handle, own in itertools.groupby(pieces, lambda piece: piece._replace(stats="")):
+        yield handle._replace(stats="".join(piece.stats for piece in own))
+
+
+def _shard_handles_from_rows(rows: Iterable[Sequence[Any]]) -> Iterator[ShardHandle]:
+    """Parse rows that have the first columns of HANDLES."""
+    return _join_statistics(_parse_rows(rows))
+
+
+def _parse_rows(rows: Iterable[Sequence[Any]]) -> Iterator[ShardHandle]:
+    handle = NOWHERE
+    for locations, *others in rows:
+        if locations:
+            part, train, valid = json.loads(locations)
+            handle = ShardHandle(part, ShardFileInfo(*train), ShardFileInfo(*valid), "")
+        yield handle._replace(stats=others[0] if others else "")

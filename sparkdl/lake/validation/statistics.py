@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -18,6 +17,7 @@ from pyspark.sql import functions as F
 
 from sparkdl._compat import check_format_version
 from sparkdl.data import DataSpec, Number
+from sparkdl.data.spark._statistics import collect_statistics
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.materialize import exclude_modules_from_gc
@@ -41,7 +41,6 @@ __all__ = [
 
 FORMAT_VERSION = 1
 RECENT = 30  # number of partition sizes and drift values to keep
-MAX_DIRECT_TASKS = 32  # with more tasks than this, their profiles are merged on the executors first
 PARTITION, HASH = 0, 1  # positions of the partition value and row hash in a profiled batch
 
 
@@ -252,7 +251,7 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tag
 
 
 def profile_rows(df: DataFrame, partition: str, kinds: ColumnNamesByType, missing: Iterable[str]) -> DataProfile:
-    """Compute a DataFrame's column statistics in one Spark job. `missing` lists the strings to treat as null."""
+    """Compute a DataFrame's column statistics in one pass. `missing` lists the strings to treat as null."""
     texts = {name for name, kind in df.dtypes if kind == "string"}
     empty = list(missing)
 
@@ -269,16 +268,11 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnNamesByType, missin
     ]
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
     slots = get_default_parallelism(df.sparkSession)
-    profiles = selected.coalesce(slots).mapInArrow(partial(_profile_partition, kinds), "profile string")
-    if slots > MAX_DIRECT_TASKS:
-        profiles = profiles.repartition(math.isqrt(slots)).mapInArrow(
-            partial(_merge_profiles_in_task, kinds), "profile string"
-        )
     try:
-        results = profiles.collect()
+        profiles = collect_statistics(selected, slots, partial(_profile_partition, kinds), partial(_merge_json, kinds))
     except SPARK_ERRORS as e:
         raise convert_ingest_error(e) from e
-    return merge_profiles(kinds, (row["profile"] for row in results))
+    return merge_profiles(kinds, profiles)
 
 
 def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataProfile:
@@ -289,23 +283,16 @@ def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataPro
     return total
 
 
-def _profile_partition(
-    columns_by_type: ColumnNamesByType, batches: Iterator[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    profile = DataProfile(columns_by_type)
+def _profile_partition(kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch]) -> str:
+    profile = DataProfile(kinds)
     for batch in batches:
         profile.add(batch)
-    yield pa.RecordBatch.from_arrays([pa.array([profile.to_json()])], ["profile"])
     exclude_modules_from_gc()
+    return profile.to_json()
 
 
-def _merge_profiles_in_task(
-    columns_by_type: ColumnNamesByType, batches: Iterator[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    total = merge_profiles(
-        columns_by_type, (serialized for batch in batches for serialized in batch.column(0).to_pylist())
-    )
-    yield pa.RecordBatch.from_arrays([pa.array([total.to_json()])], ["profile"])
+def _merge_json(kinds: ColumnNamesByType, profiles: Iterable[str]) -> str:
+    return merge_profiles(kinds, profiles).to_json()
 
 
 def _add_histograms(before: ColumnHistogram | None, now: ColumnHistogram) -> ColumnHistogram:
