@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 __all__ = [
+    "Cancelled",
     "ConfigError",
     "DataError",
     "Interrupted",
@@ -57,6 +58,16 @@ class ModelFormatError(SparkdlError):
 
 class TrainingError(SparkdlError):
     """Training cannot continue, for example because of non-finite gradients or a failed worker."""
+
+
+class Cancelled(TrainingError):
+    """The Spark jobs of a fit, a search or a retraining run were cancelled, for example by `cancelJobGroup`.
+
+    Attributes:
+        result: The partial model or search result, or None if training had not begun.
+    """
+
+    result: Any = None
 
 
 class Interrupted(KeyboardInterrupt):

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeGuard
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 import numpy as np
 import pyarrow as pa
 
+from sparkdl._stopping import StopRequest, use_stop_request
 from sparkdl.api._python_times import unify_time_columns
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
@@ -56,6 +57,15 @@ Refine = Callable[[DataSpec, Detect], DataSpec]
 def is_spark_frame(data: object) -> TypeGuard[DataFrame]:
     """Return whether `data` is a Spark DataFrame, without importing PySpark."""
     return isinstance(data, getattr(sys.modules.get("pyspark.sql"), "DataFrame", ()))
+
+
+def supervise(data: object) -> AbstractContextManager[StopRequest]:
+    """Return the context of one operation on `data`, which stops if its Spark jobs are cancelled or Spark fails."""
+    if not is_spark_frame(data):
+        return use_stop_request()
+    from sparkdl.data.spark._supervision import supervise_session
+
+    return supervise_session(data.sparkSession)
 
 
 def create_backend(data: object, workers: int = 0, master: Master | Backend = "threads") -> Backend:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 
+from sparkdl._stopping import get_stop_request, use_stop_request
 from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_read_path
 from sparkdl.api._histories import open_histories
 from sparkdl.api.model import TrainedModel, parse_data_info
@@ -29,7 +30,7 @@ from sparkdl.data.io.files import open_file_dataset, require_local_path
 from sparkdl.data.io.options import detect_format
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
-from sparkdl.errors import ConfigError, SparkdlError
+from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 from sparkdl.nn import format_parameter_table, summary
 from sparkdl.nn._bags import count_bags
 from sparkdl.storage.filesystems import is_remote
@@ -40,6 +41,7 @@ from sparkdl.tasks._registry import DENOISING_TASKS, find_history_task
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
 from sparkdl.train.checkpoint.warm_start import read_weights
+from sparkdl.train.interrupt import defer_interrupt
 from sparkdl.versions import create_dataframe
 
 if TYPE_CHECKING:
@@ -105,6 +107,7 @@ def format_layer_summary(task: FitSpec, parameters: bool = False) -> str:
     return summary(task.model) + (f"\n\n{format_parameter_table(task.model)}" if parameters else "")
 
 
+@use_stop_request()
 def train(
     config: Config, spark: SparkSession | None, on_start: Callable[[FitSpec], None] | None = None
 ) -> TrainingJobResult:
@@ -142,7 +145,9 @@ def train(
     shown = test
     if isinstance(task := model._task, HistoryTask):  # the test rows continue the histories of the training rows
         if test is not None:
-            test = concat_marked(open_histories(task, rows), open_histories(task, test), task.source.columns, "__test")
+            with defer_interrupt():  # the model is not saved yet
+                histories = open_histories(task, rows), open_histories(task, test)
+                test = concat_marked(*histories, task.source.columns, "__test")
         shown = rows if test is None else test
     outcome = save_and_test_model(config, model, test, shown=shown)
     if model.stop_reason != INTERRUPTED:
@@ -162,6 +167,7 @@ def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
     return trackers
 
 
+@use_stop_request()
 def save_and_test_model(config: Config, model: TrainedModel, test: Any, *, shown: Any = None) -> TrainingJobResult:
     """Save a trained model, evaluate it on `test`, and write its metrics and report.
 
@@ -169,6 +175,7 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any, *, shown
 
     Raises:
         TrainingError: If the model had to be saved to a fallback location.
+        Interrupted: If Ctrl-C came after training. The model is saved first.
     """
     output = config.output
     checkpoints = config.checkpoint.folder
@@ -183,9 +190,13 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any, *, shown
         return TrainingJobResult(model, metrics, None, None, checkpoints)
     metrics_path = output.metrics
     if output.model is not None:  # save first, so that invalid test data cannot lose the model
-        save(model, output.model, output.overwrite)
+        with defer_interrupt():
+            save(model, output.model, output.overwrite)
         metrics_path = metrics_path or posixpath.join(output.model, METRICS)
     try:
+        if get_stop_request().signal is not None:
+            where = "" if output.model is None else f" and saved to {output.model}"
+            raise Interrupted(f"the model was trained{where}, but not tested", model)
         if test is not None:
             metrics |= {f"test.{name}": value for name, value in model.evaluate(test, config.training.workers).items()}
     except SparkdlError as e:

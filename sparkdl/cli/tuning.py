@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from pyspark.sql import SparkSession
 
+from sparkdl._stopping import use_stop_request
 from sparkdl.cli.job import TrainingJobResult, open_splits, save_and_test_model
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config
@@ -30,6 +31,7 @@ class TuneOutcome(NamedTuple):
         return "\n\n".join([*parts, *([] if self.job is None else [self.job.report()])])
 
 
+@use_stop_request()
 def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[TrialRecord], None]) -> TuneOutcome:
     """Run the search, then save and test the best model. If `spark` is None, trials run on this machine.
 

@@ -10,6 +10,7 @@ from typing_extensions import Never
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl.config import Config, load
+from sparkdl.data.spark._supervision import supervise_session
 from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.dataset import LakeTable
@@ -78,7 +79,11 @@ def retrain(
     partition = _parse_partition_argument(as_of, config, "as_of")
     registry = Registry.at(config.registry.path, config.registry.name)
     Location(registry.files, registry.root).require_outside_tables("registry.path")
-    with watch_jobs(spark, "retrain the model", long_tasks=True), LakeTable(config, spark) as lake:
+    with (
+        supervise_session(spark),
+        watch_jobs(spark, "retrain the model", long_tasks=True),
+        LakeTable(config, spark) as lake,
+    ):
         run = RetrainRun(config, registry, lake, partition, force, from_scratch)
         return run.dry_run() if dry_run else run.run()
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Literal, Protocol
 
+from sparkdl._stopping import get_stop_request
 from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
@@ -394,6 +395,7 @@ def _wait_for_slots(backend: Backend, workers: int) -> int:
     """Wait a limited time for lost executors to return. Return the number of Spark task slots, at most `workers`."""
     deadline = time.monotonic() + SLOTS_S
     while True:
+        get_stop_request().raise_if_aborted()
         slots = backend.slots()
         if slots.dynamic or slots.tasks is None or slots.tasks >= workers:  # dynamic: the launch requests executors
             return workers

@@ -1,4 +1,4 @@
-"""Graceful handling of Ctrl-C and SIGTERM.
+"""Graceful handling of Ctrl-C, SIGTERM and cancelled Spark jobs.
 
 The first signal stops training after the current step, and a second one stops it immediately. The signal is then
 propagated to the caller, so that a script does not continue with a half-trained model.
@@ -11,17 +11,20 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from types import FrameType
 from typing import Any, Literal, Protocol
 
-from sparkdl.errors import Interrupted
+from sparkdl._stopping import StopRequest, use_stop_request
+from sparkdl.errors import Cancelled, Interrupted, TrainingError
 
 __all__ = ["INTERRUPTED", "OnInterrupt", "Stoppable", "propagate_signal", "stop_on_interrupt"]
 
 log = logging.getLogger(__name__)
 
 INTERRUPTED = "interrupted"
+RESULT_HINT = "The partial result is in this exception's `result` attribute."
 OnInterrupt = Literal["raise", "return"]  # whether to raise `Interrupted` or return the partial result
 
 
@@ -35,21 +38,52 @@ class Stoppable(Protocol):
 
 
 @contextmanager
-def stop_on_interrupt(run: Stoppable) -> Iterator[None]:
-    """Turn the first SIGINT or SIGTERM into a stop request, and the second into KeyboardInterrupt.
+def stop_on_interrupt(run: Stoppable, *, cancels_jobs: bool = False) -> Iterator[None]:
+    """Stop `run` on the first SIGINT or SIGTERM, or if the enclosing operation is aborted.
 
-    The context manager has no effect outside the main thread, because only that thread receives signals.
+    A second signal raises KeyboardInterrupt. Only the main thread receives signals. With `cancels_jobs`, the first
+    signal also cancels the running Spark jobs.
     """
+    stop = partial(run.stop, INTERRUPTED)
+    with use_stop_request() as request, _handle_signals(run, request, cancels_jobs):
+        request.listeners.append(stop)
+        try:
+            if request.is_set:
+                run.signal = request.signal
+                stop()
+            yield
+        finally:
+            request.listeners.remove(stop)
+
+
+def defer_interrupt() -> AbstractContextManager[None]:
+    """Let a block finish despite a first signal, which the enclosing operation's stop request records."""
+    return stop_on_interrupt(_Unstoppable())
+
+
+class _Unstoppable:
+    stop_reason: str | None = None
+    signal: int | None = None
+
+    def stop(self, reason: str) -> None:
+        """Do nothing."""
+
+
+@contextmanager
+def _handle_signals(run: Stoppable, request: StopRequest, cancels_jobs: bool) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
     def handle_stop_signal(signum: int, frame: FrameType | None) -> None:
-        if run.stop_reason == INTERRUPTED:
+        if request.signal is not None:
             raise KeyboardInterrupt
         log.warning("interrupted: stopping after this step; interrupt again to stop immediately")
+        request.signal = signum
         run.signal = signum
         run.stop(INTERRUPTED)
+        if cancels_jobs:
+            request.abort(Cancelled("The Spark jobs were cancelled by a signal."))
 
     previous_handlers = {
         number: signal.signal(number, handle_stop_signal) for number in (signal.SIGINT, signal.SIGTERM)
@@ -59,6 +93,36 @@ def stop_on_interrupt(run: Stoppable) -> Iterator[None]:
     finally:
         for number, handler in previous_handlers.items():
             signal.signal(number, handler)
+
+
+def propagate_stop(
+    request: StopRequest, on_interrupt: OnInterrupt, message: str, result: Any, is_complete: bool
+) -> None:
+    """End an operation that was asked to stop, as `on_interrupt` says.
+
+    Args:
+        request: The operation's stop request. If it is not set, the function does nothing.
+        on_interrupt: Whether to raise after a signal or a cancellation.
+        message: Message that describes what was interrupted.
+        result: Partial result to attach to the exception.
+        is_complete: Whether training had finished, so that a failure of Spark does not matter.
+
+    Raises:
+        Interrupted: After a signal.
+        Cancelled: After the Spark jobs were cancelled.
+        TrainingError: If Spark could not continue, whatever `on_interrupt` is.
+    """
+    error = request.error
+    if request.signal is not None:  # Ctrl-C may also end the JVM
+        if on_interrupt == "raise":
+            propagate_signal(request.signal, message, result)
+    elif isinstance(error, Cancelled):
+        if on_interrupt == "raise":
+            cancelled = Cancelled(f"{error} Therefore {message}. {RESULT_HINT}")
+            cancelled.result = result
+            raise cancelled
+    elif error is not None and not is_complete:
+        raise TrainingError(f"{error} Therefore {message}.")
 
 
 def propagate_signal(signum: int | None, message: str, result: Any) -> None:
@@ -79,4 +143,4 @@ def propagate_signal(signum: int | None, message: str, result: Any) -> None:
     if signum == signal.SIGTERM:
         log.warning("%s; terminating because of SIGTERM", message)
         os.kill(os.getpid(), signum)
-    raise Interrupted(f"{message}. The partial result is in this exception's `result` attribute.", result)
+    raise Interrupted(f"{message}. {RESULT_HINT}", result)

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
+from sparkdl._stopping import get_stop_request, shield_from_stop
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.train._averaging import move_to_average, prepare_average
@@ -25,6 +26,19 @@ from sparkdl.train.update import StepStats, learning_rate_at
 __all__ = ["TrainingLoop"]
 
 log = logging.getLogger(__name__)
+
+
+@contextmanager
+def _ignore_errors_when_stopping() -> Iterator[None]:
+    """Keep the model if the block fails because its Spark jobs were cancelled, or because Ctrl-C has ended the JVM."""
+    request = get_stop_request()
+    try:
+        yield
+    except Exception as error:
+        request.abort_if_cancelled(error)
+        if not request.is_set:
+            raise
+        log.info("an error occurred while the fit was being stopped: %s", error)
 
 
 class TrainingLoop:
@@ -87,7 +101,8 @@ class TrainingLoop:
         with stop_on_interrupt(self.run):
             self.callbacks.begin(self.run)
             try:
-                yield
+                with _ignore_errors_when_stopping():
+                    yield
             except BaseException as e:
                 self.callbacks.on_failure(self.run, e)
                 raise
@@ -97,7 +112,8 @@ class TrainingLoop:
                 self.callbacks.store_callback_states(self.run)
                 self.checkpoints.save_final(self.run)
             self._adopt_averaged_weights()
-            self.callbacks.end(self.run)
+            with _ignore_errors_when_stopping(), shield_from_stop():
+                self.callbacks.end(self.run)
 
     def fit(self, steps: StepRunner) -> None:
         """Train from the current state until the last epoch or a stop request.

@@ -9,7 +9,7 @@ from typing import Any
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master
+from sparkdl.api.sources import Master, supervise
 from sparkdl.api.training._bags import warn_of_seen_validation_rows
 from sparkdl.api.training._dataset import read_data
 from sparkdl.api.training._memory import check_training_memory
@@ -26,6 +26,7 @@ from sparkdl.nn import Layer, unwrap_loss
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.tasks._registry import reject_denoising_task
 from sparkdl.train import Training
+from sparkdl.train.interrupt import defer_interrupt
 from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning.shard_cache import TrainingData
 
@@ -106,7 +107,7 @@ def distill(
     request = resolve_arguments(
         data, spec, fit_settings, valid=valid, strategy=requested, workers=workers, backend=backend
     )
-    with read_data(request, info) as dataset:
+    with supervise(data) as stop, read_data(request, info) as dataset:
         plan = plan_training(request, dataset, Teacher(teacher.model, teacher.params, temperature, soft))
         task = dataset.regroup(plan.placement, plan.task)
         shards = dataset.shards
@@ -114,7 +115,9 @@ def distill(
         check_training_memory(task, plan.strategy, shards, executor, callbacks=plan.callbacks)
         task, run, _ = dataset.start.initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)
-        model = add_verdict(model, task, run, plan.callbacks, shards, executor)
+        stop.raise_if_aborted()
+        with defer_interrupt():
+            model = add_verdict(model, task, plan.callbacks, shards, executor)
         if teacher.verdict is not None and teacher.verdict.bags > 1:
             model = warn_of_seen_validation_rows(model, info)
         metrics = [

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from sparkdl._stopping import get_stop_request
 from sparkdl.credentials import redact_text
 from sparkdl.errors import TrainingError
 from sparkdl.samplers import FinishedTrial, NextTrial, Trial
@@ -81,12 +82,10 @@ class TrialScheduler:
 
     def run_all(self, new_thread: Callable[..., threading.Thread]) -> None:
         """Run all trials. A first Ctrl-C stops the search cleanly, and a second one aborts it."""
-        threads = [
-            new_thread(target=self._run_trial_loop, name=f"sparkdl-trial-{i}", daemon=True)
-            for i in range(self.slots.count)
-        ]
+        threads = [new_thread(target=self._run_trial_loop, name=f"sparkdl-trial-{i}") for i in range(self.slots.count)]
         with stop_on_interrupt(self):
             for thread in threads:
+                thread.daemon = True
                 thread.start()
             for thread in threads:
                 while thread.is_alive():
@@ -126,6 +125,8 @@ class TrialScheduler:
         try:
             outcome = self._run(trial)
         except Exception as e:
+            if self.stop_reason is None:  # otherwise the search itself has cancelled the trial
+                get_stop_request().abort_if_cancelled(e)
             outcome = TrialOutcome.from_error(e)
         if outcome.error is not None and self.stop_reason is None and not self._alive():
             raise TrainingError(f"The search cannot continue because Spark has stopped: {outcome.error}")

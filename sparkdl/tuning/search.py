@@ -13,14 +13,13 @@ from functools import partial
 from threading import Thread
 from typing import Any, cast
 
-import numpy as np
 from pyspark import InheritableThread
 from pyspark.sql import DataFrame
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec
+from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec, supervise
 from sparkdl.api.training._column_kinds import allows_ambiguous_columns, allows_column_inference
 from sparkdl.api.training.defaults._large_batch import choose_defaults_version
 from sparkdl.api.training.presets import TabularModelPreset
@@ -34,6 +33,8 @@ from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io._warnings import warn_once
+from sparkdl.data.spark._supervision import create_job_thread
+from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
@@ -44,10 +45,11 @@ from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import to_safetensors
 from sparkdl.tasks._registry import reject_denoising_task
-from sparkdl.train import History, OnInterrupt, Training, TrainState, propagate_signal
+from sparkdl.train import History, OnInterrupt, Training
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
+from sparkdl.train.interrupt import propagate_stop, stop_on_interrupt
 from sparkdl.tuning._modules import ModuleCache
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.journal import TrialJournal, TrialRecord, read_search_settings
@@ -125,6 +127,7 @@ def search(
     Raises:
         ConfigError: If a key or value is invalid, or there is no validation data.
         TrainingError: If all trials fail.
+        Cancelled: If the Spark jobs were cancelled. Its `result` holds the trials so far.
         Interrupted: On Ctrl-C. Its `result` holds the trials so far.
 
     Example:
@@ -232,11 +235,11 @@ def run_search(
         ConfigError: If a key or value is invalid, or there is no validation data.
         TrainingError: If all trials fail.
     """
-    settings, classes = _import_modules(data, settings, tune, classes)
-    settings = _validate_and_adapt_settings_to_data(data, settings, tune)
-    backend = create_backend(data, tune.workers, master)
-    start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
-    with ExitStack() as stack:
+    with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
+        settings, classes = _import_modules(data, settings, tune, classes)
+        settings = _validate_and_adapt_settings_to_data(data, settings, tune)
+        backend = create_backend(data, tune.workers, master)
+        start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
         files = backend.files(tune.folder) if tune.folder else open_temporary_files()
         if tune.folder:
             Location(files, tune.folder).require_outside_tables("tune.folder")
@@ -282,13 +285,24 @@ def run_search(
             on_trial or partial(_print_progress, ThrottledWriter(rare=not is_interactive())),
             lambda: not isinstance(backend, BaseSparkBackend) or backend.is_running,
         )
-        run.run_all(partial(InheritableThread, session=data.sparkSession) if isinstance(data, DataFrame) else Thread)
+        signals.enter_context(stop_on_interrupt(run))  # until the shards are deleted
+        run.run_all(partial(_create_trial_thread, data))
+        is_complete = run.stop_reason is None
         result = _build_search_result(trials, run)
-    if on_interrupt == "raise":
-        propagate_signal(run.signal, f"the search was interrupted after {len(run.journal.records)} trials", result)
+    message = f"the search was interrupted after {len(run.journal.records)} trials"
+    propagate_stop(stop, on_interrupt, message, result, is_complete)
+    if result is None and stop.signal is None:
+        stop.raise_if_aborted()
     if result is None:
         raise KeyboardInterrupt
     return result
+
+
+def _create_trial_thread(data: TrainingData, target: Callable[[], None], name: str) -> Thread:
+    """Create a thread that stops with the search, and whose Spark jobs have the caller's job group and tags."""
+    spark = data.sparkSession if isinstance(data, DataFrame) else None
+    is_classic = spark is not None and not is_connect_session(spark)
+    return create_job_thread(target, name, spark, InheritableThread if is_classic else Thread)
 
 
 def _import_modules(
@@ -414,32 +428,31 @@ def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler)
 
     Raise TrainingError if all trials failed.
     """
+    stop_reason = scheduler.stop_reason  # a later interrupt leaves the search complete
     records = scheduler.rank_trials()
     best = [record.trial for record in records[: scheduler.best] if record.score is not None]
     if not best:
-        if scheduler.stop_reason is not None:
+        if stop_reason is not None:
             return None
         shown = "; ".join(f"trial {record.trial.number}: {record.error}" for record in records[:MAX_SHOWN_FAILURES])
         raise TrainingError(f"All {len(records)} trials have failed. {shown}")
     models = [
         trial_factory.load_trained_model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best
     ]
-    scheduler.journal.delete_unneeded_weights(best, search_finished=scheduler.stop_reason is None)
+    scheduler.journal.delete_unneeded_weights(best, search_finished=stop_reason is None)
     model = (
         models[0]
         if len(models) == 1
         else ensemble([m for m in models if have_same_data_encoding(m.data, models[0].data)])
     )
-    if scheduler.stop_reason is None:
-        state = TrainState(np.zeros(0))
-        model = trial_factory._add_verdict(model, best[0].values, state)
-        scheduler.signal = scheduler.signal or state.signal
+    if stop_reason is None:
+        model = trial_factory._add_verdict(model, best[0].values)
     settings = trial_factory.to_config_sections(best[0].values)
     return SearchResult(
         model,
         tuple(records),
         trial_factory.monitored_metric,
         settings,
-        scheduler.stop_reason,
+        stop_reason,
         trial_factory.baseline_hyperparameters,
     )

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._stopping import shield_from_stop
 from sparkdl._typing import Array
 from sparkdl.backends import LocalBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
@@ -121,7 +122,8 @@ class SparkTrialExecutor:
     def _delete_shard_copies(self, folders: set[str]) -> None:
         """Run Spark tasks that delete their host's copy of the data. Spark removes other copies at executor exit."""
         if self._backend.is_running:
-            self._backend.run_tasks(partial(_remove_folders, folders), self.count)
+            with shield_from_stop():
+                self._backend.run_tasks(partial(_remove_folders, folders), self.count)
 
     def __enter__(self) -> SparkTrialExecutor:
         return self

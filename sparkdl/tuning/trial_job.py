@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from sparkdl._security import Security, get_security, inherit_security
+from sparkdl._stopping import get_stop_request
 from sparkdl._typing import Array
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training.fit import train_on_shards
@@ -112,6 +113,7 @@ class TrialJob:
             with tempfile.TemporaryDirectory(prefix="sparkdl-trial-", dir=resolve_scratch_folder("")) as folder:
                 return self._train(backend, shards, callbacks, folder)
         except Exception as e:  # a failed trial must not end the search
+            get_stop_request().abort_if_cancelled(e)
             return TrialOutcome.from_error(e)._replace(seconds=time.monotonic() - started)
 
     def _train(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback], folder: str) -> TrialOutcome:

@@ -30,7 +30,7 @@ from sparkdl.storage.tensors import from_safetensors
 from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement_function
 from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks._registry import choose_task
-from sparkdl.train import Callback, FitSpec, History, TrainState
+from sparkdl.train import Callback, FitSpec, History
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
@@ -145,10 +145,10 @@ class TrialFactory:
         spec = self._build_data_spec(trial_settings)
         return self.shard_cache.get_or_materialize(spec, self._choose_data_placement(trial_settings))
 
-    def _add_verdict(self, model: TrainedModel, values: Values, state: TrainState) -> TrainedModel:
-        """Compare a trial's model, or an ensemble that starts with it, with the baseline. `state` gets any signal."""
+    def _add_verdict(self, model: TrainedModel, values: Values) -> TrainedModel:
+        """Compare a trial's model, or an ensemble that starts with it, with the baseline."""
         backend, shards = self._get_shards(self.settings.with_overrides(values))
-        return add_verdict(model, self.build_fit_spec(values), state, (), shards, backend)
+        return add_verdict(model, self.build_fit_spec(values), (), shards, backend)
 
     def load_trained_model(self, values: Values, files: Mapping[str, bytes]) -> TrainedModel:
         """Rebuild a trial's trained model from its hyperparameters and saved files."""

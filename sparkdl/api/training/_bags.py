@@ -85,14 +85,13 @@ class _Bag(NamedTuple):
     updates: int
 
 
-def needs_more_bags(plan: FitPlan, run: TrainState) -> bool:
+def needs_more_bags(plan: FitPlan, reason: str | None) -> bool:
     """Return whether to train the other networks. Any request to stop, except by early stopping, ends the whole fit."""
     monitors = [callback.monitor for callback in plan.callbacks if isinstance(callback, EarlyStopping)]
-    reason = run.stop_reason
     has_converged = reason is None or any(reason.startswith(f"{name} has not improved") for name in monitors)
     if plan.bags > 1 and not has_converged:
         log.info("the model has 1 of %d networks, because training was stopped: %s", plan.bags, reason)
-    return plan.bags > 1 and has_converged and run.signal is None
+    return plan.bags > 1 and has_converged
 
 
 def can_rotate_folds(request: FitRequest, task: FitSpec) -> bool:
@@ -118,23 +117,17 @@ def warn_of_seen_validation_rows(trained: TrainedModel, bagged_data: DataInfo) -
 
 
 def add_bags(
-    first: TrainedModel, run: TrainState, plan: FitPlan, dataset: Dataset, freeze: Sequence[str], rotates: bool
+    first: TrainedModel, plan: FitPlan, dataset: Dataset, freeze: Sequence[str], rotates: bool
 ) -> TrainedModel:
     """Train the networks after the first, and return the model that averages all of them.
 
     If `rotates`, each network validates on its own fold, and otherwise all use the fit's validation rows.
-    After an interrupt, return the first network and record the signal in `run`.
+    After an interrupt, return the first network.
     """
     signals = TrainState(np.zeros(0))
-    try:
-        with stop_on_interrupt(signals):
-            bags = _train_bags(plan, dataset, freeze, rotates, signals)
-    except Exception:
-        if signals.stop_reason is None:  # Ctrl-C may also end the JVM
-            raise
+    with stop_on_interrupt(signals, cancels_jobs=True):
+        bags = [] if signals.stop_reason else _train_bags(plan, dataset, freeze, rotates, signals)
     if signals.stop_reason is not None:
-        run.signal = signals.signal
-        run.stop(INTERRUPTED)
         return replace(first, stop_reason=INTERRUPTED)
     single = first.model
     model = nn.Model(join_bags(single.net, plan.bags, single.in_shape), single.loss, single.in_shape)

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl._stopping import get_stop_request
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training._baseline import choose_scoring_stride, score_baseline
@@ -21,9 +22,8 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo
 from sparkdl.tasks._history import HistoryTask, split_baseline
 from sparkdl.tasks._registry import DENOISING_TASKS, find_history_task
-from sparkdl.train import INTERRUPTED, Callback, FitSpec, TrainState
+from sparkdl.train import INTERRUPTED, Callback, FitSpec
 from sparkdl.train.callbacks.monitor import LOWER_IS_BETTER, get_metric_direction
-from sparkdl.train.interrupt import stop_on_interrupt
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,6 @@ MAX_NAMED_LEAKS = 5
 def add_verdict(
     trained: TrainedModel,
     task: FitSpec,
-    run: TrainState,
     callbacks: Sequence[Callback],
     shards: Shards,
     backend: Backend,
@@ -53,15 +52,14 @@ def add_verdict(
     recorded = _find_recorded_metrics(trained, task, callbacks)
     if task.model.loss._compared_rows and not recorded:
         return trained  # in a sample, the groups of rows would depend on the shards
-    signals = TrainState(np.zeros(0))
+    request = get_stop_request()
     try:
-        with stop_on_interrupt(signals), np.errstate(all="ignore"):
+        with np.errstate(all="ignore"):
             verdict = _compute_verdict(trained, task, recorded, shards, backend)
     except Exception as e:
+        request.abort_if_cancelled(e)
         log.warning("the model is trained, but could not be compared with a baseline: %s: %s", type(e).__name__, e)
         return trained
-    finally:
-        run.signal = run.signal or signals.signal  # `fit` propagates it, together with the model
     for warning in verdict.warnings:
         log.warning("%s", warning)
     return replace(trained, verdict=replace(verdict, warnings=(*group_warnings, *verdict.warnings)))

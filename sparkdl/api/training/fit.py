@@ -6,8 +6,8 @@ import functools
 import inspect
 import logging
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, nullcontext
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -15,9 +15,10 @@ from typing_extensions import Never
 
 from sparkdl import nn
 from sparkdl._compat import resolve_renamed_argument
+from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master
+from sparkdl.api.sources import Master, supervise
 from sparkdl.api.training import finetune
 from sparkdl.api.training._bags import add_bags, can_rotate_folds, needs_more_bags, warn_of_seen_validation_rows
 from sparkdl.api.training._collapse import check_loss_cannot_collapse
@@ -63,9 +64,9 @@ from sparkdl.train import (
     Training,
     TrainingLoop,
     TrainState,
-    propagate_signal,
 )
 from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.train.interrupt import propagate_stop, stop_on_interrupt
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -177,8 +178,8 @@ def fit(
         scale_lr: Whether to multiply the learning rate by the number of workers, or of virtual workers if those are set
             (Goyal et al. 2017).
         on_start: Called with the description of the fit after the data is read and before the first step.
-        on_interrupt: What follows the final checkpoint after Ctrl-C or SIGTERM. "raise" propagates the signal, and
-            "return" returns the partially trained model.
+        on_interrupt: What follows the final checkpoint after Ctrl-C, SIGTERM or the cancellation of the fit's Spark
+            jobs. "raise" propagates the signal or raises `Cancelled`, and "return" returns the partially trained model.
 
     Returns:
         The trained model. Its `verdict` compares it with a baseline that ignores the features.
@@ -187,6 +188,7 @@ def fit(
         ConfigError: If the arguments are incompatible with each other, the data or an existing checkpoint.
         DataError: If the data cannot be used for training.
         TrainingError: If training fails.
+        Cancelled: If the Spark jobs were cancelled. It is a `TrainingError` with a `result` like `Interrupted`.
         Interrupted: After Ctrl-C. Its `result` attribute holds the partially trained model.
 
     Example:
@@ -202,37 +204,66 @@ def fit(
     training = resolve_training_options(training)
     data_spec = resolve_spec(spec)
     display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
-    request = resolve_arguments(
-        data,
-        data_spec,
-        FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr),
-        valid=valid,
-        classes=classes,
-        strategy=strategy,
-        checkpoints=checkpoints,
-        weights=weights,
-        freeze=freeze,
-        workers=workers,
-        backend=backend,
-    )
-    with display:
-        Callbacks(display.callbacks).start_phase("reading the data")
-        with read_data(request) as dataset:
-            plan = plan_training(request, dataset)
-            log.info("%s", plan)
-            model, run = _train(request, plan, dataset, display, on_start)
-    _warn_untrained_and_propagate_interrupt(model, run, request.checkpoints, on_interrupt)
+    with supervise(data) as stop:
+        request = resolve_arguments(
+            data,
+            data_spec,
+            FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr),
+            valid=valid,
+            classes=classes,
+            strategy=strategy,
+            checkpoints=checkpoints,
+            weights=weights,
+            freeze=freeze,
+            workers=workers,
+            backend=backend,
+        )
+        model, run = _fit_or_keep_latest_model(request, display, on_start, stop)
+    _warn_untrained_and_propagate_stop(model, run, request.checkpoints, stop, on_interrupt)
     return model
 
 
-def _train(
+def _fit_or_keep_latest_model(
+    request: FitRequest, display: FitProgressDisplay, on_start: Callable[[FitSpec], None] | None, stop: StopRequest
+) -> tuple[TrainedModel, TrainState]:
+    """Read, plan and train. Once there is a model, no interrupt or cancellation loses it."""
+    model = None
+    try:
+        with ExitStack() as signals, display:
+            Callbacks(display.callbacks).start_phase("reading the data")
+            with read_data(request) as dataset:
+                plan = plan_training(request, dataset)
+                log.info("%s", plan)
+                stop.raise_if_aborted()
+                bagged_data = dataset.start.known if SAVED_BAGS in (dataset.start.saved_network_config or {}) else None
+                task, run, writer = _prepare_training(request, plan, dataset, display, on_start)
+                signals.enter_context(stop_on_interrupt(run))  # until the shards are deleted
+                trained = train_on_shards(
+                    task, run, plan.strategy, dataset.shards, dataset.backend, plan.callbacks, writer
+                )
+                for latest in _finish(trained, task, request, plan, dataset):
+                    model = latest
+                assert model is not None
+                if bagged_data is not None and can_rotate_folds(request, task):
+                    model = warn_of_seen_validation_rows(model, bagged_data)
+                display.show_outcome(model)
+                model = replace(model, record=display.collector.to_json_or_none())
+    except (Exception, KeyboardInterrupt) as error:
+        stop.abort_if_cancelled(error)
+        if model is None or not stop.is_set:
+            raise
+        log.warning("the model is trained, but the fit was stopped before it had finished all later steps")
+    return replace(model, _module=request.module), run
+
+
+def _prepare_training(
     request: FitRequest,
     plan: FitPlan,
     dataset: Dataset,
     display: FitProgressDisplay,
     on_start: Callable[[FitSpec], None] | None,
-) -> tuple[TrainedModel, TrainState]:
-    """Run the last step of a fit: give each planned worker a shard, initialize the weights and train."""
+) -> tuple[FitSpec, TrainState, CheckpointManager | None]:
+    """Give each planned worker a shard, and initialize the weights."""
     task = dataset.regroup(plan.placement, plan.task)
     backend = dataset.backend
     check_training_memory(task, plan.strategy, dataset.shards, backend, freeze=request.freeze, callbacks=plan.callbacks)
@@ -243,47 +274,53 @@ def _train(
     run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
     run.settings["data.defaults_version"] = task.info.spec.defaults_version
     del run.settings["model.weights"]
-    bagged_data = dataset.start.known if SAVED_BAGS in (dataset.start.saved_network_config or {}) else None
     dataset.start = StartingPoint({})  # frees the arrays read from the checkpoint
     display.collector.record_fit_metadata(task, run.settings)
     if on_start is not None:
         on_start(task)
     Callbacks(plan.callbacks).start_phase("starting the workers")
-    trained = train_on_shards(task, run, plan.strategy, dataset.shards, backend, plan.callbacks, writer)
-    trained = _finish(trained, task, run, request, plan, dataset)
-    if bagged_data is not None and can_rotate_folds(request, task):
-        trained = warn_of_seen_validation_rows(trained, bagged_data)
-    display.show_outcome(trained)
-    return replace(trained, record=display.collector.to_json_or_none(), _module=request.module), run
+    return task, run, writer
 
 
 def _finish(
-    trained: TrainedModel, task: FitSpec, run: TrainState, request: FitRequest, plan: FitPlan, dataset: Dataset
-) -> TrainedModel:
-    """Add the other networks of a bagged model, calibrate the model and compare it with a baseline."""
+    trained: TrainedModel, task: FitSpec, request: FitRequest, plan: FitPlan, dataset: Dataset
+) -> Iterator[TrainedModel]:
+    """Add the other networks of a bagged model, calibrate the model and compare it with a baseline.
 
-    def assess(model: TrainedModel) -> TrainedModel:
-        model = calibrate_quantiles(model, task, dataset.shards, dataset.backend)
-        return add_verdict(model, task, run, plan.callbacks, dataset.shards, dataset.backend)
+    Yield the model to keep if the next step is interrupted, and finally the finished model.
+    """
+    yield replace(trained, stop_reason=INTERRUPTED)
+    needs_bags = needs_more_bags(plan, trained.stop_reason)
+    # With rotating folds no row is new to all networks, so the first one is assessed and stands for the model.
+    rotates = needs_bags and can_rotate_folds(request, task)
+    if needs_bags:
+        Callbacks(plan.callbacks).start_phase(f"training the rest of the {plan.bags} networks")
+    if needs_bags and not rotates:
+        trained = add_bags(trained, plan, dataset, request.freeze, rotates=False)
+        yield replace(trained, stop_reason=INTERRUPTED)
+    trained = calibrate_quantiles(trained, task, dataset.shards, dataset.backend)
+    if not rotates:
+        yield trained
+    trained = add_verdict(trained, task, plan.callbacks, dataset.shards, dataset.backend)
+    if rotates:
+        yield replace(trained, stop_reason=INTERRUPTED)
+        trained = add_bags(trained, plan, dataset, request.freeze, rotates=True)
+    yield trained
 
-    if not needs_more_bags(plan, run):
-        return assess(trained)
-    Callbacks(plan.callbacks).start_phase(f"training the rest of the {plan.bags} networks")
-    if not can_rotate_folds(request, task):
-        return assess(add_bags(trained, run, plan, dataset, request.freeze, rotates=False))
-    trained = assess(trained)  # no row is new to all networks, so the first one stands for the model
-    return add_bags(trained, run, plan, dataset, request.freeze, rotates=True) if run.signal is None else trained
 
-
-def _warn_untrained_and_propagate_interrupt(
-    model: TrainedModel, run: TrainState, checkpoints: CheckpointPlan | None, on_interrupt: OnInterrupt
+def _warn_untrained_and_propagate_stop(
+    model: TrainedModel,
+    run: TrainState,
+    checkpoints: CheckpointPlan | None,
+    stop: StopRequest,
+    on_interrupt: OnInterrupt,
 ) -> None:
-    """Warn if nothing was trained, and propagate an interrupt if `on_interrupt` is "raise"."""
-    if not model.updates and run.stop_reason != INTERRUPTED:
-        log.warning("nothing was trained: %s", run.stop_reason or f"all {run.epoch} epochs were already complete")
-    if on_interrupt == "raise":
-        hint = f"; repeat the call to resume from the checkpoint in {checkpoints.folder}" if checkpoints else ""
-        propagate_signal(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
+    """Warn if nothing was trained, and raise if the fit was interrupted, was cancelled or has lost Spark."""
+    is_complete = model.stop_reason != INTERRUPTED
+    if not model.updates and is_complete:
+        log.warning("nothing was trained: %s", model.stop_reason or f"all {run.epoch} epochs were already complete")
+    hint = f"; repeat the call to resume from the checkpoint in {checkpoints.folder}" if checkpoints else ""
+    propagate_stop(stop, on_interrupt, f"training was interrupted after {run.step:,} updates{hint}", model, is_complete)
 
 
 def train_on_shards(

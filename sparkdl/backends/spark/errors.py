@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from sparkdl import errors
+from sparkdl._stopping import get_stop_request
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.data import ShardMissing
-from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
+from sparkdl.data.spark.errors import SPARK_ERRORS, find_cancellation, summarize_error
 from sparkdl.errors import SparkdlError, TrainingError
 
 __all__ = ["is_missing_shard", "translate_spark_error", "translate_spark_errors"]
@@ -30,6 +31,8 @@ def translate_spark_error(error: Exception) -> Exception:
     """Convert a Spark job failure to a sparkdl exception. Other exceptions are returned unchanged."""
     if not isinstance(error, SPARK_ERRORS):
         return error
+    if (cancellation := find_cancellation(error)) is not None:
+        return cancellation
     if _traceback_mentions_exception(DriverUnreachableError, error):
         return DriverUnreachableError(summarize_error(error))
     kinds = OWN.findall(str(error))
@@ -37,6 +40,20 @@ def translate_spark_error(error: Exception) -> Exception:
     if isinstance(kind, type) and issubclass(kind, SparkdlError):
         return kind(summarize_error(error))
     return TrainingError(f"a Spark job failed: {summarize_error(error)}")
+
+
+def record_worker_job_error(error: Exception, was_dismissed: bool) -> Exception:
+    """Stop the fit if the user has cancelled a job of its workers. Return the error to report for that job.
+
+    `was_dismissed` says that the fit itself has cancelled the job, for example because a worker hangs.
+    """
+    cancellation = find_cancellation(error)
+    if cancellation is None:
+        return error
+    if was_dismissed:
+        return TrainingError(str(cancellation))
+    get_stop_request().abort(cancellation)
+    return error
 
 
 def is_missing_shard(error: Exception) -> bool:

@@ -18,13 +18,15 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 
 from pyspark import TaskContext
+from pyspark.sql import SparkSession
 
 from sparkdl.backends.base import GroupMembership, LaunchedRank, ProcessGroupCredentials, WorkerStartupProgress
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.backends.rendezvous import join_process_group
-from sparkdl.backends.spark.errors import translate_spark_error
+from sparkdl.backends.spark.errors import record_worker_job_error, translate_spark_error
 from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import ShardHandle
+from sparkdl.data.spark._supervision import create_job_thread
 from sparkdl.data.spark._waits import WaitMonitor, WatchedJobs
 from sparkdl.errors import TrainingError
 
@@ -98,7 +100,14 @@ class SparkTrainingJob(ABC):
     class implements `ScheduledLaunchHandle`.
     """
 
-    def __init__(self, task: RankTask, writes_shards: bool, thread: type[threading.Thread] = threading.Thread) -> None:
+    def __init__(
+        self,
+        task: RankTask,
+        writes_shards: bool,
+        thread: type[threading.Thread] = threading.Thread,
+        *,
+        spark: SparkSession | None = None,
+    ) -> None:
         self._barrier, self._writes_shards = task.barrier, writes_shards
         self._size = len(task.fingerprints)
         self._monitor: WaitMonitor | None = None
@@ -106,8 +115,7 @@ class SparkTrainingJob(ABC):
         self._cancelled = self._submitted = False
         self._owner = threading.get_ident()
         self._finished = threading.Event()
-        self._thread = thread(target=self._run_job_and_record_error, name="sparkdl-peers")
-        self._thread.daemon = True
+        self._thread = create_job_thread(self._run_job_and_record_error, "sparkdl-peers", spark, thread)
 
     @abstractmethod
     def run_job(self) -> list[TrainingError]:
@@ -185,7 +193,7 @@ class SparkTrainingJob(ABC):
             self._submitted = True
             self._error = max(self.run_job(), key=lambda e: isinstance(e, DriverUnreachableError), default=None)
         except Exception as error:
-            self._error = error
+            self._error = record_worker_job_error(error, self._cancelled)
         finally:
             self._finished.set()
             with _turn:

@@ -23,7 +23,7 @@ from pyspark.sql import types as T
 from sparkdl._typing import Shape
 from sparkdl.data.spark._jobs import ConnectJobTracker, SparkJobTracker
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
+from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation
 from sparkdl.data.spark.session import is_connect_session, use_driver_python
 
 TASK_FILE_BYTES = 4 << 20  # of input files per task. Spark does not split files below this size either.
@@ -223,14 +223,20 @@ def _guess_value_bytes(kind: T.DataType) -> int:
 
 @contextmanager
 def _cancel_jobs_after(spark: SparkSession, seconds: float) -> Iterator[None]:
-    """Cancel the Spark jobs of the `with` block if it takes longer than `seconds`."""
+    """Cancel the Spark jobs of the `with` block if it takes longer than `seconds`.
+
+    Raises:
+        Cancelled: If something else has cancelled them.
+    """
     jobs = ConnectJobTracker(spark) if is_connect_session(spark) else SparkJobTracker(spark.sparkContext)
     finished = threading.Event()
+    is_late = threading.Event()
 
     def cancel_when_late() -> None:
         wait_s = seconds
         with suppress(*SPARK_ENDED):
             while not finished.wait(wait_s):
+                is_late.set()
                 jobs.cancel()
                 wait_s = 1.0  # the block may have been between two jobs
 
@@ -238,5 +244,9 @@ def _cancel_jobs_after(spark: SparkSession, seconds: float) -> Iterator[None]:
         threading.Thread(target=cancel_when_late, name="sparkdl-probe", daemon=True).start()
         try:
             yield
+        except SPARK_ERRORS as error:
+            if not is_late.is_set() and (cancellation := find_cancellation(error)) is not None:
+                raise cancellation from error
+            raise
         finally:
             finished.set()

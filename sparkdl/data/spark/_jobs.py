@@ -115,6 +115,7 @@ class SparkJobTracker:
 
     def __init__(self, context: SparkContext) -> None:
         self._context = context
+        self._scala: Any = context._jsc.sc()  # `SparkContext.stop` discards `_jsc`
         self._tag = f"{TAG}{uuid.uuid4().hex}"
 
     def __enter__(self) -> Self:
@@ -127,7 +128,7 @@ class SparkJobTracker:
 
     def cancel(self) -> None:
         """Cancel the tracked Spark jobs without waiting for their tasks to exit."""
-        self._context.cancelJobsWithTag(self._tag)
+        self._scala.cancelJobsWithTag(self._tag)
 
     def count_running_and_finished_tasks(self) -> tuple[int, int]:
         """Return the numbers of running and finished tasks in the tracked Spark jobs."""
@@ -138,7 +139,7 @@ class SparkJobTracker:
     def list_running_tasks(self) -> list[RunningTask]:
         """Return the worker index, host and executor of each running task in the tracked Spark jobs."""
         jvm: Any = self._context._jvm
-        store: Any = self._context._jsc.sc().statusStore()  # there is no public way to learn where tasks run
+        store = self._scala.statusStore()  # there is no public way to learn where tasks run
         status = jvm.java.util.Collections.singletonList(jvm.org.apache.spark.status.api.v1.TaskStatus.RUNNING)
         running = []
         for stage, info in self.iter_stage_infos():
@@ -158,12 +159,11 @@ class SparkJobTracker:
             time.sleep(0.1)
         for executor in sorted({task.executor for task in left} - {"driver"}):
             log.warning("executor %s does not answer; replacing it", executor)
-            scheduler: Any = self._context._jsc.sc()
-            scheduler.killAndReplaceExecutor(executor)
+            self._scala.killAndReplaceExecutor(executor)
 
     def iter_stage_infos(self) -> Iterator[tuple[int, Any]]:
         """Yield the id and the JVM's SparkStageInfo of each stage of the tracked Spark jobs."""
-        tracker: Any = self._context._jsc.sc().statusTracker()
+        tracker = self._scala.statusTracker()
         for job in tracker.getJobIdsForTag(self._tag):
             info = tracker.getJobInfo(job)
             for stage in info.get().stageIds() if info.isDefined() else ():
@@ -209,15 +209,14 @@ class SparkJobTracker:
     def _count_running_tasks_by_stage(self) -> Counter[int]:
         """Ask the scheduler, because the status tracker learns of a started task only with the next heartbeat."""
         jvm: Any = self._context._jvm
-        by_task: Any = self._context._jsc.sc().taskScheduler().taskIdToTaskSetManager()
+        by_task = self._scala.taskScheduler().taskIdToTaskSetManager()
         counts = Counter[int]()
         for task_set in jvm.java.util.HashSet(jvm.java.util.Collections.list(by_task.elements())).toArray():
             counts[task_set.stageId()] += task_set.runningTasks()
         return +counts  # without the zeros
 
     def _list_active_jobs(self) -> list[Any]:
-        scala: Any = self._context._jsc.sc()
-        return [scala.statusStore().job(job) for job in scala.statusTracker().getActiveJobIds()]
+        return [self._scala.statusStore().job(job) for job in self._scala.statusTracker().getActiveJobIds()]
 
 
 class ConnectJobTracker:

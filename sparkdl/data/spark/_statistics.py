@@ -1,6 +1,6 @@
 """Bring the statistics of all tasks to the driver, in results of a bounded size.
 
-Small statistics go straight to the driver. Larger ones stay on the executors, which merge them in a tree, and the driver
+Small statistics go straight to the driver. Larger ones stay on the executors, which merge them in a tree. The driver
 fetches the result one page per job. Statistics are ASCII JSON of any size, so the JVM only sees them in small pieces.
 """
 
@@ -95,7 +95,7 @@ def _cache(df: DataFrame) -> Iterator[DataFrame]:
     """Yield `df` cached row by row. `DataFrame.persist` would join 10,000 pieces in one buffer."""
     spark = df.sparkSession
     if is_connect_session(spark):
-        yield df.localCheckpoint() if hasattr(spark, "registerProgressHandler") else df  # both since Spark 4.0
+        yield df.localCheckpoint() if hasattr(type(spark), "registerProgressHandler") else df  # both since Spark 4.0
         return
     frame: Any = df._jdf
     rows = frame.rdd().persist(spark.sparkContext._getJavaStorageLevel(StorageLevel.DISK_ONLY))

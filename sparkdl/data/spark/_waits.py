@@ -15,6 +15,7 @@ from typing import Protocol
 
 from pyspark.sql import SparkSession
 
+from sparkdl._stopping import get_stop_request
 from sparkdl.data.spark._jobs import (
     EXECUTOR_ADVICE,
     ConnectJobTracker,
@@ -58,7 +59,7 @@ class WaitMonitor:
         limit_s: Time after which jobs without a running task are cancelled. None waits while there are executors.
 
     Raises:
-        TrainingError: On exit, if the monitor has cancelled the jobs.
+        TrainingError: On exit, if the monitor has cancelled the jobs. On entry, if the operation has been aborted.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class WaitMonitor:
         self._starved = 0  # consecutive polls without an executor
 
     def __enter__(self) -> None:
+        get_stop_request().raise_if_aborted()
         threading.Thread(target=self._watch, name="sparkdl-waits", daemon=True).start()
 
     def __exit__(self, kind: object, error: BaseException | None, tb: object) -> None:

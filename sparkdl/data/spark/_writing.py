@@ -10,7 +10,6 @@ from __future__ import annotations
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -30,7 +29,7 @@ from sparkdl.data.spark._disks import claim_scratch_folder, list_scratch_folders
 from sparkdl.data.spark._parallelism import distribute_rows, distribute_scan
 from sparkdl.data.spark._statistics import split_into_pieces
 from sparkdl.data.spark.columns import TableReader, repartition_by_id
-from sparkdl.data.spark.errors import SPARK_ERRORS
+from sparkdl.data.spark.errors import SPARK_ERRORS, find_cancellation
 from sparkdl.data.spark.handles import (
     HANDLES,
     CachedShardLocations,
@@ -120,10 +119,13 @@ class ShardJobs:
             )
         new = self.plan_writing(self.shuffle_source(placement, allow_direct_read=False), parts, folder)
         assert isinstance(new, ShardLocationDataFrame)
-        with suppress(*SPARK_ERRORS):  # `new` then reads the source, which also reports any lasting failure
+        try:
             copied = old.frame.mapInArrow(partial(_regroup_shard_files, placement), BLOCKS)
             write = partial(_write_shard, folder, self.packings, self.key)
             new.write_from(repartition_by_id(copied, parts, "part").mapInArrow(write, HANDLES))
+        except SPARK_ERRORS as error:  # `new` then reads the source, which also reports any lasting failure
+            if find_cancellation(error) is not None:
+                raise
         return new
 
     def _bind_encoder(

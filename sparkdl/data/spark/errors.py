@@ -15,7 +15,7 @@ except ImportError:  # Spark Connect clients may lack py4j
     Py4JError = PySparkException
 
 from sparkdl.data.spark.session import get_worker_python, is_connect_session
-from sparkdl.errors import DataError, TrainingError
+from sparkdl.errors import Cancelled, DataError, TrainingError
 
 __all__ = ["SPARK_ENDED", "SPARK_ERRORS", "convert_ingest_error", "summarize_error"]
 
@@ -31,6 +31,23 @@ HOST = re.compile(r"Lost task \S+ in stage \S+ \(TID \d+\) \((\S+) executor")
 NO_MODULE = re.compile(r"No module named '(\w+)[\w.]*'$")
 JAVA_ERROR = re.compile(r"^(?:Caused by)?: ?[\w.$]+: (.*)$", re.M)
 HEADER_ERROR = re.compile(r"CSV header does not.*?Expected: (.*?) but found: (.*?)\n\s*CSV file: (\S+)", re.DOTALL)
+# Spark reports a cancellation only as text, at the start of the job's error.
+CANCELLATION = re.compile(
+    r"(?:An error occurred while calling \S+\s+(?:: [\w.$]+: (?:Exception thrown in awaitResult:.*?Caused by: \S+ )?)|"
+    r"\([\w.$]+\) )?(?:\[SPARK_JOB_CANCELLED\] )?(Job \d+ cancelled [^\n]*|\[OPERATION_CANCELED\][^\n]*)",
+    re.S,
+)
+SHUTDOWN = "because SparkContext was shut down"  # which a failure of the driver also causes
+OUT_OF_MEMORY = "java.lang.OutOfMemoryError"
+MEMORY_ADVICE = "Restart Spark with a higher spark.driver.memory."
+
+
+def find_cancellation(error: BaseException) -> Cancelled | None:
+    """Return `Cancelled` if a Spark job ended with `error` because it was cancelled, and otherwise None."""
+    match = CANCELLATION.match(str(error)) if isinstance(error, SPARK_ERRORS) else None
+    if match is None or SHUTDOWN in match[1]:
+        return None
+    return Cancelled(f"A Spark job was cancelled: {match[1].partition(' SQLSTATE')[0].rstrip('. ')}.")
 
 
 def summarize_error(error: BaseException) -> str:
@@ -53,6 +70,8 @@ def summarize_error(error: BaseException) -> str:
     cause = causes[-1].strip() if causes else text.strip().split("\n\n")[0]
     if file := READ_ERROR.search(text):
         return f"{file[1]} cannot be read. It may be damaged, incomplete or in another format. ({cause})"
+    if OUT_OF_MEMORY in text and not HOST.search(text):  # no task has failed
+        return f"Spark's driver ran out of memory ({cause}). {MEMORY_ADVICE}"
     if DISK_FULL in cause:
         host = HOST.search(text)
         where = f" of {host[1]}" if host else ""
@@ -70,8 +89,11 @@ def _describe_scratch_dir() -> str:
 
 def convert_ingest_error(error: Exception) -> Exception:
     """Convert a Spark exception raised while writing shards to a DataError or TrainingError."""
+    if (cancellation := find_cancellation(error)) is not None:
+        return cancellation
     text = str(error)
     is_query_error = isinstance(error, PySparkException) and not isinstance(error, PythonException)
+    is_query_error = is_query_error and OUT_OF_MEMORY not in text
     if is_query_error or f"{DataError.__module__}.{DataError.__name__}" in text or READ_ERROR.search(text):
         return DataError(summarize_error(error))
     return TrainingError(f"Spark could not prepare the data: {summarize_error(error)}")

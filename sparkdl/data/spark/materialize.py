@@ -24,6 +24,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql.types import StructField, StructType
 
 from sparkdl._security import read_security
+from sparkdl._stopping import shield_from_stop
 from sparkdl.data._corrections import Corrections
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
@@ -261,7 +262,8 @@ def _delete_shards(persisted_handles: CachedShardLocations, folder: str, handles
             if directories and all(map(os.path.isdir, directories)):  # executors on this machine
                 _remove_directories(directories)
             else:
-                persisted_handles.foreach(partial(_remove_local_shards, folder))
+                with shield_from_stop():
+                    persisted_handles.foreach(partial(_remove_local_shards, folder))
         finally:
             persisted_handles.unpersist()
     except Exception as e:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from sparkdl._stopping import get_stop_request
 from sparkdl._typing import Array
 from sparkdl.backends.base import Backend, Shards, _WorkerStart
 from sparkdl.backends.errors import DriverUnreachableError, InsufficientSlotsError
@@ -190,6 +191,7 @@ class WorkerPool:
 
     def _maintain(self) -> None:
         """Notice failed starts and hung workers, and start workers for the vacant ranks."""
+        get_stop_request().raise_if_aborted()
         jobs = self._jobs
         now = time.monotonic()
         self._next_poll = now + POLL_S
@@ -305,6 +307,7 @@ class WorkerPool:
 
     def _lose(self, job: WorkerJob, error: Exception, is_collected: bool = False) -> None:
         """Dismiss a failed worker, and queue its work again. The next poll starts a successor."""
+        get_stop_request().raise_if_aborted()
         rank = job.start.rank
         self._dismiss(job, is_collected)
         self._jobs.failures[rank] += 1

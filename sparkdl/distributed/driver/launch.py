@@ -82,6 +82,7 @@ class LaunchMonitor:
         try:
             finish = self._process_worker_messages()
         except BaseException:
+            self._loop.run.restore_counters(self._saved_counters)
             self._cancel_workers()
             raise
         if finish.failure is not None:

@@ -14,11 +14,12 @@ import numpy as np
 import pyspark
 
 import sparkdl
+from sparkdl._stopping import get_stop_request
 from sparkdl.api import TrainedModel, load
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data import DataInfo
-from sparkdl.errors import DataError, TrainingError
+from sparkdl.errors import Cancelled, DataError, TrainingError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import parse_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow, plan_training_window
@@ -274,6 +275,7 @@ class RetrainRun:
         verdict = evaluate_candidate(
             trained.model, production, rows.holdout, rows.older, self.config.evaluation, history=rows.train
         )
+        get_stop_request().raise_if_aborted()
         if lock.lost:
             raise TrainingError(
                 f"The lock on {self.registry.root} expired and another run took over. Nothing was saved. Check the "
@@ -343,7 +345,7 @@ class RetrainRun:
     def _record_failure(self, error: BaseException) -> None:
         """Store a failed retraining run's error message and timings in the registry's run history."""
         decision = "stopped" if isinstance(error, DataError) else "failed"
-        decision = "interrupted" if isinstance(error, KeyboardInterrupt) else decision
+        decision = "interrupted" if isinstance(error, KeyboardInterrupt | Cancelled) else decision
         reason = redact_text(str(error)) or type(error).__name__
         seconds = self.phases.seconds
         try:

@@ -8,6 +8,7 @@ import zlib
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from sparkdl._stopping import get_stop_request
 from sparkdl.api import TrainedModel
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.config import Config, to_dict
@@ -96,7 +97,10 @@ def train_candidate(
                 "use --from-scratch (from_scratch=True in Python)."
             ) from e
         raise
-    if model.stop_reason == INTERRUPTED:
+    stop = get_stop_request()
+    if stop.signal is None:
+        stop.raise_if_aborted()
+    if stop.is_set or model.stop_reason == INTERRUPTED:
         raise KeyboardInterrupt
     return CandidateModel(model, optimizer)
 

@@ -13,9 +13,10 @@ from pyspark import RDD, InheritableThread, SparkContext
 from sparkdl.backends.base import _WorkerLauncher, _WorkerStart
 from sparkdl.backends.spark.classic.blocked_jobs import TAG, CallbackDeadlockWatcher
 from sparkdl.backends.spark.classic.jobs import SparkJobTracker
-from sparkdl.backends.spark.errors import translate_spark_error
+from sparkdl.backends.spark.errors import record_worker_job_error, translate_spark_error
 from sparkdl.backends.spark.peers import _run_without_retry
 from sparkdl.data import ShardHandle
+from sparkdl.data.spark._supervision import create_job_thread
 from sparkdl.data.spark.errors import SPARK_ENDED
 from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
@@ -48,7 +49,8 @@ class _SingleWorkerJob:
         self._all_workers = all_workers
         self._job = SparkJobTracker(context)
         self._error: Exception | None = None
-        self._thread = InheritableThread(partial(self._run, start, fn), name="sparkdl-worker", daemon=True)
+        self._is_dismissed = False
+        self._thread = create_job_thread(partial(self._run, start, fn), "sparkdl-worker", None, InheritableThread)
         self._thread.start()
 
     def running(self) -> bool:
@@ -65,6 +67,7 @@ class _SingleWorkerJob:
             raise translate_spark_error(self._error)
 
     def cancel(self) -> None:
+        self._is_dismissed = True
         with suppress(*SPARK_ENDED):
             self._job.cancel()
 
@@ -82,7 +85,7 @@ class _SingleWorkerJob:
                 )
             self._error = next(iter(errors), None)
         except Exception as error:
-            self._error = error
+            self._error = record_worker_job_error(error, self._is_dismissed)
 
     def _select_input(self, start: _WorkerStart) -> RDD[Any]:
         if start.shard is None:

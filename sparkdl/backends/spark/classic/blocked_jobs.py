@@ -51,7 +51,7 @@ class CallbackDeadlockWatcher:
 
     def _watch_for_deadlock(self) -> None:
         since: float | None = None
-        with suppress(Py4JError, OSError):  # the JVM has ended, and all jobs with it
+        with suppress(Py4JError, OSError, AttributeError):  # the JVM or the context has ended, and all jobs with it
             while not self._over.wait(POLL_S):
                 if not self._is_deadlocked():
                     since = None

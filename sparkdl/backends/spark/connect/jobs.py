@@ -41,10 +41,10 @@ class ConnectTrainingJob(SparkTrainingJob):
     """
 
     def __init__(self, frame: DataFrame, task: RankTask, writes_shards: bool, reported: bool) -> None:
-        super().__init__(task, writes_shards)
         spark = frame.sparkSession
         for tag in [tag for tag in spark.getTags() if tag.startswith(CALLBACKS)]:
             spark.removeTag(tag)  # of an earlier fit
+        super().__init__(task, writes_shards, spark=spark)  # first, so that the ranks' job lacks the callbacks' tag
         self._jobs, self._callbacks = ConnectJobTracker(spark), ConnectJobTracker(spark, CALLBACKS).__enter__()
         self._frame = frame
         self._task = task
