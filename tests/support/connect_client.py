@@ -12,6 +12,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -31,6 +32,7 @@ from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import SparkdlError
 from sparkdl.strategies import STRATEGIES, AllReduce, ParameterServer
 from sparkdl.train import Callback
+from tests.support.cancellation import check_fit_is_cancelled
 from tests.support.large_statistics import check_statistics_are_merged_on_the_executors
 from tests.support.waits import BusySlots
 
@@ -120,6 +122,19 @@ def regroup(spark: SparkSession, folder: Path) -> dict[str, Any]:
     return results
 
 
+def cancel_fits(spark: SparkSession) -> list[str]:
+    """Cancel the ranks from another client, which finds them by the caller's tag, and a fit between two jobs."""
+    spark.addTag("cell")
+    other = partial(type(spark.client).interrupt_tag, spark.client, "cell")  # only the server sees this call
+    messages = [
+        check_fit_is_cancelled(spark, other, strategy="allreduce", workers=2),
+        check_fit_is_cancelled(spark, partial(spark.interruptTag, "cell"), strategy="tree_aggregate", workers=1),
+        check_fit_is_cancelled(spark, spark.interruptAll, strategy="tree_aggregate", workers=1),
+    ]
+    spark.removeTag("cell")
+    return messages
+
+
 def message_of(act: Callable[[], Any]) -> str:
     """Return the type and message of the exception that `act` raises."""
     try:
@@ -155,6 +170,7 @@ def main(folder: Path, master: str = "local[2]") -> None:
     results["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
     results["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
     check_statistics_are_merged_on_the_executors(spark)
+    results["cancelled"] = cancel_fits(spark)
     results["regroup"] = regroup(spark, folder)
     with BusySlots(spark, "count the task slots") as busy:
         busy.hold(2)

@@ -78,6 +78,13 @@ def test_failures_are_one_clear_error(results: dict[str, Any]) -> None:
     assert results["slots"].startswith("ConfigError: Training on 3 workers requires that many task slots at once")
 
 
+def test_interrupted_operations_stop_the_fit(results: dict[str, Any]) -> None:
+    ranks, by_tag, everything = results["cancelled"]
+    assert ranks.startswith("A Spark job was cancelled")
+    assert "interruptTag" in by_tag
+    assert "interruptAll" in everything
+
+
 @pytest.mark.usefixtures("results")
 def test_lost_shards_are_rebuilt(folder: Path) -> None:
     """The client deletes the shards during its fit by tree aggregation."""

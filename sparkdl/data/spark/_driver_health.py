@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -15,7 +18,42 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_dead_threads = WeakKeyDictionary[Any, Any]()  # by gateway
+
+@dataclass
+class _Recorder:
+    """A JVM handler of uncaught exceptions, the Java map from thread to exception that it fills, and its user count."""
+
+    handler: Any
+    threads: Any
+    users: int = 0
+
+
+_recorders = WeakKeyDictionary[Any, _Recorder | None]()  # by gateway
+_lock = threading.Lock()
+
+
+@contextmanager
+def watch_driver(context: SparkContext) -> Iterator[DriverHealth]:
+    """Record the JVM's threads that die in the block, unless the application handles uncaught exceptions itself."""
+    gateway: Any = context._gateway
+    java_thread = gateway.jvm.java.lang.Thread
+    with _lock:
+        if gateway not in _recorders:
+            _recorders[gateway] = _create_recorder(gateway.jvm.java)
+        recorder = _recorders[gateway]
+        if recorder is not None and not recorder.users and java_thread.getDefaultUncaughtExceptionHandler() is not None:
+            recorder = None
+        if recorder is not None:
+            java_thread.setDefaultUncaughtExceptionHandler(recorder.handler)
+            recorder.users += 1
+    try:
+        yield DriverHealth(context, None if recorder is None else recorder.threads)
+    finally:
+        if recorder is not None:
+            with _lock, suppress(*SPARK_ENDED):
+                recorder.users -= 1
+                if not recorder.users:
+                    java_thread.setDefaultUncaughtExceptionHandler(None)
 
 
 class DriverHealth:
@@ -25,9 +63,9 @@ class DriverHealth:
     reading then never ends.
     """
 
-    def __init__(self, context: SparkContext) -> None:
+    def __init__(self, context: SparkContext, dead_threads: Any) -> None:
         self._scala: Any = context._jsc.sc()
-        self._threads = _record_dead_threads(context)
+        self._threads = dead_threads
         self._known = 0 if self._threads is None else self._threads.size()
 
     def find_failure(self) -> TrainingError | None:
@@ -64,25 +102,14 @@ class DriverHealth:
         return None
 
 
-def _record_dead_threads(context: SparkContext) -> Any:
-    """Return a Java map from each thread that dies from now on to its exception, or None if that is not possible.
-
-    The map's `put` method becomes the JVM's handler of uncaught exceptions, unless the application has its own.
-    """
-    gateway: Any = context._gateway
-    if gateway in _dead_threads:
-        return _dead_threads[gateway]
-    _dead_threads[gateway] = None
-    java = gateway.jvm.java
+def _create_recorder(java: Any) -> _Recorder | None:
+    """Make a map's `put` method a handler, which needs neither a jar nor Py4J's callback server."""
     with suppress(*SPARK_ENDED):  # a platform may restrict the classes that Py4J reaches
-        if java.lang.Thread.getDefaultUncaughtExceptionHandler() is None:
-            threads = java.util.Collections.synchronizedMap(java.util.LinkedHashMap())
-            invoke = java.lang.invoke
-            find_class = java.lang.Class.forName
-            signature = invoke.MethodType.genericMethodType(2)
-            put = invoke.MethodHandles.publicLookup().findVirtual(find_class("java.util.Map"), "put", signature)
-            interface = find_class("java.lang.Thread$UncaughtExceptionHandler")
-            handler = invoke.MethodHandleProxies.asInterfaceInstance(interface, put.bindTo(threads))
-            java.lang.Thread.setDefaultUncaughtExceptionHandler(handler)
-            _dead_threads[gateway] = threads
-    return _dead_threads[gateway]
+        threads = java.util.Collections.synchronizedMap(java.util.LinkedHashMap())
+        invoke = java.lang.invoke
+        find_class = java.lang.Class.forName
+        signature = invoke.MethodType.genericMethodType(2)
+        put = invoke.MethodHandles.publicLookup().findVirtual(find_class("java.util.Map"), "put", signature)
+        interface = find_class("java.lang.Thread$UncaughtExceptionHandler")
+        return _Recorder(invoke.MethodHandleProxies.asInterfaceInstance(interface, put.bindTo(threads)), threads)
+    return None

@@ -11,7 +11,7 @@ from pyspark.sql import SparkSession
 
 from sparkdl._stopping import StopRequest, get_stop_request, use_stop_request
 from sparkdl.data.spark._cancel_calls import observe_cancel_calls
-from sparkdl.data.spark._driver_health import DriverHealth
+from sparkdl.data.spark._driver_health import watch_driver
 from sparkdl.data.spark._jobs import ConnectJobTracker, SparkJobTracker, is_connect_session
 from sparkdl.data.spark.errors import SPARK_ENDED
 from sparkdl.errors import Cancelled, TrainingError
@@ -53,7 +53,7 @@ def _start_watching(spark: SparkSession, request: StopRequest, stack: ExitStack)
         find_failure = _find_no_failure
     else:
         jobs = SparkJobTracker(spark.sparkContext)
-        find_failure = DriverHealth(spark.sparkContext).find_failure
+        find_failure = stack.enter_context(watch_driver(spark.sparkContext)).find_failure
     stack.enter_context(observe_cancel_calls(spark, partial(_cancel, request)))
     stack.enter_context(jobs)
     request.is_watched = True
