@@ -23,6 +23,7 @@ from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_tex
 __all__ = ["detect_text_and_sparse_columns"]
 
 MAX_CHARS = 1000  # of each string that reach the driver
+JOB_COLUMNS = 64  # string columns that one job samples, which bounds its result
 VECTOR_ROWS = 10
 
 
@@ -57,8 +58,13 @@ def detect_text_and_sparse_columns(
 
 def _sample_strings(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
     """Return the first rows of the named columns as strings."""
-    if not names:
-        return {}
+    samples: dict[str, pa.Array] = {}
+    for start in range(0, len(names), JOB_COLUMNS):
+        samples |= _sample_strings_in_one_job(df, names[start : start + JOB_COLUMNS])
+    return samples
+
+
+def _sample_strings_in_one_job(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
     columns = (
         F.substring(quote_column(name).cast("string"), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(names)
     )
@@ -80,7 +86,8 @@ def _examine_strings(df: DataFrame, names: Sequence[str], missing: Sequence[str]
     columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))
     task = partial(_examine_partition, list(names), missing)
     with _reading(df, names) as source, watch_jobs(df.sparkSession, "find the formats of string columns"):
-        rows = source.select(*columns).mapInArrow(task, "name string, finding array<string>, count long").collect()
+        found = source.select(*columns).mapInArrow(task, "name string, finding array<string>, count long")
+        rows = found.groupBy("name", "finding").sum("count").collect()  # instead of rows for every partition
     findings: dict[str, Findings] = {name: Counter() for name in names}
     for name, finding, count in rows:
         findings[name][tuple(finding)] += count
