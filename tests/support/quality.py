@@ -1,0 +1,276 @@
+"""Small programs with default settings, one for each task and for each way of typing a column.
+
+To record the errors and output shapes of a release, run this from the root of its checkout, with CURRENT as the path
+of this checkout:
+
+    PYTHONPATH=. python CURRENT/tests/support/quality.py CURRENT/tests/golden/releases/COMMIT [PROGRAM ...]
+
+A seed draws the rows and the initial weights. Errors are computed here, from predictions for new rows. After changing a
+program, record it again with every release. Records are never made with later code.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+
+import sparkdl
+from sparkdl import nn
+
+SEEDS = range(5)
+TRAIN_ROWS, TEST_ROWS = 1500, 1000
+CODES = 60
+NOISE = 0.3
+ENCODER = Path(__file__).resolve().parents[1] / "golden" / "pretrained" / "bert"
+EFFECTS = np.random.default_rng(0).normal(size=(4, CODES))  # of each code, in no order
+
+
+class Outcome(NamedTuple):
+    """A program's test error, its model, rows that the model accepts, and any table that the model has returned."""
+
+    error: float
+    model: Any
+    rows: pd.DataFrame
+    table: pd.DataFrame | None = None
+
+
+def fit(rows, spec, seed, net="tabular", **options):
+    return sparkdl.fit(rows, net, spec, training={"seed": seed, "dashboard": False}, workers=1, **options)
+
+
+def compute_mse(predicted, expected):
+    return float(np.mean((np.reshape(predicted, np.shape(expected)) - np.asarray(expected)) ** 2))
+
+
+def regress(columns, signal, seed, net="tabular"):
+    """Learn a noisy signal from the columns. The last rows are the test set."""
+    noise = np.random.default_rng((seed, 1)).normal(0, NOISE, len(signal))
+    rows = pd.DataFrame({**columns, "y": signal + noise})
+    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(list(columns), "y"), seed, net, loss=nn.MSE())
+    test = rows[TRAIN_ROWS:]
+    return Outcome(compute_mse(model.predict(test), test["y"]), model, test)
+
+
+def learn_codes(spellings, seed, net="tabular"):
+    """Each column holds codes with unrelated effects. `spellings` maps its name to the value of the i-th code."""
+    codes = np.random.default_rng(seed).integers(0, CODES, (len(spellings), TRAIN_ROWS + TEST_ROWS))
+    columns = {name: list(map(spell, own)) for (name, spell), own in zip(spellings.items(), codes, strict=True)}
+    return regress(columns, np.take_along_axis(EFFECTS[: len(codes)], codes, axis=1).sum(axis=0), seed, net)
+
+
+def learn_quantities(spellings, seed, net="tabular"):
+    """Each column holds a quantity that rarely repeats. `spellings` maps its name to a function of x in (0, 1)."""
+    x = np.random.default_rng(seed).random((len(spellings), TRAIN_ROWS + TEST_ROWS))
+    columns = {name: list(map(spell, own)) for (name, spell), own in zip(spellings.items(), x, strict=True)}
+    return regress(columns, np.sin(5 * x).sum(axis=0), seed, net)
+
+
+def learn_days(seed, *, is_test_later):
+    """Dates as strings, with a weekly pattern and an effect of each day. Later days can only show the pattern."""
+    days = np.random.default_rng(seed).integers(0, CODES, TRAIN_ROWS + TEST_ROWS)
+    signal = 2.0 * (days % 7 > 4) + EFFECTS[0, days]
+    if is_test_later:
+        days[TRAIN_ROWS:] = CODES + days[TRAIN_ROWS:] % 14
+        signal = 2.0 * (days % 7 > 4)
+    dates = pd.Timestamp("2024-01-01") + pd.to_timedelta(days, "D")
+    return regress({"day": dates.strftime("%m/%d/%Y")}, signal, seed)
+
+
+def make_typed_rows(seed):
+    """Return rows with a number, a category, a boolean and a timestamp, and two signals that depend on them."""
+    rng = np.random.default_rng(seed)
+    count = TRAIN_ROWS + TEST_ROWS
+    x = rng.normal(size=count)
+    city = rng.integers(0, 8, count)
+    is_member = rng.random(count) < 0.5
+    hours = rng.integers(0, 24 * 90, count)
+    times = pd.Timestamp("2024-01-01") + pd.to_timedelta(hours, "h")
+    rows = pd.DataFrame({"x": x, "city": [f"city {i}" for i in city], "member": is_member, "time": times})
+    return rows, np.sin(2 * x) + EFFECTS[0, city], 2 * is_member - 1 + np.cos(hours * 2 * np.pi / 24)
+
+
+def regress_typed_columns(seed):
+    rows, first, second = make_typed_rows(seed)
+    return regress(dict(rows.items()), first + second, seed)
+
+
+def classify(seed):
+    rows, first, second = make_typed_rows(seed)
+    spec = sparkdl.DataSpec(list(rows), "y")
+    scores = 2 * np.column_stack([first, second, np.zeros(len(rows))])
+    classes = (scores + np.random.default_rng((seed, 1)).gumbel(size=scores.shape)).argmax(axis=1)
+    rows["y"] = np.array(["a", "b", "c"])[classes]
+    model = fit(rows[:TRAIN_ROWS], spec, seed)
+    test = rows[TRAIN_ROWS:]
+    return Outcome(compute_mse(model.predict(test), np.eye(3)[classes[TRAIN_ROWS:]]), model, test)
+
+
+def predict_tags(seed):
+    rows, first, second = make_typed_rows(seed)
+    spec = sparkdl.DataSpec(list(rows), "y")
+    has_tag = 3 * np.column_stack([first, second]) > np.random.default_rng((seed, 1)).logistic(size=(len(rows), 2))
+    rows["y"] = [["a"] * int(a) + ["b"] * int(b) for a, b in has_tag]
+    model = fit(rows[:TRAIN_ROWS], spec, seed)
+    test = rows[TRAIN_ROWS:]
+    expected = has_tag[TRAIN_ROWS:, ["ab".index(tag) for tag in model.targets]]
+    return Outcome(compute_mse(model.predict(test), expected), model, test)
+
+
+def predict_quantiles(seed):
+    rows, first, second = make_typed_rows(seed)
+    spec = sparkdl.DataSpec(list(rows), "y")
+    rows["y"] = first + np.random.default_rng((seed, 1)).normal(0, 0.3 * np.exp(second / 2))
+    levels = np.array([0.1, 0.5, 0.9])
+    model = fit(rows[:TRAIN_ROWS], spec, seed, loss=nn.Quantile(levels.tolist()))
+    test = rows[TRAIN_ROWS:]
+    excess = test[["y"]].to_numpy() - model.predict(test)
+    return Outcome(float(np.maximum(levels * excess, (levels - 1) * excess).mean()), model, test)
+
+
+def classify_text(seed):
+    rng = np.random.default_rng(seed)
+    topics = rng.integers(0, 3, TRAIN_ROWS + TEST_ROWS)
+    words = np.array(["".join(letters) for letters in np.random.default_rng(0).choice(list("abcdefgh"), (90, 5))])
+    is_on_topic = rng.random((len(topics), 8)) < 0.4
+    chosen = np.where(is_on_topic, topics[:, None], rng.integers(0, 3, is_on_topic.shape))
+    texts = [" ".join(row) for row in words[30 * chosen + rng.integers(0, 30, chosen.shape)]]
+    rows = pd.DataFrame({"text": texts, "y": topics})
+    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(["text"], "y"), seed)
+    test = rows[TRAIN_ROWS:]
+    return Outcome(compute_mse(model.predict(test), np.eye(3)[topics[TRAIN_ROWS:]]), model, test)
+
+
+def match_pairs(seed):
+    """A query and its answer share two of three letters. The error is the share of wrong answers that rank higher."""
+    rng = np.random.default_rng(seed)
+    letters = rng.choice(list("abcdefghijkl"), (TRAIN_ROWS + TEST_ROWS, 4))
+    texts = {"query": letters[:, :3], "answer": letters[:, :0:-1]}
+    rows = pd.DataFrame({name: [" ".join(row) for row in own] for name, own in texts.items()})
+    text = {"kind": "text", "encoder": str(ENCODER), "tune": "full"}
+    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(list(rows), task="text_pairs", columns={"query": text}), seed)
+    test = rows[TRAIN_ROWS:]
+    wrong = model.predict(test.assign(answer=np.roll(test["answer"], 1)))
+    return Outcome(float(np.mean(wrong.reshape(-1, 1) >= model.predict(test).reshape(1, -1))), model, test)
+
+
+def make_related_rows(seed):
+    """Return four columns that follow from two hidden values."""
+    rng = np.random.default_rng(seed)
+    a, b = rng.normal(size=(2, TRAIN_ROWS + TEST_ROWS))
+    values = np.column_stack([a, b, a + b, a - b]) + rng.normal(0, NOISE, (len(a), 4))
+    return pd.DataFrame(values, columns=list("abcd"))
+
+
+def find_anomalies(seed):
+    """An anomaly has one value of another row. The error is 1 - AUC."""
+    rows = make_related_rows(seed)
+    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(list(rows)), seed, "anomaly")
+    test = rows[TRAIN_ROWS:]
+    anomalies = model.predict(test.assign(c=np.roll(test["c"], 1)))
+    return Outcome(float(np.mean(anomalies[:, None] <= model.predict(test))), model, test)
+
+
+def restore_rows(seed, net):
+    rows = make_related_rows(seed)
+    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(list(rows), task="autoencoder"), seed, net)
+    test = rows[TRAIN_ROWS:]
+    return Outcome(compute_mse(model.predict(test), test), model, test)
+
+
+def forecast(seed):
+    rng = np.random.default_rng(seed)
+    store, day = np.divmod(np.arange(12 * 91), 91)
+    sales = 10 + store + 2 * EFFECTS[store % 4, day % 7] + rng.normal(0, 0.5, len(day))
+    rows = pd.DataFrame({"store": store, "day": pd.Timestamp("2024-01-01") + pd.to_timedelta(day, "D"), "y": sales})
+    history = rows[day < 84]
+    model = fit(history, sparkdl.TimeSeries("store", "day", "y", horizon=7), seed, "forecaster")
+    table = model.forecast(history).sort_values(["store", "day"])
+    return Outcome(compute_mse(table["prediction"], sales[day >= 84]), model, history, table)
+
+
+def recommend(seed):
+    """Users move through a ring of items in small steps. The error is the share of next items outside the top 3."""
+    rng = np.random.default_rng(seed)
+    items = (rng.integers(0, CODES, (300, 1)) + rng.geometric(0.5, (300, 7)).cumsum(axis=1)) % CODES
+    user, time = np.divmod(np.arange(300 * 6), 6)
+    events = pd.DataFrame({"user": user, "item": items[:, :-1].ravel(), "time": time})
+    model = fit(events, sparkdl.Interactions("user", "item", time="time"), seed, "recommender")
+    table = model.recommend(events, k=3).sort_values("user")
+    best = np.array([[entry["item"] for entry in entries] for entries in table["recommendations"]])
+    return Outcome(float(np.mean((best != items[:, -1:]).all(axis=1))), model, events, table)
+
+
+# The programs that need 0.3.0. Those for tasks have the task's name.
+NEWER_PROGRAMS = {
+    "text_pairs": match_pairs,
+    "anomaly": find_anomalies,
+    "autoencoder": partial(restore_rows, net="autoencoder"),
+    "reconstruction": partial(restore_rows, net="mlp"),
+    "forecasting": forecast,
+    "recommendation": recommend,
+}
+PROGRAMS = {
+    "classification": classify,
+    "regression": regress_typed_columns,
+    "multilabel": predict_tags,
+    "quantile": predict_quantiles,
+    **NEWER_PROGRAMS,
+    "text": classify_text,
+    "ids_as_numbers": partial(learn_codes, {"shop_id": lambda i: 7 * i, "user_id": lambda i: 12000.0 + i}),
+    "ids_as_float_strings": partial(learn_codes, {"customer": lambda i: f"{17850 + i}.0"}),
+    "ids_as_digit_strings": partial(learn_codes, {"store": lambda i: str(5 * i)}),
+    "ids_in_an_mlp": partial(learn_codes, {"customer": lambda i: f"{17850 + i}.0"}, net="mlp"),
+    "versions_in_an_mlp": partial(learn_codes, {"version": lambda i: f"{i // 30}.{i % 30}"}, net="mlp"),
+    "zeros_money_and_percent": partial(
+        learn_codes, {"zip": "{:05}".format, "fee": "${}.99".format, "vat": "{}%".format}
+    ),
+    "numbers_as_text": partial(learn_quantities, {"size": "{:.4f}".format, "price": lambda x: f"{9000 * x:,.2f}"}),
+    "ordered_ids": partial(learn_quantities, {"order_id": lambda x: float(round(1e6 * x))}),
+    "dates_as_text": partial(learn_days, is_test_later=False),
+    "later_dates_as_text": partial(learn_days, is_test_later=True),
+}
+
+
+def describe_outputs(outcome, spark):
+    """Return the shapes of one row's prediction and embedding, and the names and types of the output columns."""
+    if outcome.table is not None:
+        return {"columns": list(outcome.table)}
+    model = outcome.model
+    rows = outcome.rows[list(model.data.spec.features)][:2]
+    added = model.transform(spark.createDataFrame(rows)).dtypes[rows.shape[1] :]
+    return {
+        "predict": list(model.predict(rows).shape[1:]),
+        "embed": list(model.embed(rows).shape[1:]),
+        "columns": [f"{name} {dtype}" for name, dtype in added],
+    }
+
+
+def record(folder, names):
+    """Add the running release's results for the named programs, or for all that it supports, to quality.json."""
+    from pyspark.sql import SparkSession
+
+    spark = SparkSession.builder.master("local[1]").config("spark.ui.enabled", "false").getOrCreate()
+    path = folder / "quality.json"
+    folder.mkdir(exist_ok=True)
+    results = json.loads(path.read_text())["programs"] if path.exists() else {}
+    for name in names or PROGRAMS:
+        if name in NEWER_PROGRAMS and sparkdl.__version__ == "0.2.0":
+            continue
+        outcomes = [PROGRAMS[name](seed) for seed in SEEDS]
+        errors = [float(f"{outcome.error:.4g}") for outcome in outcomes]
+        results[name] = {"errors": errors, "outputs": describe_outputs(outcomes[0], spark)}
+        lines = ",\n".join(f"  {json.dumps(key)}: {json.dumps(results[key])}" for key in PROGRAMS if key in results)
+        path.write_text(f'{{"version": "{sparkdl.__version__}", "programs": {{\n{lines}\n}}}}\n')
+    spark.stop()
+
+
+if __name__ == "__main__":
+    logging.getLogger("sparkdl").setLevel(logging.ERROR)
+    record(Path(sys.argv[1]), sys.argv[2:])
