@@ -14,6 +14,7 @@ from sparkdl.cli.spark_install import find_conf_folder, read_spark_defaults
 from sparkdl.config import Config
 from sparkdl.data import DataFiles, DataInfo
 from sparkdl.data._tables.opening import is_table_name
+from sparkdl.data.io._copies import CopyTarget
 from sparkdl.data.io._unpacking import NOT_ON_SPARK
 from sparkdl.data.io.files import (
     FileDataset,
@@ -123,13 +124,13 @@ def may_name_table(path: str) -> bool:
     return is_table_name(name) and name.lower().rpartition(".")[2] not in ("xlsx", "xls", "xz", "feather")
 
 
-def open_for_model(info: DataInfo, data: DataFiles) -> FileDataset | None:
+def open_for_model(info: DataInfo, data: DataFiles, copies: CopyTarget | None = None) -> FileDataset | None:
     """Open local files with a model's column types. Return None if only Spark can read them for that model."""
     if (task := find_history_task(info.spec)) is not None:
         return open_file_dataset(data, spec=task.describe_table())
     if ReaderOptions.parse(info.csv).unsupported:
         return None
-    files = open_file_dataset(data, info=info)
+    files = open_file_dataset(data, info=info, _copies=copies)
     absent = set(info.evaluation_spec.required_columns).difference(files.all_names)
     # Spark matches column names regardless of case.
     return files if {name.lower() for name in absent}.isdisjoint(map(str.lower, files.all_names)) else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import uuid
 from collections import Counter
@@ -10,6 +11,7 @@ from datetime import timezone
 from pathlib import Path
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from sparkdl.api._filesystem import identify
@@ -17,12 +19,15 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.cli._engine import has_url, may_name_table
 from sparkdl.cli._output import PredictionOutputOptions, select_output_columns, write_single_file
 from sparkdl.cli._text_output import format_csv, format_json_lines
+from sparkdl.data.io._copies import map_copied_columns
 from sparkdl.data.io.arrow import _to_spark_compatible_type
 from sparkdl.data.io.files import FileDataset
 from sparkdl.errors import DataError
 from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.folders import replace_folder
+
+log = logging.getLogger(__name__)
 
 PART_SUFFIXES = {"parquet": "snappy.parquet", "csv": "csv", "json": "json"}
 
@@ -44,14 +49,17 @@ def write_local_predictions(scorer: Scorer, files: FileDataset, output: Predicti
     Returns:
         For each categorical feature, the fraction of rows with a category that was not seen in training.
     """
-    inputs = files.schema.names
+    copies = map_copied_columns(files.schema.names)
+    inputs = list(copies)
     added = {key: scorer.outputs._get_column_name(key) for key in scorer.arrow_schema.names if key != "unseen"}
     taken = {name.lower() for name in inputs}
     for name in added.values():
         if name.lower() in taken:
             raise DataError(f"Output column {name!r} already exists. Drop it, or choose another output column name.")
         taken.add(name.lower())
-    types = {f.name: files._spark_types.get(f.name, _to_spark_compatible_type(f.type)) for f in files.schema}
+    read_types = {f.name: _to_spark_compatible_type(f.type) for f in files.schema} | dict(files._spark_types)
+    types = {name: read_types[source] for name, source in copies.items()}
+    in_nanoseconds = {f.name for f in files.schema if pa.types.is_timestamp(f.type) and f.type.unit == "ns"}
     types |= {name: _to_spark_compatible_type(scorer.arrow_schema.field(key).type) for key, name in added.items()}
     schema = pa.schema([(name, types[name]) for name in select_output_columns(list(types), inputs, output)])
     require_earlier_predictions(
@@ -74,10 +82,15 @@ def write_local_predictions(scorer: Scorer, files: FileDataset, output: Predicti
 
         # One call for all batches numbers invalid rows from the start of the data.
         for scored in scorer.score_batches(read_batches(), split=False):
-            columns = dict(zip(inputs, pending.pop().columns, strict=True))
+            read = dict(zip(files.schema.names, pending.pop().columns, strict=True))
+            columns = {name: read[source] for name, source in copies.items()}
             columns |= {name: scored.field(key) for key, name in added.items()}
             unseen.update(scored.field("unseen").flatten().to_pylist())
             sizes.append(len(scored))
+            for name in in_nanoseconds.intersection(schema.names):
+                if pc.max(pc.nanosecond(columns[name])).as_py():
+                    log.warning("column %r has nanoseconds, but predictions keep times to the microsecond", name)
+                    in_nanoseconds.remove(name)
             yield pa.record_batch([_cast(columns[field.name], field.type) for field in schema], schema=schema)
 
     _replace_output(schema, score_batches(), output)

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-# Text that a spreadsheet would evaluate. Signed numbers and a lone sign are harmless.
-FORMULA = r"^(?![+-][\d.,]*(?:[eE][+-]?\d+)?$)(?=\s*[=+@-])"
+# Text that a spreadsheet would evaluate. Signed numbers, in any notation, and lone signs are harmless.
+FORMULA = r"^(?!\s*(?:[+-][\d., ]*(?:[eE][+-]?\d+)?|-(?i:inf|infinity|nan|-))\s*$)(?=\s*[=+@-])"
 NEEDS_QUOTES = re.compile(r'[",\r\n]|\A\Z')
 
 Formatter = Callable[[Any], str]
@@ -95,9 +95,9 @@ def _create_scalar_formatter(kind: pa.DataType) -> Formatter:
     if pa.types.is_boolean(kind):
         return lambda value: "true" if value else "false"
     if pa.types.is_timestamp(kind) and kind.tz:
-        return lambda value: value.astimezone().isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        return lambda value: value.astimezone().isoformat(timespec="microseconds").replace("+00:00", "Z")
     if pa.types.is_timestamp(kind):
-        return lambda value: value.isoformat(timespec="milliseconds")
+        return lambda value: value.isoformat(timespec="microseconds")
     return str
 
 

@@ -18,6 +18,7 @@ from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.cli._output import FILES, PredictionOutputOptions, select_output_columns, write_single_file
 from sparkdl.cli._text_output import FORMULA
 from sparkdl.data import DataInfo
+from sparkdl.data.io._copies import CopyTarget
 from sparkdl.data.io.options import merge_options
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._location import locate
@@ -34,6 +35,11 @@ __all__ = ["PredictionOutputOptions", "read_with_training_schema", "write_predic
 
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
 STANDARD_CSV = {"header": True, "escape": '"', "ignoreLeadingWhiteSpace": False, "ignoreTrailingWhiteSpace": False}
+# By default Spark cuts times off after the milliseconds.
+FULL_TIMES = {
+    "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSSXXXXX",
+    "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
+}
 
 
 def read_with_training_schema(
@@ -42,11 +48,13 @@ def read_with_training_schema(
     path: str,
     file_format: str | None = None,
     options: Mapping[str, Any] | None = None,
+    *,
+    _copies: CopyTarget | None = None,
 ) -> DataFrame:
     """Read data files with the column types and parser options used in training."""
     if (task := find_history_task(info.spec)) is not None:
         return read_files(spark, to_spark_url(path, spark), file_format, options, spec=task.describe_table())
-    return read_files(spark, to_spark_url(path, spark), file_format, options, info=info)
+    return read_files(spark, to_spark_url(path, spark), file_format, options, info=info, _copies=_copies)
 
 
 def write_predictions(
@@ -129,9 +137,8 @@ def _create_dataframe_writer(
     scored: DataFrame, names: Sequence[str], output: PredictionOutputOptions
 ) -> DataFrameWriter:
     is_csv = output.format == "csv"
-    options = {
-        key.lower(): value for key, value in merge_options(STANDARD_CSV if is_csv else {}, output.options).items()
-    }
+    defaults = {"csv": STANDARD_CSV | FULL_TIMES, "json": FULL_TIMES}.get(output.format, {})
+    options = {key.lower(): value for key, value in merge_options(defaults, output.options).items()}
     escape = is_csv and str(options.pop("escapeformulas", True)).lower() != "false"
     rows = scored.select(
         *(_convert_column_for_output(scored.schema[n], is_csv, escape and n not in output.partition_by) for n in names)
@@ -149,7 +156,7 @@ def _convert_column_for_output(column: T.StructField, flatten: bool, escape_form
         value = F.when(value.isNotNull(), vector_to_array(value))
         data_type = T.ArrayType(T.DoubleType())
     if flatten and isinstance(data_type, T.ArrayType | T.MapType | T.StructType):
-        value = F.to_json(value)
+        value = F.to_json(value, FULL_TIMES)
     if escape_formulas and isinstance(data_type, T.StringType):
         value = F.regexp_replace(value, FORMULA, "'")
     return value.alias(re.sub(FORMULA, "'", column.name) if escape_formulas else column.name)

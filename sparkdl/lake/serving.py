@@ -23,6 +23,7 @@ from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake._output.copies import CopiedColumns
 from sparkdl.lake._output.folders import require_earlier_predictions
 from sparkdl.lake._output.tables import TableOutput, find_table_output
 from sparkdl.lake.delta_output import DeltaOutput
@@ -140,8 +141,9 @@ def score_partition(
     spark = spark or SparkSession.builder.getOrCreate()
     value = normalize_partition_value(str(as_of), config.type, "as_of")
     waits = watch_jobs(spark, "score the partition", long_tasks=True)
-    with waits, closing(open_source(spark, config, info=model.data)) as source:
-        table = find_table_output(spark, str(out), form, options or {})
+    table = find_table_output(spark, str(out), form, options or {})
+    copies = CopiedColumns.find(spark, table, str(out), form, [config.partition])
+    with waits, closing(open_source(spark, config, info=model.data, _copies=copies.target)) as source:
         manifest = source.list_partitions(value)
         digest = next((p.digest for p in manifest.partitions if p.value == value), None)
         if digest is None:
@@ -153,7 +155,8 @@ def score_partition(
         if table is not None and table.prefers_deltalake() and delta.is_up_to_date():
             return version, None
         features = source.read(manifest, [value])
-        scored = _predict_with_version_column(features, version, model)
+        scored = copies.select(_predict_with_version_column(features, version, model))
+        copies.warn_about_changes(scored, (), ())
         if table is None:
             rows = _write_parquet(scored, str(out), config.partition, value, options or {})
         else:

@@ -38,6 +38,7 @@ from sparkdl.cli.command import (
 )
 from sparkdl.data import DataFiles
 from sparkdl.data._tables.options import SELECTORS
+from sparkdl.data.io._copies import CopyTarget, map_copied_columns
 from sparkdl.data.io._unpacking import NOT_ON_SPARK
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
@@ -183,7 +184,9 @@ def _score_without_spark(args: argparse.Namespace, output: PredictionOutputOptio
     if isinstance(model._task, HistoryTask):
         predict_histories(args, model, output, on_spark=False)
         return {}
-    files = open_for_model(model.data, DataFiles(args.data, args.format, args.option))
+    files = open_for_model(
+        model.data, DataFiles(args.data, args.format, args.option), CopyTarget(output.format.lower())
+    )
     if files is None:
         return None
     files.require_columns(model.data.scoring_spec.required_columns, args.data)
@@ -194,22 +197,29 @@ def _score_on_spark(args: argparse.Namespace, output: PredictionOutputOptions) -
     from sparkdl.api.inference.spark import transform
     from sparkdl.cli.predicting import read_with_training_schema, write_predictions
     from sparkdl.data.spark._image_files import CONTENT_KEY
+    from sparkdl.lake._output.copies import CopiedColumns
 
     spark = start_session("sparkdl predict", args.master)
     in_place = _is_in_place(args, spark)
-    is_table = output._find_table(spark) is not None or output.format.lower() not in FILES
+    table = output._find_table(spark)
+    is_table = table is not None or output.format.lower() not in FILES
     model = _load_model(args)
     if isinstance(model._task, HistoryTask):
         if in_place:
             raise ConfigError(f"Writing to {args.out} would replace the input. Choose another output path.")
         predict_histories(args, model, output, on_spark=True)
         return {}
-    rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
+    copies = CopiedColumns.find(spark, table, output.path, output.format.lower(), output.partition_by)
+    rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option, _copies=copies.target)
     scored = transform(rows, _create_scorer(args, model, rows.columns, is_table=is_table)).drop(UNSEEN_COLUMN)
     unseen = model.measure_unseen_categories(rows)
+    inputs = list(map_copied_columns(rows.columns))
     if output.keep is None:  # the paths identify the images of a folder
-        output = replace(output, keep=[field.name for field in rows.schema if CONTENT_KEY not in field.metadata])
-    write_predictions(scored, rows.columns, output, input_rows=rows, in_place=in_place)
+        images = {field.name for field in rows.schema if CONTENT_KEY in field.metadata}
+        output = replace(output, keep=[name for name in inputs if name not in images])
+    scored = copies.select(scored)
+    copies.warn_about_changes(scored, output.keep or (), inputs)
+    write_predictions(scored, inputs, output, input_rows=copies.select(rows), in_place=in_place)
     return unseen
 
 

@@ -7,7 +7,10 @@ import io
 import re
 from collections.abc import Sequence
 from datetime import date, datetime, time
-from typing import Any
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.errors import ConfigError, DataError, _require_package
@@ -15,9 +18,29 @@ from sparkdl.errors import ConfigError, DataError, _require_package
 log = get_reader_logger(__name__)
 
 MAX_EXACT_INTEGER = 2**53
+# The point in 1.234 could be taken for a thousands separator, unlike that in 1.2340.
+THREE_DECIMALS = r"-?[1-9]\d{0,2}\.\d{3}"
 
 
-def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> bytes:
+class CellTypes(NamedTuple):
+    """What a sheet knows about its columns and CSV cannot say.
+
+    Attributes:
+        text: Positions of the columns that have only text cells.
+        padded: Positions of the columns in which the last zero of each value such as 1.2340 was appended.
+    """
+
+    text: frozenset[int] = frozenset()
+    padded: frozenset[int] = frozenset()
+
+    def remove_padding(self, position: int, values: pa.Array) -> pa.Array:
+        """Return the values of a column as the sheet has them."""
+        if position not in self.padded:
+            return values
+        return pc.replace_substring_regex(values, f"^({THREE_DECIMALS})0$", r"\1")
+
+
+def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tuple[bytes, CellTypes]:
     """Convert a sheet of an Excel or OpenDocument workbook. The default is the first visible sheet with any cells."""
     with _require_package("python-calamine", f"Reading the Excel workbook {name}"):
         import python_calamine as calamine
@@ -29,7 +52,7 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> byt
             visible = [each.name for each in sheets if each.visible == calamine.SheetVisibleEnum.Visible]
             filled = [title for title in visible if workbook.get_sheet_by_name(title).end is not None]
             if not filled:
-                return b""
+                return b"", CellTypes()
             sheet = filled[0]
             if len(filled) > 1:
                 log.warning("%s has the sheets %s. Only the first is read; the option sheet selects one", name, filled)
@@ -41,9 +64,22 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> byt
             f"{name} cannot be read as an Excel workbook ({error}). Remove any password, or export the sheet as CSV."
         ) from error
     text = io.StringIO()
-    columns = map(_format_column, zip(*rows, strict=True))
-    csv.writer(text, quoting=csv.QUOTE_ALL).writerows(zip(*columns, strict=True))
-    return text.getvalue().encode()
+    columns = list(zip(*rows, strict=True))
+    csv.writer(text, quoting=csv.QUOTE_ALL).writerows(zip(*map(_format_column, columns), strict=True))
+    return text.getvalue().encode(), _find_cell_types(columns)
+
+
+def _find_cell_types(columns: Sequence[Sequence[Any]]) -> CellTypes:
+    looks_padded = re.compile(f"{THREE_DECIMALS}0").fullmatch
+    text = set()
+    padded = set()
+    for position, cells in enumerate(columns):
+        strings = [cell for cell in cells if isinstance(cell, str)]
+        if len(strings) == len(cells):
+            text.add(position)
+        elif not any(map(looks_padded, strings)):
+            padded.add(position)
+    return CellTypes(frozenset(text), frozenset(padded))
 
 
 def _format_column(cells: Sequence[Any]) -> list[str]:
@@ -57,8 +93,7 @@ def _format_cell(cell: Any, has_times: bool) -> str:
     if isinstance(cell, float):
         if cell.is_integer() and abs(cell) <= MAX_EXACT_INTEGER:
             return str(int(cell))
-        # The point in 1.234 could be taken for a thousands separator, unlike that in 1.2340.
-        return re.sub(r"^-?[1-9]\d{0,2}\.\d{3}$", r"\g<0>0", repr(cell))
+        return re.sub(f"^{THREE_DECIMALS}$", r"\g<0>0", repr(cell))
     if has_times and type(cell) is date:  # calamine returns midnight as a date
         return str(datetime.combine(cell, time()))
     return str(cell)

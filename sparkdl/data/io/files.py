@@ -30,7 +30,8 @@ from sparkdl.data._tables.options import check_unknown_options
 from sparkdl.data._tables.scans import TableSource, run_scan, sum_file_row_counts
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import _image_files, decoding
-from sparkdl.data.io._excel import convert_workbook_to_csv
+from sparkdl.data.io._copies import CopyTarget
+from sparkdl.data.io._excel import CellTypes, convert_workbook_to_csv
 from sparkdl.data.io._signatures import guess_text_format
 from sparkdl.data.io._unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
 from sparkdl.data.io._warnings import get_reader_logger
@@ -107,14 +108,23 @@ class _DataFile:
         with self.open() as content:
             yield content.stream if content.packing is None else pa.BufferReader(content.stream.read())
 
-    def read_chunks(self) -> Iterator[bytes]:
-        """Read the file as text. A workbook gives CSV."""
+    @contextmanager
+    def open_text(self) -> Iterator[FileSplit]:
+        """Open the file as text. A workbook gives CSV."""
         with self.open() as content:
-            stream = pa.BufferReader(self._sheet_as_csv) if content.format == "excel" else content.stream
+            stream = content.stream
+            cells = CellTypes()
+            if content.format == "excel":
+                text, cells = self._sheet_as_csv
+                stream = pa.BufferReader(text)
+            yield FileSplit(self.name, self._read_chunks(stream), cells=cells)
+
+    def _read_chunks(self, stream: Any) -> Iterator[bytes]:
+        with _convert_io_errors_to_data_error(self.name):
             yield from iter(partial(stream.read, decoding.BLOCK_BYTES), b"")
 
     @cached_property
-    def _sheet_as_csv(self) -> bytes:
+    def _sheet_as_csv(self) -> tuple[bytes, CellTypes]:
         with self.open() as content:
             return convert_workbook_to_csv(content.stream.read(), self.name, self.sheet)
 
@@ -191,6 +201,7 @@ def open_file_dataset(
     columns: Collection[str] | None = None,
     expected_columns: Collection[str] = (),
     text_columns: Collection[str] = (),
+    _copies: CopyTarget | None = None,
 ) -> FileDataset:
     """List the data files at a path and determine their schema. Text files are scanned completely.
 
@@ -230,13 +241,15 @@ def open_file_dataset(
         columns=columns,
         expected_columns=expected_columns,
         text_columns=text_columns,
+        _copies=_copies,
     )
     _check_readable_without_spark(reader, options)
     name = redact(os.fspath(source))
     backups = {file.name for file in files if file.name != name and is_backup_file(file.path)}
     report_skipped_backups(name, backups, len(files))
     files = [file for file in files if file.name not in backups]
-    partitions = infer_partition_types([file.partitions for file in files], reader.text_columns)
+    folders = [file.partitions for file in files]
+    partitions = infer_partition_types(folders, reader._list_text_partitions(folders))
     if file_format == "parquet":
         dataset = _open_columnar_files(files, columns, partitions, _read_parquet_schema, _read_parquet_file)
     elif file_format == "feather":
@@ -370,12 +383,13 @@ def _open_text_files(
     def scan_column_formats(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[SchemaScanResult]:
         for file in files:
             if layouts is None or file.name in layouts:
-                yield reader.scan_column_types(
-                    FileSplit(file.name, file.read_chunks()), None if layouts is None else layouts[file.name]
-                )
+                with file.open_text() as split:
+                    result = reader.scan_column_types(split, None if layouts is None else layouts[file.name])
+                yield result
 
     def read_file_batches(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        return table.read(FileSplit(file.name, file.read_chunks()), names)
+        with file.open_text() as split:
+            yield from table.read(split, names)
 
     table = reader.infer_schema(scan_column_formats, path)
     types = {field.name: pa.int64() if field.type == pa.int32() else field.type for field in table.schema}

@@ -64,6 +64,7 @@ class ColumnTypeCandidates:
     _numbers: ColumnTypeCandidates | None = None
     _examples: frozenset[str] = frozenset()
     _signs: frozenset[str] = frozenset()  # the keys of THOUSANDS_SIGNS that some value matches
+    _spellings: frozenset[str] = frozenset()  # of a column that is copied to predictions
 
     def merge(self, other: ColumnTypeCandidates) -> None:
         """Narrow a column's candidate number and date formats to those that also parse another batch, in place."""
@@ -78,6 +79,7 @@ class ColumnTypeCandidates:
         self.all_quoted &= other.all_quoted
         self.ambiguous = other.ambiguous | self.ambiguous
         self._signs |= other._signs
+        self._spellings |= other._spellings
         if other._numbers is not None:
             self._numbers = self._numbers or ColumnTypeCandidates()
             self._numbers.merge(other._numbers)

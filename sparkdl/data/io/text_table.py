@@ -14,8 +14,11 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from sparkdl.data.info import DataInfo
+from sparkdl.data.io._copies import ORIGINAL, CopyTarget, find_spellings
+from sparkdl.data.io._excel import CellTypes
 from sparkdl.data.io._signatures import recognize_format
 from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.arrow import map_leaf_types
@@ -24,7 +27,7 @@ from sparkdl.data.io.decoding import TextFileLayout, TextParserState, decode_to_
 from sparkdl.data.io.inference import ColumnType, ColumnTypeCandidates, Role, TypeInference, derive_column_type_hints
 from sparkdl.data.io.jsonl import MIXED, JsonParser
 from sparkdl.data.io.options import ReaderOptions, SavedReaderSettings, merge_options, select_options_saved_with_model
-from sparkdl.data.io.values import DECIMAL_POINT, NUMBER_FORMATS, PLAIN, TEXT
+from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, NUMBER_FORMATS, PLAIN, TEXT
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.errors import DataError
@@ -39,6 +42,7 @@ class FileSplit(NamedTuple):
     chunks: Iterator[bytes]
     at_start: bool = True
     at_end: bool = True
+    cells: CellTypes = CellTypes()
 
 
 @dataclass
@@ -82,7 +86,9 @@ class CsvJsonReader:
         columns: Collection[str] | None = None,
         expected_columns: Collection[str] = (),
         text_columns: Collection[str] = (),
+        _copies: CopyTarget | None = None,
     ) -> None:
+        self._copies = _copies
         known = like or (SavedReaderSettings() if info is None else SavedReaderSettings(info.csv, info.detected))
         scoring = spec is None
         spec = spec or (None if info is None else info.spec)
@@ -133,7 +139,8 @@ class CsvJsonReader:
         if layout is None and not complete:
             return replace(result, rescan=True)
         try:
-            self._find_candidate_column_types(self.parse(blocks, result.layout, result.state, split.at_start), result)
+            batches = self.parse(blocks, result.layout, result.state, split.at_start)
+            self._find_candidate_column_types(batches, result, split.cells)
         except DataError as error:
             result.error = str(error)
             if isinstance(error, _LiteralQuoteError) and complete:
@@ -184,6 +191,8 @@ class CsvJsonReader:
             if name in self.inference.roles or self.inference.default_role == "any"
         }
         detected = {"format": self.format, "sep": sep, "columns": formats}
+        originals = [name for name, column in types.items() if self._needs_original(name, column, profiles[name])]
+        types |= {ORIGINAL + name: ColumnType(pa.string()) for name in originals}
         return TextFileDataset(
             self, layouts, types, SavedReaderSettings(select_options_saved_with_model(self.all_options), detected)
         )
@@ -194,6 +203,39 @@ class CsvJsonReader:
         """Parse blocks of CSV or JSON text into Arrow batches, without yet casting columns to their inferred types."""
         parser = CsvParser if self.format == "csv" else JsonParser
         return parser(layout, self.options, state).parse(blocks, at_start)
+
+    def _list_text_partitions(self, folders: Iterable[Mapping[str, str | None]]) -> list[str]:
+        """Return the columns that stay strings if they come from the names of `key=value` folders."""
+        copied = [] if self._copies is None else self._copies.list_text_folders(folders, self.inference.roles)
+        return [*self.text_columns, *copied]
+
+    def _needs_original(self, name: str, column: ColumnType, profile: ColumnTypeCandidates) -> bool:
+        if self._copies is None or pa.types.is_nested(column.arrow_type):
+            return False
+        role = self.inference.roles.get(name)
+        if role is None and column == ColumnType(pa.string()):
+            return False
+        if self.format == "json" and not profile.all_quoted:  # JSON numbers and booleans are values already
+            is_mixed = bool(profile._spellings)
+            return name.lower() in self._copies.text_columns or (is_mixed and role is None)
+        is_requested = column.value_format in (self.options.date_format, self.options.timestamp_format)
+        is_requested |= column.value_format == DECIMAL_COMMA and "decimal comma" in profile._spellings
+        return self._copies.needs_original(
+            name,
+            column.arrow_type,
+            profile._spellings,
+            is_parsed_on_purpose=is_requested or role not in (None, "code"),
+            is_json=self.format == "json",
+        )
+
+    def _restore_text(self, values: pa.Array, position: int, cells: CellTypes) -> pa.Array:
+        """Return a parsed block's column as the file has it, trimmed only if the options say so."""
+        texts = cells.remove_padding(position, values.cast(pa.string()))
+        if self.options.trim_left:
+            texts = pc.utf8_ltrim_whitespace(texts)
+        if self.options.trim_right:
+            texts = pc.utf8_rtrim_whitespace(texts)
+        return texts
 
     def _normalize_scalar_type(self, arrow_type: pa.DataType) -> pa.DataType:
         if pa.types.is_null(arrow_type):  # the elements of lists that are all empty
@@ -229,16 +271,22 @@ class CsvJsonReader:
             layout = replace(layout, is_document=True, splittable=False)
         return layout, chain([head], blocks)
 
-    def _find_candidate_column_types(self, batches: Iterable[pa.RecordBatch], result: SchemaScanResult) -> None:
+    def _find_candidate_column_types(
+        self, batches: Iterable[pa.RecordBatch], result: SchemaScanResult, cells: CellTypes
+    ) -> None:
         """Record in `result` which number, date and boolean formats parse all values of each selected column."""
         selected = None if self.columns is None else set(self.columns)
         for batch in batches:
-            for column, values in zip(batch.schema, batch.columns, strict=True):
+            for position, (column, values) in enumerate(zip(batch.schema, batch.columns, strict=True)):
                 profile = result.profiles.setdefault(column.name, ColumnTypeCandidates())
                 is_undecided = profile.candidates != {} or column.name == self.inference.label
                 if (selected is None or column.name in selected) and is_undecided:
                     quoted = self.format == "json" and column.metadata != MIXED
                     profile.merge(self.inference.find_candidate_types(column.name, values, quoted))
+                if self._copies is not None and profile.candidates != {} and pa.types.is_string(values.type):
+                    profile._spellings |= find_spellings(self._restore_text(values, position, cells))
+                    if position in cells.text:
+                        profile._spellings |= {"text cell"}
             if self.format == "csv" and batch.num_rows and _ends_with_totals_row(batch):
                 result.state.warnings.add("seems to have a totals row, which is read as data. Remove that row.")
 
@@ -306,6 +354,10 @@ class TextFileDataset:
         ):
             present = set(batch.schema.names)
             columns = {n: self.reader.inference.cast_column(n, batch[n], self.types[n]) for n in names if n in present}
+            for name in names:
+                if name.startswith(ORIGINAL) and (source := name.removeprefix(ORIGINAL)) in present:
+                    position = batch.schema.get_field_index(source)
+                    columns[name] = self.reader._restore_text(batch[source], position, split.cells)
             if any(column is None for column in columns.values()):
                 raise DataError(f"{split.path} changed while it was being read. Run again once it is complete.")
             yield pa.record_batch(columns) if columns else batch.select([])

@@ -27,6 +27,7 @@ from sparkdl.credentials import redact
 from sparkdl.data._tables.opening import COLUMNAR_FORMATS, find_table_source, is_table_name, reject_table_files
 from sparkdl.data._tables.scans import TableSource
 from sparkdl.data.info import DataInfo
+from sparkdl.data.io._copies import CopyTarget
 from sparkdl.data.io._image_files import list_image_columns
 from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
@@ -89,6 +90,7 @@ def read_files(
     columns: Collection[str] | None = None,
     expected_columns: Collection[str] = (),
     text_columns: Collection[str] = (),
+    _copies: CopyTarget | None = None,
 ) -> DataFrame:
     """Read data files, or a Delta, Iceberg or catalog table, as a Spark DataFrame.
 
@@ -129,6 +131,7 @@ def read_files(
             columns=columns,
             expected_columns=expected_columns,
             text_columns=text_columns,
+            _copies=_copies,
         )
         files.require_columns(columns or (), paths[0])
         rows = create_dataframe_on_driver(spark, files, name)
@@ -159,6 +162,7 @@ def read_files(
             columns=columns,
             expected_columns=expected_columns,
             text_columns=text_columns,
+            _copies=_copies,
         )
         if file_format not in TEXT_FORMATS:
             rows = _read_self_describing_format(spark, paths, reader, options, format)
@@ -256,12 +260,14 @@ def _read_self_describing_format(
     """
     source = spark.read.format(reader.format).options(**options)
     rows = source.load(paths[0] if len(paths) == 1 else paths)
-    if reader.format in COLUMNAR_FORMATS:
-        uris = rows.inputFiles()
-        _reject_tables_below(spark, paths, uris, declared_format)
-        _reject_backup_files(_find_backup_files(uris, paths), f"{reader.format} reader")
-    text = {f.name for f in rows.schema if f.name in reader.text_columns and f.dataType != T.StringType()}
-    if not text or reader.format not in COLUMNAR_FORMATS:
+    if reader.format not in COLUMNAR_FORMATS:
+        return rows
+    uris = rows.inputFiles()
+    _reject_tables_below(spark, paths, uris, declared_format)
+    _reject_backup_files(_find_backup_files(uris, paths), f"{reader.format} reader")
+    text_columns = reader._list_text_partitions(parse_partitions(unquote(uri).split("/")[:-1]) for uri in uris)
+    text = {f.name for f in rows.schema if f.name in text_columns and f.dataType != T.StringType()}
+    if not text:
         return rows
     text &= set(_load_raw_lines(spark, paths, options).columns)
     fields = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in rows.schema]
@@ -319,7 +325,7 @@ def _parse_csv_or_json_lines(
     folders = {path: parse_partitions(unquote(uri).split("/")[:-1]) for path, uri in uris.items()}
     partitions = {path: {key: values.get(key) for key in keys} for path, values in folders.items()}
     types = {field.name: field.type for field in table.schema}
-    types |= infer_partition_types(list(partitions.values()), reader.text_columns)
+    types |= infer_partition_types(list(partitions.values()), reader._list_text_partitions(partitions.values()))
     if reader.columns is not None and types.keys() >= set(reader.columns):  # else later errors list all columns
         types = {key: value for key, value in types.items() if key in reader.columns}
     schema = from_arrow_schema(pa.schema(list(types.items())))
@@ -425,7 +431,8 @@ def _scan_result_to_json(result: SchemaScanResult) -> str:
     for name, profile in result.profiles.items():
         types = profile.candidates
         encoded = None if types is None else pa.schema(list(types.items())).serialize().to_pybytes().hex()
-        profiles[name] = [encoded, profile.has_text, profile.all_quoted, list(profile.ambiguous.items())]
+        ambiguous = list(profile.ambiguous.items())
+        profiles[name] = [encoded, profile.has_text, profile.all_quoted, ambiguous, profile._spellings]
     return json.dumps(
         [asdict(result.state), asdict(result.layout), profiles, result.error, result.rescan], default=list
     )
@@ -433,10 +440,10 @@ def _scan_result_to_json(result: SchemaScanResult) -> str:
 
 def _scan_result_from_json(text: str) -> SchemaScanResult:
     state, layout, profiles, error, rescan = json.loads(text)
-    for name, (encoded, has_text, all_quoted, ambiguous) in profiles.items():
+    for name, (encoded, has_text, all_quoted, ambiguous, spellings) in profiles.items():
         types = encoded and {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
         profiles[name] = ColumnTypeCandidates(
-            types, has_text, all_quoted, {(a, b): value for (a, b), value in ambiguous}
+            types, has_text, all_quoted, {(a, b): value for (a, b), value in ambiguous}, _spellings=frozenset(spellings)
         )
     state["warnings"], layout["names"] = set(state["warnings"]), tuple(map(sys.intern, layout["names"]))
     return SchemaScanResult(TextParserState(**state), TextFileLayout(**layout), profiles, error, rescan)

@@ -15,6 +15,7 @@ from sparkdl.data.io.text_table import CsvJsonReader
 from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError
+from sparkdl.versions import try_cast
 
 __all__ = ["cast_numeric_strings", "read_with_spark_parser"]
 
@@ -37,6 +38,9 @@ def read_with_spark_parser(
     source = spark.read.format(reader.format).options(**options, **file_listing_options)
     rows = source.load(paths)
     text = {f.name for f in rows.schema if f.name in reader.text_columns and isinstance(f.dataType, T.AtomicType)}
+    if reader._copies is not None and reader.format == "csv":
+        as_text = source.schema(T.StructType([T.StructField(name, T.StringType()) for name in rows.columns]))
+        text |= _find_altered_columns(as_text.load(paths), rows.schema, reader)
     if text:
         fields = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in rows.schema]
         rows = source.schema(T.StructType(fields)).load(paths)
@@ -44,6 +48,23 @@ def read_with_spark_parser(
         return rows
     numeric = [name for name, role in reader.inference.roles.items() if role in ("any", "number")]
     return cast_numeric_strings(rows, numeric, reader.inference.missing)
+
+
+def _find_altered_columns(texts: DataFrame, schema: T.StructType, reader: CsvJsonReader) -> set[str]:
+    """Return the columns that are only copied to predictions, and whose text differs from that of their values."""
+    assert reader._copies is not None
+    skipped = {*map(str.lower, reader.inference.roles), *reader._copies.typed_columns}
+    fields = [f for f in schema if f.name.lower() not in skipped and f.dataType != T.StringType()]
+    if not fields:
+        return set()
+    counts = []
+    for field in fields:
+        text = quote_column(field.name)
+        counts.append(F.count(F.when(~try_cast(text, field.dataType).cast("string").eqNullSafe(text), 1)))
+    with watch_jobs(texts.sparkSession, "infer the column types"):
+        (altered,) = texts.agg(*counts).collect()
+    stored_as_text = reader._copies.text_columns
+    return {f.name for f, count in zip(fields, altered, strict=True) if count or f.name.lower() in stored_as_text}
 
 
 def cast_numeric_strings(df: DataFrame, names: Collection[str], missing: Sequence[str]) -> DataFrame:

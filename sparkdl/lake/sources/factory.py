@@ -12,6 +12,7 @@ from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data._tables.options import check_unknown_options
 from sparkdl.data._tables.scans import TableSource
+from sparkdl.data.io._copies import CopyTarget
 from sparkdl.data.spark._location import locate
 from sparkdl.data.spark._tables import add_session_settings
 from sparkdl.lake.sources.base import LakeSource
@@ -38,6 +39,7 @@ def open_source(
     *,
     spec: DataSpec | None = None,
     info: DataInfo | None = None,
+    _copies: CopyTarget | None = None,
 ) -> LakeSource:
     """Create a reader for the partitioned files, table or query in the configuration's `[lake]` section.
 
@@ -57,8 +59,10 @@ def open_source(
             spark, TableSource(lake.format, _resolve_path(spark, lake), lake.table, lake.options)
         )
         base = SnapshotSource(spark, lake, partial(SNAPSHOTS[lake.format], lake, source=table))
+    elif lake.path is not None and lake.sql:
+        base = FileSource(spark, lake)
     elif lake.path is not None:
-        base = FileSource(spark, lake) if lake.sql else FileSource(spark, lake, required_columns, spec=spec, info=info)
+        base = FileSource(spark, lake, required_columns, spec=spec, info=info, _copies=_copies)
     elif lake.table is None:
         check_unknown_options(lake.options, "lake.sql without lake.path or lake.table")
     return base if base is not None and lake.sql is None else QuerySource(spark, lake, base)

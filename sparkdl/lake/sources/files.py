@@ -12,6 +12,7 @@ from pyspark.sql.types import StructField, StructType
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.io._copies import CopyTarget
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partition_values
 from sparkdl.data.io.options import FORMAT_NAMES
 from sparkdl.data.spark._file_options import check_file_options
@@ -50,6 +51,7 @@ class FileSource:
         *,
         spec: DataSpec | None = None,
         info: DataInfo | None = None,
+        _copies: CopyTarget | None = None,
     ) -> None:
         assert lake.path is not None
         self._spark = spark
@@ -58,6 +60,7 @@ class FileSource:
         self._wanted = wanted
         self._spec = spec
         self.info = info
+        self._copies = _copies
         if lake.format not in FORMAT_NAMES:  # read_files checks the options of text formats
             check_file_options(spark, lake.format, lake.options)
         self.is_text = lake.format in FORMAT_NAMES
@@ -153,14 +156,25 @@ class FileSource:
         name = self._lake.partition
         text = [name] if name in self._list_files()[0][0] else []
         return read_files(
-            self._spark, paths, self._lake.format, options, spec=self._spec, info=self.info, text_columns=text
+            self._spark,
+            paths,
+            self._lake.format,
+            options,
+            spec=self._spec,
+            info=self.info,
+            text_columns=text,
+            _copies=self._copies,
         )
 
     def _read_binary_format_files(self, paths: Sequence[str]) -> DataFrame:
         options = {"mergeSchema": True, **STRICT, **self._lake.options}
         name = self._lake.partition
         reader = self._spark.read.format(self._lake.format).options(**options)
-        kinds = infer_partition_types([folders for folders, _ in self._list_files()], (name,))
+        values = [folders for folders, _ in self._list_files()]
+        text = [name]
+        if self._copies is not None and self.info is not None:
+            text += self._copies.list_text_folders(values, self.info.spec.required_columns)
+        kinds = infer_partition_types(values, text)
         folders = [StructField(n, from_arrow_type(k)) for n, k in kinds.items()]
 
         def infer_schema(paths: Sequence[str]) -> StructType:
