@@ -186,7 +186,8 @@ def require_columns_exactly_once(wanted: Iterable[str], names: Sequence[str]) ->
     counts = Counter(names)
     for name in wanted:
         if not counts[name]:
-            hint = format_suggestion(name, names, noun="columns")
+            visible = [other for other in names if not other.startswith("__sparkdl_")]
+            hint = format_suggestion(name, visible, noun="columns")
             if re.fullmatch(r"_c\d+", name):
                 hint += " Names of this form need the reader option header set to false."
             raise DataError(f"column {name!r} is not in the data. {hint}")

@@ -105,6 +105,10 @@ def test_option_that_cannot_be_applied_is_rejected(read, table_format, option):
         read(table_format, {option: "b"})
 
 
+def test_option_that_cannot_change_the_rows_is_ignored(read):
+    assert read("delta", {"header": "true", "versionAsOf": "0"}) == read("delta", {"versionAsOf": "0"})
+
+
 @pytest.mark.parametrize(("table_format", "option"), [("delta", "versionAsOf"), ("iceberg", "branch")])
 def test_missing_version_is_rejected(read, table_format, option):
     with pytest.raises((ConfigError, DataError), match="77"):

@@ -85,7 +85,7 @@ def read_output(path):
 
 def _read_file(path):
     if path.suffix == ".parquet":
-        return pq.ParquetFile(path).read().to_pylist()
+        return pq.ParquetFile(path, coerce_int96_timestamp_unit="us").read().to_pylist()
     if path.suffix == ".orc":
         return pd.read_orc(path, dtype_backend="pyarrow").pipe(pa.Table.from_pandas).to_pylist()
     if path.suffix != ".csv":

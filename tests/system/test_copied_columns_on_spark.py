@@ -1,6 +1,8 @@
 """For any output format, partitioning and existing output, copied columns and untouched rows come back identical."""
 
 import random
+from datetime import date, datetime, timezone
+from decimal import Decimal
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -56,6 +58,31 @@ def test_folder_names_keep_their_text_unless_the_output_has_numbers(tmp_path):
     predict("1")
     predict("01")
     assert [(row["month"], row["shop"]) for row in read_output(tmp_path / "out")] == [("1", "04")]
+
+
+@pytest.mark.parametrize("file_format", ["parquet", "delta"])
+def test_typed_columns_are_identical(tmp_path, file_format, caplog):
+    time = datetime(2024, 11, 3, 5, 30, 0, 123456)
+    columns = {
+        "a": [1.0, 2.0],
+        "b": [1e-300, 0.1],
+        "id": [2**63 - 1, None],
+        "price": pa.array([Decimal("12345678901234567890.10"), None], pa.decimal128(30, 2)),
+        "single": pa.array([0.1, float("inf")], pa.float32()),
+        "local": [time, datetime(1500, 1, 1)],
+        "instant": [time.replace(tzinfo=timezone.utc), None],
+        "day": [date(9999, 12, 31), date(1500, 1, 1)],
+        "bytes": [b"\x00\xff", b""],
+        "words": ["", None],
+        "nested": [{"tags": ["", None]}, None],
+    }
+    pq.write_table(pa.table(columns | {"part": ["", "x"]}), tmp_path / "in.parquet")
+    options = ("--output-format", file_format, "--partition-by", "part")
+    require_success("predict", MODEL, tmp_path / "in.parquet", tmp_path / "out", *options)
+    actual = sorted(read_output(tmp_path / "out"), key=lambda row: row["a"])
+    actual[0]["instant"] = actual[0]["instant"].replace(tzinfo=timezone.utc)  # Spark's INT96 has no zone
+    assert [{name: row[name] for name in columns} for row in actual] == pa.table(columns).to_pylist()
+    assert "'part' has empty strings" in caplog.text
 
 
 def test_sparks_own_parser_keeps_the_text(tmp_path):

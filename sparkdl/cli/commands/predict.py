@@ -218,8 +218,10 @@ def _score_on_spark(args: argparse.Namespace, output: PredictionOutputOptions) -
         images = {field.name for field in rows.schema if CONTENT_KEY in field.metadata}
         output = replace(output, keep=[name for name in inputs if name not in images])
     scored = copies.select(scored)
+    rows = copies.select(rows)
     copies.warn_about_changes(scored, output.keep or (), inputs)
-    write_predictions(scored, inputs, output, input_rows=copies.select(rows), in_place=in_place)
+    copies.warn_about_empty_partition_values(rows)
+    write_predictions(scored, inputs, output, input_rows=rows, in_place=in_place)
     return unseen
 
 

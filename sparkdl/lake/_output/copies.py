@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import types as T
 
+from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.credentials import redact
 from sparkdl.data._tables.opening import COLUMNAR_FORMATS
 from sparkdl.data.io._copies import ORIGINAL, CopyTarget, map_copied_columns
@@ -96,6 +97,18 @@ class CopiedColumns:
                     kind.simpleString(),
                     self.path,
                 )
+
+    def warn_about_empty_partition_values(self, rows: DataFrame) -> None:
+        """Warn if a partition column has empty strings, which only Iceberg can tell from null."""
+        if self.target.format == "iceberg":
+            return
+        for name, kind in rows.dtypes:
+            if name not in self.target.partition_by or kind != "string":
+                continue
+            with translate_spark_errors():
+                has_empty_strings = not rows.where(quote_column(name) == "").isEmpty()
+            if has_empty_strings:
+                log.warning("partition column %r has empty strings, whose rows replace the partition of nulls", name)
 
 
 def _find_integer_folders(files: Sequence[str]) -> frozenset[str]:
