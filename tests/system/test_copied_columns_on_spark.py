@@ -8,6 +8,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from sparkdl.config import from_dict
+from sparkdl.lake import retrain
 from tests.conftest import DRAW
 from tests.support.commands import read_files, require_success, run_command
 from tests.support.copies import MODEL, PARTITIONS, check_two_writes, read_output
@@ -83,6 +85,25 @@ def test_typed_columns_are_identical(tmp_path, file_format, caplog):
     actual[0]["instant"] = actual[0]["instant"].replace(tzinfo=timezone.utc)  # Spark's INT96 has no zone
     assert [{name: row[name] for name in columns} for row in actual] == pa.table(columns).to_pylist()
     assert "'part' has empty strings" in caplog.text
+
+
+def test_lake_of_csv_files_keeps_its_text(spark, tmp_path):
+    for day in (1, 2):
+        (tmp_path / f"lake/day={day}").mkdir(parents=True)
+        lines = [f"{index}.5,{index % 2},1.{day}0" for index in range(20)]
+        (tmp_path / f"lake/day={day}/rows.csv").write_text("\n".join(["x,y,version", *lines]))
+    settings = {
+        "data": {"features": ["x"], "label": "y"},
+        "model": {"name": "mlp"},
+        "training": {"epochs": 1, "workers": 1, "dashboard": False},
+        "lake": {"path": str(tmp_path / "lake"), "format": "csv", "partition": "day", "type": "int"},
+        "evaluation": {"holdout": 1},
+        "registry": {"path": str(tmp_path / "registry"), "name": "m"},
+    }
+    retrain(from_dict(settings), "2", spark=spark)
+    for day in (1, 2):
+        require_success("predict", "--registry", tmp_path / "registry", "--name", "m", "--as-of", day, tmp_path / "out")
+    assert {(row["day"], row["version"]) for row in read_output(tmp_path / "out")} == {("1", "1.10"), ("2", "1.20")}
 
 
 def test_sparks_own_parser_keeps_the_text(tmp_path):
