@@ -47,6 +47,9 @@ def find_break(path, signature=None):
         obj = importlib.import_module(module)
         for attribute in filter(None, name.split(".")):
             obj = None if attribute in getattr(obj, "__dataclass_fields__", ()) else getattr(obj, attribute)
+    except ModuleNotFoundError as error:
+        # A module that imports an absent optional package, such as torch, still exists.
+        return "removed" if error.name.partition(".")[0] == "sparkdl" else ""
     except (ImportError, AttributeError):
         return "removed"
     return "; ".join(dict.fromkeys(api_snapshot.find_call_breaks(signature, obj)))
