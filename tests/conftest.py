@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support.one_core import one_core as one_core
-from tests.support.spark_processes import JVM, PRELOADED_WORKERS, ROOT
+from tests.support.spark_processes import JVM, PRELOADED_WORKERS, ROOT, SMALL_QUERIES
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -85,7 +85,7 @@ def spark(tmp_path_factory: pytest.TempPathFactory, spark_settings: dict[str, st
         "spark.ui.showConsoleProgress": False,
     }
     builder = SparkSession.builder.master("local[2,2]").appName("sparkdl tests")
-    for key, value in (settings | PRELOADED_WORKERS | spark_settings).items():
+    for key, value in (settings | SMALL_QUERIES | PRELOADED_WORKERS | spark_settings).items():
         builder = builder.config(key, str(value).lower() if isinstance(value, bool) else str(value))
     session = builder.getOrCreate()
     yield session

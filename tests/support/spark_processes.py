@@ -15,6 +15,13 @@ PLAIN_JVM = (
 )
 # The class archive built by `make test`. The JVM ignores a missing or incompatible archive.
 JVM = f'{PLAIN_JVM} -Xlog:disable -XX:SharedArchiveFile="{ROOT}/.venv/spark.jsa"'
+# For sessions that run many queries on a few rows, where generating code and describing plans cost more than the work.
+SMALL_QUERIES = {
+    "spark.sql.artifact.isolation.enabled": "false",  # the class loader of an isolated session asks the driver by RPC
+    "spark.sql.codegen.cache.maxEntries": "2000",
+    "spark.sql.codegen.wholeStage": "false",
+    "spark.sql.ui.explainMode": "simple",
+}
 # For sessions that start many Python workers.
 PRELOADED_WORKERS = {"spark.python.daemon.module": "tests.support.worker_daemon"}
 

@@ -3,6 +3,7 @@
 It does not load sparkdl, so workers import that as they do on a cluster. Tests that submit jobs use Spark's own daemon.
 """
 
+import gc
 import importlib
 from contextlib import suppress
 
@@ -15,4 +16,5 @@ if __name__ == "__main__":
         from numba.core.registry import cpu_target
 
         cpu_target.target_context.refresh()  # numba does this before it loads its first kernel
+    gc.freeze()  # PySpark collects garbage after every task, which would copy these pages into each worker
     daemon.manager()
