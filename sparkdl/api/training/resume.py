@@ -366,7 +366,7 @@ def _initialize_output_bias(task: FitSpec, params: Array) -> None:
     model = task.model
     own = get_task(task.info, model.loss)
     bias = own._compute_initial_bias(task.info)
-    if bias is None and text_defaults.starts_from_prior(task.info):
+    if bias is None and text_defaults.starts_from_prior(task):
         bias = own._compute_prior_outputs(model.loss, model.out_shape, task.info)
     if bias is not None and has_affine_output(model.net) and get_import_record(model.net) is None:
         views = model.layout.view_by_name(params)

@@ -45,6 +45,6 @@ def test_blank_and_unknown_text_get_the_prior(
     arguments = {"net": "tabular"} | options
     columns = {"text": {"kind": "text", "dim": 4}}
     spec = sparkdl.DataSpec("text", label, columns=columns, weight=arguments.pop("weight", None), valid_fraction=0.0)
-    model = sparkdl.fit(ROWS, spec=spec, training={"epochs": 2, "dashboard": False}, workers=1, **arguments)
+    model = sparkdl.fit(ROWS, spec=spec, training={"epochs": 10, "dashboard": False}, workers=1, **arguments)
     for prediction in model.predict({"text": ["", " \t\n", None, "zzz qqq"]}):
         np.testing.assert_allclose(prediction, prior, atol=tolerance)

@@ -12,6 +12,7 @@ from sparkdl.fields import OverridableDefaultInt
 from sparkdl.optim import Adam, Cosine
 from sparkdl.optim.rule import Rule
 from sparkdl.tasks._registry import get_task
+from sparkdl.train import FitSpec
 
 BAGS = "*_bag/E"  # the tables of all embedding bags
 BAG_LR = 0.01
@@ -49,13 +50,16 @@ def needs_text_defaults(spec: DataSpec) -> bool:
     return has_finetuned_encoder(spec) or all(kind is not None and kind._is_variable_length for kind in kinds)
 
 
-def starts_from_prior(info: DataInfo) -> bool:
+def starts_from_prior(task: FitSpec) -> bool:
     """Return whether the output bias starts at the labels' prior, as it does with only n-grams and sparse vectors.
 
-    Training hardly moves that bias, and it alone scores a row that is blank or has only unknown words.
+    Training hardly moves that bias, and it alone scores a row that is blank or has only unknown words. After a
+    short training the embeddings are still small, and the prior would outweigh them.
     """
-    spec = info.spec
-    return spec.defaults_version >= 3 and needs_text_defaults(spec) and not select_pretrained(spec.columns)
+    spec = task.info.spec
+    is_short = task.training.epochs < MAX_EPOCHS / 2 and task.total_steps < UPDATES / 2
+    has_only_bags = needs_text_defaults(spec) and not select_pretrained(spec.columns)
+    return spec.defaults_version >= 3 and has_only_bags and not is_short
 
 
 def fill_components(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:
