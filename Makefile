@@ -37,7 +37,7 @@ DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incuba
 # Many containers set this variable, which adds seconds of bytecode compilation to every worker's startup.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help env test-env run test test-long test-connectors test-platforms test-versions check format docs bench dist clean
+.PHONY: help env test-env run test test-long test-notebooks test-connectors test-platforms test-versions check format docs bench dist clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/\1\t\2/' | expand -t 16
@@ -63,10 +63,13 @@ test: test-env ## run the quick tests: ARGS="-k name" selects some, ARGS="-n 0" 
 test-long: test-env ## run the long tests; some skip without root or .ci/heavy_packages
 	@$(PYTEST) -n 3 -m long $(ARGS)
 
+test-notebooks: test-env ## run the notebooks; one skips without .ci/heavy_packages
+	@$(PYTEST) --dist load -o testpaths=tests/notebooks $(ARGS)
+
 test-connectors: test-env ## test against Spark's Delta and Iceberg connectors; needs Maven
 	@bash scripts/test_connectors.sh $(ARGS)
 
-test-platforms: test-env ## test on real HDFS, YARN, Kubernetes API and store servers; needs root, Maven, micromamba, npm
+test-platforms: test-env ## test on real clusters, schedulers and stores; needs root, Maven, micromamba, npm
 	@bash scripts/test_platforms.sh $(ARGS)
 
 test-versions: ## run selected tests on the oldest and newest supported Python and Spark

@@ -4,6 +4,7 @@
 # can reach another host and no server outlives them.
 set -eu
 cd "$(dirname "$0")/.."
+project=$PWD
 export SPARKDL_PLATFORM_TOOLS=${SPARKDL_PLATFORM_TOOLS:-$PWD/.venv-platforms}
 
 fail() {
@@ -38,6 +39,12 @@ from_npm() { # PACKAGE@VERSION...: into node_modules/
   npm install --silent --no-audit --no-fund --prefix . "$@"
 }
 
+from_pypi() { # PACKAGE==VERSION...: into env/, for packages whose requirements conflict with the project's
+  "$project/.venv/bin/python" -m venv env
+  env/bin/python -m pip install -qq uv
+  env/bin/uv pip install --quiet --python env/bin/python "$@"
+}
+
 downloads=()
 download() { # FOLDER COMMAND...: run the command in that folder, in the background, unless it has succeeded there before
   local folder=$SPARKDL_PLATFORM_TOOLS/$1
@@ -63,6 +70,7 @@ download servers from_conda kubernetes-server=1.34.3 kubernetes-client=1.34.3 et
 # The AWS SDK is 650 MB, and Java has fast ciphers and checksums only in its optimizing compiler.
 MAVEN_OPTS=-XX:TieredStopAtLevel=4 download connectors from_maven org.apache.hadoop:hadoop-{aws,azure}:3.5.0
 download azurite from_npm azurite@3.35.0
+download airflow from_pypi apache-airflow-core==3.3.2 apache-airflow-providers-standard==1.21.0
 for pid in "${downloads[@]}"; do wait "$pid"; done
 
 # A test that runs pip enters this machine's network through the descriptor.

@@ -1,6 +1,7 @@
-"""Tests against real cluster managers and stores. `make test-platforms` downloads the servers and runs these tests.
+"""Tests against real cluster managers, schedulers and stores.
 
-Test files run side by side in one network namespace with only a loopback interface. Each starts its own servers.
+`make test-platforms` downloads the servers, and runs the test files side by side in one network namespace with only a
+loopback interface. Each file starts its own servers.
 """
 
 import os
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="session")
 def tools() -> Path:
     """The folder that has one subfolder for each `download` line of scripts/test_platforms.sh."""
     if "SPARKDL_PLATFORM_TOOLS" not in os.environ:

@@ -1,4 +1,4 @@
-"""Fitting, tuning and saving the Spark ML estimators. `test_notebooks.py` covers CrossValidator."""
+"""Fitting, tuning and saving the Spark ML estimators. tests/notebooks covers CrossValidator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Validate the Airflow example. tests/platforms validates the CronJob."""
+"""The Airflow example completes a retraining run."""
 
 from __future__ import annotations
 
@@ -7,20 +7,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.support.spark_processes import ROOT, environment
-
-pytestmark = pytest.mark.long
 
 SCHEDULES = ROOT / "docs" / "schedule"
 
 
-def test_airflow_dag_completes_a_retraining_run(tmp_path: Path) -> None:
+def test_airflow_dag_completes_a_retraining_run(tools: Path, tmp_path: Path) -> None:
     """Airflow runs in its own environment and finds the command on the PATH."""
-    python = ROOT / ".venv-airflow" / "bin" / "python"
-    if not python.exists():
-        pytest.skip(".ci/heavy_packages has not installed Airflow")
+    python = tools / "airflow/env/bin/python"
     env = environment(
         PATH=os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),
         AIRFLOW_HOME=str(tmp_path / "airflow"),

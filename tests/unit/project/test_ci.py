@@ -1,0 +1,72 @@
+"""The script .ci/run repeats a tier exactly if the tier's inputs have changed since it last passed."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from tests.support.spark_processes import ROOT
+
+ALWAYS = ["run", "test", "check", "test-long"]
+CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms"]
+# The real targets take an hour, and include this test.
+MAKEFILE = f"""
+{" ".join([*ALWAYS, *CONDITIONAL])}:
+\t@echo $@ >>targets
+\t@[ "$@" != "$$FAILING" ]
+env docs:
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci", ignore=shutil.ignore_patterns("*.passed"))
+    (tmp_path / ".ci/heavy_packages").write_text("")
+    (tmp_path / "Makefile").write_text(MAKEFILE)
+    (tmp_path / "notebooks").mkdir()
+    (tmp_path / "notebooks/a.ipynb").write_text("a")
+    for command in ("init -q", "add ."):
+        subprocess.run(["git", *command.split()], cwd=tmp_path, env={"PATH": os.environ["PATH"]}, check=True)
+    return tmp_path
+
+
+def run(project, *arguments, failing=""):
+    """Return the exit code of .ci/run and the targets that it made."""
+    targets = project / "targets"
+    targets.write_text("")
+    env = {"PATH": os.environ["PATH"], "FAILING": failing}
+    done = subprocess.run(["bash", project / ".ci/run", *arguments], env=env, capture_output=True, timeout=120)
+    return done.returncode, targets.read_text().split()
+
+
+def test_tier_runs_again_after_an_input_is_changed_added_or_deleted(project):
+    assert run(project) == (0, ALWAYS + CONDITIONAL)
+    (project / "README.md").write_text("no input")
+    assert run(project) == (0, ALWAYS)
+    for name, text in (("a.ipynb", "changed"), ("b.ipynb", "added"), ("a.ipynb", None)):
+        path = project / "notebooks" / name
+        path.unlink() if text is None else path.write_text(text)
+        assert run(project) == (0, [*ALWAYS, "test-notebooks"])
+    assert run(project, "--all") == (0, ALWAYS + CONDITIONAL)
+    assert run(project, "versions") == (0, ["test-versions"])
+    assert run(project, "version") == (2, [])
+
+
+@pytest.mark.parametrize("failing", ["run", "test-versions"])
+def test_failure_ends_the_run_and_is_not_recorded(project, failing):
+    code, targets = run(project, failing=failing)
+    assert (code, targets[-1]) == (2, failing)
+    assert "test-versions" in run(project)[1]
+
+
+def test_everything_runs_without_git(project):
+    run(project)
+    shutil.rmtree(project / ".git")
+    assert run(project) == (0, ALWAYS + CONDITIONAL)
+
+
+def test_listed_inputs_exist():
+    lines = [line for path in ROOT.glob(".ci/tiers/*.inputs") for line in path.read_text().splitlines()]
+    assert lines
+    assert [line for line in lines if not line.startswith("#") and not (ROOT / line).exists()] == []
