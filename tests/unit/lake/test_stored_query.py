@@ -20,22 +20,22 @@ def train(folder):
     return ServedModel(registry)
 
 
-def capture_scoring_query(served, monkeypatch, **options):
+def capture_scoring_query(served, spark, monkeypatch, **options):
     monkeypatch.setattr(serving, "open_source", open_source := Mock(side_effect=InterruptedError))
     with pytest.raises(InterruptedError):
-        score_partition(served, "3", "out", spark=Mock(), **options)
+        score_partition(served, "3", f"{served.registry.root}-scores", spark=spark, **options)
     return open_source.call_args.args[1].sql
 
 
-def test_sql_credentials_are_not_stored_and_must_be_passed_for_scoring(tmp_path, monkeypatch):
+def test_sql_credentials_are_not_stored_and_must_be_passed_for_scoring(spark, tmp_path, monkeypatch):
     served = train(tmp_path)
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"made-up-pw" in path.read_bytes()]
     with pytest.raises(ConfigError, match="lake_sql="):
-        capture_scoring_query(served, monkeypatch)
-    assert capture_scoring_query(served, monkeypatch, lake_sql=SQL) == SQL
+        capture_scoring_query(served, spark, monkeypatch)
+    assert capture_scoring_query(served, spark, monkeypatch, lake_sql=SQL) == SQL
 
 
-def test_sql_stored_unmasked_by_an_older_release_still_runs(tmp_path, monkeypatch):
+def test_sql_stored_unmasked_by_an_older_release_still_runs(spark, tmp_path, monkeypatch):
     for module in ("run.runner", "registry.store"):
         monkeypatch.setattr(f"sparkdl.lake.{module}.redact", lambda value: value)
-    assert capture_scoring_query(train(tmp_path), monkeypatch) == SQL
+    assert capture_scoring_query(train(tmp_path), spark, monkeypatch) == SQL
