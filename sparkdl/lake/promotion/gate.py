@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -15,6 +15,8 @@ from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.promotion._histories import sum_holdout_scores
 from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums, compute_metric_sums_for_models
+from sparkdl.tasks._denoising.metrics import Ranking
+from sparkdl.tasks._denoising.task import Anomaly
 from sparkdl.tasks._history import HistoryTask
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
@@ -23,6 +25,8 @@ __all__ = ["MetricComparison", "PromotionVerdict", "apply_promotion_rules", "eva
 DRAWS = 1000  # bootstrap resamples
 INTERVAL = (0.025, 0.975)
 MIN_ROWS = 10  # minimum number of evaluation rows for replacing a version
+MIN_HITS = 3  # a higher-is-better metric, summed over the rows, that one of the versions must reach
+MIN_AUC_DIFFERENCE = 0.005  # between two anomaly detectors, beyond its sampling error
 MAX_LISTED = 3  # slices listed in a message
 
 MetricFunction = Callable[[int, Array], float | None]  # (model index, accumulated sums) -> metric value
@@ -50,6 +54,8 @@ class PromotionVerdict:
         slices: Metric values for each group of rows that share a column value, keyed as "column = value".
         unknown: Number of rows skipped because neither version knows their label.
         reasons: Why the candidate must not be promoted. Empty if it passes.
+        contrast: For anomaly detectors that clearly differ in it, the AUC of telling the holdout rows from copies with
+            shuffled columns. It then decides instead of `score`.
     """
 
     metric: str
@@ -61,15 +67,17 @@ class PromotionVerdict:
     slices: Mapping[str, MetricComparison] = field(default_factory=dict)
     unknown: int = 0
     reasons: tuple[str, ...] = ()
+    contrast: MetricComparison | None = field(default=None, kw_only=True)
 
     def __str__(self) -> str:
         rows, new, old = self.score
         if old is None or self.interval is None or self.gain is None:
             return f"{self.metric} {new:.4g} on {rows:,} rows"
         low, high = self.interval
+        contrast = "" if self.contrast is None else f"; {_format_contrast(self.contrast)}"
         return (
             f"{self.metric} {new:.4g}, previously {old:.4g}, on {rows:,} rows: {_format_metric_improvement(self.gain)} "
-            f"(95% interval: {_format_metric_improvement(low)} to {_format_metric_improvement(high)})"
+            f"(95% interval: {_format_metric_improvement(low)} to {_format_metric_improvement(high)}){contrast}"
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -77,6 +85,7 @@ class PromotionVerdict:
         return asdict(self) | {
             "score": self.score._asdict(),
             "older": self.older and self.older._asdict(),
+            "contrast": self.contrast and self.contrast._asdict(),
             "slices": {name: score._asdict() for name, score in self.slices.items()},
         }
 
@@ -135,9 +144,25 @@ def evaluate_candidate(
         for (name, value), sums in sorted(scores.slices.items())
     }
     defined = {name: part for name, part in slices.items() if part is not None}
-    return apply_promotion_rules(
-        PromotionVerdict(metric.name, score, older=past, slices=defined, unknown=scores.unknown), gains, config
-    )
+    verdict = PromotionVerdict(metric.name, score, older=past, slices=defined, unknown=scores.unknown)
+    if champion is not None and isinstance(challenger._task, Anomaly) and metric == challenger._task.primary_metric:
+        verdict = replace(verdict, contrast=_compare_detectors(models, holdout))
+    return apply_promotion_rules(verdict, gains, config)
+
+
+def _compare_detectors(models: Sequence[TrainedModel], holdout: Any) -> MetricComparison | None:
+    """Compare how well two anomaly detectors find rows with shuffled columns. Return None if neither is clearly better.
+
+    The error on normal rows cannot rank detectors, because one that finds nothing has a low error too.
+    """
+    (scores,), compute_auc = compute_metric_sums_for_models(models, Ranking("auc"), [holdout], _contrasts=True)
+    gains = _bootstrap_metric_improvements(scores, compute_auc, 1)
+    if not len(gains):
+        return None
+    low, high = np.quantile(gains, INTERVAL)
+    if low <= MIN_AUC_DIFFERENCE and high >= -MIN_AUC_DIFFERENCE:
+        return None
+    return _compute_metric_per_model(scores.buckets.sum(axis=1), compute_auc)
 
 
 def apply_promotion_rules(
@@ -155,14 +180,20 @@ def apply_promotion_rules(
         return replace(verdict, reasons=(f"its {verdict.metric} is {score.challenger}",))
     if score.champion is not None and score.rows < MIN_ROWS:
         reasons.append(f"the holdout must have at least {MIN_ROWS} rows, but has {score.rows}")
+    elif _scores_next_to_nothing(verdict):
+        reasons.append(f"there is too little evidence, because both versions' {verdict.metric} is about 0")
+    if (contrast := verdict.contrast) is not None and contrast.challenger < (contrast.champion or 0.0):
+        reasons.append("it detects fewer rows with shuffled columns")
     if gains is not None and len(gains) and score.champion is not None:
         low, high = np.quantile(gains, INTERVAL)
         certainty = float((gains >= -config.margin).mean())
         gain = sign * (score.challenger - score.champion)
         verdict = replace(verdict, gain=gain, interval=(float(low), float(high)), certainty=certainty)
-        if certainty < config.confidence:
+        if certainty < config.confidence and contrast is None:
             than = f"worse by more than {config.margin:g}" if config.margin else "worse"
             reasons.append(f"it is {than} with a probability of {1 - certainty:.0%}")
+    if config.floor is not None and _fails_subgroup_threshold(score, config.floor, sign):
+        reasons.append(f"its {verdict.metric} {score.challenger:.4g} misses the floor {config.floor:g}")
     below = [
         f"{name} ({part.challenger:.4g} on {part.rows:,} rows)"
         for name, part in verdict.slices.items()
@@ -180,6 +211,17 @@ def apply_promotion_rules(
         if not lost <= config.forgetting:
             reasons.append(f"its {verdict.metric} on older partitions is worse by {lost:.2g}")
     return replace(verdict, reasons=tuple(reasons))
+
+
+def _scores_next_to_nothing(verdict: PromotionVerdict) -> bool:
+    """Return whether both versions are so close to a metric's worst value, 0, that the holdout cannot rank them."""
+    rows, new, old = verdict.score
+    counts_hits = get_metric_direction(verdict.metric) > 0 and not verdict.metric.startswith("r2")
+    return counts_hits and old is not None and max(new, old) * rows < MIN_HITS
+
+
+def _format_contrast(contrast: MetricComparison) -> str:
+    return f"auc against shuffled columns {contrast.challenger:.3f}, previously {contrast.champion:.3f}"
 
 
 def _fails_subgroup_threshold(subgroup_score: MetricComparison, threshold: float, sign: int) -> bool:

@@ -76,11 +76,17 @@ class GroupedMetricSums(NamedTuple):
 
 
 def compute_metric_sums_for_models(
-    models: Sequence[TrainedModel], metric: Metric, tables: Sequence[Any], slices: Sequence[str] = ()
+    models: Sequence[TrainedModel],
+    metric: Metric,
+    tables: Sequence[Any],
+    slices: Sequence[str] = (),
+    *,
+    _contrasts: bool = False,
 ) -> tuple[list[GroupedMetricSums], Callable[[int, Array], float | None]]:
     """Evaluate models on labeled DataFrames, in one Spark job, or on Arrow tables.
 
     The first model defines the label, weight and key columns. A model gives probability 0 to classes it does not know.
+    With `_contrasts`, anomaly detectors also score a copy of the rows with shuffled columns, labeled as anomalies.
 
     Returns:
         The sums for each dataset, and a function from (model index, sums (size,)) to the metric value.
@@ -89,7 +95,7 @@ def compute_metric_sums_for_models(
         ConfigError: If the metric does not suit the models.
         DataError: If the rows do not match the models' columns.
     """
-    evaluator = _MultiModelEvaluator.from_models(models, metric, slices)
+    evaluator = replace(_MultiModelEvaluator.from_models(models, metric, slices), contrasts=_contrasts)
     tables = [evaluator.task.make_examples(table, evaluator.specs[0]) for table in tables]
     if isinstance(tables[0], DataFrame):
         totals = _evaluate_on_spark(evaluator, tables)
@@ -124,6 +130,7 @@ class _MultiModelEvaluator:
     task: Task
     targets: DataInfo
     slices: tuple[str, ...]
+    contrasts: bool = False
 
     @classmethod
     def from_models(cls, models: Sequence[TrainedModel], metric: Metric, slices: Sequence[str]) -> _MultiModelEvaluator:
@@ -168,11 +175,14 @@ class _MultiModelEvaluator:
         start = 0
         for batch in batches:
             for at in range(0, batch.num_rows, step):
-                totals = totals.plus(self._evaluate_chunk(batch.slice(at, step), start + at))
+                chunk = batch.slice(at, step)
+                totals = totals.plus(self._evaluate_chunk(chunk, start + at))
+                if self.contrasts:
+                    totals = totals.plus(self._evaluate_chunk(_shuffle_columns(chunk), start + at, is_shuffled=True))
             start += batch.num_rows
         return totals
 
-    def _evaluate_chunk(self, chunk: pa.RecordBatch, start: int) -> GroupedMetricSums:
+    def _evaluate_chunk(self, chunk: pa.RecordBatch, start: int, is_shuffled: bool = False) -> GroupedMetricSums:
         encoded = self._encode_rows(chunk, start)
         if not encoded:
             return self.create_zero_metric_sums()
@@ -184,6 +194,8 @@ class _MultiModelEvaluator:
         bucket = assign_shards(first.h[keep], BUCKETS)
         w = np.ones(len(y)) if w is None else w[keep]
         y, has_label = self.task._encode_targets(y, self.targets)
+        if self.contrasts:  # known anomalies count as shuffled rows do
+            y = np.where(y == 1, 1.0, float(is_shuffled))
         x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
         z = [
             scorer._task._align_outputs(scorer.forward(rows), scorer.data, self.targets)
@@ -277,6 +289,13 @@ def _evaluate_partition(
         data = zlib.compress(to_safetensors(sums), 1)  # histograms are mostly zeros
         keys = json.dumps(list(scores.slices))
         yield pa.record_batch({"dataset": [i], "sums": [data], "slices": [keys], "unknown": [scores.unknown]})
+
+
+def _shuffle_columns(rows: pa.RecordBatch) -> pa.RecordBatch:
+    """Shuffle each column on its own, which keeps its values and destroys the relations between the columns."""
+    rng = np.random.default_rng(0)
+    columns = [column.take(rng.permutation(rows.num_rows)) for column in rows.columns]
+    return pa.RecordBatch.from_arrays(columns, schema=rows.schema)
 
 
 def _format_column_value(value: Any) -> str:

@@ -195,3 +195,55 @@ def test_uninformative_holdout_prevents_promotion(classes: pa.Table) -> None:
         evaluate_candidate(model, model, only, None, replace(CONFIG, metric=METRICS["auc"]()))
     few = apply_promotion_rules(PromotionVerdict("auc", MetricComparison(1, 0.7, 0.6)), np.array([0.1]), CONFIG)
     assert few.reasons == ("the holdout must have at least 10 rows, but has 1",)
+
+
+@pytest.mark.parametrize(
+    ("metric", "new", "old", "passes"),
+    [
+        ("auc", 0.46, None, False),
+        ("auc", 0.79, 0.7901, False),
+        ("auc", 0.79, 0.7, True),  # production is no better
+        ("auc", 0.81, None, True),
+        ("mse", 0.9, None, False),
+        ("mse", 0.7, None, True),
+    ],
+)
+def test_floor_applies_without_slices(metric, new, old, passes):
+    result = PromotionVerdict(metric, MetricComparison(50, new, old))
+    reasons = apply_promotion_rules(result, None, PromotionRulesConfig(floor=0.8)).reasons
+    assert reasons == (() if passes else (f"its {metric} {new} misses the floor 0.8",))
+
+
+@pytest.mark.parametrize(
+    ("metric", "new", "old", "passes"),
+    [
+        ("ndcg_at_10", 0.0, 0.0, False),
+        ("ndcg_at_10", 0.01, 0.0, False),  # one lucky user
+        ("f1", 0.0, 0.0, False),
+        ("ndcg_at_10", 0.1, 0.0, True),
+        ("accuracy", 1.0, 1.0, True),
+        ("mse", 0.0, 0.0, True),
+        ("r2", -0.1, -0.2, True),
+    ],
+)
+def test_scores_near_zero_are_too_little_evidence(metric, new, old, passes):
+    result = PromotionVerdict(metric, MetricComparison(120, new, old))
+    reasons = apply_promotion_rules(result, np.full(10, new - old), CONFIG).reasons
+    assert ["too little evidence" in reason for reason in reasons] == ([] if passes else [True])
+
+
+@pytest.mark.long
+def test_detector_that_finds_more_wins_whatever_its_error():
+    x, noise = np.random.default_rng(0).normal(size=(2, 1200))
+    rows = pa.table({"x": x, "z": x + 0.1 * noise})
+    good, poor = (
+        sparkdl.fit(rows[:600], "anomaly", {"features": ["x", "z"]}, workers=1, **options)
+        for options in ({"training": {"epochs": 100}}, {"training": {"epochs": 1}, "optimizer": {"lr": 1e-5}})
+    )
+    worse = evaluate_candidate(poor, good, rows[600:], None, CONFIG)
+    assert worse.score.challenger < worse.score.champion
+    assert worse.reasons == ("it detects fewer rows with shuffled columns",)
+    assert worse.to_json()["contrast"]["champion"] > 0.85
+    assert evaluate_candidate(good, poor, rows[600:], None, CONFIG).reasons == ()
+    same = evaluate_candidate(good, good, rows[600:], None, CONFIG)
+    assert (same.contrast, same.reasons) == (None, ())
