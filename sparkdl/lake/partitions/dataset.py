@@ -27,8 +27,8 @@ from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
 from sparkdl.lake.sources.files import FileSource
-from sparkdl.lake.validation.checks import DataQualityReport, run_data_quality_checks
-from sparkdl.lake.validation.statistics import group_columns_by_type, profile_rows
+from sparkdl.lake.validation.checks import DataQualityReport, _check_holdout, run_data_quality_checks
+from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile, group_columns_by_type, profile_rows
 from sparkdl.tasks._registry import MULTILABEL, choose_task
 
 __all__ = ["LakeTable", "TrainingWindowData"]
@@ -164,11 +164,15 @@ class LakeTable:
             ids = [name for name in source.identifiers if name in spec.features]
             numbers, categories, others = (tuple(name for name in names if name not in ids) for names in kinds)
             kinds = kinds._replace(numbers=numbers, categories=categories, others=(*others, *ids))
-        profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
-        profile.rows = Counter(
-            {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}
-        )
-        return run_data_quality_checks(profile, window.fresh, spec.label, self._config.checks, reference_statistics)
+        checks = self._config.checks
+        profile = self._profile_rows(rows.fresh, kinds)
+        report = run_data_quality_checks(profile, window.fresh, spec.label, checks, reference_statistics)
+        # The other holdout partitions were checked as training partitions, in this run or an earlier one.
+        unchecked = [value for value in window.holdout if value not in window.known]
+        if not unchecked:
+            return report
+        profile = self._profile_rows(rows.holdout.where(self._build_partition_filter(unchecked)), kinds)
+        return _check_holdout(report, profile, unchecked, spec.label, checks)
 
     def __enter__(self) -> LakeTable:
         return self
@@ -205,6 +209,13 @@ class LakeTable:
         self._cached += [df.persist(StorageLevel.DISK_ONLY) for df in (fresh, rest)]
         rows = fresh.select(*map(quote_column, self._columns)).unionByName(rest)
         return fresh, lambda values: rows.where(self._build_partition_filter(values))
+
+    def _profile_rows(self, df: DataFrame, kinds: ColumnNamesByType) -> DataProfile:
+        profile = profile_rows(df, self._lake.partition, kinds, self._config.data.spec.missing)
+        profile.rows = Counter(
+            {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}
+        )
+        return profile
 
     def _read_partitions(self, manifest: Manifest, values: Collection[str]) -> DataFrame:
         df = self._source.read(manifest, values, columns=self._columns)

@@ -6,7 +6,7 @@ import logging
 import re
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -113,7 +113,9 @@ def run_data_quality_checks(
         measurements += _measure_column_quality(name, profile, d, old.columns.get(name), config)
     labels = label if isinstance(label, tuple) else (label,)
     drift_checks = {
-        name: _measure_drift(name, v, old.drift.get(name, ()), config, name in labels) for name, v in drift.items()
+        name: _measure_drift(name, comparison, old.drift.get(name, ()), config, name in labels)
+        for name, comparison in compared.items()
+        if comparison is not None
     }
     measurements += drift_checks.values()
     stops = [check.text for check in measurements if check.exceeds("stop")]
@@ -125,6 +127,24 @@ def run_data_quality_checks(
         rows, tuple(warnings), tuple(stops), drift, old.with_new_run(now, rows, drift).to_json(), now,
         {name: c for name, c in compared.items() if c is not None}, moved,
     )  # fmt: skip
+
+
+def _check_holdout(
+    report: DataQualityReport,
+    profile: DataProfile,
+    partitions: Sequence[str],
+    label: str | tuple[str, ...] | None,
+    config: DataQualityChecksConfig,
+) -> DataQualityReport:
+    """Return the report on the new rows with the warnings and stops of the holdout partitions added."""
+    # `min_rows` applies to the training rows. Only the model's columns are read, in which rows may well repeat.
+    limits = replace(config, min_rows=0, duplicates=DataCheckThresholds())
+    holdout = run_data_quality_checks(profile, partitions, label, limits, report.statistics)
+    return replace(
+        report,
+        warnings=(*report.warnings, *(f"in the holdout, {text}" for text in holdout.warnings)),
+        stops=(*report.stops, *(f"in the holdout, {text}" for text in holdout.stops)),
+    )
 
 
 def _measure_row_counts(
@@ -181,19 +201,23 @@ def _measure_column_quality(
 
 
 def _measure_drift(
-    name: str, stability_index: float, recent_indices: Sequence[float], config: DataQualityChecksConfig, is_label: bool
+    name: str,
+    comparison: HistogramComparison,
+    recent_indices: Sequence[float],
+    config: DataQualityChecksConfig,
+    is_label: bool,
 ) -> _DataQualityMeasurement:
     """Build the drift check of one column from its population stability index.
 
-    Drift counts only if the index is higher than in all recent runs, because some columns, like weather, vary every
-    day.
+    Drift counts only if the sample sizes do not explain the index, and the index is higher than in all recent runs,
+    because some columns, like weather, vary every day.
     """
+    stability_index = comparison.stability
     maximum = max(recent_indices, default=0.0)
     usual = f", at most {maximum:.2f} in recent runs" if recent_indices else ""
     text = f"{name} has drifted: its population stability index is {stability_index:.2f}{usual}."
-    return _DataQualityMeasurement(
-        stability_index if stability_index > maximum else 0.0, config.label_drift if is_label else config.drift, text
-    )
+    counted = stability_index if stability_index > max(maximum, comparison.chance) else 0.0
+    return _DataQualityMeasurement(counted, config.label_drift if is_label else config.drift, text)
 
 
 def _compare_histograms(before: ColumnHistogram, now: ColumnHistogram) -> HistogramComparison | None:

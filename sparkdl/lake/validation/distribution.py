@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from statistics import NormalDist
 from typing import NamedTuple
 
 import numpy as np
@@ -24,15 +26,20 @@ __all__ = [
 BUCKETS = 10  # per numeric column
 TOP_CATEGORIES = 20  # the most frequent categories each get a bucket
 MAX_CATEGORIES = 10_000  # distinct categories stored per column
+FALSE_ALARM_RATE = 0.001  # of the drift check, per column and run
 
 
 class HistogramComparison(NamedTuple):
-    """A column's reference and current distribution: bucket names, row fractions and population stability index."""
+    """A column's reference and current distribution: bucket names, row fractions and population stability index.
+
+    `chance` is the index that two samples of these sizes from one distribution exceed with `FALSE_ALARM_RATE`.
+    """
 
     names: tuple[str, ...]
     before: tuple[float, ...]
     now: tuple[float, ...]
     stability: float
+    chance: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -145,4 +152,17 @@ def _compare_bucket_counts(names: Sequence[str], before: Sequence[float], now: S
         return HistogramComparison((), (), (), 0.0)
     kept, old, new = zip(*used, strict=True)
     shares = [tuple(n / max(sum(counts), 1) for n in counts) for counts in (old, new)]
-    return HistogramComparison(kept, shares[0], shares[1], population_stability_index(old, new))
+    chance = _compute_critical_index(len(kept), sum(old), sum(new))
+    return HistogramComparison(kept, shares[0], shares[1], population_stability_index(old, new), chance)
+
+
+def _compute_critical_index(buckets: int, n: float, m: float) -> float:
+    """Return the population stability index that samples of n and m rows exceed by chance with `FALSE_ALARM_RATE`.
+
+    Without drift, the index is about (1/n + 1/m) times a chi-squared variable with `buckets` - 1 degrees of freedom
+    (Yurdakul 2018). The quantile of that variable is the approximation of Wilson and Hilferty (1931).
+    """
+    freedom = max(buckets - 1, 1)
+    variance = 2 / (9 * freedom)
+    cube_root = 1 - variance + NormalDist().inv_cdf(1 - FALSE_ALARM_RATE) * math.sqrt(variance)
+    return freedom * cube_root**3 * (1 / max(n, 1) + 1 / max(m, 1))

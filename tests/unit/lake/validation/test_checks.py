@@ -185,3 +185,14 @@ def test_plots_draw_user_text_literally_and_never_fail_the_run(tmp_path: Any, mo
     monkeypatch.setattr("sparkdl.lake.validation.checks.draw_drift_histograms", lambda *_: 1 / 0)
     report.write_report(LocalFiles(), str(tmp_path))
     assert "Could not plot the drift of column 'c'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("rows", "shift", "least", "most"),
+    [(10, 0, 0, 2), (20, 0, 0, 2), (60, 0, 0, 2), (20, 3, 190, 200), (300, 1, 200, 200)],
+)
+def test_drift_alarms_in_200_samples(rows, shift, least, most):
+    rng = np.random.default_rng(0)
+    before = run_checks(make_profile(rng.normal(size=1000)))
+    alarms = sum("x" in run_checks(make_profile(rng.normal(shift, size=rows)), before).moved for _ in range(200))
+    assert least <= alarms <= most
