@@ -63,9 +63,18 @@ def supervise(data: object) -> AbstractContextManager[StopRequest]:
     """Return the context of one operation on `data`, which stops if its Spark jobs are cancelled or Spark fails."""
     if not is_spark_frame(data):
         return use_stop_request()
+    _require_batch(data)
     from sparkdl.data.spark._supervision import supervise_session
 
     return supervise_session(data.sparkSession)
+
+
+def _require_batch(data: object) -> None:
+    if is_spark_frame(data) and data.isStreaming:
+        raise DataError(
+            "Training and evaluation need a batch DataFrame; got a streaming one. Read the data with spark.read, or "
+            "write the stream to a partitioned table and retrain on that table. See docs/retraining.md."
+        )
 
 
 def create_backend(data: object, workers: int = 0, master: Master | Backend = "threads") -> Backend:
@@ -175,6 +184,8 @@ class _SparkSource:
     ) -> None:
         from sparkdl.data.spark.vector_metadata import check_ml_attributes
 
+        _require_batch(data)
+        _require_batch(valid)
         if info is not None:
             check_ml_attributes(data, info, spec.required_columns)
         self._data = data
