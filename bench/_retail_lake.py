@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 
 __all__ = ["Lake", "Truth", "day_of"]
 
+LABEL_DELAY = timedelta(7)
 FEATURES = ["product", "weekday", "price", "today", "last_week", "last_month", "next_week"]
 
 
@@ -67,7 +68,7 @@ class Truth:
         total = wide.reindex(calendar.date, fill_value=0).cumsum()
         self.rows: dict[date, pd.DataFrame] = {}
         for day, there in sold.groupby(level="day"):
-            if day > as_of - timedelta(7):
+            if day > as_of - LABEL_DELAY:
                 continue
             until = {
                 n: total.loc[day + timedelta(n)] if day + timedelta(n) in total.index else 0 for n in (-28, -7, 0, 7)

@@ -34,7 +34,7 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
-from _retail_lake import Lake, Truth
+from _retail_lake import LABEL_DELAY, Lake, Truth
 from pyspark.sql import SparkSession
 from report import DATA
 
@@ -160,7 +160,8 @@ class Replay:
         """Return the expected holdout days and the expected new or changed training days."""
         new = [day for day in truth.rows if day not in self.trained]
         changed = [day for day in truth.rows if self.trained.get(day, truth.digest(day)) != truth.digest(day)]
-        return new[-2:], sorted([*new[:-2], *changed])
+        held = new[-2:]
+        return held, sorted(day for day in (*new, *changed) if day <= held[0] - LABEL_DELAY)
 
     def check(self, result: RetrainResult, truth: Truth, fresh: list[date], held: list[date]) -> None:
         """Compare the run's row counts with those computed by pandas."""
@@ -175,8 +176,8 @@ class Replay:
         assert {*map(date.fromisoformat, rows)} == {*self.trained, *fresh}
 
     def from_scratch(self, truth: Truth, held: list[date]) -> float:
-        """Train a new model on all days except the holdout, and return its holdout error."""
-        days = [day for day in truth.rows if day not in held]
+        """Train a new model on all days whose labels were known before the holdout, and return its holdout error."""
+        days = [day for day in truth.rows if day <= held[0] - LABEL_DELAY]
         model = fit_from_config(load(CONF, ['training.metrics=["mae"]', "training.workers=1"]), truth.table(days))
         return float(model.evaluate(truth.table(held))["mae"])
 

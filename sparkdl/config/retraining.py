@@ -37,9 +37,13 @@ class LakeConfig:
         options: Options for the file reader, deltalake or pyiceberg. Credentials among them are never stored.
         type: Type of the partition values, which determines how they are compared.
         since: First partition to consider. Earlier ones are never read.
+        label_delay: How long after a partition's value its labels are complete: in days for dates and timestamps, and
+            in the partition column's unit for integers. A run ignores later partitions, and leaves a gap of this length
+            between training and holdout partitions.
 
     Raises:
-        ValueError: If `path`, `table`, `sql` and `format` do not describe exactly one source.
+        ValueError: If `path`, `table`, `sql` and `format` do not describe exactly one source, or string partitions have
+            a `label_delay`.
     """
 
     partition: str
@@ -50,8 +54,14 @@ class LakeConfig:
     options: Mapping[str, bool | int | float | str] = field(default_factory=dict, repr=False)
     type: PartitionType = "date"
     since: str | None = None
+    label_delay: float = field(default=0.0, kw_only=True, metadata=NON_NEGATIVE)
 
     def __post_init__(self) -> None:
+        if self.label_delay and self.type == "string":
+            raise InvalidValueError(
+                f"label_delay needs partition values that can be subtracted; got {self.label_delay:g} with the type "
+                '"string". Set lake.type to "date", "timestamp" or "int".'
+            )
         if self.path is not None and self.table is not None:
             raise InvalidValueError("path and lake.table cannot both be set. Remove one of them.")
         if self.path is None and self.table is None and self.sql is None:
@@ -153,7 +163,7 @@ class PromotionRulesConfig:
         margin: How much worse the new version's metric may be.
         confidence: Required bootstrap probability that the new version is within `margin` or better.
         slices: Columns whose values divide the evaluation rows into slices.
-        floor: Worst acceptable metric on any slice, unless the production version is no better there.
+        floor: Worst acceptable metric on the holdout and on any slice, unless production is no better there.
         min_slice_rows: Slices with fewer rows are exempt from `floor`.
         forgetting: How much worse the metric may be on held-out rows of older partitions. None sets no limit.
 

@@ -326,6 +326,11 @@ class Config:
         has_own_metric = has_histories or self.data.spec._task_name in DENOISING_TASKS
         if self.lake is not None and self.data.spec.label is None and not has_own_metric:
             raise InvalidValueError("[lake] needs data.label, by which retraining compares versions. Remove [lake].")
+        if self.lake is not None and self.lake.label_delay and has_histories:
+            raise InvalidValueError(
+                f"lake.label_delay must be 0 for a forecaster or a recommender, whose targets are later rows; got "
+                f"{self.lake.label_delay:g}. Remove it."
+            )
         check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
 
     @property

@@ -148,7 +148,13 @@ def score_partition(
         digest = next((p.digest for p in manifest.partitions if p.value == value), None)
         if digest is None:
             latest = f" The latest before it is {manifest.partition_values[-1]}." if manifest.partition_values else ""
-            raise DataError(f"The lake has no partition {value}.{latest} Set as_of (--as-of) to an existing partition.")
+            fix = "Set as_of (--as-of) to an existing partition."
+            if config.sql is not None:
+                fix += (
+                    " If lake.sql leaves out partitions without labels, pass a query that keeps them with --lake-sql "
+                    "(lake_sql= in Python), and retrain with lake.label_delay instead of that filter."
+                )
+            raise DataError(f"The lake has no partition {value}.{latest} {fix}")
         weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
         inputs = f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table} {digest}"
         delta = DeltaOutput(str(out), config.partition, value, f"sparkdl {served.registry.name}", inputs, options or {})

@@ -7,10 +7,16 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+import pyarrow as pa
 import pyarrow.dataset as ds
+import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.config import Config, load
+from sparkdl import fit
+from sparkdl.config import Config, from_dict, load
+from sparkdl.errors import DataError
+from sparkdl.lake import Registry, ServedModel, retrain, score_partition
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.window import plan_training_window
@@ -84,3 +90,53 @@ def test_workers_run_this_interpreter_from_the_first_job_on(
     monkeypatch.setattr(spark.sparkContext, "pythonExec", "/no/such/python")
     LakeTable(config(), spark)
     assert spark.sparkContext.pythonExec == sys.executable
+
+
+def write_days(folder, days):
+    """Write a lake of 100 rows a day, and return the sections that retrain on it."""
+    for day, columns in days.items():
+        x = np.random.default_rng(day).normal(size=100)
+        (folder / f"lake/day={day}").mkdir(parents=True)
+        pq.write_table(pa.table({"x": x, "y": 2 * x} | columns), folder / f"lake/day={day}/rows.parquet")
+    return {
+        "data": {"features": ["x"], "label": "y", "task": "regression"},
+        "model": {"name": "mlp"},
+        "training": {"epochs": 1, "workers": 1},
+        "lake": {"path": str(folder / "lake"), "partition": "day", "type": "int"},
+        "registry": {"path": str(folder / "registry"), "name": "m"},
+    }
+
+
+def test_checks_cover_the_holdout(spark, tmp_path):
+    sections = write_days(tmp_path, {1: {}, 2: {"x": pa.nulls(100, pa.float64())}})
+    missing = "in the holdout, x is missing in 100.0% of the rows"
+    assert missing in str(retrain(from_dict(sections), "2", spark=spark, dry_run=True))
+    with pytest.raises(DataError, match=missing):
+        retrain(from_dict(sections | {"checks": {"nulls": {"stop": 0.5}}}), "2", spark=spark)
+
+
+def test_partition_without_labels_is_scored_but_not_trained_on(spark, tmp_path):
+    unknown = {"y": pa.nulls(100, pa.float64())}
+    sections = write_days(tmp_path, {1: {}, 2: {}, 3: {}, 4: unknown, 5: unknown})
+    sections["lake"]["label_delay"] = 2
+    result = retrain(from_dict(sections), "5", spark=spark)
+    assert result.record["window"]["plan"] == "train on partition 1, evaluate on partition 3"
+    served = ServedModel(Registry.at(tmp_path / "registry", "m"))
+    assert score_partition(served, "5", str(tmp_path / "out"), spark=spark) == ("000001", 100)
+    with pytest.raises(DataError, match=r"no partition 5.*--lake-sql.*label_delay"):
+        score_partition(served, "5", str(tmp_path / "out"), lake_sql="SELECT * FROM {lake} WHERE day < 4", spark=spark)
+
+
+def test_stream_is_refused_with_a_pointer_to_retraining(spark, tmp_path):
+    sections = write_days(tmp_path, {1: {}})
+    path = str(tmp_path / "lake/day=1")
+    batch = spark.read.parquet(path)
+    stream = spark.readStream.schema(batch.schema).parquet(path)
+    model = fit(path, "mlp", sections["data"], training={"epochs": 1}, workers=1)
+    for call in (
+        lambda: fit(stream, "tabular", sections["data"]),
+        lambda: fit(batch, "mlp", sections["data"], valid=stream),
+        lambda: model.evaluate(stream),
+    ):
+        with pytest.raises(DataError, match="need a batch DataFrame"):
+            call()

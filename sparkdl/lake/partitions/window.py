@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 
 from sparkdl.config.retraining import PromotionRulesConfig, TrainingWindowConfig
 from sparkdl.errors import DataError
@@ -62,6 +63,8 @@ def plan_training_window(
     manifest: Manifest,
     parent_manifest: Manifest | None,
     production_manifest: Manifest | None = None,
+    *,
+    label_delay: float = 0.0,
 ) -> TrainingWindow:
     """Choose the table partitions that a retraining run trains on and evaluates on.
 
@@ -73,6 +76,7 @@ def plan_training_window(
         manifest: The lake's current partitions.
         parent_manifest: Partitions that the parent version and its ancestors were trained on, or None without a parent.
         production_manifest: Partitions that the production version was trained on, if it is not the parent.
+        label_delay: The value of `lake.label_delay`.
 
     Raises:
         DataError: If there is no new data to train on, or no unseen data to evaluate on.
@@ -83,15 +87,22 @@ def plan_training_window(
         changes = changes._replace(
             new=tuple(v for v in changes.new if manifest.to_sort_key(v) >= manifest.to_sort_key(known[0]))
         )
+    changes = changes._replace(
+        new=_select_labeled(manifest, changes.new, manifest.until, label_delay),
+        changed=_select_labeled(manifest, changes.changed, manifest.until, label_delay),
+    )
     held_out = _take_last(changes.new, evaluation.holdout)
     fresh = sorted((*(v for v in changes.new if v not in held_out), *changes.changed), key=manifest.to_sort_key)
+    if held_out:  # a model in production has only the labels that were complete when the rows arrived
+        fresh = [*_select_labeled(manifest, fresh, held_out[0], label_delay)]
     if parent_manifest is None and config.first:
         fresh = [*_take_last(fresh, config.first)]
     if not fresh:
-        raise DataError(_build_no_training_data_message(manifest, parent_manifest, held_out))
+        raise DataError(_build_no_training_data_message(manifest, parent_manifest, held_out, label_delay))
     trained = {*known}
     now = {*fresh}
     old = [value for value in manifest.partition_values if value in trained and value not in now]
+    old = [*_select_labeled(manifest, old, held_out[0] if held_out else manifest.until, label_delay)]
     again = _take_last(old, config.lookback)
     rest = tuple(value for value in old if value not in again)
     replay = rest if config.replay else ()
@@ -111,6 +122,15 @@ def plan_training_window(
     return TrainingWindow(train, tuple(fresh), replay, holdout, older, changes, late, overlap)
 
 
+def _select_labeled(manifest: Manifest, values: Sequence[str], time: str | None, delay: float) -> tuple[str, ...]:
+    """Return the partitions whose labels are complete at the partition value `time`."""
+    if not delay or time is None:
+        return tuple(values)
+    unit = 1 if manifest.type == "int" else timedelta(days=1)
+    end = manifest.to_sort_key(time)
+    return tuple(value for value in values if (end - manifest.to_sort_key(value)) / unit >= delay)
+
+
 def _take_last(values: Sequence[str], count: int) -> tuple[str, ...]:
     """Return the last `count` values."""
     return tuple(values[max(0, len(values) - count) :])
@@ -123,14 +143,16 @@ def _sample_evenly(values: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _build_no_training_data_message(
-    manifest: Manifest, parent_manifest: Manifest | None, held_out: tuple[str, ...]
+    manifest: Manifest, parent_manifest: Manifest | None, held_out: tuple[str, ...], label_delay: float
 ) -> str:
     """Build the error message for a run that has nothing to train on."""
     until = "" if manifest.until is None else f" up to {manifest.until}"
     if not manifest.partitions:
         return f"The lake has no partitions{until}. Check lake.path, lake.partition and the date."
     reserved = f", apart from {_format_partitions(held_out)}, reserved for evaluation" if held_out else ""
-    return f"No {'' if parent_manifest is None else 'new '}data to train on{until}{reserved}. Wait for more partitions."
+    delayed = f" with lake.label_delay = {label_delay:g}" if label_delay else ""
+    new = "" if parent_manifest is None else "new "
+    return f"No {new}data to train on{until}{delayed}{reserved}. Wait for more partitions."
 
 
 def _describe_partitions(values: tuple[str, ...]) -> str:

@@ -235,7 +235,10 @@ class RetrainRun:
         known = None if before is None else self.lake.reconcile_compacted_partitions(seen, Manifest.from_json(before))
         rival = None if champion == parent_version else self._read_version_json(champion, MANIFEST)
         production = None if rival is None else Manifest.from_json(rival)
-        window = plan_training_window(config.window, config.evaluation, seen, known, production)
+        assert config.lake is not None
+        window = plan_training_window(
+            config.window, config.evaluation, seen, known, production, label_delay=config.lake.label_delay
+        )
         rows = self.lake.read_training_window(
             seen, window, info=None if parent_version is None else self._load_model(parent_version).data
         )

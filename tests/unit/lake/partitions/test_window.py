@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from sparkdl.config import PromotionRulesConfig, TrainingWindowConfig
-from sparkdl.errors import DataError
+from sparkdl.config import PromotionRulesConfig, TrainingWindowConfig, from_dict
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition, PartitionChanges
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow, plan_training_window
@@ -195,3 +195,35 @@ def test_late_changed_and_deleted_partitions_are_reported_once() -> None:
     assert plan(lake("aXc  fghi"), heir).partition_warnings == ()
     assert plan(lake("aXcdefghi"), heir).changes.changed == ()  # they are back, as they were
     assert not any(p.gone for p in heir.with_partitions(lake("aXcdefghi"), ("7",)).partitions)
+
+
+@pytest.mark.parametrize(
+    ("kind", "pattern", "delay"),
+    [("int", "{}", 3), ("date", "2024-01-{:02}", 3), ("timestamp", "2024-01-01 {:02}:00:00", 3 / 24)],
+)
+def test_label_delay_leaves_a_gap_before_the_holdout(kind, pattern, delay):
+    def name(*numbers):
+        return tuple(map(pattern.format, numbers))
+
+    def plan_until(last, parent, holdout=2):
+        seen = lake(dict.fromkeys(name(*(n for n in range(1, last + 1) if n != 4)), "a"), kind, until=name(last)[0])
+        rules = PromotionRulesConfig(holdout)
+        return plan_training_window(TrainingWindowConfig(), rules, seen, parent, label_delay=delay)
+
+    first = plan_until(12, None)
+    assert (first.train, first.holdout) == (name(1, 2, 3, 5), name(8, 9))
+    second = plan_until(13, lake(dict.fromkeys(first.train, "a"), kind))
+    assert (second.train, second.replay, second.holdout) == (name(6), first.train, name(9, 10))
+    assert second.partition_warnings == ()
+    assert plan_until(12, None, holdout=0).train == name(1, 2, 3, 5, 6, 7, 8, 9)
+    with pytest.raises(DataError, match="label_delay"):
+        plan_until(6, None)
+
+
+def test_label_delay_needs_ordered_values_and_labels():
+    sections = {"lake": {"path": "lake", "partition": "day", "label_delay": 2}}
+    with pytest.raises(ConfigError, match=r"label_delay .* got 2"):
+        from_dict(sections | {"interactions": {"user": "u", "item": "i", "time": "t"}})
+    sections["lake"]["type"] = "string"
+    with pytest.raises(ConfigError, match=r"label_delay .*string"):
+        from_dict(sections | {"data": {"features": ["x"], "label": "y"}})
