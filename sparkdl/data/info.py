@@ -234,7 +234,7 @@ def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     columns = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     numbers = None if spec.numbers is None else kind_to_json(spec.numbers)
     fields = asdict(replace(spec, columns={}, numbers=None, _loss=None))
-    del fields["_loss"]
+    del fields["_loss"], fields["_possible_codes"]
     fields["task"] = spec._task_name
     for name in ("task", "target_center", "target_width", "ambiguous"):
         if not fields[name]:

@@ -174,6 +174,10 @@ class DataSpec:
     _loss: _RestrictedLoss | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
+    # A file's numeric columns that look like codes. They join `ambiguous` where a fit may guess, and are not saved.
+    _possible_codes: tuple[str, ...] = field(
+        default=(), kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
 
     def __post_init__(self) -> None:
         self._coerce_arguments()

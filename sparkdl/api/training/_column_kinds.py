@@ -64,7 +64,9 @@ def infer_column_kinds(spec: DataSpec, source: _SparkSource | _LocalSource, *, m
     sample = source.sample([*strings, *floats])
     kinds: dict[str, Kind] = {name: Category() for name in floats if _holds_whole_numbers(sample[name])}
     guessed = set(kinds)
-    if is_numeric and spec.numbers is None and (kinds or any(map(_holds_integer_categories, fields))):
+    if marks_ambiguous:
+        guessed.update(f.name for f in fields if f.name in spec._possible_codes)
+    if is_numeric and spec.numbers is None and (guessed or any(map(_holds_integer_categories, fields))):
         # `numbers` makes the features a table instead of an array, and standardizes the other columns.
         spec = fill_unset_spec_fields(replace(spec, numbers=Number(), standardize=False), IDENTIFIER_DEFAULTS)
         guessed.update(f.name for f in fields if _holds_integer_categories(f))

@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from sparkdl.cli import job
@@ -106,7 +107,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     draft, spark = _start_spark_if_needed(draft, args.master)
     check_output_paths(draft.output)
     inferred = infer_config(args, spark, draft.data)
-    defaults = inferred.to_dict()
+    defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
     keys = {override.partition("=")[0].strip() for override in args.set}
     images = [name for name, column in inferred.features.items() if "encoder" in column]
     if images and "data.image" in keys:  # the network reads the pixels, without an encoder
@@ -116,6 +117,8 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
         defaults.pop("loss", None)  # the task selects its own
     config = load(None, args.set, args.allow_code, defaults=defaults)
     spec = config.data.spec
+    if "data.ambiguous" not in keys:
+        config = replace(config, data=replace(config.data, spec=replace(spec, _possible_codes=inferred.ambiguous)))
     task = choose_task(spec, config.loss)
     goal = task.name if task.name in DENOISING_TASKS else f"{task._family} of {spec.label!r}"
     print(f"task: {goal} from {len(spec.features)} feature column(s)", flush=True)

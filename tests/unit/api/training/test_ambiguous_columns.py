@@ -16,6 +16,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.train import Callback
 from sparkdl.tuning import search
 from sparkdl.versions import tomllib
+from tests.support.commands import require_success
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -193,6 +194,25 @@ def test_init_marks_numbers_of_a_file_that_may_be_codes(tmp_path):
     )
     assert main(["init", "--data", str(tmp_path / "a.csv"), "--label", "y", "--output", str(tmp_path / "a.toml")]) == 0
     assert tomllib.loads((tmp_path / "a.toml").read_text())["data"]["ambiguous"] == ["customer", "zip"]
+
+
+def test_train_guesses_codes_only_where_the_other_settings_allow(tmp_path, monkeypatch):
+    monkeypatch.setattr("sparkdl.cli.commands.train.needs_spark_to_train", lambda *_: False)
+    ROWS[["customer", "size", "y"]].to_csv(tmp_path / "a.csv", index=False)
+
+    def train(output, *settings):
+        settings = ("training.epochs=1", "training.workers=1", "training.dashboard=false", "model.name=mlp", *settings)
+        options = [part for setting in settings for part in ("--set", setting)]
+        require_success("train", "--data", tmp_path / "a.csv", "--label", "y", "--output", tmp_path / output, *options)
+        return sparkdl.load(tmp_path / output).data.spec.ambiguous
+
+    assert train("new") == ("customer",)
+    assert train("old", "data.defaults_version=4", "data.columns.size=number") == ()
+    assert train("tuned", f"model.weights={tmp_path / 'old'}") == ()
+    assert train("fewer", 'data.features=["size"]') == ()
+    assert train("declared", "data.columns.customer=category") == ()
+    assert train("array", "data.scale=0.001") == ()
+    assert train("refused", "data.ambiguous=[]") == ()
 
 
 @pytest.mark.long
