@@ -26,7 +26,7 @@ from sparkdl.nn import Layer, unwrap_loss
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.tasks._registry import reject_denoising_task
 from sparkdl.train import Training
-from sparkdl.train.interrupt import defer_interrupt
+from sparkdl.train.interrupt import defer_interrupt, propagate_stop
 from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning.shard_cache import TrainingData
 
@@ -90,6 +90,8 @@ def distill(
     Raises:
         ConfigError: If a setting is invalid or the strategy does not support distillation.
         DataError: If the data does not have the teacher's columns.
+        Cancelled: If the Spark jobs were cancelled. Its `result` holds the student so far.
+        Interrupted: On Ctrl-C. Its `result` holds the student so far.
     """
     backend = resolve_renamed_argument(distill, settings, "backend", backend)
     info = teacher.data
@@ -115,7 +117,6 @@ def distill(
         check_training_memory(task, plan.strategy, shards, executor, callbacks=plan.callbacks)
         task, run, _ = dataset.start.initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)
-        stop.raise_if_aborted()
         with defer_interrupt():
             model = add_verdict(model, task, plan.callbacks, shards, executor)
         if teacher.verdict is not None and teacher.verdict.bags > 1:
@@ -123,7 +124,9 @@ def distill(
         metrics = [
             _evaluate_on_validation_rows(trained, task.metrics.metrics, task, shards, executor)
             for trained in (teacher, model)
+            if not stop.is_set
         ]
+    propagate_stop(stop, "raise", f"distillation was interrupted after {run.step:,} updates", model, is_complete=False)
     sizes = teacher.model.layout.size, model.model.layout.size
     return DistillationResult(model, metrics[0], metrics[1], sizes)
 

@@ -18,6 +18,8 @@ from sparkdl.errors import Interrupted
 from sparkdl.tasks import Task
 from sparkdl.tasks._classification import Classification
 from sparkdl.train import INTERRUPTED
+from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.tuning import distill
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -68,6 +70,14 @@ def test_model_is_attached_to_the_exception(monkeypatch, expected, phase):
     with pytest.raises(Interrupted) as caught:
         fit()
     np.testing.assert_array_equal(caught.value.result.params, expected.params)
+
+
+@pytest.mark.parametrize("phase", [(Callbacks, "begin"), PHASES["verdict"]], ids=["training", "verdict"])
+def test_distillation_passes_the_interrupt_on_with_the_student(monkeypatch, expected, phase):
+    interrupt_before(monkeypatch, *phase)
+    with pytest.raises(Interrupted) as caught:
+        distill(expected, ROWS, "mlp", training={"epochs": 2}, workers=1)
+    assert caught.value.result.predict(ROWS).shape == (64, 2)
 
 
 def test_second_interrupt_among_the_other_networks_returns_the_first(monkeypatch):
