@@ -227,11 +227,12 @@ def open_dataset(
             require_local_path(path)  # report a missing test set before training
         return DataFiles(path, file_format, options or {})
     from sparkdl.data.spark.files import read_files
-    from sparkdl.data.spark.hadoop_fs import to_spark_url
+    from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 
     path = to_spark_url(path, spark)
     if schema is None:
         return read_files(spark, path, file_format, options)
+    path = anchor_local_path(path, spark)
     return spark.read.load(path, file_format or infer_file_format(path), schema, **{"header": True, **(options or {})})
 
 

@@ -24,7 +24,7 @@ from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._location import locate
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.hadoop_fs import to_spark_url
+from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError
 from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
@@ -118,7 +118,7 @@ def _write_files(
         )
     writer = _create_dataframe_writer(scored, names, output)
     files = resolve_filesystem(output.path)
-    path = to_spark_url(output.path, spark)
+    path = anchor_local_path(to_spark_url(output.path, spark), spark)
     with translate_spark_errors():
         if output.single_file:
             write_single_file(lambda draft: writer.option("maxRecordsPerFile", 0).save(draft), files, path)

@@ -110,3 +110,11 @@ def test_sparks_own_parser_keeps_the_text(tmp_path):
     (tmp_path / "in.csv").write_text("a,b,version,n\n# a comment\n1,2,1.10,7\n")
     require_success("predict", MODEL, tmp_path / "in.csv", tmp_path / "out", "--option", "comment=#")
     assert [(row["version"], row["n"]) for row in read_output(tmp_path / "out")] == [("1.10", 7)]
+
+
+@pytest.mark.parametrize("output", [["out.csv"], ["out", "--partition-by", "a"]], ids=["file", "partitions"])
+def test_relative_paths_follow_python_to_another_directory(tmp_path, monkeypatch, output):
+    monkeypatch.chdir(tmp_path)
+    pq.write_table(pa.table({"a": [1], "b": [2.0], "words": ["here"]}), "in.parquet")
+    require_success("predict", MODEL, "in.parquet", *output)
+    assert [row["words"] for row in read_output(tmp_path / output[0])] == ["here"]

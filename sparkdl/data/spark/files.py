@@ -63,6 +63,7 @@ from sparkdl.data.spark._tables import get_provider, read_catalog_table, read_ta
 from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
+from sparkdl.data.spark.hadoop_fs import anchor_local_path
 from sparkdl.data.spark.native_csv import read_with_spark_parser
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.spec import DataSpec
@@ -119,6 +120,7 @@ def read_files(
     table = _read_if_table(spark, paths[0], format, options) if len(paths) == 1 else None
     if table is not None:
         return table
+    paths = [anchor_local_path(each, spark) for each in paths]
     listing = {key: value for key, value in options.items() if is_file_listing_option(key)}
     choices = None if like is None else get_saved_reader_settings(like)
     file_format, needs_driver = inspect_files(spark, paths, format, bool(listing))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from typing import Any
+
 from pyspark.sql import SparkSession
 
 from sparkdl.data.spark.session import is_connect_session
@@ -30,3 +33,13 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
 def to_spark_url(path: str, spark: SparkSession) -> str:
     """Convert a path to a URL that Spark can read. `s3://` becomes `s3a://` unless Spark has an s3 connector."""
     return HadoopFiles(spark).resolve_scheme(path) if is_remote(path) and not is_connect_session(spark) else path
+
+
+def anchor_local_path(path: str, spark: SparkSession) -> str:
+    """Make a relative local path absolute if Python has left the directory in which the JVM started."""
+    if os.path.isabs(path) or path.startswith("file:") or is_remote(path) or is_connect_session(spark):
+        return path
+    jvm: Any = spark._jvm
+    if jvm.java.lang.System.getProperty("user.dir") == os.getcwd() or HadoopFiles(spark).scheme(path) != "file":
+        return path
+    return os.path.join(os.getcwd(), path)
