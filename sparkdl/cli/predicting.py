@@ -34,9 +34,14 @@ from sparkdl.tasks._registry import find_history_task
 __all__ = ["PredictionOutputOptions", "read_with_training_schema", "write_predictions"]
 
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
-STANDARD_CSV = {"header": True, "escape": '"', "ignoreLeadingWhiteSpace": False, "ignoreTrailingWhiteSpace": False}
+STANDARD_CSV: dict[str, Any] = {
+    "header": True,
+    "escape": '"',
+    "ignoreLeadingWhiteSpace": False,
+    "ignoreTrailingWhiteSpace": False,
+}
 # By default Spark cuts times off after the milliseconds.
-FULL_TIMES = {
+FULL_TIMES: dict[str, Any] = {
     "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSSXXXXX",
     "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
 }
