@@ -21,7 +21,7 @@ from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._location import locate
 from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.hadoop_fs import to_spark_url
+from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake._output.copies import CopiedColumns
 from sparkdl.lake._output.folders import require_earlier_predictions
@@ -226,10 +226,9 @@ def _write_parquet(scored: DataFrame, path: str, partition: str, value: str, opt
     writer = (
         scored.observe(observation, F.count(F.lit(1)).alias("rows")).write.partitionBy(partition).options(**options)
     )
+    url = anchor_local_path(to_spark_url(path, scored.sparkSession), scored.sparkSession)
     with translate_spark_errors():
-        writer.mode("overwrite").option("partitionOverwriteMode", "dynamic").parquet(
-            to_spark_url(path, scored.sparkSession)
-        )
+        writer.mode("overwrite").option("partitionOverwriteMode", "dynamic").parquet(url)
     return int(observation.get["rows"])
 
 

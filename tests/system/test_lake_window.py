@@ -140,3 +140,22 @@ def test_stream_is_refused_with_a_pointer_to_retraining(spark, tmp_path):
     ):
         with pytest.raises(DataError, match="need a batch DataFrame"):
             call()
+
+
+@pytest.mark.long
+def test_a_relative_lake_and_output_follow_the_working_directory(
+    spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    rows = pa.table({"x": range(60), "y": [0] * 30 + [1] * 30, "day": [1, 2, 3] * 20})
+    for folder in ("lake", "other"):
+        pq.write_to_dataset(rows, folder, partition_cols=["day"])
+    sections = {
+        "data": {"features": ["x"], "label": "y"},
+        "lake": {"path": "lake", "partition": "day", "type": "int"},
+        "training": {"epochs": 1, "workers": 1},
+        "registry": {"path": "registry", "name": "demo"},
+    }
+    retrain(from_dict(sections, folder=str(tmp_path)), "3", spark=spark)
+    score_partition(ServedModel(Registry.at("registry", "demo")), "3", "scored", spark=spark, lake="other")
+    assert pq.read_table(tmp_path / "scored").num_rows == 20

@@ -18,7 +18,7 @@ from sparkdl.data.io.options import FORMAT_NAMES
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.hadoop_fs import HadoopFiles, to_spark_url
+from sparkdl.data.spark.hadoop_fs import HadoopFiles, anchor_local_path, to_spark_url
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
@@ -56,7 +56,7 @@ class FileSource:
         assert lake.path is not None
         self._spark = spark
         self._lake = lake
-        self._root = to_spark_url(lake.path, spark).rstrip("/")
+        self._root = anchor_local_path(to_spark_url(lake.path, spark), spark).rstrip("/")
         self._wanted = wanted
         self._spec = spec
         self.info = info
