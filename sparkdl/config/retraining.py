@@ -81,21 +81,25 @@ class LakeConfig:
 
 @dataclass(frozen=True)
 class TrainingWindowConfig:
-    """The `[window]` section: how much previously seen data each retraining run uses besides new and changed data.
+    """The `[window]` section: which data each retraining run trains on.
 
     A partition here is the table's rows for one value of `lake.partition`, typically one day.
 
     Args:
-        lookback: Number of recent partitions to train on again in full.
-        replay: Fraction of the rows of all older partitions to train on again, to limit forgetting. Each run draws a
-            different sample.
+        lookback: Under the holdout policy, the number of recent partitions to train on again in full.
+        replay: Under the holdout policy, the fraction of the rows of all older partitions to train on again, to limit
+            forgetting. Each run draws a different sample.
         first: Number of recent partitions that the first version trains on, or 0 for all. Later runs also ignore
             anything older.
+        policy: "adaptive" tests the stored versions on each new partition and then trains on it. "holdout" reserves the
+            latest partitions for evaluation. "auto" is adaptive, unless the task, another setting or the production
+            version uses the holdout policy.
     """
 
     lookback: int = field(default=0, metadata=NATURAL)
     replay: float = field(default=0.1, metadata=FRACTION)
     first: int = field(default=0, metadata=NATURAL)
+    policy: Literal["auto", "adaptive", "holdout"] = field(default="auto", kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -137,6 +141,9 @@ class DataQualityChecksConfig:
         drift: Limits on a feature's population stability index, applied if it is higher than in all recent runs.
         label_drift: Like `drift`, for the label.
         ranges: Expected (minimum, maximum) by column. Defaults to the range seen in training.
+        quarantine: Whether to leave out partitions whose labels are clearly broken.
+        accept: Partitions that are never quarantined.
+        exclude: Partitions that are never trained or evaluated on.
     """
 
     min_rows: int = field(default=1, metadata=COUNT)
@@ -148,6 +155,9 @@ class DataQualityChecksConfig:
     drift: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=0.25))
     label_drift: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=0.25))
     ranges: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    quarantine: bool = field(default=True, kw_only=True)
+    accept: tuple[int | str, ...] = field(default=(), kw_only=True)
+    exclude: tuple[int | str, ...] = field(default=(), kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -155,13 +165,14 @@ class PromotionRulesConfig:
     """The `[evaluation]` section: the rules for promoting a retrained model version to production.
 
     Args:
-        holdout: Number of latest partitions to evaluate the new and production versions on. A later run trains on them.
-            With 0, the held-out rows of the new partitions are used.
+        holdout: Under the holdout policy, the number of latest partitions to evaluate the new and production versions
+            on. A later run trains on them. With 0, the held-out rows of the new partitions are used.
         holdout_fraction: Fraction of each partition's rows, chosen by hash, that is never trained on.
         metric: Metric to compare. Defaults to log loss for classification, mean squared error for regression and the
             pinball loss for quantiles.
         margin: How much worse the new version's metric may be.
-        confidence: Required bootstrap probability that the new version is within `margin` or better.
+        confidence: Required probability that the new version is within `margin` or better. If it is not set, the
+            adaptive policy requires 0.05.
         slices: Columns whose values divide the evaluation rows into slices.
         floor: Worst acceptable metric on the holdout and on any slice, unless production is no better there.
         min_slice_rows: Slices with fewer rows are exempt from `floor`.

@@ -32,7 +32,7 @@ def retrain(
     from_scratch: bool = False,
     **deprecated: Never,
 ) -> RetrainResult:
-    """Fine-tune the production model on new data partitions, and promote the result if it passes evaluation.
+    """Update the production model with new data partitions, and promote the result if it passes evaluation.
 
     A failed run leaves the registry unchanged, apart from an entry in its run history.
 
@@ -43,10 +43,11 @@ def retrain(
         spark: Session to use. Defaults to the active session or a new local one.
         dry_run: Only plan the run and check the data. Nothing is trained or written.
         force: Repeat a completed run, starting from the same parent version.
-        from_scratch: Initialize new weights. This is required after changing the features or the network.
+        from_scratch: Initialize new weights. The holdout policy requires this after a change of the features or the
+            network.
 
     Returns:
-        The promotion decision and the run record.
+        The promotion decision and the run record. The decision is "quarantined" if all new partitions are broken.
 
     Raises:
         DataError: If there is no new data, the data is unreadable, or a data check stops the run.
@@ -114,9 +115,18 @@ def retrain_range(
         TrainingError: If training fails.
     """
     config = config if isinstance(config, Config) else load(os.fspath(config))
+    spark = spark or SparkSession.builder.getOrCreate()
+    for value in list_partition_range(config, first, last, spark):
+        try:
+            yield retrain(config, value, spark=spark, force=force)
+        except DataError as e:
+            yield e
+
+
+def list_partition_range(config: Config, first: str, last: str, spark: SparkSession) -> list[str]:
+    """List the partitions from `first` to `last`, inclusive. Raise DataError if there are none."""
     if config.lake is None:
         raise ConfigError("Retraining requires a [lake] section in the configuration. See docs/retraining.md.")
-    spark = spark or SparkSession.builder.getOrCreate()
     kind = config.lake.type
     start = parse_partition_value(_parse_partition_argument(first, config, "the first partition"), kind)
     end = _parse_partition_argument(last, config, "the last partition")
@@ -125,11 +135,7 @@ def retrain_range(
     partitions = [value for value in seen.partition_values if parse_partition_value(value, kind) >= start]  # type: ignore[operator]
     if not partitions:
         raise DataError(f"The lake has no partitions from {first} to {last}. Check the range and lake.path.")
-    for value in partitions:
-        try:
-            yield retrain(config, value, spark=spark, force=force)
-        except DataError as e:
-            yield e
+    return partitions
 
 
 def _parse_partition_argument(text: str, config: Config, argument_name: str) -> str:

@@ -10,11 +10,15 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.config import Config
+import sparkdl
+from sparkdl.config import Config, from_dict
 from sparkdl.lake.partitions.manifest import Manifest, Partition
+from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.run.runner import RetrainResult, RetrainRun
+from sparkdl.lake.validation.checks import DataQualityReport, run_data_quality_checks
+from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile
 
 ROWS = 60
 TABLES: dict[str, Any] = {
@@ -44,6 +48,8 @@ class Findings:
     warnings: tuple[str, ...] = ()
     drift: Mapping[str, float] = field(default_factory=dict)
     statistics: Mapping[str, Any] = field(default_factory=dict)
+    ruined: Mapping[str, str] = field(default_factory=dict)
+    profile: None = None
 
     def write_report(self, files: Any, folder: str) -> None:
         files.write_bytes(f"{folder}/index.html", b"<p>fine</p>")
@@ -78,6 +84,47 @@ class Tables(dict[int, pa.Table]):
         return pa.concat_tables(self[int(value)] for value in values)
 
 
+class CheckedTables(Tables):
+    """A lake in memory with held-out rows and the real data checks, as the adaptive policy needs them."""
+
+    def __init__(self, config: Config, tables: Mapping[int, pa.Table]) -> None:
+        super().__init__(tables)
+        self.config = config
+        self.read = set[str]()
+
+    def list_partitions(self, until: str) -> Manifest:
+        partitions = tuple(Partition(str(day), str(id(self[day]))) for day in self if day <= int(until))
+        return Manifest("tables", "int", partitions, until=until)
+
+    def read_training_window(self, manifest: Manifest, window: TrainingWindow, info: Any = None) -> Rows:
+        self.read |= {*window.train, *window.replay, *window.holdout}
+        holdout = self.select(window.holdout, True) if window.known else self.concat(window.holdout)
+        train = self.select((*window.train, *(window.replay if window.is_adaptive else ())), False)
+        older = self.select(window.older, True) if window.older else None
+        return Rows(self.concat(window.fresh), train, holdout, older)
+
+    def check_data_quality(self, rows: Rows, window: TrainingWindow, reference_statistics: Any) -> DataQualityReport:
+        spec = self.config.data.spec
+        fresh = rows.fresh
+        names = [*spec.features, spec.label]
+        numbers = [n for n in names if pa.types.is_floating(fresh[n].type) or pa.types.is_integer(fresh[n].type)]
+        categories = [name for name in names if name not in numbers]
+        columns = [fresh[PARTITION], np.random.default_rng(0).integers(1 << 62, size=len(fresh))]
+        columns += [fresh[name].cast("double") for name in numbers] + [fresh[n].cast("string") for n in categories]
+        profile = DataProfile(ColumnNamesByType(tuple(numbers), tuple(categories), ()), label=spec.label)
+        for batch in pa.table({str(i): column for i, column in enumerate(columns)}).to_batches():
+            profile.add(batch)
+        return run_data_quality_checks(profile, window.fresh, spec.label, self.config.checks, reference_statistics)
+
+    def concat(self, values: tuple[str, ...]) -> pa.Table:
+        tables = (self[int(v)].append_column(PARTITION, pa.repeat(v, len(self[int(v)]))) for v in values)
+        return pa.concat_tables(tables, promote_options="default")
+
+    def select(self, values: tuple[str, ...], held_out: bool) -> pa.Table:
+        draws = np.concatenate([np.random.default_rng((int(v), 9)).random(len(self[int(v)])) for v in values])
+        return self.concat(values).filter((draws < self.config.evaluation.holdout_fraction) == held_out)
+
+
 def day(seed: int, flipped: bool = False) -> pa.Table:
     """Draw points of class "a" around (1, 1) and class "b" around (-1, -1), optionally with flipped labels."""
     rng = np.random.default_rng(seed)
@@ -90,3 +137,43 @@ def run_night(
     config: Config, registry: Registry, lake: Tables, as_of: int, force: bool = False, from_scratch: bool = False
 ) -> RetrainResult:
     return RetrainRun(config, registry, lake, str(as_of), force, from_scratch).run()
+
+
+def line(seed: int, rows: int = 300, offset: float = 10.0, noise: float = 0.1) -> pa.Table:
+    """Draw y = offset + 2 x + z + noise."""
+    x, z, error = np.random.default_rng(seed).normal(size=(3, rows))
+    return pa.table({"x": x, "z": z, "y": offset + 2 * x + z + noise * error})
+
+
+class Nights:
+    """Runs retraining with the default policy and one small network. Sections update the default ones."""
+
+    def __init__(self, folder: Any, tables: Mapping[int, pa.Table], **sections: Any) -> None:
+        self.folder = str(folder)
+        self.sections = sections
+        self.registry = Registry.at(f"{folder}/registry", "m")
+        self.lake = CheckedTables(self.configure(), tables)
+
+    def configure(self, **sections: Any) -> Config:
+        merged: dict[str, Any] = {
+            "data": {"features": ["x", "z"], "label": "y", "task": "regression"},
+            "model": {"name": "tabular", "bags": 1},
+            "training": {"workers": 1},
+            "lake": {"path": "lake", "partition": "day", "type": "int"},
+            "registry": {"path": "registry", "name": "m"},
+        }
+        for name, keys in (*self.sections.items(), *sections.items()):
+            merged[name] = {key: value for key, value in (merged.get(name, {}) | keys).items() if value is not None}
+        return from_dict(merged, folder=self.folder)
+
+    def run(self, as_of: int, force: bool = False, **sections: Any) -> RetrainResult:
+        self.lake.config = self.configure(**sections)
+        return run_night(self.lake.config, self.registry, self.lake, as_of, force)
+
+    @property
+    def production(self) -> sparkdl.TrainedModel:
+        return sparkdl.load(self.registry.get_production_version().model_path)
+
+    def measure(self, rows: pa.Table) -> float:
+        """Return the production model's mean squared error."""
+        return float(np.mean((self.production.predict(rows).ravel() - rows["y"].to_numpy()) ** 2))

@@ -102,6 +102,7 @@ def write_days(folder, days):
         "data": {"features": ["x"], "label": "y", "task": "regression"},
         "model": {"name": "mlp"},
         "training": {"epochs": 1, "workers": 1},
+        "window": {"policy": "holdout"},
         "lake": {"path": str(folder / "lake"), "partition": "day", "type": "int"},
         "registry": {"path": str(folder / "registry"), "name": "m"},
     }

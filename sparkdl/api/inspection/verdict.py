@@ -42,6 +42,8 @@ class Verdict:
     warnings: tuple[str, ...] = ()
     bags: int = field(default=1, kw_only=True)
     baseline_name: str = field(default="baseline", kw_only=True)
+    # The baseline's flat prediction. It is not saved.
+    _prediction: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
     def __str__(self) -> str:
         rows = [
@@ -65,7 +67,9 @@ class Verdict:
         return f"{self.baseline_name} {_format_value(self.baseline[name])}" if name in self.baseline else ""
 
     def _to_json(self) -> dict[str, Any]:
-        return dict(stringify_non_finite(asdict(self)))
+        fields = asdict(self)
+        del fields["_prediction"]
+        return dict(stringify_non_finite(fields))
 
     @classmethod
     def _from_json(cls, data: Mapping[str, Any]) -> Verdict:

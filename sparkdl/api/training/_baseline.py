@@ -9,6 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.training._sample import MAX_VALUES, Rows
+from sparkdl.data import DataInfo
 from sparkdl.nn import GraphLoss, Loss, Model, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.tasks._registry import get_task
 from sparkdl.train import FitSpec
@@ -39,14 +40,19 @@ def score_baseline(task: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
     return results
 
 
-def _score_constant(task: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
-    model = task.model
-    predictor = get_task(task.info, model.loss)
-    prediction = np.array(predictor.predict_baseline(model.loss, task.info, train.y, train.w), np.float64)
-    if predictor.is_classification:
+def predict_constant(model: Model, info: DataInfo, y: Array, w: Array) -> Array:
+    """Return the task's flat trivial prediction for the targets y (N, ...) with the weights w (N,)."""
+    task = get_task(info, model.loss)
+    prediction = np.array(task.predict_baseline(model.loss, info, y, w), np.float64)
+    if task.is_classification:
         prediction[prediction == 0] = MIN_PROBABILITY
         prediction[np.abs(prediction - 1) < MIN_PROBABILITY] = 1 - MIN_PROBABILITY
-    z = _find_outputs(model, prediction)
+    return prediction
+
+
+def _score_constant(task: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
+    model = task.model
+    z = find_constant_outputs(model, predict_constant(model, task.info, train.y, train.w))
     if z is None:
         return {}
     y = scored.y
@@ -66,7 +72,7 @@ def _score_constant(task: FitSpec, train: Rows, scored: Rows) -> dict[str, Any]:
     return task.metrics.results(sums)
 
 
-def _find_outputs(model: Model, prediction: Array) -> Array | None:
+def find_constant_outputs(model: Model, prediction: Array) -> Array | None:
     """Find network outputs (1, *out_shape) that the loss converts to a flat prediction. Return None if there are none.
 
     A loss defines only that conversion, so it is inverted numerically, which serves custom losses too.

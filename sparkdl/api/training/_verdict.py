@@ -13,7 +13,7 @@ import numpy as np
 from sparkdl._stopping import get_stop_request
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training._baseline import choose_scoring_stride, score_baseline
+from sparkdl.api.training._baseline import choose_scoring_stride, predict_constant, score_baseline
 from sparkdl.api.training._leaks import find_leaks, list_leak_candidates
 from sparkdl.api.training._loss_groups import list_group_warnings
 from sparkdl.api.training._sample import Rows, SplitSample, collect_samples
@@ -108,6 +108,9 @@ def _compute_verdict(
     held_out = scored.features if split == "valid" else None
     leaks = () if train.features is None else find_leaks(trained._scorer._task, info, train.features, held_out)
     verdict = Verdict(split, rows, math.ceil(scored.rows / stride), metrics, baseline, beats, leaks)
+    if baseline:
+        prediction = predict_constant(task.model, info, train.labels.y, train.labels.w)
+        verdict = replace(verdict, _prediction=tuple(prediction.ravel().tolist()))
     return replace(verdict, warnings=tuple(_list_warnings(verdict, info.spec.label_name)))
 
 

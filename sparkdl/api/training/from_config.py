@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from sparkdl.api.model import TrainedModel
@@ -23,17 +24,19 @@ def fit_from_config(
     checkpoints: CheckpointPlan | None = None,
     callbacks: Sequence[Callback] = (),
     on_start: Callable[[FitSpec], None] | None = None,
+    overrides: Mapping[str, Any] | None = None,
 ) -> TrainedModel:
     """Train on `rows` with the model and hyperparameters of `config`.
 
     The keyword arguments, result and errors are those of `fit`. `callbacks` run after the configured ones. An interrupt
-    returns the partially trained model.
+    returns the partially trained model. `overrides` replace arguments of `fit`, by name.
     """
     settings = config.training
-    return fit(
+    call = partial(
+        fit,
         rows,
         config.model,
-        config._histories or config.data.spec,
+        spec=config._histories or config.data.spec,
         valid=valid,
         classes=config.data.classes,
         loss=config.get_user_specified_section("loss"),
@@ -52,6 +55,7 @@ def fit_from_config(
         scale_lr=settings.scale_lr,
         on_interrupt="return",  # the command reports the interrupt and sets the exit code
     )
+    return call(**(overrides or {}))
 
 
 def build_checkpoint_config(config: Config, folder: str) -> CheckpointPlan:

@@ -309,7 +309,7 @@ class StartingPoint:
 
 def find_starting_point(
     plan: CheckpointPlan | None,
-    weights: str | os.PathLike[str] | None,
+    weights: str | os.PathLike[str] | SavedWeights | None,
     settings: Settings,
     epochs: int | None,
     backend: Backend,
@@ -318,7 +318,7 @@ def find_starting_point(
 
     Args:
         plan: Checkpoint configuration.
-        weights: Model folder or safetensors file to fine-tune.
+        weights: Model folder or safetensors file to fine-tune, or its contents.
         settings: Flattened hyperparameters, to compare with the checkpoint's.
         epochs: Planned number of epochs, or None if a preset derives it from the data.
         backend: Backend that provides the file systems.
@@ -327,10 +327,12 @@ def find_starting_point(
         ConfigError: If the checkpoint belongs to a different run.
         ModelFormatError: If the weights cannot be read.
     """
-    if not isinstance(weights, str | os.PathLike | None):
+    if isinstance(weights, str | os.PathLike):
+        path = resolve_read_path(os.fspath(weights))
+        weights = read_weights(backend.files(path), path)
+    if not isinstance(weights, SavedWeights | None):
         raise ConfigError(f"weights must be the path of a saved model; got a {type(weights).__name__}. Save it first.")
-    weights = None if weights is None else resolve_read_path(os.fspath(weights))
-    saved = None if weights is None else read_weights(backend.files(weights), weights)
+    saved = weights
     if saved is not None and saved.data is None:
         log.info("%s contains only weights; classes and scaling are taken from the new data", saved.path)
     settings = {**settings, "model.weights": None if saved is None else f"weights {saved.crc32:08x}"}

@@ -1,4 +1,4 @@
-"""Fine-tune the production model on new lake partitions, and promote the result if it passes evaluation.
+"""Update the production model with new lake partitions, and promote the result if it passes evaluation.
 
 sparkdl retrain config.toml --as-of 2013-02-01
 sparkdl retrain config.toml --from 2013-02-01 --to 2013-02-20
@@ -56,7 +56,7 @@ def run(args: argparse.Namespace) -> int:
     config = load(args.conf, args.set, args.allow_code)
     spark = start_session("sparkdl retrain", args.master)
     if args.json is not None:
-        Location(_open_summary_filesystem(args.json), args.json).require_outside_tables("--json")
+        Location(open_output_filesystem(args.json), args.json).require_outside_tables("--json")
     started = datetime.now(timezone.utc).isoformat(timespec="seconds")
     if args.as_of is not None:
         try:
@@ -87,11 +87,11 @@ def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:
 
 def _write_run_summary_json(record: RunRecord | None, path: str | None) -> None:
     if record is not None and path is not None:
-        write_json(_open_summary_filesystem(path), path, record)
+        write_json(open_output_filesystem(path), path, record)
 
 
-def _open_summary_filesystem(path: str) -> Files:
-    """Return the file system of --json. Schedulers read a plain path from the driver's disk."""
+def open_output_filesystem(path: str) -> Files:
+    """Return the file system of a flag such as --json. Schedulers read a plain path from the driver's disk."""
     return resolve_filesystem(path) if is_remote(path) else LocalFiles()
 
 
@@ -104,4 +104,4 @@ def _report_retraining_result(result: RetrainResult | DataError, json_path: str 
     if result.path is not None:
         print(f"record: {result.path}")
     _write_run_summary_json(result.record, json_path)
-    return 0
+    return DataError.exit_code if result.decision == "quarantined" else 0

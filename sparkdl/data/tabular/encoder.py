@@ -73,7 +73,11 @@ class TableEncoder:
         by_column = list(stats._split_by_column(columns))
         origins = {column.origin for column in columns}
         min_count = 1 if spec is None else spec.min_category_count
+        carried = (spec and spec._category_counts) or {}
         for i, (column, own) in enumerate(zip(columns, by_column, strict=True)):
+            counts = carried.get(column.name)
+            if counts is not None and own.counts is not None and counts["value"].type == own.counts["value"].type:
+                own = own._replace(counts=counts)
             is_ambiguous = bool(column.origin) or column.name in origins
             previous = None if initial_encoder is None else initial_encoder.features[i]
             own = own._replace(

@@ -22,6 +22,7 @@ from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.rows import add_partition_values
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.sources import open_source
@@ -39,6 +40,8 @@ log = logging.getLogger(__name__)
 @dataclass(frozen=True)
 class TrainingWindowData:
     """The lazy DataFrames that one retraining run reads. Each includes the table's partition column.
+
+    `train`, `holdout` and `older` also have the column `rows.PARTITION`.
 
     Attributes:
         fresh: All rows and columns of the new and changed partitions, for the data checks.
@@ -123,16 +126,19 @@ class LakeTable:
         require_columns_exactly_once(self._columns, train.columns)
         holdout = _add_missing_columns(read(window.holdout), train)
         older = _add_missing_columns(read(window.older), train) if window.older else None
+        if window.known:
+            holdout = holdout.where(~self._build_partition_filter(window.known) | self._build_holdout_filter(holdout))
+        if older is not None:
+            older = add_partition_values(older.where(self._build_holdout_filter(older)), self._lake)
+        is_training_row = ~self._build_holdout_filter(train)
+        if not window.is_adaptive:
+            is_sampled = self._build_replay_sample_filter(train, manifest)
+            is_training_row &= self._build_partition_filter(window.train) | is_sampled
         return TrainingWindowData(
             _add_missing_columns(fresh, train),
-            train.where(
-                (self._build_partition_filter(window.train) | self._build_replay_sample_filter(train, manifest))
-                & ~self._build_holdout_filter(train)
-            ),
-            holdout.where(~self._build_partition_filter(window.known) | self._build_holdout_filter(holdout))
-            if window.known
-            else holdout,
-            None if older is None else older.where(self._build_holdout_filter(older)),
+            add_partition_values(train.where(is_training_row), self._lake),
+            add_partition_values(holdout, self._lake),
+            older,
             read(sorted({*window.train, *window.holdout})),
         )
 
@@ -192,7 +198,7 @@ class LakeTable:
         is_text = isinstance(self._source, FileSource) and self._source.is_text
         if manifest.kind in ("files", "sql") and not is_text:  # query results are cached already
             return self._source.read(manifest, window.fresh), partial(self._read_partitions, manifest)
-        complete = (*window.train, *window.holdout)
+        complete = (*window.train, *window.holdout, *(window.replay if window.is_adaptive else ()))
         others = sorted({*complete, *window.replay, *window.older} - {*window.fresh})
         if is_text:  # one read, so that all partitions get the same inferred types
             df = self._source.read(manifest, [*window.fresh, *others])
@@ -211,7 +217,10 @@ class LakeTable:
         return fresh, lambda values: rows.where(self._build_partition_filter(values))
 
     def _profile_rows(self, df: DataFrame, kinds: ColumnNamesByType) -> DataProfile:
-        profile = profile_rows(df, self._lake.partition, kinds, self._config.data.spec.missing)
+        spec = self._config.data.spec
+        label = spec.label if isinstance(spec.label, str) and self._config._histories is None else None
+        profile = profile_rows(df, self._lake.partition, kinds, spec.missing, label=label)
+        profile.labels = {normalize_partition_value(v, self._lake.type): own for v, own in profile.labels.items()}
         profile.rows = Counter(
             {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}
         )

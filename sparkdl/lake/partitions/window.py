@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+import zlib
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
+
+import numpy as np
 
 from sparkdl.config.retraining import PromotionRulesConfig, TrainingWindowConfig
 from sparkdl.errors import DataError
@@ -13,6 +16,9 @@ from sparkdl.lake.partitions.manifest import Manifest, PartitionChanges
 __all__ = ["TrainingWindow", "plan_training_window"]
 
 MAX_OLDER_PARTITIONS = 10  # maximum number of older partitions used to measure forgetting
+# An adaptive run reads this many partitions besides the new ones, whatever the length of the history.
+RECENT_PARTITIONS = 8
+REPLAYED_PARTITIONS = 8
 
 
 @dataclass(frozen=True)
@@ -30,6 +36,7 @@ class TrainingWindow:
         late: New partitions that sort before one that was already trained on.
         known: Holdout partitions that the candidate or the production model was trained on. Only their held-out rows
             are evaluated.
+        is_adaptive: Whether all rows of `replay` are read, and the holdout is the held-out rows of recent partitions.
     """
 
     train: tuple[str, ...]
@@ -40,8 +47,13 @@ class TrainingWindow:
     changes: PartitionChanges
     late: tuple[str, ...] = ()
     known: tuple[str, ...] = ()
+    is_adaptive: bool = field(default=False, kw_only=True)
 
     def __str__(self) -> str:
+        if self.is_adaptive:
+            old = len({*self.train, *self.replay} - {*self.fresh})
+            replay = f", replay {old} earlier" if old else ""
+            return f"train on {_format_partitions(self.fresh)}{replay}, check on held-out rows"
         replay = f", replay a sample of {_format_partitions(self.replay)}" if self.replay else ""
         return f"train on {_format_partitions(self.train)}{replay}, evaluate on {_format_partitions(self.holdout)}"
 
@@ -65,6 +77,7 @@ def plan_training_window(
     production_manifest: Manifest | None = None,
     *,
     label_delay: float = 0.0,
+    skipped: Collection[str] = (),
 ) -> TrainingWindow:
     """Choose the table partitions that a retraining run trains on and evaluates on.
 
@@ -77,32 +90,33 @@ def plan_training_window(
         parent_manifest: Partitions that the parent version and its ancestors were trained on, or None without a parent.
         production_manifest: Partitions that the production version was trained on, if it is not the parent.
         label_delay: The value of `lake.label_delay`.
+        skipped: Partitions to leave out.
 
     Raises:
         DataError: If there is no new data to train on, or no unseen data to evaluate on.
     """
-    changes = manifest.diff(parent_manifest)
+    changes = PartitionChanges(*(_drop(values, skipped) for values in manifest.diff(parent_manifest)))
     known = () if parent_manifest is None else parent_manifest.partition_values
     if known and config.first:  # partitions before the first version's window are not late arrivals
         changes = changes._replace(
             new=tuple(v for v in changes.new if manifest.to_sort_key(v) >= manifest.to_sort_key(known[0]))
         )
     changes = changes._replace(
-        new=_select_labeled(manifest, changes.new, manifest.until, label_delay),
-        changed=_select_labeled(manifest, changes.changed, manifest.until, label_delay),
+        new=select_labeled(manifest, changes.new, manifest.until, label_delay),
+        changed=select_labeled(manifest, changes.changed, manifest.until, label_delay),
     )
     held_out = _take_last(changes.new, evaluation.holdout)
     fresh = sorted((*(v for v in changes.new if v not in held_out), *changes.changed), key=manifest.to_sort_key)
     if held_out:  # a model in production has only the labels that were complete when the rows arrived
-        fresh = [*_select_labeled(manifest, fresh, held_out[0], label_delay)]
+        fresh = [*select_labeled(manifest, fresh, held_out[0], label_delay)]
     if parent_manifest is None and config.first:
         fresh = [*_take_last(fresh, config.first)]
     if not fresh:
         raise DataError(_build_no_training_data_message(manifest, parent_manifest, held_out, label_delay))
-    trained = {*known}
+    trained = {*known}.difference(skipped)
     now = {*fresh}
     old = [value for value in manifest.partition_values if value in trained and value not in now]
-    old = [*_select_labeled(manifest, old, held_out[0] if held_out else manifest.until, label_delay)]
+    old = [*select_labeled(manifest, old, held_out[0] if held_out else manifest.until, label_delay)]
     again = _take_last(old, config.lookback)
     rest = tuple(value for value in old if value not in again)
     replay = rest if config.replay else ()
@@ -122,7 +136,44 @@ def plan_training_window(
     return TrainingWindow(train, tuple(fresh), replay, holdout, older, changes, late, overlap)
 
 
-def _select_labeled(manifest: Manifest, values: Sequence[str], time: str | None, delay: float) -> tuple[str, ...]:
+def plan_adaptive_window(
+    first: int,
+    manifest: Manifest,
+    parent_manifest: Manifest | None,
+    *,
+    label_delay: float = 0.0,
+    skipped: Collection[str] = (),
+) -> TrainingWindow:
+    """Choose the new partitions, the most recent earlier ones and a sample of the rest.
+
+    `first` is the value of `window.first`. The other arguments and the errors are those of `plan_training_window`.
+    """
+    config = TrainingWindowConfig(replay=1.0, first=first)
+    whole = plan_training_window(
+        config, PromotionRulesConfig(holdout=0), manifest, parent_manifest, label_delay=label_delay, skipped=skipped
+    )
+    recent, replay = choose_remembered_partitions(manifest, (*whole.fresh, *whole.replay))
+    train = tuple(sorted({*whole.fresh, *recent}, key=manifest.to_sort_key))
+    older = _drop(replay, whole.fresh)
+    return replace(whole, train=train, replay=older, holdout=recent, older=older, known=recent, is_adaptive=True)
+
+
+def choose_remembered_partitions(
+    manifest: Manifest, values: Collection[str]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the most recent of `values`, and a random sample of the others that differs from run to run."""
+    ordered = sorted(values, key=manifest.to_sort_key)
+    rest = ordered[:-RECENT_PARTITIONS]
+    rng = np.random.default_rng(zlib.crc32(str(manifest.until).encode()))
+    chosen = np.sort(rng.permutation(len(rest))[:REPLAYED_PARTITIONS])
+    return _take_last(ordered, RECENT_PARTITIONS), tuple(rest[i] for i in chosen)
+
+
+def _drop(values: Sequence[str], unwanted: Collection[str]) -> tuple[str, ...]:
+    return tuple(value for value in values if value not in unwanted)
+
+
+def select_labeled(manifest: Manifest, values: Sequence[str], time: str | None, delay: float) -> tuple[str, ...]:
     """Return the partitions whose labels are complete at the partition value `time`."""
     if not delay or time is None:
         return tuple(values)

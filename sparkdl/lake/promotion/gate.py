@@ -3,33 +3,39 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
+import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
+from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.promotion._histories import sum_holdout_scores
-from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums, compute_metric_sums_for_models
+from sparkdl.lake.promotion.baseline import describe_baseline, find_baseline_outputs
+from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
+from sparkdl.lake.promotion.uncertainty import MetricFunction, draw_differences
 from sparkdl.tasks._denoising.metrics import Ranking
 from sparkdl.tasks._denoising.task import Anomaly
 from sparkdl.tasks._history import HistoryTask
+from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
 __all__ = ["MetricComparison", "PromotionVerdict", "apply_promotion_rules", "evaluate_candidate"]
 
-DRAWS = 1000  # bootstrap resamples
 INTERVAL = (0.025, 0.975)
 MIN_ROWS = 10  # minimum number of evaluation rows for replacing a version
 MIN_HITS = 3  # a higher-is-better metric, summed over the rows, that one of the versions must reach
 MIN_AUC_DIFFERENCE = 0.005  # between two anomaly detectors, beyond its sampling error
 MAX_LISTED = 3  # slices listed in a message
 
-MetricFunction = Callable[[int, Array], float | None]  # (model index, accumulated sums) -> metric value
+
+class NoEvidenceError(DataError):
+    """The metric cannot be computed on the holdout rows."""
 
 
 class MetricComparison(NamedTuple):
@@ -48,14 +54,17 @@ class PromotionVerdict:
         metric: Name of the metric.
         score: Metric values on the holdout rows.
         gain: Improvement over production. Positive is better, whatever the metric's direction.
-        interval: 95% bootstrap interval of the gain.
-        certainty: Fraction of bootstrap resamples in which the candidate is worse by no more than the allowed margin.
+        interval: 95% interval of the gain. With several partitions it includes the variation between them.
+        certainty: Probability that the candidate is worse by no more than the allowed margin.
         older: Metric values on held-out rows of older partitions.
         slices: Metric values for each group of rows that share a column value, keyed as "column = value".
         unknown: Number of rows skipped because neither version knows their label.
         reasons: Why the candidate must not be promoted. Empty if it passes.
         contrast: For anomaly detectors that clearly differ in it, the AUC of telling the holdout rows from copies with
             shuffled columns. It then decides instead of `score`.
+        partitions: Metric values on each holdout partition.
+        baseline: The metric of a constant prediction, such as the mean label, if the task has one.
+        warnings: Findings that do not prevent a promotion.
     """
 
     metric: str
@@ -68,16 +77,24 @@ class PromotionVerdict:
     unknown: int = 0
     reasons: tuple[str, ...] = ()
     contrast: MetricComparison | None = field(default=None, kw_only=True)
+    partitions: Mapping[str, MetricComparison] = field(default_factory=dict, kw_only=True)
+    baseline: float | None = field(default=None, kw_only=True)
+    warnings: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __str__(self) -> str:
         rows, new, old = self.score
+        if not rows:
+            return f"The {self.metric} is unknown"
+        baseline = "" if self.baseline is None else f"; baseline {self.baseline:.4g}"
+        within = " within one partition" if len(self.partitions) == 1 else ""
         if old is None or self.interval is None or self.gain is None:
-            return f"{self.metric} {new:.4g} on {rows:,} rows"
+            return f"{self.metric} {new:.4g} on {rows:,} rows{baseline}"
         low, high = self.interval
         contrast = "" if self.contrast is None else f"; {_format_contrast(self.contrast)}"
         return (
             f"{self.metric} {new:.4g}, previously {old:.4g}, on {rows:,} rows: {_format_metric_improvement(self.gain)} "
-            f"(95% interval: {_format_metric_improvement(low)} to {_format_metric_improvement(high)}){contrast}"
+            f"(95% interval{within}: {_format_metric_improvement(low)} to {_format_metric_improvement(high)})"
+            f"{contrast}{baseline}"
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -87,6 +104,7 @@ class PromotionVerdict:
             "older": self.older and self.older._asdict(),
             "contrast": self.contrast and self.contrast._asdict(),
             "slices": {name: score._asdict() for name, score in self.slices.items()},
+            "partitions": {value: score._asdict() for value, score in self.partitions.items()},
         }
 
 
@@ -113,41 +131,114 @@ def evaluate_candidate(
         DataError: If the metric cannot be computed on the holdout rows.
         ConfigError: If the metric does not suit the models.
     """
+    return apply_promotion_rules(*_compare_models(challenger, champion, holdout, older, config, history), config)
+
+
+def check_safety(
+    challenger: TrainedModel,
+    champion: TrainedModel | None,
+    holdout: Any,
+    config: PromotionRulesConfig,
+    *,
+    older: Any = None,
+    fresh: Collection[str] = (),
+    is_replacement: bool = False,
+) -> PromotionVerdict:
+    """Check a candidate that has learned from newer data, and that therefore has the benefit of the doubt.
+
+    The candidate may be worse on the other partitions if it is better on the `fresh` ones, as after a sudden change.
+    `is_replacement` tells that a production version exists although it cannot be compared, so `champion` is None. The
+    other arguments are those of `evaluate_candidate`.
+    """
+    try:
+        verdict, gains = _compare_models(challenger, champion, holdout, older, config)
+    except NoEvidenceError:
+        metric = choose_metric(challenger, config).name
+        reasons = [] if np.isfinite(challenger.params).all() else ["its weights are not finite"]
+        if config.floor is not None:
+            reasons.append(f"there is too little evidence that its {metric} reaches the floor {config.floor:g}")
+        warning = f"the held-out rows are too few to compute the {metric}, so the new version was not checked."
+        return PromotionVerdict(metric, MetricComparison(0, math.nan), reasons=tuple(reasons), warnings=(warning,))
+    sign = get_metric_direction(verdict.metric)
+    rows, new, old = verdict.score
+    newest = [part for value, part in verdict.partitions.items() if value in fresh]
+    has_adapted = sum(p.rows * sign * (p.challenger - p.champion) for p in newest if p.champion is not None) > 0
+    is_weak = rows < MIN_ROWS or _scores_next_to_nothing(verdict)
+    if is_weak and old is not None:
+        warning = f"{rows:,} held-out rows are too little evidence to compare the versions."
+        verdict = replace(verdict, warnings=(*verdict.warnings, warning))
+    verdict = _summarize_gains(verdict, gains, config)
+    verdict = _apply_limits(verdict, config, needs_gain=not (has_adapted or is_weak))
+    if verdict.baseline is None or has_adapted or (old is None and not is_replacement):
+        return verdict
+    worst = min(sign * value for value in (verdict.baseline, old) if value is not None)
+    if sign * new < worst - config.margin and not verdict.reasons:
+        return replace(verdict, reasons=("it is worse than a constant prediction",))
+    return verdict
+
+
+def choose_metric(model: TrainedModel, config: PromotionRulesConfig) -> Metric:
+    """Return the metric by which versions of a model are compared."""
+    return model._task._adapt_metric(config.metric or model._task.primary_metric)
+
+
+def _compare_models(
+    challenger: TrainedModel,
+    champion: TrainedModel | None,
+    holdout: Any,
+    older: Any,
+    config: PromotionRulesConfig,
+    history: Any = None,
+) -> tuple[PromotionVerdict, Array | None]:
+    """Measure both models and the baseline. Return a verdict without a decision, and draws of the candidate's gain."""
     models = [challenger] if champion is None else [challenger, champion]
-    metric = challenger._task._adapt_metric(config.metric or challenger._task.primary_metric)
-    (scores, *rest), compute_metric = (
-        sum_holdout_scores(models, history, holdout)
-        if isinstance(challenger._task, HistoryTask)
-        else compute_metric_sums_for_models(
-            models, metric, [holdout] if older is None else [holdout, older], config.slices
+    metric = choose_metric(challenger, config)
+    sign = get_metric_direction(metric.name)
+    if isinstance(challenger._task, HistoryTask):
+        (scores, *rest), compute_metric = sum_holdout_scores(models, history, holdout)
+    else:
+        names = holdout.column_names if isinstance(holdout, pa.Table) else holdout.columns
+        groups = (*config.slices, PARTITION) if PARTITION in names and champion is not None else config.slices
+        tables = [holdout] if older is None else [holdout, older]
+        baseline = find_baseline_outputs(challenger, describe_baseline(challenger))
+        (scores, *rest), compute_metric = compute_metric_sums_for_models(
+            models, metric, tables, groups, baseline=baseline
         )
-    )
-    score = _compute_metric_per_model(scores.buckets.sum(axis=1), compute_metric)
-    if score is None and (rows := int(scores.buckets[0, :, 2].sum())):
-        raise DataError(
+
+    def compare(sums: Array) -> MetricComparison | None:
+        return _compute_metric_per_model(sums[: len(models)], compute_metric)
+
+    totals = scores.buckets.sum(axis=1)
+    score = compare(totals)
+    if score is None and (rows := int(totals[0, 2])):
+        raise NoEvidenceError(
             f"{metric.name} is undefined because all {rows:,} holdout rows have the same label. Check the latest "
             "partitions, or increase evaluation.holdout."
         )
     if score is None:
-        raise DataError(
+        raise NoEvidenceError(
             f"There are no usable holdout rows ({scores.unknown:,} have a label that neither version knows). Check "
             "evaluation.holdout and the latest partitions."
         )
-    past = _compute_metric_per_model(rest[0].buckets.sum(axis=1), compute_metric) if rest else None
-    gains = (
-        None
-        if champion is None
-        else _bootstrap_metric_improvements(scores, compute_metric, get_metric_direction(metric.name))
+    parts = {key: part for key, sums in sorted(scores.slices.items()) if (part := compare(sums)) is not None}
+    verdict = PromotionVerdict(
+        metric.name,
+        score,
+        older=compare(rest[0].buckets.sum(axis=1)) if rest else None,
+        slices={f"{name} = {value}": part for (name, value), part in parts.items() if name != PARTITION},
+        unknown=scores.unknown,
+        partitions={value: part for (name, value), part in parts.items() if name == PARTITION},
+        baseline=compute_metric(len(models), totals[-1]) if len(totals) > len(models) else None,
     )
-    slices = {
-        f"{name} = {value}": _compute_metric_per_model(sums, compute_metric)
-        for (name, value), sums in sorted(scores.slices.items())
-    }
-    defined = {name: part for name, part in slices.items() if part is not None}
-    verdict = PromotionVerdict(metric.name, score, older=past, slices=defined, unknown=scores.unknown)
-    if champion is not None and isinstance(challenger._task, Anomaly) and metric == challenger._task.primary_metric:
+    if verdict.baseline is not None and score.rows >= MIN_ROWS and sign * (score.challenger - verdict.baseline) < 0:
+        warning = f"the new version's {metric.name} is worse than that of a constant prediction."
+        verdict = replace(verdict, warnings=(warning,))
+    if champion is None:
+        return verdict, None
+    if isinstance(challenger._task, Anomaly) and metric == challenger._task.primary_metric:
         verdict = replace(verdict, contrast=_compare_detectors(models, holdout))
-    return apply_promotion_rules(verdict, gains, config)
+    by_partition = [sums for (name, _), sums in sorted(scores.slices.items()) if name == PARTITION]
+    return verdict, sign * draw_differences(scores.buckets, by_partition, compute_metric)
 
 
 def _compare_detectors(models: Sequence[TrainedModel], holdout: Any) -> MetricComparison | None:
@@ -156,7 +247,7 @@ def _compare_detectors(models: Sequence[TrainedModel], holdout: Any) -> MetricCo
     The error on normal rows cannot rank detectors, because one that finds nothing has a low error too.
     """
     (scores,), compute_auc = compute_metric_sums_for_models(models, Ranking("auc"), [holdout], _contrasts=True)
-    gains = _bootstrap_metric_improvements(scores, compute_auc, 1)
+    gains = draw_differences(scores.buckets, [], compute_auc)
     if not len(gains):
         return None
     low, high = np.quantile(gains, INTERVAL)
@@ -173,25 +264,42 @@ def apply_promotion_rules(
     Return a copy of `verdict` that lists any reasons for rejection. `gains` holds the candidate's improvement in the
     metric for each bootstrap resample.
     """
-    sign = get_metric_direction(verdict.metric)
     score = verdict.score
     reasons = []
-    if not math.isfinite(score.challenger):
-        return replace(verdict, reasons=(f"its {verdict.metric} is {score.challenger}",))
     if score.champion is not None and score.rows < MIN_ROWS:
         reasons.append(f"the holdout must have at least {MIN_ROWS} rows, but has {score.rows}")
     elif _scores_next_to_nothing(verdict):
         reasons.append(f"there is too little evidence, because both versions' {verdict.metric} is about 0")
     if (contrast := verdict.contrast) is not None and contrast.challenger < (contrast.champion or 0.0):
         reasons.append("it detects fewer rows with shuffled columns")
-    if gains is not None and len(gains) and score.champion is not None:
-        low, high = np.quantile(gains, INTERVAL)
-        certainty = float((gains >= -config.margin).mean())
-        gain = sign * (score.challenger - score.champion)
-        verdict = replace(verdict, gain=gain, interval=(float(low), float(high)), certainty=certainty)
-        if certainty < config.confidence and contrast is None:
-            than = f"worse by more than {config.margin:g}" if config.margin else "worse"
-            reasons.append(f"it is {than} with a probability of {1 - certainty:.0%}")
+    verdict = _summarize_gains(replace(verdict, reasons=tuple(reasons)), gains, config)
+    return _apply_limits(verdict, config, needs_gain=contrast is None)
+
+
+def _summarize_gains(verdict: PromotionVerdict, gains: Array | None, config: PromotionRulesConfig) -> PromotionVerdict:
+    """Fill in the gain, its interval and the probability that it is within the margin."""
+    _, new, old = verdict.score
+    if gains is None or not len(gains) or old is None or not math.isfinite(new):
+        return verdict
+    low, high = np.quantile(gains, INTERVAL)
+    gain = get_metric_direction(verdict.metric) * (new - old)
+    certainty = float((gains >= -config.margin).mean())
+    return replace(verdict, gain=gain, interval=(float(low), float(high)), certainty=certainty)
+
+
+def _apply_limits(verdict: PromotionVerdict, config: PromotionRulesConfig, needs_gain: bool) -> PromotionVerdict:
+    """Add a reason for each limit of `config` that the candidate misses."""
+    sign = get_metric_direction(verdict.metric)
+    score = verdict.score
+    if not math.isfinite(score.challenger):
+        return replace(verdict, reasons=(f"its {verdict.metric} is {score.challenger}",))
+    reasons = list(verdict.reasons)
+    if needs_gain and verdict.certainty is not None and verdict.certainty < config.confidence:
+        than = f"worse by more than {config.margin:g}" if config.margin else "worse"
+        if len(verdict.partitions) == 1:
+            reasons.append(f"it is {than} on the only holdout partition, which is little evidence about later ones")
+        else:
+            reasons.append(f"it is {than} with a probability of {1 - verdict.certainty:.0%}")
     if config.floor is not None and _fails_subgroup_threshold(score, config.floor, sign):
         reasons.append(f"its {verdict.metric} {score.challenger:.4g} misses the floor {config.floor:g}")
     below = [
@@ -243,18 +351,3 @@ def _compute_metric_per_model(sums: Array, compute_metric: MetricFunction) -> Me
     """Compute each model's metric from its row of accumulated statistics. Return None if the metric is undefined."""
     values = [compute_metric(model, part) for model, part in enumerate(sums)]
     return None if values[0] is None else MetricComparison(int(sums[0, 2]), values[0], *values[1:])
-
-
-def _bootstrap_metric_improvements(scores: GroupedMetricSums, compute_metric: MetricFunction, sign: int) -> Array:
-    """Return an array with the first model's improvement over the second in each bootstrap resample.
-
-    The evaluation rows are grouped into buckets by hash. Each resample draws buckets with replacement, the same for
-    both models, so only the per-bucket sums are needed. This is a paired cluster bootstrap (Efron 1979).
-    """
-    draws = np.random.default_rng(0).multinomial(BUCKETS, np.full(BUCKETS, 1 / BUCKETS), DRAWS)
-    new, old = (
-        [compute_metric(model, sums) for sums in draws @ buckets] for model, buckets in enumerate(scores.buckets)
-    )
-    pairs = [(a, b) for a, b in zip(new, old, strict=True) if a is not None and b is not None]
-    gains: Array = sign * np.array([a - b for a, b in pairs])
-    return gains

@@ -81,11 +81,13 @@ def compute_metric_sums_for_models(
     tables: Sequence[Any],
     slices: Sequence[str] = (),
     *,
+    baseline: Array | None = None,
     _contrasts: bool = False,
 ) -> tuple[list[GroupedMetricSums], Callable[[int, Array], float | None]]:
     """Evaluate models on labeled DataFrames, in one Spark job, or on Arrow tables.
 
     The first model defines the label, weight and key columns. A model gives probability 0 to classes it does not know.
+    `baseline` holds constant outputs (1, ...) of the first model, which are scored as a further model after the others.
     With `_contrasts`, anomaly detectors also score a copy of the rows with shuffled columns, labeled as anomalies.
 
     Returns:
@@ -96,6 +98,10 @@ def compute_metric_sums_for_models(
         DataError: If the rows do not match the models' columns.
     """
     evaluator = replace(_MultiModelEvaluator.from_models(models, metric, slices), contrasts=_contrasts)
+    if baseline is not None:
+        evaluator = replace(
+            evaluator, baseline=baseline, metric_sets=(*evaluator.metric_sets, evaluator.metric_sets[0])
+        )
     tables = [evaluator.task.make_examples(table, evaluator.specs[0]) for table in tables]
     if isinstance(tables[0], DataFrame):
         totals = _evaluate_on_spark(evaluator, tables)
@@ -131,6 +137,7 @@ class _MultiModelEvaluator:
     targets: DataInfo
     slices: tuple[str, ...]
     contrasts: bool = False
+    baseline: Array | None = None
 
     @classmethod
     def from_models(cls, models: Sequence[TrainedModel], metric: Metric, slices: Sequence[str]) -> _MultiModelEvaluator:
@@ -166,7 +173,7 @@ class _MultiModelEvaluator:
 
     def create_zero_metric_sums(self) -> GroupedMetricSums:
         """Create a metric accumulator for all models, with every sum at zero."""
-        return GroupedMetricSums(np.zeros((len(self.models), BUCKETS, self.metric_sets[0].accumulator_size)), {})
+        return GroupedMetricSums(np.zeros((len(self.metric_sets), BUCKETS, self.metric_sets[0].accumulator_size)), {})
 
     def evaluate_batches(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> GroupedMetricSums:
         """Run all compared models on Arrow record batches, and return the running sums of their metric."""
@@ -201,6 +208,9 @@ class _MultiModelEvaluator:
             scorer._task._align_outputs(scorer.forward(rows), scorer.data, self.targets)
             for scorer, rows in zip(self.models, x, strict=True)
         ]
+        if self.baseline is not None:
+            constant = np.repeat(self.baseline, len(y), axis=0)
+            z.append(self.task._align_outputs(constant, self.models[0].data, self.targets))
         z = [part[has_label] for part in z]
         y = y[has_label]
         w = w[has_label]

@@ -20,6 +20,7 @@ DECISIONS = {
     "promoted": "promoted",
     "kept": "not promoted",
     "stopped": "stopped by data checks",
+    "quarantined": "new data quarantined",
     "failed": "failed",
     "interrupted": "interrupted",
 }

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import platform
 import posixpath
-from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import pyspark
@@ -18,21 +18,30 @@ from sparkdl._stopping import get_stop_request
 from sparkdl.api import TrainedModel, load
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact, redact_text
-from sparkdl.data import DataInfo
 from sparkdl.errors import Cancelled, DataError, TrainingError
+from sparkdl.lake.adaptive.trainer import AdaptedModel, AdaptiveTrainer
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import parse_partition_value
-from sparkdl.lake.partitions.window import TrainingWindow, plan_training_window
 from sparkdl.lake.promotion._histories import check_histories_comparable
-from sparkdl.lake.promotion.gate import PromotionVerdict, evaluate_candidate
+from sparkdl.lake.promotion.baseline import describe_baseline
+from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, evaluate_candidate
 from sparkdl.lake.promotion.scores import check_models_comparable
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.run_records import RunRecord, find_run_records_for_cutoff, save_run_record
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.report.page import write_retraining_report
 from sparkdl.lake.run.phases import PhaseTimer
-from sparkdl.lake.run.warm_start import delete_checkpoints, train_candidate
-from sparkdl.storage.files import Files
+from sparkdl.lake.run.policy import choose_policy
+from sparkdl.lake.run.selection import (
+    Ancestry,
+    DataCheckResults,
+    DataSelector,
+    OnlyBrokenDataError,
+    RetrainingDataSource,
+    Selection,
+)
+from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, train_candidate
+from sparkdl.lake.validation.quarantine import select_settled
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 
@@ -43,56 +52,13 @@ log = logging.getLogger(__name__)
 MANIFEST = "manifest.json"
 STATISTICS = "statistics.json"
 FINAL = ("promoted", "kept")
-NOT_RECORDED = ("config", "published")  # version metadata that the run record omits
-
-
-class DataCheckResults(Protocol):
-    """Interface to the results of data validation: row counts, drift, warnings and reasons to stop retraining."""
-
-    @property
-    def rows(self) -> Mapping[str, int]: ...
-    @property
-    def drift(self) -> Mapping[str, float]: ...
-    @property
-    def warnings(self) -> tuple[str, ...]: ...
-    @property
-    def stops(self) -> tuple[str, ...]: ...
-    @property
-    def statistics(self) -> Mapping[str, Any]: ...
-    @property
-    def moved(self) -> tuple[str, ...]: ...
-    def write_report(self, files: Files, folder: str) -> None:
-        """Write a human-readable report of the data checks into `folder`."""
-
-
-class RetrainingDataSource(Protocol):
-    """Interface through which a retraining run lists, reads and validates the partitions of a table."""
-
-    def list_partitions(self, until: str) -> Manifest:
-        """List the table partitions whose value, such as a date, is at most `until`."""
-
-    def reconcile_compacted_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> Manifest:
-        """Update the listing of partitions that a model was trained on, to allow for file compaction.
-
-        In the returned listing, a partition that was rewritten with the same rows no longer counts as changed.
-        """
-
-    def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: Any) -> Manifest:
-        """Check that each table partition has as many rows as the partition listing `manifest` records.
-
-        Return the listing with hashes of the partitions' contents added. Raise DataError if a count differs.
-        """
-
-    def read_training_window(self, manifest: Manifest, window: TrainingWindow, *, info: DataInfo | None = None) -> Any:
-        """Read the selected table partitions as separate datasets for data checks, training and evaluation.
-
-        `info` describes the columns of the model that training starts from.
-        """
-
-    def check_data_quality(
-        self, rows: Any, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
-    ) -> DataCheckResults:
-        """Validate the new rows against the configured limits and the previous model's training statistics."""
+NOT_RECORDED = (
+    "config",
+    "published",
+    "quarantine",
+    "lasting",
+    "baseline",
+)  # version metadata that the run record omits
 
 
 @dataclass(frozen=True)
@@ -113,7 +79,7 @@ class RetrainResult:
 
     @property
     def decision(self) -> str:
-        """The outcome: "promoted", "kept" if the production version was not replaced, or "planned" for a dry run."""
+        """The outcome: "promoted", "kept" for a rejected candidate, "quarantined", or "planned" for a dry run."""
         return str(self.record["decision"])
 
     def __repr__(self) -> str:
@@ -162,6 +128,8 @@ class RetrainRun:
                     return previous
                 try:
                     version = self._train_and_publish(champion, self._choose_warm_start_version(champion), lock)
+                except OnlyBrokenDataError as e:
+                    return self._record_quarantine(e)
                 except BaseException as e:
                     self._record_failure(e)
                     raise
@@ -171,7 +139,7 @@ class RetrainRun:
 
     def dry_run(self) -> RetrainResult:
         """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
-        with self.phases:
+        with self.phases, suppress(OnlyBrokenDataError):
             champion = self.registry.get_production_version()
             self._select_and_check_data(champion, self._choose_warm_start_version(champion))
         return RetrainResult(
@@ -222,62 +190,46 @@ class RetrainRun:
 
     def _select_and_check_data(
         self, champion: Version | None, parent_version: Version | None
-    ) -> tuple[Manifest, TrainingWindow, Any, DataCheckResults]:
-        """Select the partitions to train on and validate their data.
-
-        Return the partition listing to store with the new model, the selected partitions, their rows and the check
-        results.
-        """
-        config = self.config
-        before = self._read_version_json(parent_version, MANIFEST)
-        self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
-        seen = self.lake.list_partitions(self.as_of)
-        known = None if before is None else self.lake.reconcile_compacted_partitions(seen, Manifest.from_json(before))
-        rival = None if champion == parent_version else self._read_version_json(champion, MANIFEST)
-        production = None if rival is None else Manifest.from_json(rival)
-        assert config.lake is not None
-        window = plan_training_window(
-            config.window, config.evaluation, seen, known, production, label_delay=config.lake.label_delay
+    ) -> tuple[Selection, AdaptiveTrainer | None]:
+        """Select the partitions to train on and validate their data. Also return the adaptive policy's trainer."""
+        policy = choose_policy(self.config, champion)
+        self.record["policy"] = policy
+        parent = None if parent_version is None else self._load_model(parent_version)
+        trainer = None
+        if policy == "adaptive":
+            trainer = AdaptiveTrainer(self.config, self.registry, self.lake, self.phases, parent_version, parent)
+            parent = trainer.start
+        previous = parent_version or champion
+        about = {} if previous is None else previous.about
+        ancestry = Ancestry(
+            self._read_manifest(parent_version),
+            self._read_version_json(parent_version, STATISTICS),
+            None if parent is None else parent.data,
+            None if champion == parent_version else self._read_manifest(champion),
+            tuple(about.get("quarantine", ())),
+            tuple(about.get("lasting", ())),
         )
-        rows = self.lake.read_training_window(
-            seen, window, info=None if parent_version is None else self._load_model(parent_version).data
-        )
-        log.info("%s: %s", self.as_of, window)
-        self.phases.begin("check", "checking the new rows")
-        seen = self.lake.verify_row_counts(seen, window, rows)
-        report = self.lake.check_data_quality(rows, window, self._read_version_json(parent_version, STATISTICS))
-        warnings = [*window.partition_warnings, *report.warnings]
-        if known is not None and known.kind != seen.kind:
-            change = f"Earlier versions read the lake as {known.kind}, this one as {seen.kind}"
-            warnings.insert(0, f"{change}: partitions that were already trained on are assumed to be unchanged.")
-        self.record |= {
-            "window": {"plan": str(window)} | _count_window_partitions(window),
-            "rows": sum(report.rows.get(value, 0) for value in window.fresh),
-            "checks": {
-                "warnings": warnings,
-                "stops": [*report.stops],
-                "drift": dict(report.drift),
-                "drifted": [*report.moved],
-            },
-        }
-        if report.stops:
-            raise DataError(f"Data checks stopped the run for {self.as_of}: {' '.join(report.stops)}")
-        trained = known or Manifest(seen.kind, seen.type)
-        return trained.with_partitions(seen.with_row_counts(report.rows), window.train), window, rows, report
+        selector = DataSelector(self.config, policy, self.lake, ancestry, self.record, self.phases)
+        return selector.select(self.as_of, trainer.find_surprises if trainer else lambda _: {}), trainer
 
     def _train_and_publish(self, champion: Version | None, parent_version: Version | None, lock: Lock) -> Version:
         """Train a model, compare it with the production model, and add it to the registry without promoting it."""
-        manifest, _, rows, report = self._select_and_check_data(champion, parent_version)
+        config = self.config
+        selection, trainer = self._select_and_check_data(champion, parent_version)
+        manifest = selection.manifest
+        report = selection.report
         production = None if champion is None else self._load_model(champion)
         if production is not None:  # fail before training instead of after it
-            check_histories_comparable(production, self.config._histories)
-            if self.config._histories is None:
-                check_models_comparable(production, self.config.data.spec.label, self.config.evaluation.metric)
-        trained = train_candidate(self.config, self.registry, rows.train, parent_version, manifest, self.phases)
-        self.phases.begin("evaluate", "comparing the versions")
-        verdict = evaluate_candidate(
-            trained.model, production, rows.holdout, rows.older, self.config.evaluation, history=rows.train
-        )
+            check_histories_comparable(production, config._histories)
+            if config._histories is None:
+                check_models_comparable(production, config.data.spec.label, config.evaluation.metric)
+        trained: CandidateModel | AdaptedModel
+        if trainer is None:
+            trained, verdict = self._train_and_compare(selection, parent_version, production)
+        else:
+            trained, verdict = trainer.train_and_check(selection, production)
+            self.record["training"] = trained.describe()
+        self.record["checks"]["warnings"] += verdict.warnings
         get_stop_request().raise_if_aborted()
         if lock.lost:
             raise TrainingError(
@@ -294,8 +246,25 @@ class RetrainRun:
             report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
         self.phases.begin("publish", "publishing")
-        return self.registry.publish(
-            write_version_files, stringify_non_finite(self._build_version_metadata(champion, parent_version, verdict))
+        metadata = self._build_version_metadata(champion, parent_version, verdict)
+        metadata["quarantine"] = select_settled(self.record["checks"]["quarantined"], manifest)
+        metadata["lasting"] = list(selection.lasting)
+        metadata["baseline"] = describe_baseline(trained.model)
+        return self.registry.publish(write_version_files, stringify_non_finite(metadata))
+
+    def _train_and_compare(
+        self, selection: Selection, parent_version: Version | None, production: TrainedModel | None
+    ) -> tuple[CandidateModel, PromotionVerdict]:
+        """Follow the holdout policy: train without the latest partitions, and compare the versions on them."""
+        rows = selection.rows
+        config = self.config
+        trained = train_candidate(config, self.registry, rows.train, parent_version, selection.manifest, self.phases)
+        self.phases.begin("evaluate", "comparing the versions")
+        model = trained.model
+        if production is not None and {*production.data.spec.required_columns} - {*model.data.spec.required_columns}:
+            return trained, check_safety(model, None, rows.holdout, config.evaluation, is_replacement=True)
+        return trained, evaluate_candidate(
+            model, production, rows.holdout, rows.older, config.evaluation, history=rows.train
         )
 
     def _build_version_metadata(
@@ -335,7 +304,7 @@ class RetrainRun:
             decision = "kept"
             reason = f"version {version.name} was not promoted: {why}. {stays} {about['told']}."
         record = {key: value for key, value in about.items() if key not in NOT_RECORDED}
-        record["evaluation"] = {k: v for k, v in about["evaluation"].items() if k != "slices"}
+        record["evaluation"] = {k: v for k, v in about["evaluation"].items() if k not in ("slices", "partitions")}
         record["seconds"] = {**about["seconds"], **self.phases.seconds}
         record |= {"version": version.name, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
         delete_checkpoints(self.registry)
@@ -344,6 +313,17 @@ class RetrainRun:
 
     def _promote_to_production(self, version: Version) -> bool:
         return self.registry.promote(version.name, version.about["replaces"], version.about["told"])
+
+    def _record_quarantine(self, error: OnlyBrokenDataError) -> RetrainResult:
+        """Store the outcome of a run that found only broken data. Such a run can be repeated without `force`."""
+        outcome = {
+            "version": None,
+            "decision": "quarantined",
+            "reason": str(error),
+            "ended": _format_current_utc_time(),
+        }
+        record = self.record | outcome | {"seconds": self.phases.seconds}
+        return RetrainResult(record, save_run_record(self.registry, record))
 
     def _record_failure(self, error: BaseException) -> None:
         """Store a failed retraining run's error message and timings in the registry's run history."""
@@ -376,20 +356,13 @@ class RetrainRun:
             self._models[version.name] = load(version.model_path)
         return self._models[version.name]
 
+    def _read_manifest(self, version: Version | None) -> Manifest | None:
+        stored = self._read_version_json(version, MANIFEST)
+        return None if stored is None else Manifest.from_json(stored)
+
     def _read_version_json(self, version: Version | None, name: str) -> dict[str, Any] | None:
         """Read a JSON file from a version's folder, or return None if there is no version."""
         return None if version is None else self.registry.read_version_json(version, name)
-
-
-def _count_window_partitions(window: TrainingWindow) -> dict[str, int]:
-    """Count the table partitions of a retraining run, for its run record. A partition can count under several keys.
-
-    "train", "fresh", "replay", "holdout" and "older" count the `TrainingWindow` fields of those names. "new",
-    "changed" and "removed" compare the lake with the partitions that the parent version (the model that training
-    starts from) was trained on. Without a parent version, every partition is new.
-    """
-    selected = {name: getattr(window, name) for name in ("train", "fresh", "replay", "holdout", "older")}
-    return {name: len(values) for name, values in (selected | window.changes._asdict()).items()}
 
 
 def _format_current_utc_time() -> str:

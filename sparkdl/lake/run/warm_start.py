@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from sparkdl._stopping import get_stop_request
 from sparkdl.api import TrainedModel
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
+from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
@@ -79,30 +80,33 @@ def train_candidate(
 
     phases.begin("read")
     try:
-        model = fit_from_config(
+        model = fit_unless_interrupted(
             _without_default_bagging(config) if parent_version is None else config,
             rows,
             weights=config.model.weights if parent_version is None else parent_version.model_path,
-            checkpoints=replace(
-                build_checkpoint_config(config, _prepare_checkpoint_folder(config, registry, parent_version, manifest)),
-                resume="auto",
-            ),
+            checkpoints=plan_checkpoints(config, registry, parent_version, manifest),
             callbacks=[phases.progress, *([optimizer] if optimizer else [])],
             on_start=on_training_start,
         )
     except (ConfigError, DataError, ModelFormatError) as e:
-        if parent_version is not None and _architecture_changed(config, parent_version):
+        if parent_version is not None and has_architecture_changed(config, parent_version):
             raise ConfigError(
                 f"{e} The features or network differ from version {parent_version.name}. To initialize new weights, "
                 "use --from-scratch (from_scratch=True in Python)."
             ) from e
         raise
+    return CandidateModel(model, optimizer)
+
+
+def fit_unless_interrupted(config: Config, rows: Any, **options: Any) -> TrainedModel:
+    """Call `fit_from_config`, and raise instead of returning an unfinished model."""
+    model = fit_from_config(config, rows, **options)
     stop = get_stop_request()
     if stop.signal is None:
         stop.raise_if_aborted()
     if stop.is_set or model.stop_reason == INTERRUPTED:
         raise KeyboardInterrupt
-    return CandidateModel(model, optimizer)
+    return model
 
 
 def _without_default_bagging(config: Config) -> Config:
@@ -113,10 +117,10 @@ def _without_default_bagging(config: Config) -> Config:
     return replace(config, model=replace(model, args={"bags": 1, **model.args}))
 
 
-def _architecture_changed(config: Config, parent_version: Version) -> bool:
+def has_architecture_changed(config: Config, parent_version: Version) -> bool:
     """Return whether the configured network or features differ from those of `parent_version`."""
     before = parent_version.about["config"]
-    now = stringify_non_finite(to_dict(config))
+    now = stringify_non_finite(redact(to_dict(config)))
     sections = ("model", *(task.section for task in HISTORY_TASKS))
     return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or any(
         before.get(section) != now.get(section) for section in sections
@@ -128,10 +132,10 @@ def delete_checkpoints(registry: Registry) -> None:
     registry.files.delete(posixpath.join(registry.root, WORK))
 
 
-def _prepare_checkpoint_folder(
-    config: Config, registry: Registry, parent_version: Version | None, manifest: Manifest
-) -> str:
-    """Return this run's checkpoint folder, and delete those of runs with other data or settings."""
+def plan_checkpoints(
+    config: Config, registry: Registry, parent_version: Version | None, manifest: Manifest, fit_name: str = ""
+) -> CheckpointPlan:
+    """Plan the checkpoints of one of this run's fits, and delete those of runs with other data or settings."""
     settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
     identity = json.dumps(
         [parent_version and parent_version.name, manifest.to_json() | {"version": None}, settings],
@@ -143,4 +147,5 @@ def _prepare_checkpoint_folder(
     for name in list_folder(registry.files, folder):
         if name != digest:
             registry.files.delete(posixpath.join(folder, name))
-    return posixpath.join(folder, digest)
+    own = posixpath.join(folder, digest, fit_name).rstrip("/")
+    return replace(build_checkpoint_config(config, own), resume="auto")

@@ -6,7 +6,7 @@ import logging
 import re
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -14,7 +14,8 @@ from sparkdl._text import format_table
 from sparkdl.config.retraining import DataCheckThresholds, DataQualityChecksConfig
 from sparkdl.lake.report.charts import draw_drift_histograms
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumericHistogram
-from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
+from sparkdl.lake.validation.labels import find_ruined_labels, has_implausibly_equal_labels
+from sparkdl.lake.validation.statistics import RECENT, DataProfile, ReferenceStatistics
 from sparkdl.storage.files import Files
 
 __all__ = ["DataQualityReport", "run_data_quality_checks"]
@@ -50,6 +51,8 @@ class DataQualityReport:
         now: Histogram of each column in the new rows.
         compared: Reference and current histogram of each column.
         moved: Columns whose drift exceeds a limit.
+        ruined: The reason for each partition whose labels are missing or all equal.
+        profile: Profile of the new rows.
     """
 
     rows: Mapping[str, int]
@@ -60,6 +63,8 @@ class DataQualityReport:
     now: Mapping[str, ColumnHistogram]
     compared: Mapping[str, HistogramComparison]
     moved: tuple[str, ...]
+    ruined: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    profile: DataProfile | None = field(default=None, kw_only=True, compare=False)
 
     def __repr__(self) -> str:
         """Format the failed checks, followed by a summary table of all columns."""
@@ -123,9 +128,17 @@ def run_data_quality_checks(
     if (total := sum(rows.values())) < config.min_rows:
         stops.insert(0, f"the new partitions hold {total:,} rows, fewer than checks.min_rows = {config.min_rows:,}.")
     moved = tuple(name for name, check in drift_checks.items() if check.exceeds("warn") or check.exceeds("stop"))
+    updated = old.with_new_run(now, rows, drift)
+    ruined = {}
+    if isinstance(label, str) and profile.labels:
+        # A run stores its statistics only if it has accepted all partitions in them.
+        usual = old.columns[label] if compared.get(label) and old.columns[label].total_row_count else now[label]
+        ruined = find_ruined_labels(rows, profile.labels, usual, old.uniform_labels)
+        uniform = [own.low for own in profile.labels.values() if has_implausibly_equal_labels(own, usual)]
+        updated = replace(updated, uniform_labels=[*dict.fromkeys([*old.uniform_labels, *uniform])][-RECENT:])
     return DataQualityReport(
-        rows, tuple(warnings), tuple(stops), drift, old.with_new_run(now, rows, drift).to_json(), now,
-        {name: c for name, c in compared.items() if c is not None}, moved,
+        rows, tuple(warnings), tuple(stops), drift, updated.to_json(), now,
+        {name: c for name, c in compared.items() if c is not None}, moved, ruined=ruined, profile=profile,
     )  # fmt: skip
 
 
@@ -142,6 +155,7 @@ def _check_holdout(
     holdout = run_data_quality_checks(profile, partitions, label, limits, report.statistics)
     return replace(
         report,
+        ruined={**report.ruined, **holdout.ruined},
         warnings=(*report.warnings, *(f"in the holdout, {text}" for text in holdout.warnings)),
         stops=(*report.stops, *(f"in the holdout, {text}" for text in holdout.stops)),
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ from sparkdl.data.tabular._string_columns import is_formatted
 from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.lake.sources.expressions import row_hash
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
+from sparkdl.lake.validation.labels import PartitionLabels, summarize_labels
 from sparkdl.versions import try_cast
 
 __all__ = [
@@ -59,11 +60,13 @@ class DataProfile:
     """A mergeable data profile: row counts, missing values, extremes, category counts and a numeric sample.
 
     NaN and infinities count as missing. The sample holds all rows of a small dataset. It is drawn by row hash, so
-    duplicates are sampled together and their rate can be estimated.
+    duplicates are sampled together and their rate can be estimated. A scalar `label` is also summarized by partition.
     """
 
-    def __init__(self, kinds: ColumnNamesByType) -> None:
+    def __init__(self, kinds: ColumnNamesByType, *, label: str | None = None) -> None:
         self.kinds = kinds
+        self.labels = dict[str, PartitionLabels]()
+        self._label = label
         self.rows = Counter[str]()
         self.missing = Counter[str]()
         self.sample = RowSample(len(kinds.numbers))
@@ -88,6 +91,8 @@ class DataProfile:
             x[:, j] = column.to_numpy(zero_copy_only=False)  # nulls become NaN
             x[np.isinf(x[:, j]), j] = np.nan
             self.missing[name] += int(np.isnan(x[:, j]).sum())
+            if name == self._label:
+                self._add_labels(summarize_labels(values[PARTITION], pa.array(x[:, j], from_pandas=True)))
         if len(x):
             self.low = np.fmin(self.low, np.fmin.reduce(x))
             self.high = np.fmax(self.high, np.fmax.reduce(x))
@@ -97,12 +102,19 @@ class DataProfile:
                 self.missing[name] += column.null_count
                 distinct = column.drop_null().value_counts().flatten()
                 self.counts[name].add(distinct[0], distinct[1].to_numpy())
+                if name == self._label:
+                    self._add_labels(summarize_labels(values[PARTITION], column))
             else:
                 self.missing[name] += pc.sum(column).as_py() or 0
+
+    def _add_labels(self, labels: Mapping[str, PartitionLabels]) -> None:
+        for value, own in labels.items():
+            self.labels[value] = own.plus(self.labels.get(value, PartitionLabels()))
 
     def merge(self, other: DataProfile) -> None:
         """Add the column statistics of another set of rows to these statistics, in place."""
         self.rows += other.rows
+        self._add_labels(other.labels)
         self.missing += other.missing
         self.sample.merge(other.sample)
         self.low = np.fmin(self.low, other.low)
@@ -115,6 +127,7 @@ class DataProfile:
         return json.dumps(
             {
                 "rows": self.rows,
+                "labels": self.labels,
                 "missing": self.missing,
                 "sample": self.sample.to_json(),
                 "extremes": [self.low.tolist(), self.high.tolist()],
@@ -128,6 +141,7 @@ class DataProfile:
         data = json.loads(text)
         new = cls(kinds)
         new.rows = Counter(data["rows"])
+        new.labels = {value: PartitionLabels(*fields) for value, fields in data["labels"].items()}
         new.missing = Counter(data["missing"])
         new.sample = RowSample.from_json(data["sample"])
         new.low, new.high = (np.array(values, np.float64) for values in data["extremes"])
@@ -182,11 +196,13 @@ class ReferenceStatistics:
         columns: Histogram of each column. A partition that changed and was trained on again counts twice.
         partitions: Row counts of recent partitions.
         drift: Each column's population stability index in recent runs.
+        uniform_labels: Labels that have filled a whole partition, such as the sales of 0 on a holiday.
     """
 
     columns: Mapping[str, ColumnHistogram] = field(default_factory=dict)
     partitions: Mapping[str, int] = field(default_factory=dict)
     drift: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    uniform_labels: Sequence[Any] = field(default=(), kw_only=True)
 
     def with_new_run(
         self, columns: Mapping[str, ColumnHistogram], partitions: Mapping[str, int], drift: Mapping[str, float]
@@ -195,7 +211,9 @@ class ReferenceStatistics:
         combined = {name: _add_histograms(self.columns.get(name), now) for name, now in columns.items()}
         recent = list((dict(self.partitions) | dict(partitions)).items())[-RECENT:]
         history = {name: [*self.drift.get(name, ()), round(index, 4)][-RECENT:] for name, index in drift.items()}
-        return ReferenceStatistics({**self.columns, **combined}, dict(recent), {**self.drift, **history})
+        return replace(
+            self, columns={**self.columns, **combined}, partitions=dict(recent), drift={**self.drift, **history}
+        )
 
     def to_json(self) -> dict[str, Any]:
         """Convert the statistics to a JSON-compatible dict."""
@@ -205,6 +223,7 @@ class ReferenceStatistics:
             "columns": columns,
             "partitions": dict(self.partitions),
             "drift": dict(self.drift),
+            **({"uniform_labels": list(self.uniform_labels)} if self.uniform_labels else {}),
         }
 
     @classmethod
@@ -217,7 +236,7 @@ class ReferenceStatistics:
                 columns[name] = NumericHistogram(**{**d, "edges": tuple(d["edges"]), "counts": tuple(d["counts"])})
             else:
                 columns[name] = CategoryCounts(**d)
-        return cls(columns, data["partitions"], data["drift"])
+        return cls(columns, data["partitions"], data["drift"], uniform_labels=data.get("uniform_labels", ()))
 
 
 def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tags: bool = False) -> ColumnNamesByType:
@@ -250,7 +269,9 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tag
     return ColumnNamesByType(*(tuple(names) for names in groups.values()))
 
 
-def profile_rows(df: DataFrame, partition: str, kinds: ColumnNamesByType, missing: Iterable[str]) -> DataProfile:
+def profile_rows(
+    df: DataFrame, partition: str, kinds: ColumnNamesByType, missing: Iterable[str], *, label: str | None = None
+) -> DataProfile:
     """Compute a DataFrame's column statistics in one pass. `missing` lists the strings to treat as null."""
     texts = {name for name, kind in df.dtypes if kind == "string"}
     empty = list(missing)
@@ -269,7 +290,9 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnNamesByType, missin
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
     slots = get_default_parallelism(df.sparkSession)
     try:
-        profiles = collect_statistics(selected, slots, partial(_profile_partition, kinds), partial(_merge_json, kinds))
+        profiles = collect_statistics(
+            selected, slots, partial(_profile_partition, kinds, label=label), partial(_merge_json, kinds)
+        )
     except SPARK_ERRORS as e:
         raise convert_ingest_error(e) from e
     return merge_profiles(kinds, profiles)
@@ -283,8 +306,8 @@ def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataPro
     return total
 
 
-def _profile_partition(kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch]) -> str:
-    profile = DataProfile(kinds)
+def _profile_partition(kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch], label: str | None = None) -> str:
+    profile = DataProfile(kinds, label=label)
     for batch in batches:
         profile.add(batch)
     exclude_modules_from_gc()

@@ -1,0 +1,79 @@
+"""Deciding when a model is fitted from scratch, because its encoder or its size no longer suits the data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from sparkdl.lake.validation.distribution import NumericHistogram
+from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
+
+GROWTH = 2.0  # of the history; the cost of all refits is then twice that of the last
+RANGE_MARGIN = 0.2  # share of a column's range by which a value must exceed it
+MIN_SHARE = 0.1  # of the new rows, that must be out of range or fill an empty column
+MIN_ROWS = 10
+MAX_WAIT = 64  # runs
+
+
+@dataclass(frozen=True)
+class LastRefit:
+    """Facts about the last fit from scratch.
+
+    Attributes:
+        rows: Number of rows in the history at that time.
+        lr: Its learning rate.
+        batch_size: Its batch size.
+        ranges: Minimum and maximum of each numeric column.
+        empty: Columns without any value.
+        failures: Number of later fits from scratch that were worse than an update.
+        wait: Number of runs until the next attempt.
+    """
+
+    rows: int
+    lr: float
+    batch_size: int
+    ranges: Mapping[str, Sequence[float]]
+    empty: Sequence[str]
+    failures: int = 0
+    wait: int = 0
+
+    @classmethod
+    def from_statistics(cls, statistics: Mapping[str, Any], rows: int, lr: float, batch_size: int) -> LastRefit:
+        """Describe a fit on the data that the stored reference statistics summarize."""
+        columns = ReferenceStatistics.from_json(statistics).columns
+        ranges = {
+            name: (d.low, d.high)
+            for name, d in columns.items()
+            if isinstance(d, NumericHistogram) and d.low is not None and d.high is not None
+        }
+        return cls(
+            rows, lr, batch_size, ranges, [name for name, d in columns.items() if d.missing == d.total_row_count]
+        )
+
+    def postpone(self) -> LastRefit:
+        """Note a failed attempt. Each doubles the wait, so that a hopeless reason costs little."""
+        return replace(self, failures=self.failures + 1, wait=min(2 ** (self.failures + 1), MAX_WAIT))
+
+    def list_filled_columns(self, profile: DataProfile) -> list[str]:
+        """List the columns that were empty and now have values."""
+        rows = profile.rows.total()
+        profiled = {name for names in profile.kinds for name in names}
+        least = max(MIN_ROWS, MIN_SHARE * rows)
+        return [name for name in self.empty if name in profiled and rows - profile.missing[name] >= least]
+
+    def find_reason(self, profile: DataProfile, rows: int, stale_columns: Sequence[str]) -> str | None:
+        """Return why a fit from scratch is worth trying, given the new rows' profile and the history's `rows`."""
+        if self.wait:
+            return None
+        for name in profile.kinds.numbers:
+            if name not in self.ranges:
+                continue
+            low, high = self.ranges[name]
+            margin = RANGE_MARGIN * (high - low)
+            share = profile.estimate_out_of_range_fraction(name, low - margin, high + margin)
+            if share >= MIN_SHARE and share * profile.rows.total() >= MIN_ROWS:
+                return f"{name} has left its range of {low:g} to {high:g}"
+        if stale_columns:
+            return f"most categories of {stale_columns[0]} no longer occur"
+        return "the history has doubled" if rows >= GROWTH * self.rows else None

@@ -1,0 +1,61 @@
+"""Sampling rows by partition, alike for Spark DataFrames and Arrow tables."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sequence
+from functools import reduce
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from sparkdl.config.retraining import LakeConfig
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.lake.sources.expressions import cast_partition_column, row_hash
+from sparkdl.tasks._groups import Frame, collect
+
+PARTITION = "__partition"  # column with each row's partition value, as the manifest spells it
+SOURCE = "__source"
+TIMESTAMP_LENGTH = len("2013-02-01 05:00:00.000001")
+RESOLUTION = 1 << 30
+
+
+def add_partition_values(df: DataFrame, lake: LakeConfig) -> DataFrame:
+    """Add the column `PARTITION`."""
+    values = cast_partition_column(quote_column(lake.partition), df.schema[lake.partition].dataType, lake.type)
+    text = F.trim(values.cast("string"))
+    if lake.type == "timestamp":  # Spark drops the trailing zeros of a fraction
+        text = F.when(text.contains("."), F.rpad(text, TIMESTAMP_LENGTH, "0")).otherwise(text)
+    return df.withColumn(PARTITION, text)
+
+
+def sample_partitions(rows: Frame, fractions: Mapping[str, float], salt: str = "") -> Frame:
+    """Keep each row with the probability that `fractions` gives for its partition, and drop the other partitions."""
+    if not isinstance(rows, DataFrame):
+        index = pc.index_in(rows[PARTITION], pa.array(list(fractions), pa.string())).fill_null(-1).to_numpy()
+        draws = np.random.default_rng(zlib.crc32(salt.encode())).random(len(rows))
+        return rows.filter(draws < np.array([*fractions.values(), 0.0])[index])
+    rows = rows.where(F.col(PARTITION).isin(*fractions))
+    partial = {value: fraction for value, fraction in fractions.items() if fraction < 1}
+    if not partial:
+        return rows
+    by_value = F.create_map(*(F.lit(item) for pair in partial.items() for item in pair))
+    hashes = F.pmod(F.xxhash64(row_hash(rows, rounded=True), F.lit(salt)), F.lit(RESOLUTION)) / RESOLUTION
+    return rows.where(hashes < F.coalesce(F.try_element_at(by_value, F.col(PARTITION)), F.lit(1.0)))
+
+
+def split_by_partition(rows: pa.Table) -> dict[str, pa.Table]:
+    """Return the rows of each partition that has any."""
+    return {value: rows.filter(pc.equal(rows[PARTITION], value)) for value in pc.unique(rows[PARTITION]).to_pylist()}
+
+
+def collect_together(frames: Sequence[Frame]) -> list[pa.Table]:
+    """Bring frames with the same columns to the driver, in one Spark job."""
+    if not isinstance(frames[0], DataFrame):
+        return list(frames)
+    numbered = (df.withColumn(SOURCE, F.lit(i)) for i, df in enumerate(frames))
+    table = collect(reduce(lambda one, other: one.unionByName(other), numbered)).combine_chunks()
+    return [table.filter(pc.equal(table[SOURCE], i)).drop_columns(SOURCE) for i in range(len(frames))]

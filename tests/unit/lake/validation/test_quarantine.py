@@ -1,0 +1,106 @@
+"""Broken partitions stay out of training, and real changes do not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.validation.distribution import CategoryCounts
+from sparkdl.lake.validation.labels import PartitionLabels, find_ruined_labels
+from tests.support.lakes import Nights, line
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+FAULTS = {
+    "all of its 300 labels are 0": lambda y: 0 * y,
+    "300 of its 300 rows have no label": lambda y: np.nan * y,
+    "its labels correlate with the predictions by": np.random.default_rng(0).permutation,
+    "its labels are 1e+02 times as large as usual": lambda y: 100 * y,
+}
+
+
+def spoil(seed, fault):
+    rows = line(seed)
+    return rows.set_column(2, "y", pa.array(fault(rows["y"].to_numpy())))
+
+
+def list_quarantined(result):
+    return [entry["partition"] for entry in result.record["checks"]["quarantined"]]
+
+
+@pytest.mark.parametrize("reason", FAULTS)
+def test_two_broken_partitions_are_never_trained_on(tmp_path, reason):
+    nights = Nights(tmp_path, {day: spoil(day, FAULTS[reason]) if day in (7, 8) else line(day) for day in range(1, 11)})
+    nights.run(6)
+    results = [nights.run(day) for day in (7, 8, 9)]
+    assert [result.decision for result in results] == ["quarantined", "quarantined", "promoted"]
+    assert f"warning: partition 8 is quarantined: {reason}" in str(results[1])
+    nights.lake.read.clear()
+    last = nights.run(10)
+    assert (list_quarantined(last), last.record["checks"]["warnings"]) == (["7", "8"], [])
+    assert nights.lake.read.isdisjoint({"7", "8"})
+    assert nights.measure(line(99)) < 0.2
+    assert reason in Path(nights.registry.root, "index.html").read_text().partition("<h2>Runs")[0]
+
+
+def test_a_lasting_change_is_learned_with_its_first_partitions(tmp_path):
+    nights = Nights(tmp_path, {day: spoil(day, lambda y: 20 - y) if day > 6 else line(day) for day in range(1, 11)})
+    nights.run(6)
+    results = [nights.run(day) for day in (7, 8, 9, 10)]
+    assert [result.decision for result in results] == ["quarantined", "quarantined", "promoted", "promoted"]
+    assert (results[2].record["window"]["fresh"], list_quarantined(results[2])) == (3, [])
+    assert nights.measure(spoil(99, lambda y: 20 - y)) < 2  # it was 20
+
+
+def test_a_partition_can_be_rewritten_accepted_or_excluded(tmp_path):
+    zeroed = {day: spoil(day, lambda y: 0 * y) for day in (4, 6, 7, 8)}
+    nights = Nights(tmp_path, {day: line(day) for day in (1, 2, 3, 5)} | zeroed, training={"epochs": 2})
+    nights.run(3)
+    assert list_quarantined(nights.run(5)) == ["4"]
+    nights.lake[4] = line(4)
+    rewritten = nights.run(6, checks={"exclude": [6]})
+    assert (list_quarantined(rewritten), rewritten.record["rows"]) == ([], 300)
+    assert nights.run(7, checks={"exclude": [6]}).decision == "quarantined"
+    assert nights.run(7, checks={"exclude": [6], "accept": ["07"]}).record["rows"] == 300
+
+
+def test_an_accepted_label_is_not_quarantined_again(tmp_path):
+    closed = {day: spoil(day, lambda y: 0 * y) for day in (2, 5, 7)}
+    nights = Nights(tmp_path, {day: line(day) for day in (1, 3, 4, 6)} | closed, training={"epochs": 1})
+    assert [list_quarantined(nights.run(day)) for day in (6, 7)] == [[], []]
+
+
+def test_the_first_version_leaves_out_one_broken_stretch(tmp_path):
+    tables = {day: spoil(day, lambda y: 0 * y) if day > 4 else line(day) for day in range(1, 7)}
+    result = Nights(tmp_path, tables, training={"epochs": 1}).run(6)
+    assert (list_quarantined(result), result.record["rows"]) == (["5", "6"], 1200)
+
+
+def test_the_quarantine_can_be_turned_off_and_a_stop_limit_comes_first(tmp_path):
+    nights = Nights(tmp_path, {1: line(1), 2: spoil(2, lambda y: 0 * y)}, training={"epochs": 1})
+    nights.run(1)
+    with pytest.raises(DataError, match="y has drifted"):
+        nights.run(2, checks={"label_drift": {"stop": 1.0}})
+    assert nights.run(2, checks={"quarantine": False}).record["version"] == "000002"
+
+
+@pytest.mark.parametrize(
+    ("checks", "message"),
+    [
+        ({"accept": ["today"]}, "each value of checks.accept must be"),
+        ({"accept": [1], "exclude": ["01"]}, "both name 1"),
+    ],
+)
+def test_wrong_partition_lists_are_refused(tmp_path, checks, message):
+    with pytest.raises(ConfigError, match=message):
+        Nights(tmp_path, {1: line(1)}).run(1, checks=checks)
+
+
+@pytest.mark.parametrize(("positives", "is_ruined"), [(10, False), (100, False), (2000, True)])
+def test_a_day_without_a_rare_class_is_not_ruined(positives, is_ruined):
+    usual = CategoryCounts({"no": 10_000 - positives, "yes": positives}, 0)
+    assert bool(find_ruined_labels({"1": 500}, {"1": PartitionLabels(500, "no", "no")}, usual, ())) == is_ruined
