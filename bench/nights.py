@@ -7,7 +7,8 @@ corrupt file, a schema change, a kill and two concurrent runs. Each version's pa
 independent computation in pandas.
 
 Prints a Markdown table with each run's rows, decision, time and mean absolute error of the log quantity. The baselines
-are last week's sales and, every `--scratch` runs (0: never), a model trained from scratch on all days.
+are last week's sales and, every `--scratch` runs (0: never), a model trained from scratch on all days. Then prints the
+table of `sparkdl replay`: each day's error under the version that was in production before it arrived.
 
 DIR, by default $SPARKDL_DATA/retail, must hold the UCI Online Retail data set as Parquet, in one `day=YYYY-MM-DD`
 folder per day.
@@ -41,7 +42,8 @@ from report import DATA
 from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake import RetrainResult, retrain
+from sparkdl.lake import ReplayStep, RetrainResult, retrain
+from sparkdl.lake.backtest.scoring import FinishedRun, score_runs
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
 
@@ -66,7 +68,7 @@ class Replay:
     out: Path
     spark: SparkSession
     trained: dict[date, str] = field(default_factory=dict)  # digests by day
-    table: list[str] = field(default_factory=list)
+    runs: list[FinishedRun] = field(default_factory=list)
 
     def run(self, night: int, as_of: date, scratch: bool) -> None:
         """Perform and verify one run, and print its table row."""
@@ -87,8 +89,9 @@ class Replay:
             _number(scratch_error),
             f"{seconds:.0f}", f"{seconds - phases['read'] - phases['train']:.0f}", event,
         ]  # fmt: skip
-        self.table.append("| " + " | ".join(map(str, cells)) + " |")
-        print(self.table[-1], flush=True)
+        print("| " + " | ".join(map(str, cells)) + " |", flush=True)
+        step = ReplayStep(str(as_of), result.decision, seconds)
+        self.runs.append(FinishedRun(step, self.registry.get_production_version()))
         if result.decision == "promoted":
             self.trained |= {day: truth.digest(day) for day in fresh}
 
@@ -234,6 +237,7 @@ def main() -> None:
     print(HEAD)
     for night, as_of in enumerate(lake.days[start : start + args.nights]):
         replay.run(night, as_of, bool(args.scratch) and night % args.scratch == 0)
+    print(score_runs(replay.config, spark, replay.runs, replay.runs[-1].step.partition))
     spark.stop()
 
 

@@ -6,6 +6,8 @@ from sparkdl.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from sparkdl.lake.api import retrain, retrain_range
+    from sparkdl.lake.backtest.api import replay
+    from sparkdl.lake.backtest.result import ReplayResult, ReplayStep
     from sparkdl.lake.registry.store import Promotion, Registry, Version
     from sparkdl.lake.run.runner import RetrainResult
     from sparkdl.lake.serving import ServedModel, score_partition
@@ -13,9 +15,12 @@ if TYPE_CHECKING:
 __all__ = [
     "Promotion",
     "Registry",
+    "ReplayResult",
+    "ReplayStep",
     "RetrainResult",
     "ServedModel",
     "Version",
+    "replay",
     "retrain",
     "retrain_range",
     "score_partition",
@@ -30,6 +35,9 @@ __getattr__ = make_lazy_getattr(
         "Registry": "sparkdl.lake.registry.store",
         "ServedModel": "sparkdl.lake.serving",
         "Version": "sparkdl.lake.registry.store",
+        "ReplayResult": "sparkdl.lake.backtest.result",
+        "ReplayStep": "sparkdl.lake.backtest.result",
+        "replay": "sparkdl.lake.backtest.api",
         "retrain": "sparkdl.lake.api",
         "retrain_range": "sparkdl.lake.api",
         "score_partition": "sparkdl.lake.serving",
