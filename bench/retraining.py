@@ -88,7 +88,7 @@ def compare_with_lightgbm(names: list[str], spark: SparkSession) -> None:
         assert ours is not None
         rivals = [replay_lightgbm(table, half_life) for half_life in (math.inf, 4)]
         ratios.append(ours / min(rivals))
-        losses = " | ".join(f"{loss:#.4g}" for loss in (ours, never, *rivals))
+        losses = " | ".join(f"{loss:,.0f}" if loss >= 1000 else f"{loss:.4f}" for loss in (ours, never, *rivals))
         seconds = statistics.median(step.seconds for step in result.steps[1:])
         print(f"| {name}, {result.metric} | {losses} | {ratios[-1]:.3f} | {seconds:.1f} s |", flush=True)
     print(f"geometric mean of the ratios to the better LightGBM: {statistics.geometric_mean(ratios):.3f}")
