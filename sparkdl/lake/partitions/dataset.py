@@ -124,8 +124,14 @@ class LakeTable:
         fresh, read = self._open_selected_partitions(manifest, window)
         train = read((*window.train, *window.replay))
         require_columns_exactly_once(self._columns, train.columns)
-        holdout = _add_missing_columns(read(window.holdout), train)
-        older = _add_missing_columns(read(window.older), train) if window.older else None
+
+        def read_for_evaluation(values: Collection[str]) -> DataFrame:
+            if window.is_adaptive:  # a separate read of some of the same partitions could give other column types
+                return train.where(self._build_partition_filter(values))
+            return _add_missing_columns(read(values), train)
+
+        holdout = read_for_evaluation(window.holdout)
+        older = read_for_evaluation(window.older) if window.older else None
         if window.known:
             holdout = holdout.where(~self._build_partition_filter(window.known) | self._build_holdout_filter(holdout))
         if older is not None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import DataType, StructField, StructType
+from pyspark.sql.types import DataType, DoubleType, IntegerType, StructField, StructType
 
 from sparkdl.data.io.arrow import find_common_type
 from sparkdl.data.spark.columns import quote_column
@@ -62,17 +62,21 @@ def union_by_name(
 ) -> DataFrame:
     """Load each group of files and union the results, casting columns to their widest type.
 
+    A column without values in some files takes the type that it has in the others.
+
     Raises:
         DataError: If one of `required_columns` (any column, if None) has incompatible types. Other such columns are
             dropped.
     """
     if len(groups) == 1:
         return load(groups[0])
-    types: dict[str, DataType | None] = {}
-    for group in groups:
-        for field in group.schema:
-            known = types.get(field.name, field.dataType)
-            types[field.name] = None if known is None else _find_common_type(known, field.dataType)
+    types = _merge_types(groups)
+    conflicts = {name for name, data_type in types.items() if data_type is None}
+    if required_columns is not None:
+        conflicts &= {*required_columns}
+    for name in conflicts:
+        typed = [group for group in groups if not _is_untyped(name, group, load)]
+        types[name] = _merge_types(typed)[name]
     for name in [name for name, data_type in types.items() if data_type is None]:
         if required_columns is None or name in required_columns:
             raise DataError(_describe_type_conflict(name, groups))
@@ -85,13 +89,33 @@ def union_by_name(
     return first
 
 
+def _merge_types(groups: Sequence[SchemaGroup]) -> dict[str, DataType | None]:
+    """Return the widest type of each column, or None if its types are incompatible."""
+    types: dict[str, DataType | None] = {}
+    for group in groups:
+        for field in group.schema:
+            known = types.get(field.name, field.dataType)
+            types[field.name] = None if known is None else _find_common_type(known, field.dataType)
+    return types
+
+
+def _is_untyped(name: str, group: SchemaGroup, load: Callable[[SchemaGroup], DataFrame]) -> bool:
+    """Return whether a column has no values and the type that pandas or pyarrow then gives it.
+
+    Spark reads Parquet's null type as int, and pandas fills a missing column with NaN, which is written as double.
+    """
+    if name not in group.schema.names or not isinstance(group.schema[name].dataType, IntegerType | DoubleType):
+        return False
+    return load(group).where(quote_column(name).isNotNull()).isEmpty()
+
+
 def _cast_to_common_schema(df: DataFrame, schema: StructType, types: dict[str, DataType | None]) -> DataFrame:
-    """Cast columns to their common types and fill missing ones with nulls. Keep the partition columns."""
+    """Cast columns to their common types and fill missing and untyped ones with nulls. Keep the partition columns."""
     file_types = {field.name: field.dataType for field in schema}
     columns = []
     for name, data_type in types.items():
         assert data_type is not None
-        if name not in file_types:
+        if name not in file_types or _find_common_type(file_types[name], data_type) is None:
             columns.append(F.lit(None).cast(data_type).alias(name))
         else:
             columns.append(
