@@ -11,6 +11,7 @@ import pyarrow as pa
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram
 
 MAX_CHANCE = 1e-9  # of equal labels in independent rows; it is so low because rows are not independent
+MIN_EQUAL_LABELS = 10  # fewer prove nothing, even if that label has never occurred
 MIN_PRESENT = 0.1  # share of the rows with a label, relative to the usual share
 MIN_EXPECTED_LABELS = 20
 
@@ -38,7 +39,7 @@ def summarize_labels(partitions: pa.Array, labels: pa.Array) -> dict[str, Partit
 
 def has_implausibly_equal_labels(labels: PartitionLabels, usual: ColumnHistogram) -> bool:
     """Return whether all labels of a partition are equal, which rows drawn from `usual` would hardly ever be."""
-    if not labels.present or labels.low != labels.high:
+    if labels.present < MIN_EQUAL_LABELS or labels.low != labels.high:
         return False
     if isinstance(usual, CategoryCounts):
         count = float(usual.counts.get(labels.low, 0))

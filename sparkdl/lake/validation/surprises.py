@@ -16,6 +16,7 @@ from sparkdl.tasks._base import _rank
 
 MIN_ROWS = 20
 KEPT_CORRELATION = 0.25  # a partition with more than this share of the usual correlation is never a surprise
+EMERGING_FACTOR = 3.0  # by which the share of a class has grown, so that the model may not have learned it yet
 SCALE_LIMITS = (1 / 50, 8.0)  # of the labels, relative to the usual ones; real collapses are deeper than real surges
 
 
@@ -42,6 +43,8 @@ def find_surprises(model: TrainedModel, new: pa.Table, usual: pa.Table) -> dict[
         scored = _score(model, rows)
         if scored is None or len(scored.targets) < MIN_ROWS or not np.ptp(scored.targets, axis=0).any():
             continue
+        if model._task.is_classification:
+            scored = _drop_emerging_classes(scored, reference)
         found = _correlate([scored])
         if lowest > 0 and found < min(KEPT_CORRELATION * lowest, lowest - 3 / math.sqrt(len(scored.targets))):
             reasons[value] = f"its labels correlate with the predictions by {found:.2f}, instead of {typical:.2f}"
@@ -67,6 +70,17 @@ def _score(model: TrainedModel, table: pa.Table) -> _Scored | None:
     if targets.shape[1] not in (1, predictions.shape[1]):
         return None
     return _Scored(predictions, np.broadcast_to(targets, predictions.shape))
+
+
+def _drop_emerging_classes(new: _Scored, reference: Sequence[_Scored]) -> _Scored:
+    """Leave out the classes that were rare until now, and their rows, if the others suffice to judge the partition."""
+    usual_shares = np.concatenate([scored.targets for scored in reference]).mean(axis=0)
+    is_established = new.targets.mean(axis=0) <= EMERGING_FACTOR * usual_shares
+    is_kept = ~new.targets[:, ~is_established].any(axis=1)
+    kept = _Scored(*(values[is_kept][:, is_established] for values in new))
+    if len(kept.targets) < MIN_ROWS or not np.ptp(kept.targets, axis=0).any():
+        return new
+    return kept
 
 
 def _correlate(partitions: Sequence[_Scored]) -> float:

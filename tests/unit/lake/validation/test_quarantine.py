@@ -104,3 +104,23 @@ def test_wrong_partition_lists_are_refused(tmp_path, checks, message):
 def test_a_day_without_a_rare_class_is_not_ruined(positives, is_ruined):
     usual = CategoryCounts({"no": 10_000 - positives, "yes": positives}, 0)
     assert bool(find_ruined_labels({"1": 500}, {"1": PartitionLabels(500, "no", "no")}, usual, ())) == is_ruined
+
+
+@pytest.mark.parametrize(("rows", "is_ruined"), [(1, False), (3, False), (50, True)])
+def test_a_few_rows_of_a_new_class_are_not_ruined(rows, is_ruined):
+    usual = CategoryCounts({"no": 500, "yes": 500}, 0)
+    labels = {"1": PartitionLabels(rows, "maybe", "maybe")}
+    assert bool(find_ruined_labels({"1": rows}, labels, usual, ())) == is_ruined
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limits", [[1.0], [0.0, 1.5]], ids=["two classes", "three classes"])
+def test_random_classes_are_quarantined_although_a_rare_one_has_grown(tmp_path, limits):
+    def label(rows, classes):
+        return rows.set_column(2, "y", pa.array(np.array(["a", "b", "c"])[classes]))
+
+    tables = {day: label(line(day), np.searchsorted(limits, line(day)["x"])) for day in range(1, 9)}
+    tables[9] = label(line(9), np.random.default_rng(0).integers(len(limits) + 1, size=300))
+    nights = Nights(tmp_path, tables, data={"task": "classification"}, training={"epochs": 5})
+    nights.run(8)
+    assert nights.run(9).decision == "quarantined"
