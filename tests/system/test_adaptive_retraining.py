@@ -74,6 +74,15 @@ def test_updates_learn_alike_on_the_driver_and_on_spark(spark, tmp_path, monkeyp
     assert not Path(registry.root, "work").exists()
 
 
+def test_a_column_of_the_null_type_can_gain_a_few_strings(spark, tmp_path):
+    days = {number: build_day(number).set_column(4, "shop", pa.nulls(300)) for number in range(1, 11)}
+    days[10] = days[10].set_column(4, "shop", pa.array(["s1"] * 5 + [None] * 295))
+    config = write_lake(tmp_path, days)
+    Path(config).write_text(CONFIG + "[training]\nepochs = 1\nworkers = 1\n")
+    retrain(config, "2024-01-09", spark=spark)
+    assert retrain(config, "2024-01-10", spark=spark).record["training"]["refit"] == "shop is no longer empty"
+
+
 @pytest.mark.parametrize("policy", ["adaptive", "holdout"])
 def test_zeroed_labels_are_quarantined_with_exit_code_3(spark, tmp_path, capsys, policy):
     zeroed = build_day(4).set_column(2, "y", pa.array(np.zeros(300)))

@@ -2,18 +2,37 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sparkdl.config import Config, to_dict
+from sparkdl.credentials import redact
+from sparkdl.lake.registry.store import Version
+from sparkdl.lake.run.warm_start import has_architecture_changed
 from sparkdl.lake.validation.distribution import NumericHistogram
 from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
+from sparkdl.storage.records import stringify_non_finite
 
 GROWTH = 2.0  # of the history; the cost of all refits is then twice that of the last
 RANGE_MARGIN = 0.2  # share of a column's range by which a value must exceed it
 MIN_SHARE = 0.1  # of the new rows, that must be out of range or fill an empty column
 MIN_ROWS = 10
 MAX_WAIT = 64  # runs
+# Keys of [data] that an update would ignore, because it keeps the encoding of the features and the labels.
+ENCODING_KEYS = ("task", "classes", "tags", "text", "image", "resize", "scale", "standardize", "standardize_target")
+
+
+def has_model_changed(config: Config, version: Version) -> bool:
+    """Return whether the configured network, loss, features or their encoding differ from those of `version`."""
+    before = version.about["config"]
+    now = json.loads(json.dumps(stringify_non_finite(redact(to_dict(config)))))  # as the registry stores it
+    return (
+        has_architecture_changed(config, version)
+        or before.get("loss") != now.get("loss")
+        or any(before["data"].get(key) != now["data"].get(key) for key in ENCODING_KEYS)
+    )
 
 
 @dataclass(frozen=True)
@@ -28,6 +47,7 @@ class LastRefit:
         empty: Columns without any value.
         failures: Number of later fits from scratch that were worse than an update.
         wait: Number of runs until the next attempt.
+        untyped: Those of `empty` that were not strings. The model cannot read a single string in them.
     """
 
     rows: int
@@ -37,6 +57,7 @@ class LastRefit:
     empty: Sequence[str]
     failures: int = 0
     wait: int = 0
+    untyped: Sequence[str] = ()
 
     @classmethod
     def from_statistics(cls, statistics: Mapping[str, Any], rows: int, lr: float, batch_size: int) -> LastRefit:
@@ -47,9 +68,9 @@ class LastRefit:
             for name, d in columns.items()
             if isinstance(d, NumericHistogram) and d.low is not None and d.high is not None
         }
-        return cls(
-            rows, lr, batch_size, ranges, [name for name, d in columns.items() if d.missing == d.total_row_count]
-        )
+        empty = [name for name, d in columns.items() if d.missing == d.total_row_count]
+        untyped = [name for name in empty if isinstance(columns[name], NumericHistogram)]
+        return cls(rows, lr, batch_size, ranges, empty, untyped=untyped)
 
     def postpone(self) -> LastRefit:
         """Note a failed attempt. Each doubles the wait, so that a hopeless reason costs little."""
@@ -59,8 +80,9 @@ class LastRefit:
         """List the columns that were empty and now have values."""
         rows = profile.rows.total()
         profiled = {name for names in profile.kinds for name in names}
-        least = max(MIN_ROWS, MIN_SHARE * rows)
-        return [name for name in self.empty if name in profiled and rows - profile.missing[name] >= least]
+        least = dict.fromkeys(self.empty, max(MIN_ROWS, MIN_SHARE * rows))
+        least |= {name: 1 for name in self.untyped if name not in profile.kinds.numbers}
+        return [name for name in self.empty if name in profiled and rows - profile.missing[name] >= least[name]]
 
     def find_reason(self, profile: DataProfile, rows: int, stale_columns: Sequence[str]) -> str | None:
         """Return why a fit from scratch is worth trying, given the new rows' profile and the history's `rows`."""

@@ -18,7 +18,7 @@ from sparkdl.config import Config
 from sparkdl.errors import ConfigError
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.lake.adaptive.mixture import MIXTURES, NETWORKS, choose_mixture, mix, update_scores
-from sparkdl.lake.adaptive.refit import LastRefit
+from sparkdl.lake.adaptive.refit import LastRefit, has_model_changed
 from sparkdl.lake.adaptive.rows import RunRows, open_rows
 from sparkdl.lake.adaptive.state import AdaptiveState, read_state
 from sparkdl.lake.adaptive.update import Updater, can_mix, drop_category_counts
@@ -28,7 +28,7 @@ from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import is_given
 from sparkdl.lake.run.selection import RetrainingDataSource, Selection
-from sparkdl.lake.run.warm_start import fit_unless_interrupted, has_architecture_changed, plan_checkpoints
+from sparkdl.lake.run.warm_start import fit_unless_interrupted, plan_checkpoints
 from sparkdl.lake.validation.surprises import find_surprises
 from sparkdl.storage.files import Files
 from sparkdl.train import FitSpec
@@ -83,7 +83,7 @@ class AdaptiveTrainer:
         self._parent = parent
         self._state = None if parent is None else read_state(registry.files, parent)
         is_comparable = model is not None and model.data.spec.label == config.data.spec.label
-        self.start = model if parent and is_comparable and not has_architecture_changed(config, parent) else None
+        self.start = model if parent and is_comparable and not has_model_changed(config, parent) else None
         self._opened: tuple[Selection, RunRows] | None = None
 
     def find_surprises(self, selection: Selection) -> dict[str, str]:
@@ -133,7 +133,7 @@ class AdaptiveTrainer:
                 None,
                 "there is no version to start from"
                 if self._parent is None
-                else "the features or the network have changed",
+                else "the features, the network or the loss have changed",
             )
         if state is None:
             return self._refit(selection, None, "the previous version has no adaptive state")
@@ -229,18 +229,13 @@ class AdaptiveTrainer:
         arrived = [value for value in window.changes.new if value in rows.fresh and value not in window.late]
         if not arrived or state.networks is None:
             return state.scores
-        to_key = selection.listing.to_sort_key
-        version = self._parent
         try:
-            # With a label delay, the parent has learned from partitions whose labels overlap the new ones.
-            while (
-                version is not None and self._has_label_delay and to_key(version.about["as_of"]) >= to_key(arrived[0])
-            ):
-                version = None if version.parent is None else self._registry.version(version.parent)
+            while (version := self._find_version_before(selection, arrived[0])) is None and len(arrived) > 1:
+                del arrived[0]  # it arrived before the first version
         except ConfigError:
             log.warning("Increase registry.keep to at least lake.label_delay, so that recent changes are followed")
             return state.scores
-        if version is None or has_architecture_changed(self._config, version):
+        if version is None or has_model_changed(self._config, version):
             return state.scores
         then = state if version == self._parent else read_state(self._registry.files, version)
         if then is None or then.networks is None:
@@ -250,9 +245,15 @@ class AdaptiveTrainer:
         metric = choose_metric(model, self._config.evaluation)
         return update_scores(state.scores, model, then.networks, rows.samples[0], arrived, metric)
 
-    @property
-    def _has_label_delay(self) -> bool:
-        return self._config.lake is not None and self._config.lake.label_delay > 0
+    def _find_version_before(self, selection: Selection, value: str) -> Version | None:
+        """Return the latest ancestor whose labels do not overlap those of a partition, or raise if it was pruned."""
+        version = self._parent
+        if self._config.lake is None or not self._config.lake.label_delay:
+            return version
+        to_key = selection.listing.to_sort_key
+        while version is not None and to_key(version.about["as_of"]) >= to_key(value):
+            version = None if version.parent is None else self._registry.version(version.parent)
+        return version
 
     def _list_filled_columns(self, selection: Selection) -> list[str]:
         profile = selection.report.profile

@@ -78,6 +78,20 @@ def test_a_column_that_was_empty_is_learned(tmp_path, kind):
     assert nights.measure(day(9)) < 0.6  # z explains a variance of 1, and its sign one of 0.64
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "sections",
+    [{"loss": {"name": "quantile", "quantiles": [0.1, 0.5, 0.9]}}, {"data": {"text": ["z"]}}],
+    ids=["loss", "text"],
+)
+def test_another_loss_or_encoding_costs_one_fit_from_scratch(tmp_path, sections):
+    tables = {day: line(day, rows=100).set_column(1, "z", pa.array(["a b", "c d"] * 50)) for day in range(1, 6)}
+    nights = Nights(tmp_path, tables, training={"epochs": 1}, evaluation={"margin": 100.0})
+    nights.run(3)
+    reasons = [nights.run(day, **sections).record["training"]["refit"] for day in (4, 5)]
+    assert reasons == ["the features, the network or the loss have changed", None]
+
+
 def test_features_can_be_added_and_dropped(tmp_path):
     nights = Nights(tmp_path, {day: line(day) for day in range(1, 6)})
     errors = []
@@ -130,8 +144,7 @@ def test_a_new_class_is_added_to_every_network(tmp_path):
         return rows.set_column(2, "y", pa.array(np.where((x > 0.5) & (number > 6), "c", np.where(x > -0.5, "b", "a"))))
 
     nights = Nights(tmp_path, {number: day(number) for number in range(1, 11)}, data={"task": "classification"})
-    for number in range(6, 11):
-        nights.run(number)
+    assert "quarantined" not in [nights.run(number).decision for number in range(6, 11)]
     assert nights.production.classes == ("a", "b", "c")
     assert nights.production.evaluate(day(99))["accuracy"] > 0.85
 
