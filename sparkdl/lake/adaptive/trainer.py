@@ -31,7 +31,7 @@ from sparkdl.lake.run.selection import RetrainingDataSource, Selection
 from sparkdl.lake.run.warm_start import fit_unless_interrupted, plan_checkpoints
 from sparkdl.lake.validation.surprises import find_surprises
 from sparkdl.storage.files import Files
-from sparkdl.train import FitSpec
+from sparkdl.train import FitSpec, Progress
 
 log = logging.getLogger(__name__)
 
@@ -204,7 +204,7 @@ class AdaptiveTrainer:
         self, selection: Selection, model: TrainedModel, state: AdaptiveState, rows: RunRows, prefix: str
     ) -> AdaptedModel:
         """Train the networks briefly on the remembered partitions. `prefix` names the checkpoints."""
-        self._phases.begin("train")
+        self._phases.begin("train", "updating the model")
         updater = Updater(
             self._config,
             rows.train,
@@ -213,7 +213,7 @@ class AdaptiveTrainer:
             state.refit,
             state.categories.get_counts(),
             (lambda _: None) if rows.is_local else partial(self._plan_checkpoints, selection, prefix),
-            self._phases.progress,
+            Progress(quiet=True) if rows.is_local else self._phases.progress,
         )
         if not can_mix(self._config, model):
             return AdaptedModel(updater.update_single(model), replace(state, networks=None))

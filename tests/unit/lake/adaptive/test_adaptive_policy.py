@@ -21,6 +21,7 @@ from tests.support.lakes import Nights, line
 pytestmark = pytest.mark.usefixtures("one_core")
 
 
+@pytest.mark.long
 def test_the_newest_partition_is_learned_and_a_sudden_change_is_followed(tmp_path):
     nights = Nights(tmp_path, {day: line(day, offset=10 if day < 9 else 14) for day in range(1, 12)})
     nights.run(8)
@@ -32,6 +33,7 @@ def test_the_newest_partition_is_learned_and_a_sudden_change_is_followed(tmp_pat
     assert nights.measure(line(99, offset=14)) < 3  # a fit on all days would be off by 2.9 squared
 
 
+@pytest.mark.long
 def test_steady_noisy_data_is_left_to_the_long_memory(tmp_path):
     nights = Nights(tmp_path, {day: line(day, noise=2.0) for day in range(1, 17)})
     shares = [nights.run(day).record["training"]["mixture"]["fast"] for day in range(11, 17)]
@@ -39,6 +41,7 @@ def test_steady_noisy_data_is_left_to_the_long_memory(tmp_path):
     assert nights.measure(line(99, noise=0.0)) < 0.25
 
 
+@pytest.mark.long
 def test_a_routine_run_reads_a_bounded_number_of_partitions(tmp_path):
     nights = Nights(tmp_path, {day: line(day, rows=30) for day in range(1, 43)})
     nights.run(40)
@@ -52,6 +55,7 @@ def test_a_routine_run_reads_a_bounded_number_of_partitions(tmp_path):
     assert {day for day in read[0] if day < 34} != {day for day in read[1] if day < 34}
 
 
+@pytest.mark.long
 def test_a_feature_that_leaves_its_range_is_encoded_anew(tmp_path):
     def day(number):
         x = np.random.default_rng(number).uniform(0, 1, 600) + (10 if number > 3 else 0)
@@ -65,6 +69,7 @@ def test_a_feature_that_leaves_its_range_is_encoded_anew(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["number", "category"])
+@pytest.mark.long
 def test_a_column_that_was_empty_is_learned(tmp_path, kind):
     def day(number):
         rows = line(number)
@@ -78,12 +83,12 @@ def test_a_column_that_was_empty_is_learned(tmp_path, kind):
     assert nights.measure(day(9)) < 0.6  # z explains a variance of 1, and its sign one of 0.64
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "sections",
     [{"loss": {"name": "quantile", "quantiles": [0.1, 0.5, 0.9]}}, {"data": {"text": ["z"]}}],
     ids=["loss", "text"],
 )
+@pytest.mark.long
 def test_another_loss_or_encoding_costs_one_fit_from_scratch(tmp_path, sections):
     tables = {day: line(day, rows=100).set_column(1, "z", pa.array(["a b", "c d"] * 50)) for day in range(1, 6)}
     nights = Nights(tmp_path, tables, training={"epochs": 1}, evaluation={"margin": 100.0})
@@ -92,6 +97,7 @@ def test_another_loss_or_encoding_costs_one_fit_from_scratch(tmp_path, sections)
     assert reasons == ["the features, the network or the loss have changed", None]
 
 
+@pytest.mark.long
 def test_features_can_be_added_and_dropped(tmp_path):
     nights = Nights(tmp_path, {day: line(day) for day in range(1, 6)})
     errors = []
@@ -103,6 +109,7 @@ def test_features_can_be_added_and_dropped(tmp_path):
     assert nights.registry.rollback().name == "000002"
 
 
+@pytest.mark.long
 def test_a_category_with_one_row_a_day_is_learned_from_its_carried_count(tmp_path):
     effects = np.random.default_rng(0).normal(size=240)
 
@@ -119,6 +126,7 @@ def test_a_category_with_one_row_a_day_is_learned_from_its_carried_count(tmp_pat
     assert nights.measure(day(2)[120:]) < 0.4
 
 
+@pytest.mark.long
 def test_the_vocabulary_stays_bounded_when_categories_come_and_go(tmp_path, monkeypatch):
     monkeypatch.setattr(categories, "LIFETIME", 2)
     monkeypatch.setattr(categories, "SMALL_VOCABULARY", 30)
@@ -137,6 +145,7 @@ def test_the_vocabulary_stays_bounded_when_categories_come_and_go(tmp_path, monk
     assert nights.production.measure_unseen_categories(day(11))["z"] == 0
 
 
+@pytest.mark.long
 def test_a_new_class_is_added_to_every_network(tmp_path):
     def day(number):
         rows = line(number)
@@ -149,6 +158,7 @@ def test_a_new_class_is_added_to_every_network(tmp_path):
     assert nights.production.evaluate(day(99))["accuracy"] > 0.85
 
 
+@pytest.mark.long
 def test_a_diverged_update_fails_the_safety_check(tmp_path):
     nights = Nights(tmp_path, {day: line(day) for day in range(1, 8)})
     nights.run(6)
@@ -157,6 +167,7 @@ def test_a_diverged_update_fails_the_safety_check(tmp_path):
     assert nights.registry.get_production_version().name == "000001"
 
 
+@pytest.mark.long
 def test_a_rollback_and_a_forced_run_reproduce_the_same_model(tmp_path):
     nights = Nights(tmp_path, {day: line(day) for day in range(1, 9)})
     for day in (6, 7, 8):
@@ -169,6 +180,7 @@ def test_a_rollback_and_a_forced_run_reproduce_the_same_model(tmp_path):
     np.testing.assert_array_equal(nights.production.params, expected)
 
 
+@pytest.mark.long
 def test_with_a_label_delay_the_mixtures_of_the_version_in_production_then_are_scored(tmp_path):
     nights = Nights(tmp_path, {day: line(day) for day in range(1, 13)}, lake={"label_delay": 2})
     has_scores = []
@@ -179,6 +191,7 @@ def test_with_a_label_delay_the_mixtures_of_the_version_in_production_then_are_s
 
 
 @pytest.mark.parametrize("name", ["adaptation.json", "networks.safetensors", "categories.arrow"])
+@pytest.mark.long
 def test_a_damaged_state_costs_one_fit_from_scratch(tmp_path, name):
     nights = Nights(tmp_path, {day: line(day) for day in range(1, 5)})
     nights.run(3)
@@ -232,6 +245,7 @@ def test_a_configuration_built_in_python_selects_the_holdout_policy_too(tmp_path
     assert choose_policy(config, None) == "holdout"
 
 
+@pytest.mark.long
 def test_quantiles_stay_calibrated_with_a_single_network(tmp_path):
     nights = Nights(tmp_path, {day: line(day, noise=1.0) for day in range(1, 9)}, data={"task": "quantile"})
     for day in (6, 7, 8):
@@ -241,6 +255,7 @@ def test_quantiles_stay_calibrated_with_a_single_network(tmp_path):
     assert below == pytest.approx([0.1, 0.5, 0.9], abs=0.07)
 
 
+@pytest.mark.long
 def test_a_text_model_learns_new_words(tmp_path):
     def day(number):
         rng = np.random.default_rng(number)

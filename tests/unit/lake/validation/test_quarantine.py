@@ -33,6 +33,7 @@ def list_quarantined(result):
 
 
 @pytest.mark.parametrize("reason", FAULTS)
+@pytest.mark.long
 def test_two_broken_partitions_are_never_trained_on(tmp_path, reason):
     nights = Nights(tmp_path, {day: spoil(day, FAULTS[reason]) if day in (7, 8) else line(day) for day in range(1, 11)})
     nights.run(6)
@@ -47,6 +48,7 @@ def test_two_broken_partitions_are_never_trained_on(tmp_path, reason):
     assert reason in Path(nights.registry.root, "index.html").read_text().partition("<h2>Runs")[0]
 
 
+@pytest.mark.long
 def test_a_lasting_change_is_learned_with_its_first_partitions(tmp_path):
     nights = Nights(tmp_path, {day: spoil(day, lambda y: 20 - y) if day > 6 else line(day) for day in range(1, 11)})
     nights.run(6)
@@ -56,6 +58,7 @@ def test_a_lasting_change_is_learned_with_its_first_partitions(tmp_path):
     assert nights.measure(spoil(99, lambda y: 20 - y)) < 2  # it was 20
 
 
+@pytest.mark.long
 def test_a_partition_can_be_rewritten_accepted_or_excluded(tmp_path):
     zeroed = {day: spoil(day, lambda y: 0 * y) for day in (4, 6, 7, 8)}
     nights = Nights(tmp_path, {day: line(day) for day in (1, 2, 3, 5)} | zeroed, training={"epochs": 2})
@@ -68,6 +71,7 @@ def test_a_partition_can_be_rewritten_accepted_or_excluded(tmp_path):
     assert nights.run(7, checks={"exclude": [6], "accept": ["07"]}).record["rows"] == 300
 
 
+@pytest.mark.long
 def test_an_accepted_label_is_not_quarantined_again(tmp_path):
     closed = {day: spoil(day, lambda y: 0 * y) for day in (2, 5, 7)}
     nights = Nights(tmp_path, {day: line(day) for day in (1, 3, 4, 6)} | closed, training={"epochs": 1})
@@ -107,14 +111,15 @@ def test_a_day_without_a_rare_class_is_not_ruined(positives, is_ruined):
 
 
 @pytest.mark.parametrize(("rows", "is_ruined"), [(1, False), (3, False), (50, True)])
+@pytest.mark.long
 def test_a_few_rows_of_a_new_class_are_not_ruined(rows, is_ruined):
     usual = CategoryCounts({"no": 500, "yes": 500}, 0)
     labels = {"1": PartitionLabels(rows, "maybe", "maybe")}
     assert bool(find_ruined_labels({"1": rows}, labels, usual, ())) == is_ruined
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("limits", [[1.0], [0.0, 1.5]], ids=["two classes", "three classes"])
+@pytest.mark.long
 def test_random_classes_are_quarantined_although_a_rare_one_has_grown(tmp_path, limits):
     def label(rows, classes):
         return rows.set_column(2, "y", pa.array(np.array(["a", "b", "c"])[classes]))
