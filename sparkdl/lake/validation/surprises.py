@@ -17,6 +17,7 @@ from sparkdl.tasks._base import _rank
 MIN_ROWS = 20
 KEPT_CORRELATION = 0.25  # a partition with more than this share of the usual correlation is never a surprise
 EMERGING_FACTOR = 3.0  # by which the share of a class has grown, so that the model may not have learned it yet
+DAILY_VARIATION = 0.1  # of the correlation between sound partitions, beyond its sampling error
 SCALE_LIMITS = (1 / 50, 8.0)  # of the labels, relative to the usual ones; real collapses are deeper than real surges
 
 
@@ -37,7 +38,7 @@ def find_surprises(model: TrainedModel, new: pa.Table, usual: pa.Table) -> dict[
     if reference_rows < MIN_ROWS:
         return {}
     typical = _correlate(reference)
-    lowest = typical - 2 / math.sqrt(reference_rows)
+    lowest = typical - DAILY_VARIATION - 2 / math.sqrt(reference_rows)
     reasons = {}
     for value, rows in split_by_partition(new).items():
         scored = _score(model, rows)
