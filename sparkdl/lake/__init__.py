@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 from sparkdl.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
+    from sparkdl.lake._backtest.api import replay
+    from sparkdl.lake._backtest.result import ReplayResult, ReplayStep
     from sparkdl.lake.api import retrain, retrain_range
-    from sparkdl.lake.backtest.api import replay
-    from sparkdl.lake.backtest.result import ReplayResult, ReplayStep
     from sparkdl.lake.registry.store import Promotion, Registry, Version
     from sparkdl.lake.run.runner import RetrainResult
     from sparkdl.lake.serving import ServedModel, score_partition
@@ -35,9 +35,9 @@ __getattr__ = make_lazy_getattr(
         "Registry": "sparkdl.lake.registry.store",
         "ServedModel": "sparkdl.lake.serving",
         "Version": "sparkdl.lake.registry.store",
-        "ReplayResult": "sparkdl.lake.backtest.result",
-        "ReplayStep": "sparkdl.lake.backtest.result",
-        "replay": "sparkdl.lake.backtest.api",
+        "ReplayResult": "sparkdl.lake._backtest.result",
+        "ReplayStep": "sparkdl.lake._backtest.result",
+        "replay": "sparkdl.lake._backtest.api",
         "retrain": "sparkdl.lake.api",
         "retrain_range": "sparkdl.lake.api",
         "score_partition": "sparkdl.lake.serving",

@@ -21,8 +21,8 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.partitions._rows import add_partition_values
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.partitions.rows import add_partition_values
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.sources import open_source
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 class TrainingWindowData:
     """The lazy DataFrames that one retraining run reads. Each includes the table's partition column.
 
-    `train`, `holdout` and `older` also have the column `rows.PARTITION`.
+    `train`, `holdout` and `older` also have the column `_rows.PARTITION`.
 
     Attributes:
         fresh: All rows and columns of the new and changed partitions, for the data checks.

@@ -14,11 +14,11 @@ from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.partitions.rows import PARTITION
+from sparkdl.lake.partitions._rows import PARTITION
+from sparkdl.lake.promotion._baseline import describe_baseline, find_baseline_outputs
 from sparkdl.lake.promotion._histories import sum_holdout_scores
-from sparkdl.lake.promotion.baseline import describe_baseline, find_baseline_outputs
+from sparkdl.lake.promotion._uncertainty import MetricFunction, draw_differences
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
-from sparkdl.lake.promotion.uncertainty import MetricFunction, draw_differences
 from sparkdl.tasks._denoising.metrics import Ranking
 from sparkdl.tasks._denoising.task import Anomaly
 from sparkdl.tasks._history import HistoryTask

@@ -19,20 +19,19 @@ from sparkdl.api import TrainedModel, load
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import Cancelled, DataError, TrainingError
-from sparkdl.lake.adaptive.trainer import AdaptedModel, AdaptiveTrainer
+from sparkdl.lake._adaptive.trainer import AdaptedModel, AdaptiveTrainer
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import parse_partition_value
+from sparkdl.lake.promotion._baseline import describe_baseline
 from sparkdl.lake.promotion._histories import check_histories_comparable
-from sparkdl.lake.promotion.baseline import describe_baseline
 from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, evaluate_candidate
 from sparkdl.lake.promotion.scores import check_models_comparable
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.run_records import RunRecord, find_run_records_for_cutoff, save_run_record
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.report.page import write_retraining_report
-from sparkdl.lake.run.phases import PhaseTimer
-from sparkdl.lake.run.policy import choose_policy
-from sparkdl.lake.run.selection import (
+from sparkdl.lake.run._policy import choose_policy
+from sparkdl.lake.run._selection import (
     Ancestry,
     DataCheckResults,
     DataSelector,
@@ -40,8 +39,9 @@ from sparkdl.lake.run.selection import (
     RetrainingDataSource,
     Selection,
 )
+from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, train_candidate
-from sparkdl.lake.validation.quarantine import select_settled
+from sparkdl.lake.validation._quarantine import select_settled
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 

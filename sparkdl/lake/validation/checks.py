@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from sparkdl._text import format_table
 from sparkdl.config.retraining import DataCheckThresholds, DataQualityChecksConfig
 from sparkdl.lake.report.charts import draw_drift_histograms
+from sparkdl.lake.validation._labels import find_ruined_labels, has_implausibly_equal_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumericHistogram
-from sparkdl.lake.validation.labels import find_ruined_labels, has_implausibly_equal_labels
 from sparkdl.lake.validation.statistics import RECENT, DataProfile, ReferenceStatistics
 from sparkdl.storage.files import Files
 

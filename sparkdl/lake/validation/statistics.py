@@ -27,8 +27,8 @@ from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular._string_columns import is_formatted
 from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.lake.sources.expressions import row_hash
+from sparkdl.lake.validation._labels import PartitionLabels, summarize_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
-from sparkdl.lake.validation.labels import PartitionLabels, summarize_labels
 from sparkdl.versions import try_cast
 
 __all__ = [

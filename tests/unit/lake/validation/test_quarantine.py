@@ -9,8 +9,8 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.validation._labels import PartitionLabels, find_ruined_labels
 from sparkdl.lake.validation.distribution import CategoryCounts
-from sparkdl.lake.validation.labels import PartitionLabels, find_ruined_labels
 from tests.support.lakes import Nights, line
 
 pytestmark = pytest.mark.usefixtures("one_core")

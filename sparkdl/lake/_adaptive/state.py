@@ -15,8 +15,8 @@ import numpy as np
 
 from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
-from sparkdl.lake.adaptive.categories import CategoryHistory
-from sparkdl.lake.adaptive.refit import LastRefit
+from sparkdl.lake._adaptive.categories import CategoryHistory
+from sparkdl.lake._adaptive.refit import LastRefit
 from sparkdl.lake.registry.store import DAMAGED, Version
 from sparkdl.storage.files import Files
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json

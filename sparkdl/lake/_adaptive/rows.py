@@ -12,10 +12,10 @@ from pyspark.sql.types import AtomicType, BinaryType, NullType
 
 from sparkdl.api import TrainedModel
 from sparkdl.config import Config
-from sparkdl.lake.adaptive.update import can_mix
-from sparkdl.lake.partitions.rows import collect_together, sample_partitions
+from sparkdl.lake._adaptive.update import can_mix
+from sparkdl.lake.partitions._rows import collect_together, sample_partitions
 from sparkdl.lake.partitions.window import choose_remembered_partitions
-from sparkdl.lake.run.selection import Selection
+from sparkdl.lake.run._selection import Selection
 from sparkdl.strategies import Auto
 from sparkdl.tasks._groups import Frame
 

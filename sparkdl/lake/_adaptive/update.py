@@ -21,9 +21,9 @@ from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
 from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
 from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
-from sparkdl.lake.adaptive.mixture import widen
-from sparkdl.lake.adaptive.refit import LastRefit
-from sparkdl.lake.partitions.rows import sample_partitions
+from sparkdl.lake._adaptive.mixture import widen
+from sparkdl.lake._adaptive.refit import LastRefit
+from sparkdl.lake.partitions._rows import sample_partitions
 from sparkdl.lake.run.warm_start import fit_unless_interrupted
 from sparkdl.nn.codec import encode
 from sparkdl.optim import Cosine, WarmUp

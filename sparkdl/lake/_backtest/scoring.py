@@ -12,16 +12,16 @@ from pyspark.sql import SparkSession
 from sparkdl.api import TrainedModel, load
 from sparkdl.config import Config
 from sparkdl.errors import DataError
-from sparkdl.lake.backtest.result import ReplayResult, ReplayStep
+from sparkdl.lake._backtest.result import ReplayResult, ReplayStep
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest, PartitionChanges
 from sparkdl.lake.partitions.window import TrainingWindow, select_labeled
+from sparkdl.lake.promotion._baseline import find_baseline_outputs
 from sparkdl.lake.promotion._histories import sum_holdout_scores
-from sparkdl.lake.promotion.baseline import find_baseline_outputs
 from sparkdl.lake.promotion.gate import choose_metric
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
 from sparkdl.lake.registry.store import Version
-from sparkdl.lake.validation.quarantine import Quarantine
+from sparkdl.lake.validation._quarantine import Quarantine
 from sparkdl.tasks._history import HistoryTask
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.lake.partitions.rows import PARTITION
+from sparkdl.lake.partitions._rows import PARTITION
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
 from sparkdl.nn import Layout
 from sparkdl.train import Metric

@@ -13,9 +13,9 @@ from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.window import TrainingWindow, plan_adaptive_window, plan_training_window
 from sparkdl.lake.registry.run_records import RunRecord
+from sparkdl.lake.run._policy import Policy
 from sparkdl.lake.run.phases import PhaseTimer
-from sparkdl.lake.run.policy import Policy
-from sparkdl.lake.validation.quarantine import Quarantine
+from sparkdl.lake.validation._quarantine import Quarantine
 from sparkdl.lake.validation.statistics import DataProfile
 from sparkdl.storage.files import Files
 

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.lake.partitions.rows import split_by_partition
+from sparkdl.lake.partitions._rows import split_by_partition
 from sparkdl.tasks._base import _rank
 
 MIN_ROWS = 20

@@ -16,20 +16,20 @@ from sparkdl.api import TrainedModel, load
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
-from sparkdl.lake.adaptive.categories import CategoryHistory
-from sparkdl.lake.adaptive.mixture import MIXTURES, NETWORKS, choose_mixture, mix, update_scores
-from sparkdl.lake.adaptive.refit import LastRefit, has_model_changed
-from sparkdl.lake.adaptive.rows import RunRows, open_rows
-from sparkdl.lake.adaptive.state import AdaptiveState, read_state
-from sparkdl.lake.adaptive.update import Updater, can_mix, drop_category_counts
-from sparkdl.lake.partitions.rows import sample_partitions
+from sparkdl.lake._adaptive.categories import CategoryHistory
+from sparkdl.lake._adaptive.mixture import MIXTURES, NETWORKS, choose_mixture, mix, update_scores
+from sparkdl.lake._adaptive.refit import LastRefit, has_model_changed
+from sparkdl.lake._adaptive.rows import RunRows, open_rows
+from sparkdl.lake._adaptive.state import AdaptiveState, read_state
+from sparkdl.lake._adaptive.update import Updater, can_mix, drop_category_counts
+from sparkdl.lake.partitions._rows import sample_partitions
 from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, choose_metric
 from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.run._policy import is_given
+from sparkdl.lake.run._selection import RetrainingDataSource, Selection
 from sparkdl.lake.run.phases import PhaseTimer
-from sparkdl.lake.run.policy import is_given
-from sparkdl.lake.run.selection import RetrainingDataSource, Selection
 from sparkdl.lake.run.warm_start import fit_unless_interrupted, plan_checkpoints
-from sparkdl.lake.validation.surprises import find_surprises
+from sparkdl.lake.validation._surprises import find_surprises
 from sparkdl.storage.files import Files
 from sparkdl.train import FitSpec, Progress
 

@@ -17,11 +17,11 @@ from pyspark.sql import SparkSession
 from sparkdl.config import Config, load
 from sparkdl.config.retraining import RegistryConfig
 from sparkdl.errors import DataError
+from sparkdl.lake._backtest.result import ReplayResult, ReplayStep
+from sparkdl.lake._backtest.scoring import FinishedRun, score_runs
 from sparkdl.lake.api import list_partition_range, retrain
-from sparkdl.lake.backtest.result import ReplayResult, ReplayStep
-from sparkdl.lake.backtest.scoring import FinishedRun, score_runs
 from sparkdl.lake.registry.store import Registry
-from sparkdl.lake.run.policy import choose_policy
+from sparkdl.lake.run._policy import choose_policy
 
 log = logging.getLogger(__name__)
 
