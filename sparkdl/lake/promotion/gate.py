@@ -144,7 +144,7 @@ def check_safety(
     fresh: Collection[str] = (),
     is_replacement: bool = False,
 ) -> PromotionVerdict:
-    """Check a candidate that has learned from newer data, and that therefore has the benefit of the doubt.
+    """Check a candidate that has learned from newer data, and reject it only if it is clearly worse.
 
     The candidate may be worse on the other partitions if it is better on the `fresh` ones, as after a sudden change.
     `is_replacement` tells that a production version exists although it cannot be compared, so `champion` is None. The

@@ -74,7 +74,7 @@ def _score(model: TrainedModel, table: pa.Table) -> _Scored | None:
 
 
 def _drop_emerging_classes(new: _Scored, reference: Sequence[_Scored]) -> _Scored:
-    """Leave out the classes that were rare until now, and their rows, if the others suffice to judge the partition."""
+    """Leave out the classes that were rare until now, and their rows, if the others suffice to test the partition."""
     usual_shares = np.concatenate([scored.targets for scored in reference]).mean(axis=0)
     is_established = new.targets.mean(axis=0) <= EMERGING_FACTOR * usual_shares
     is_kept = ~new.targets[:, ~is_established].any(axis=1)
