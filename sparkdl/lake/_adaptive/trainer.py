@@ -106,10 +106,12 @@ class AdaptiveTrainer:
         rules = self._config.evaluation
         if not is_given(self._config, "evaluation.confidence"):
             rules = replace(rules, confidence=SAFETY_CONFIDENCE)
-        # Other columns hold out other rows, and a version cannot read a column whose type it never saw.
+        # Other columns hold out other rows, another task has another metric, and a version cannot read a column whose
+        # type it never saw.
         champion = production
         if production is not None and (
             production.data.spec.required_columns != candidate.model.data.spec.required_columns
+            or production._task.primary_metric != candidate.model._task.primary_metric
             or self._list_filled_columns(selection)
         ):
             champion = None

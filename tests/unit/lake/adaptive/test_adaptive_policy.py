@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -15,6 +16,7 @@ from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.lake._adaptive import categories
 from sparkdl.lake._adaptive.state import read_state
 from sparkdl.lake.run._policy import choose_policy
+from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.records import encode_checksummed_json
 from tests.support.lakes import Nights, line
 
@@ -95,6 +97,14 @@ def test_another_loss_or_encoding_costs_one_fit_from_scratch(tmp_path, sections)
     nights.run(3)
     reasons = [nights.run(day, **sections).record["training"]["refit"] for day in (4, 5)]
     assert reasons == ["the features, the network or the loss have changed", None]
+
+
+@pytest.mark.long
+def test_quantiles_can_be_replaced_by_a_mean(tmp_path):
+    nights = Nights(tmp_path, {day: line(day, rows=100) for day in range(1, 5)}, training={"epochs": 3})
+    nights.run(3, loss={"name": "quantile", "quantiles": [0.1, 0.5, 0.9]})
+    assert nights.run(4).decision == "promoted"
+    assert nights.production.predict(line(9)).shape == (300, 1)
 
 
 @pytest.mark.long
@@ -198,6 +208,15 @@ def test_a_damaged_state_costs_one_fit_from_scratch(tmp_path, name):
     path = Path(nights.registry.latest().folder, name)
     path.write_bytes(path.read_bytes()[:-5])
     assert nights.run(4).record["training"]["refit"] == "the previous version has no adaptive state"
+
+
+def test_a_state_of_format_1_is_read_whole():
+    folder = Path(__file__).parents[3] / "golden" / "adaptation-1"
+    state = read_state(LocalFiles(), SimpleNamespace(about={"policy": "adaptive"}, folder=str(folder), name="1"))
+    assert state.networks.shape == (3, 103)
+    assert state.scores.any()
+    assert (state.refit.rows, state.refit.batch_size, list(state.refit.ranges)) == (300, 32, ["x", "y"])
+    assert sorted(state.categories.get_counts()["z"]["value"].to_pylist()) == ["a", "b"]
 
 
 def test_a_newer_state_is_refused(tmp_path):
