@@ -165,6 +165,8 @@ def _diff_versions(registry: Registry, old: Version, new: Version) -> Iterator[s
 def _flatten_metadata(version: Version) -> dict[str, Any]:
     about = redact(version.about)
     results = {key: value for key, value in about.items() if key not in NOT_COMPARED}
+    # Two versions are checked on different partitions, so each of these entries would differ.
+    results["evaluation"] = {key: value for key, value in about["evaluation"].items() if key != "partitions"}
     return dict(
         [
             *_flatten_to_dotted_keys("", upgrade_keys(about["config"], warn=False)),

@@ -51,6 +51,7 @@ def test_list_show_and_diff_describe_the_versions(cli: Cli) -> None:
     diff = cli("diff").splitlines()
     assert diff[:2] == ["000001 -> 000002", "partitions: 1 new (3)"]
     assert "training.epochs: 15 -> 20" in diff
+    assert [line for line in diff if line.startswith("run.evaluation.partitions")] == []
     assert cli("diff", "1", "3").startswith("000001 -> 000003\npartitions: ")
     assert "takes two versions, or none" in cli("diff", "1", code=2)
 
