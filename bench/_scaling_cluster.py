@@ -15,11 +15,11 @@ import numpy as np
 from _scaling_fits import DATA, Problem, load_clicks
 
 import sparkdl
-from sparkdl.api.training._dataset import Dataset, read_data
-from sparkdl.api.training._plan import FitPlan, plan_for_data
-from sparkdl.api.training._request import FitRequest, resolve_arguments
 from sparkdl.api.training._workers import describe_cluster
 from sparkdl.api.training._workload import estimate_start_s, measure_workload
+from sparkdl.api.training.dataset import Dataset, read_data
+from sparkdl.api.training.plan import FitPlan, plan_for_data
+from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.cost import LinkCost
@@ -83,7 +83,7 @@ class Simulation:
     """Plans fits as `fit` would for more rows than the sample has, and simulates them."""
 
     def __init__(self, request: FitRequest, dataset: Dataset) -> None:
-        self._request = request
+        self._request = replace(request, settings=replace(request.settings, loss=dataset.loss))
         self._dataset = dataset
         self._info = dataset.shards.info
         self._row_bytes = dataset.count_bytes() / (self._info.train_rows + self._info.valid_rows)
@@ -93,21 +93,21 @@ class Simulation:
         """Simulate the default fit of `rows` rows on `slots` task slots."""
         plan = self._plan(rows, slots)
         step_s = self._simulate_step_s(rows, plan)
-        fit_s = estimate_start_s(plan.workers, "network") + plan.task.total_steps * step_s
-        alone_s = plan.task.total_steps * self._simulate_step_s(rows, self._plan(rows, 1))
-        workload = measure_workload(plan.task, (), round(rows * self._row_bytes))
+        fit_s = estimate_start_s(plan.workers, "network") + plan.fit_spec.total_steps * step_s
+        alone_s = plan.fit_spec.total_steps * self._simulate_step_s(rows, self._plan(rows, 1))
+        workload = measure_workload(plan.fit_spec, (), round(rows * self._row_bytes))
         estimated_s = workload.estimate_step_s(plan.workers, "network")
-        return Point(rows, slots, plan.workers, plan.task.training.batch_size, step_s, estimated_s, alone_s / fit_s)
+        return Point(rows, slots, plan.workers, plan.fit_spec.training.batch_size, step_s, estimated_s, alone_s / fit_s)
 
     def _plan(self, rows: int, slots: int) -> FitPlan:
         valid_rows = round(rows * self._info.spec.valid_fraction)
         info = replace(self._info, train_counts=(rows - valid_rows,), valid_counts=(valid_rows,))
         strategy, most = self._request.strategy.plan(0, TaskSlots(slots))
         cluster = describe_cluster(self._request, strategy, most, TaskSlots(slots))
-        return plan_for_data(self._dataset.settings, info, cluster, shard_bytes=round(rows * self._row_bytes))
+        return plan_for_data(self._request, info, cluster, shard_bytes=round(rows * self._row_bytes))
 
     def _simulate_step_s(self, rows: int, plan: FitPlan) -> float:
-        workload = measure_workload(plan.task, (), round(rows * self._row_bytes))
+        workload = measure_workload(plan.fit_spec, (), round(rows * self._row_bytes))
         worker_rows = math.ceil(workload.batch_size / plan.workers)
         timed_rows = min(worker_rows, math.ceil(LONGEST_STEP_S / workload.row_s))
         seconds = self._time_steps(rows, timed_rows) * worker_rows / timed_rows
@@ -126,7 +126,7 @@ class Simulation:
     def _measure_steps(self, rows: int, worker_rows: int) -> np.ndarray:
         """Time whole steps of one worker with `worker_rows` rows each: reading, both passes and the update."""
         dataset = self._dataset
-        planned = self._plan(rows, 1).task
+        planned = self._plan(rows, 1).fit_spec
         workload = measure_workload(planned, (), round(rows * self._row_bytes))
         estimated_s = replace(workload, batch_size=worker_rows).estimate_step_s(1, "network")
         steps = WARM_UP_STEPS + min(max(round(TIMED_S / estimated_s), MIN_STEPS), MAX_STEPS)

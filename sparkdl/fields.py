@@ -34,6 +34,14 @@ class OverridableDefaultFloat(float):
     """
 
 
+def is_omitted(value: object) -> bool:
+    """Return whether a number is the default of a field that the user left unset.
+
+    The mark is on the value, because only then does it survive `dataclasses.replace`.
+    """
+    return isinstance(value, OverridableDefaultInt | OverridableDefaultFloat)
+
+
 @dataclass(frozen=True)
 class Interval:
     """A range of allowed numbers.
@@ -135,7 +143,7 @@ def check_fields(obj: Any) -> None:
         if within is None or (value is None and f.default is None):
             continue
         word = f.metadata.get("word")
-        if isinstance(value, OverridableDefaultInt | OverridableDefaultFloat) or (word is not None and value == word):
+        if is_omitted(value) or (word is not None and value == word):
             continue
         if value not in within:
             other = "" if word is None else f', or "{word}"'

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterable
 from typing import Any
@@ -10,37 +9,10 @@ from typing import Any
 import pyarrow as pa
 
 from sparkdl.api.sources import is_spark_frame, to_arrow_table
-from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
-from sparkdl.tasks._groups import Frame, select_columns
-from sparkdl.tasks._history import HistoryTask
-
-
-def open_histories(task: HistoryTask[Any], data: Any, *, is_complete: bool = True) -> Frame:
-    """Return the task's columns as a Spark DataFrame or an Arrow table. Unless `is_complete`, some may be absent."""
-    names = task.source.columns
-    if is_spark_frame(data):
-        if data.isStreaming:
-            raise DataError("Histories must be a batch DataFrame; got a stream. Use foreachBatch.")
-        require_columns_exactly_once(names if is_complete else (), data.columns)
-        return select_columns(data, names)
-    if isinstance(data, str | os.PathLike):
-        files = open_file_dataset(data, spec=task.describe_table(), columns=names)
-        files.require_columns(names if is_complete else (), data)
-        data = pa.Table.from_batches(files.batches(), files.schema)
-    table = to_arrow_table(data, names)
-    require_columns_exactly_once(names if is_complete else (), table.column_names)
-    table = select_columns(table, names)
-    return pa.table([_decode(column.combine_chunks()) for column in table.columns], table.column_names)
-
-
-def _decode(column: pa.Array) -> pa.Array:
-    """Convert a column to a plain type. A pandas period, which is stored as a number, becomes its start time."""
-    if getattr(column.type, "extension_name", None) == "pandas.period":
-        return pa.array(column.to_pandas().dt.start_time)
-    return decode_arrow_encodings(column)
+from sparkdl.tasks.groups import Frame, select_columns
 
 
 def open_ids(ids: Any, column: str) -> Frame | None:

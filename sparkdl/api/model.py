@@ -6,7 +6,7 @@ import json
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Label
 from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
-from sparkdl.api._histories import convert_like, open_histories, open_ids
+from sparkdl.api._histories import convert_like, open_ids
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
@@ -34,12 +34,11 @@ from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks import Task
-from sparkdl.tasks._denoising.network import DenoisingLoss
-from sparkdl.tasks._denoising.task import DenoisingTask
 from sparkdl.tasks._forecasting.task import Forecasting
-from sparkdl.tasks._history import HistoryTask, Network, split_baseline
 from sparkdl.tasks._recommendation import Recommendation
-from sparkdl.tasks._registry import attach_task, find_history_task, find_named_task, get_task, reject_denoising_task
+from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.registry import attach_task, find_named_task, get_task
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
 
@@ -58,7 +57,7 @@ __all__ = ["TrainedModel", "is_occupied_by_non_model", "load", "parse_data_info"
 log = logging.getLogger(__name__)
 
 _HistoryTaskT = TypeVar("_HistoryTaskT", bound=HistoryTask[Any])
-REPR_METRICS = ("loss", "accuracy", "mse", "val_loss", "val_accuracy", "val_mse")
+REPR_METRICS = ("accuracy", "auc")  # beside the task's primary metric
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -195,10 +194,21 @@ class TrainedModel:
         return Attributions(tuple(explainer.features), result[:, :-1], result[:, -1])
 
     def __repr__(self) -> str:
-        saved = {name: value for name, value in self._saved_record.items() if isinstance(value, float)}
-        metrics = "".join(f", {name} {value:.4g}" for name, value in saved.items() if name in REPR_METRICS)
-        kind = f"{len(self.classes)} classes" if self.classes else "values"
-        return f"<TrainedModel of {kind}: {self.model.layout.num_parameters:,} parameters{metrics}>"
+        prediction = self._task.describe_prediction(self.model.loss, self.data)
+        parts = [*self._format_quality(), f"{self.model.layout.num_parameters:,} parameters"]
+        return f"<TrainedModel that {prediction}: {', '.join(parts)}>"
+
+    def _format_quality(self) -> Iterator[str]:
+        """Yield the main metrics of the saved epoch, on the validation rows if there are any, with the baseline's."""
+        record = self._saved_record
+        prefix = "val_" if "val_loss" in record else ""
+        wanted = dict.fromkeys((self._task.primary_metric.name, *REPR_METRICS))
+        shown = [name for name in wanted if isinstance(record.get(prefix + name), float)]
+        for name in shown or ["loss"] * (prefix + "loss" in record):
+            text = f"{prefix}{name} {record[prefix + name]:.4g}"
+            if self.verdict is not None and name in self.verdict.baseline:
+                text += f" ({self.verdict.baseline_name} {self.verdict.baseline[name]:.4g})"
+            yield text
 
     @property
     def _saved_record(self) -> dict[str, Any]:
@@ -233,12 +243,12 @@ class TrainedModel:
 
         The names are quantile levels, class names or label column names, in the order of the predictions.
         """
-        return () if isinstance(self._task, HistoryTask) else self._scorer.targets
+        return Scorer(self.model, self.params, self.data).targets
 
     @property
     def threshold(self) -> float | None:
         """The score above which an anomaly detector flags a row. None unless it was trained with `contamination`."""
-        return self.model.loss.threshold if isinstance(self.model.loss, DenoisingLoss) else None
+        return self._task.get_threshold(self.model.loss)
 
     def transform(
         self,
@@ -314,11 +324,9 @@ class TrainedModel:
             DataError: If a series has a duplicate or irregular time, no value, or lacks a future value. On Spark, this
                 surfaces when the result is computed.
         """
-        task = self._require_task(Forecasting, "forecast")
         if future is not None and is_spark_frame(future) != is_spark_frame(data):
             raise ConfigError("data and future must both be Spark DataFrames, or neither. Convert one of them.")
-        known = None if future is None else open_histories(task, future, is_complete=False)
-        return self._apply_task(Forecasting, "forecast", data, quantiles=quantiles, future=known)
+        return self._apply_task(Forecasting, "forecast", data, quantiles=quantiles, future=future)
 
     def recommend(
         self, data: Dataset, k: int = 10, *, users: Any = None, items: Any = None, exclude_seen: bool | None = None
@@ -362,7 +370,7 @@ class TrainedModel:
             DataError: If the events are invalid, or `later` has none.
         """
         task = self._require_task(Recommendation, "evaluate_recommendations")
-        return task.evaluate(self._network, open_histories(task, data), open_histories(task, later), k)
+        return task.evaluate(self._network, task.open_frame(data), task.open_frame(later), k)
 
     def similar_items(self, items: Any = None, k: int = 10) -> Any:
         """List the nearest items by the cosine similarity of their embeddings.
@@ -418,7 +426,7 @@ class TrainedModel:
     def _apply_task(self, kind: type[HistoryTask[Any]], method: str, data: Any, **options: Any) -> Any:
         """Call a `HistoryTask` method on `data`, and return a Spark, pandas or Arrow result to match `data`."""
         task = self._require_task(kind, method)
-        return convert_like(getattr(task, method)(self._network, open_histories(task, data), **options), data)
+        return convert_like(getattr(task, method)(self._network, task.open_frame(data), **options), data)
 
     def embed(
         self, data: DataFrame | Features, column: str = "embedding", *, output_types: Literal["ml", "plain"] = "ml"
@@ -536,7 +544,6 @@ class TrainedModel:
         Raises:
             ConfigError: If the network was imported from PyTorch.
         """
-        reject_denoising_task(self._task.name, "quantized")
         layered = self._to_layers("quantized")
         model, params = quantize_model(layered.model, layered.params)
         if not model.constants:
@@ -566,11 +573,11 @@ class TrainedModel:
 
         if label is not None:
             return self._with_label(label).evaluate(data, workers)
-        if not isinstance(task := self._task, HistoryTask):
-            return evaluate(self._scorer, data, task._list_evaluation_metrics(self.metrics, self.data), workers)
-        rows = open_histories(task, data)
+        task = self._task
+        rows = task.open_frame(data)
         scorer = Scorer(self.model, self.params, self.data)
-        return task.evaluate(self._network, rows) or evaluate(scorer, rows, self.metrics, workers)
+        metrics = task._list_evaluation_metrics(self.metrics, self.data)
+        return task.evaluate_frame(self._network, rows) or evaluate(scorer, rows, metrics, workers)
 
     def _with_label(self, label: str) -> TrainedModel:
         """Return a copy that evaluates against another column of known anomalies."""
@@ -648,15 +655,8 @@ class TrainedModel:
         from sparkdl.api.inspection.report import build_report
 
         outcome = self._describe_outcome()
-        if isinstance(task := self._task, HistoryTask) and data is not None:
-            rows = open_histories(task, data)
-            metrics, baseline = split_baseline(self.evaluate(rows))
-            comparison = [[name, value, baseline.get(name)] for name, value in metrics.items()]
-            evaluation = {
-                "comparison": comparison,
-                "baseline": task.baseline_name,
-                **task.describe(self._network, rows),
-            }
+        evaluation = None if data is None else self._task.describe_frame(self._network, data, self.evaluate)
+        if evaluation is not None:
             outcome["evaluation"] = stringify_non_finite(evaluation)
             data = None
         return build_report(
@@ -689,11 +689,8 @@ class TrainedModel:
     @property
     def _serializable_state(self) -> ModelState:
         data = self.data.to_json()
-        encoders = encoders_to_tensors(self.data)
-        metrics = () if isinstance(self._task, DenoisingTask) else self.metrics  # `evaluate` asks the task
-        if isinstance(task := self._task, HistoryTask):
-            encoders = task.to_tensors()
-            metrics = ()  # `load` asks the task
+        encoders = encoders_to_tensors(self.data) | self._task.to_tensors()
+        metrics = self.metrics if self._task.stores_metrics else ()
         state = ModelState(self.model, self.params, data, metrics, self.history, encoders=encoders)
         verdict = None if self.verdict is None else self.verdict._to_json()
         return replace(state, saved_epoch=self.saved_epoch, verdict=verdict)
@@ -716,7 +713,6 @@ class TrainedModel:
         """
         from sparkdl.api.inference.onnx_export import describe_inputs, export_model
 
-        reject_denoising_task(self._task.name, "save_onnx")
         layered = self._to_layers("save_onnx")
         check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
         path = os.fspath(path)
@@ -728,14 +724,14 @@ class TrainedModel:
 
     def _to_layers(self, method: str) -> TrainedModel:
         """Return a model of sparkdl's layers that predicts the same. The weights of an ONNX network are untied."""
-        if not isinstance(graph := self.model.net, OperatorGraph):
+        if not self.model.net.is_imported:
             return self
-        if not graph._wraps_one_layer:
+        if (untied := self.model.net.untie(self.model.layout.view_by_layer(self.params))) is None:
             raise ConfigError(
                 f"{method} needs a network of sparkdl's layers, but this one was imported from PyTorch. Use PyTorch's "
                 "own tools on the result of to_torch."
             )
-        net, weights = graph._untie(self.model.layout.view_by_layer(self.params))
+        net, weights = untied
         model = Model(net, self.model.loss, self.model.in_shape)
         params = np.concatenate([weights[segment.name].ravel() for segment in model.layout.segments])
         return replace(self, model=model, params=params)
@@ -803,11 +799,7 @@ class TrainedModel:
 
     @cached_property
     def _scorer(self) -> Scorer:
-        if isinstance(task := self._task, HistoryTask):
-            raise ConfigError(
-                f"A {task.network} reads whole histories and cannot be applied to single rows. Call its method "
-                f"{task.method}, or run `sparkdl predict MODEL IN OUT`."
-            )
+        self._task.require_single_rows()
         return Scorer(self.model, self.params, self.data)
 
     def summary(self, cost: bool = False) -> UnquotedReprString:
@@ -849,9 +841,9 @@ def load(
     state = load_model(resolve_filesystem(path), path, layers, losses)
     info = restore_encoders(parse_data_info(state.data, path), state.encoders)
     metrics = state.metrics
-    if (task := find_history_task(info.spec)) is not None:
+    if (task := find_named_task(info.spec)) is not None:
         info = replace(info, spec=attach_task(info.spec, task.with_arrays(state.encoders)))
-        metrics = task.choose_metrics(state.model.loss)
+        metrics = metrics if task.stores_metrics else task.choose_metrics(state.model.loss)
     model = state.model
     try:
         get_task(info, model.loss)._check_output_shape(model.loss, model.out_shape, info)
@@ -876,8 +868,7 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
     try:
         info = DataInfo.from_json(data)
         if (task := find_named_task(info.spec)) is not None:
-            task = task.from_json(data["task"]) if isinstance(task, HistoryTask) else task
-            info = replace(info, spec=attach_task(info.spec, task))
+            info = replace(info, spec=attach_task(info.spec, task.from_json(data.get("task"))))
         if (
             isinstance(info.preprocess, Preprocess)
             and info.preprocess.mean is not None

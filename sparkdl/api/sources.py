@@ -12,16 +12,15 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 
-import numpy as np
 import pyarrow as pa
 
 from sparkdl._stopping import StopRequest, use_stop_request
-from sparkdl.api._python_times import unify_time_columns
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
 from sparkdl.data._label_formats import get_label_format
 from sparkdl.data.io.files import FileDataset, open_file_dataset
+from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
@@ -30,7 +29,7 @@ from sparkdl.data.tabular._string_columns import Findings, examine_batches
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
 from sparkdl.data.text.encoders import load_encoders
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import DataError
 from sparkdl.limits import MAX_WORKERS, check_limit
 from sparkdl.resources import _is_cluster_driver, _list_local_dirs, available_cpus
 
@@ -163,7 +162,7 @@ def _open_source(
     info: DataInfo | None,
     labels: LabelMap | None,
     preprocess: Preparation | None,
-) -> _SparkSource | _LocalSource:
+) -> Source:
     """Open training data without reading its rows. The arguments are those of `materialize_shards`."""
     if is_spark_frame(data):
         return _SparkSource(data, valid, spec, info, labels, preprocess)
@@ -349,6 +348,9 @@ class _LocalSource:
                 yield shards
 
 
+Source = _SparkSource | _LocalSource
+
+
 def _find_label_format(spec: DataSpec, files: SavedReaderSettings | None, info: DataInfo | None) -> str:
     """Return the number format of the label in the files that are read, or else in the model's training data."""
     in_files = get_label_format(files.detected, spec.label_name) if files else ""
@@ -375,41 +377,3 @@ def _open_local_data(
 
 def _iterate_batches(table: FileDataset | pa.Table) -> Iterator[pa.RecordBatch]:
     return table.batches() if isinstance(table, FileDataset) else iter(table.to_batches())
-
-
-def _nest_arrays(frame: Any) -> Any:
-    """Convert the multidimensional arrays in the cells of a pandas DataFrame to nested lists, which Arrow accepts."""
-    for i in [i for i, dtype in enumerate(frame.dtypes) if dtype == np.dtype(object)]:
-        column = frame.iloc[:, i]
-        if getattr(next((value for value in column if value is not None), None), "ndim", 0) > 1:
-            frame = frame.copy(deep=False)
-            frame.isetitem(i, column.map(lambda value: value.tolist() if hasattr(value, "tolist") else value))
-    return frame
-
-
-def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
-    """Convert in-memory data to an Arrow table. From a pandas DataFrame, only `required_columns` are converted.
-
-    Raises:
-        DataError: If a pandas column mixes types.
-        ConfigError: If `data` is not a supported kind of table.
-    """
-    if isinstance(data, pa.Table):
-        return data
-    if (pandas := sys.modules.get("pandas")) is not None and isinstance(data, pandas.DataFrame):
-        # If a column is missing, all are kept, so that the error can list them.
-        if required_columns and {*required_columns} <= {*data.columns}:
-            data = data[[*dict.fromkeys(required_columns)]]
-        try:
-            return pa.Table.from_pandas(_nest_arrays(unify_time_columns(data)), preserve_index=False)
-        except (ValueError, TypeError, OverflowError, NotImplementedError) as e:
-            raise DataError(
-                f"Each DataFrame column must have a unique name and a single type: {'; '.join(map(str, e.args))}. "
-                "Convert the column, for example with astype(str), or drop it."
-            ) from e
-    if isinstance(data, pa.RecordBatch):
-        return pa.Table.from_batches([data])
-    raise ConfigError(
-        "The data must be a Spark DataFrame, a pyarrow Table, a pandas DataFrame, or the path of Parquet, CSV or JSON "
-        f"Lines files; got {type(data).__name__}."
-    )

@@ -33,7 +33,7 @@ from sparkdl.data.io.options import (
     split_sheet_option,
 )
 from sparkdl.errors import DataError
-from sparkdl.tasks._registry import find_history_task
+from sparkdl.tasks.registry import get_task
 
 MAX_LOCAL_BYTES = 32 << 20  # per data set, on disk
 LOCAL_FORMATS = ("parquet", *FORMAT_NAMES, *NOT_ON_SPARK.values())
@@ -126,8 +126,8 @@ def may_name_table(path: str) -> bool:
 
 def open_for_model(info: DataInfo, data: DataFiles, copies: CopyTarget | None = None) -> FileDataset | None:
     """Open local files with a model's column types. Return None if only Spark can read them for that model."""
-    if (task := find_history_task(info.spec)) is not None:
-        return open_file_dataset(data, spec=task.describe_table())
+    if (spec := get_task(info).describe_input(info).spec) is not None:
+        return open_file_dataset(data, spec=spec)
     if ReaderOptions.parse(info.csv).unsupported:
         return None
     files = open_file_dataset(data, info=info, _copies=copies)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import MISSING, fields, replace
-from typing import Any
+from typing import Any, cast
 
 from sparkdl.api import TrainedModel
-from sparkdl.api._histories import open_histories
 from sparkdl.cli._engine import needs_spark_to_read
 from sparkdl.cli._local_predictions import write_local_table
 from sparkdl.cli._output import PredictionOutputOptions
@@ -15,8 +14,8 @@ from sparkdl.cli.command import parse_columns, start_session
 from sparkdl.data import DataFiles
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError
-from sparkdl.tasks._history import HistoryTask
-from sparkdl.tasks._registry import HISTORY_TASKS
+from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.registry import HISTORY_TASKS
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "series": {"metavar": "COLUMN", "help": "train a forecaster of --label for each series in this column"},
@@ -59,8 +58,7 @@ def predict_histories(
     args: argparse.Namespace, model: TrainedModel, output: PredictionOutputOptions, on_spark: bool
 ) -> None:
     """Write the predictions of a model of histories, which have other rows than the input."""
-    task = model._task
-    assert isinstance(task, HistoryTask)
+    task = cast(HistoryTask[Any], model._task)
     unsuited = [name for name in ROW_OPTIONS if getattr(args, name)]
     if unsuited or args.prediction != "prediction":
         flag = (unsuited or ["prediction"])[0].replace("_", "-")
@@ -78,8 +76,8 @@ def predict_histories(
         data, *future = (read_with_training_schema(model.data, spark, p, args.format, args.option) for p in paths)
     options = {name: value for name, value in (("k", args.top_k), ("quantiles", args.quantiles)) if value}
     if future:
-        options["future"] = open_histories(task, future[0], is_complete=False)
-    result = task.predict(model._network, open_histories(task, data), **options)
+        options["future"] = future[0]
+    result = task.score_frame(model, data, **options)
     inputs = task.source.columns
     if spark is None:
         sources = [open_file_dataset(DataFiles(path, args.format, args.option)) for path in paths]

@@ -30,7 +30,7 @@ from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import DataError
 from sparkdl.tasks._inference import MAX_TEXT_LABELS, infer_task
-from sparkdl.tasks._registry import DENOISING_TASKS, MULTILABEL
+from sparkdl.tasks.registry import BUILT_IN
 from sparkdl.versions import to_arrow, tomllib
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ __all__ = ["InferredConfig", "add_data_options", "infer_config"]
 
 log = logging.getLogger(__name__)
 
+UNLABELED_TASKS = {task.name: task for task in BUILT_IN if not task.needs_label and task.feature_kinds}
 SAMPLE_ROWS = 1000
 MAX_LIST_LENGTH = 200
 MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost a leading zero
@@ -61,6 +62,7 @@ class InferredConfig:
         multilabel: Whether the label is a list of tags or several 0/1 columns.
         ambiguous: Numeric features that may be codes.
         network: "anomaly" or "autoencoder" for a task without a label.
+        task: The name of a task without a label.
     """
 
     data: DataConfig
@@ -70,6 +72,7 @@ class InferredConfig:
     multilabel: bool = False
     ambiguous: tuple[str, ...] = field(default=(), kw_only=True)
     network: str | None = field(default=None, kw_only=True)
+    task: str | None = field(default=None, kw_only=True)
 
     def to_toml(self) -> str:
         """Render the configuration as commented TOML, with credentials masked."""
@@ -103,10 +106,15 @@ def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None
     )
     parser.add_argument(
         "--task",
-        choices=("classification", "regression", *map(str, DENOISING_TASKS)),
-        help="default: inferred from the label; anomaly and autoencoder need no label",
+        choices=("classification", "regression", *UNLABELED_TASKS),
+        help=f"default: inferred from the label; {', '.join(UNLABELED_TASKS)} need no label",
     )
     add_reader_options(parser)
+
+
+def needs_label(args: argparse.Namespace) -> bool:
+    """Return whether the task that `--task` names, or else the inferred one, needs `--label`."""
+    return args.task not in UNLABELED_TASKS
 
 
 def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: DataConfig) -> InferredConfig:
@@ -123,14 +131,15 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
     require_columns_exactly_once([*args.features, *args.exclude], sample.column_names)
     excluded = {*spec.label_columns, spec.weight, spec.valid_column, *args.exclude}
     names = [name for name in args.features or sample.column_names if name not in excluded]
+    unlabeled = UNLABELED_TASKS.get(args.task)
     features = {}
     skipped = {}
     images = find_image_columns(sample, names, data.train or "", are_requested=bool(args.features))
     for name in names:
         column_type = _infer_column_type(name, sample[name], is_only_feature=len(names) == 1)
         kind = "image" if name in images else column_type and column_type["kind"]
-        if args.task in DENOISING_TASKS and kind not in (None, "number", "category", "time", "array"):
-            skipped[name] = f"the task {args.task} takes only numbers, categories and times"
+        if unlabeled is not None and kind not in (None, *unlabeled.feature_kinds):
+            skipped[name] = f"the task {args.task} takes only the kinds {', '.join(unlabeled.feature_kinds)}"
         elif name in images and images[name] is None:
             features[name] = {"kind": "image", "encoder": DEFAULT_ENCODER}
         elif not args.features and (reason := images.get(name)):
@@ -156,11 +165,12 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
             f"{data.train} has no usable feature besides the label {label!r}. Features must be numbers, strings, "
             "timestamps, lists or images."
         )
-    if args.task in DENOISING_TASKS:
-        return InferredConfig(data, features, skipped, regression=False, network=args.task)
+    if unlabeled is not None:
+        features |= unlabeled.suggest_column_kinds(list(features))
+        return InferredConfig(data, features, skipped, regression=False, network=unlabeled.network, task=unlabeled.name)
     task = infer_task(spec, get_logical_type(sample[spec.label_columns[0]].type), labels, args.task)
     ambiguous = tuple(name for name in features if _may_hold_codes(name, sample[name]))
-    return InferredConfig(data, features, skipped, not task.is_classification, task is MULTILABEL, ambiguous=ambiguous)
+    return InferredConfig(data, features, skipped, not task.is_classification, task.has_tags, ambiguous=ambiguous)
 
 
 def _may_hold_codes(name: str, values: pa.ChunkedArray) -> bool:

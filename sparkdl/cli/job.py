@@ -12,7 +12,6 @@ import pyarrow as pa
 
 from sparkdl._stopping import get_stop_request, use_stop_request
 from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_read_path
-from sparkdl.api._histories import open_histories
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.cli.saving import (
@@ -35,9 +34,7 @@ from sparkdl.nn import format_parameter_table, summary
 from sparkdl.nn._bags import count_bags
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
-from sparkdl.tasks._groups import concat_marked
-from sparkdl.tasks._history import HistoryTask
-from sparkdl.tasks._registry import DENOISING_TASKS, find_history_task
+from sparkdl.tasks.registry import choose_task, get_task
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, HistoryFile, Progress
 from sparkdl.train.checkpoint.warm_start import read_weights
@@ -98,6 +95,7 @@ def format_config(config: Config) -> str:
     return "\n".join(
         f"{section}.{key} = {json.dumps(value)}"
         for section, table in redact(to_dict(config)).items()
+        if section != "omitted"
         for key, value in table.items()
     )
 
@@ -142,14 +140,7 @@ def train(
         callbacks=[*history, *trackers, progress],
         on_start=partial(_check_model_saveable_and_call_hook, output.model, on_start),
     )
-    shown = test
-    if isinstance(task := model._task, HistoryTask):  # the test rows continue the histories of the training rows
-        if test is not None:
-            with defer_interrupt():  # the model is not saved yet
-                histories = open_histories(task, rows), open_histories(task, test)
-                test = concat_marked(*histories, task.source.columns, "__test")
-        shown = rows if test is None else test
-    outcome = save_and_test_model(config, model, test, shown=shown)
+    outcome = save_and_test_model(config, model, test, trained_on=rows)
     if model.stop_reason != INTERRUPTED:
         for tracker in trackers:
             tracker.log_final_results(outcome.metrics, model)
@@ -168,10 +159,13 @@ def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
 
 
 @use_stop_request()
-def save_and_test_model(config: Config, model: TrainedModel, test: Any, *, shown: Any = None) -> TrainingJobResult:
+def save_and_test_model(
+    config: Config, model: TrainedModel, test: Any, *, shown: Any = None, trained_on: Any = None
+) -> TrainingJobResult:
     """Save a trained model, evaluate it on `test`, and write its metrics and report.
 
-    The report analyzes the rows `shown`, by default `test`. Nothing is written if training was interrupted.
+    The report analyzes the rows `shown`, by default `test`. The test rows of histories continue the rows `trained_on`.
+    Nothing is written if training was interrupted.
 
     Raises:
         TrainingError: If the model had to be saved to a fallback location.
@@ -197,6 +191,8 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any, *, shown
         if get_stop_request().signal is not None:
             where = "" if output.model is None else f" and saved to {output.model}"
             raise Interrupted(f"the model was trained{where}, but not tested", model)
+        if trained_on is not None:
+            test, shown = model._task.select_test_rows(trained_on, test)
         if test is not None:
             metrics |= {f"test.{name}": value for name, value in model.evaluate(test, config.training.workers).items()}
     except SparkdlError as e:
@@ -289,7 +285,7 @@ def _open_spark_splits(data: DataConfig, spark: SparkSession, weights: str | Non
     train = open_split(data.train)
     valid = open_split(data.valid, train)
     test = open_split(data.test, train)
-    if test is not None and (data.spec.label is None or data.spec._task_name in DENOISING_TASKS):
+    if test is not None and not choose_task(data.spec, None).needs_label_column:
         require_columns_exactly_once(data.spec.required_columns, test.columns)
     elif test is not None:
         resolve_dataframe_storage(test, data.spec)  # report a missing test column before training
@@ -299,7 +295,7 @@ def _open_spark_splits(data: DataConfig, spark: SparkSession, weights: str | Non
 def _read_training_data_description(model_path: str) -> DataInfo | None:
     saved = read_weights(resolve_filesystem(model_path), model_path)
     info = parse_data_info(saved.data, saved.path) if saved.data else None
-    return None if info is None or find_history_task(info.spec) else info  # that describes the examples
+    return info and get_task(info).describe_input(info).info
 
 
 def _generate_synthetic_rows(num_rows: int, data: DataConfig) -> pa.Table:

@@ -29,7 +29,7 @@ from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError
 from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
 from sparkdl.storage.folders import replace_folder
-from sparkdl.tasks._registry import find_history_task
+from sparkdl.tasks.registry import get_task
 
 __all__ = ["PredictionOutputOptions", "read_with_training_schema", "write_predictions"]
 
@@ -57,9 +57,8 @@ def read_with_training_schema(
     _copies: CopyTarget | None = None,
 ) -> DataFrame:
     """Read data files with the column types and parser options used in training."""
-    if (task := find_history_task(info.spec)) is not None:
-        return read_files(spark, to_spark_url(path, spark), file_format, options, spec=task.describe_table())
-    return read_files(spark, to_spark_url(path, spark), file_format, options, info=info, _copies=_copies)
+    spec, known = get_task(info).describe_input(info)
+    return read_files(spark, to_spark_url(path, spark), file_format, options, spec=spec, info=known, _copies=_copies)
 
 
 def write_predictions(

@@ -167,9 +167,10 @@ def _flatten_metadata(version: Version) -> dict[str, Any]:
     results = {key: value for key, value in about.items() if key not in NOT_COMPARED}
     # Two versions are checked on different partitions, so each of these entries would differ.
     results["evaluation"] = {key: value for key, value in about["evaluation"].items() if key != "partitions"}
+    settings = {name: section for name, section in about["config"].items() if name != "omitted"}
     return dict(
         [
-            *_flatten_to_dotted_keys("", upgrade_keys(about["config"], warn=False)),
+            *_flatten_to_dotted_keys("", upgrade_keys(settings, warn=False)),
             *_flatten_to_dotted_keys("run", results),
         ]
     )

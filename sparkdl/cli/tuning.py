@@ -54,5 +54,6 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
         on_trial=on_trial,
     )
     return TuneOutcome(
-        search, None if search.stop_reason == INTERRUPTED else save_and_test_model(config, search.model, test)
+        search,
+        None if search.stop_reason == INTERRUPTED else save_and_test_model(config, search.model, test, trained_on=rows),
     )

@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl.codec import ConfigLocation
-from sparkdl.config.choices import SCHEMA, build_missing_spec_error, find_keys_defining_network
+from sparkdl.config.choices import SCHEMA, find_keys_defining_network
 from sparkdl.config.sections import Config
 from sparkdl.errors import ConfigError
-from sparkdl.tasks._registry import HISTORY_TASKS
+from sparkdl.tasks.registry import HISTORY_TASKS
 
 ALL_PARTITIONS = 1_000_000
 
@@ -42,7 +42,7 @@ def check_history_config(config: Config) -> None:
     for task in HISTORY_TASKS:
         if (source := getattr(config, task.section)) is None:
             if config.data.spec._task_name == task.name or config.model.name == task.network:
-                raise build_missing_spec_error(task)
+                raise task.build_missing_spec_error()
             continue
         implied = vars(replace(type(task)(source).describe_table(), task=task.name))
         evaluation = config.evaluation

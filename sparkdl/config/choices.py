@@ -26,8 +26,8 @@ from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import OPTIMIZERS, OUTER, SCHEDULES, Optimizer, OuterOptimizer, Schedule, WarmUp
 from sparkdl.samplers import SAMPLERS, Sampler, Space
 from sparkdl.strategies import STRATEGIES, Strategy
-from sparkdl.tasks._history import HistoryTask
-from sparkdl.tasks._registry import DENOISING_TASKS, HISTORY_TASKS
+from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.registry import DENOISING_TASKS, HISTORY_TASKS
 from sparkdl.train import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.metrics import METRICS, Metric
 
@@ -48,19 +48,11 @@ CALLBACKS = {
 }
 
 
-def build_missing_spec_error(task: HistoryTask[Any]) -> ConfigError:
-    """Build the error for a task over histories, or its network, without the description of the table."""
-    return ConfigError(
-        f"The network {task.network!r} is trained by fit, `sparkdl train` or retraining, from a description of the "
-        f"table. Pass sparkdl.{task.spec_type.__name__}(...) to fit, or add the section [{task.section}]."
-    )
-
-
 def _reserve_name(task: HistoryTask[Any]) -> Callable[..., Layer]:
     """Return the builder under the name of a network that only its task can build."""
 
     def build(in_shape: Shape, classes: int) -> Layer:
-        raise build_missing_spec_error(task)
+        raise task.build_missing_spec_error()
 
     return build
 
@@ -68,7 +60,7 @@ def _reserve_name(task: HistoryTask[Any]) -> Callable[..., Layer]:
 NETWORKS: dict[str, Callable[..., Any]] = {
     **ZOO,
     **{task.network: _reserve_name(task) for task in HISTORY_TASKS},
-    **{task.name: task.options for task in DENOISING_TASKS.values()},  # the task builds the network from these
+    **{task.name: task.options for task in DENOISING_TASKS},  # the task builds the network from these
 }
 
 

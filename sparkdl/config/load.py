@@ -22,13 +22,14 @@ from sparkdl.codec import (
     split_union,
 )
 from sparkdl.config._histories import add_implied_keys, check_history_config
+from sparkdl.config._omitted import OMITTED, drop_omitted_keys, list_omitted_keys
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
 from sparkdl.limits import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH
-from sparkdl.tasks._registry import DENOISING_TASKS, TASKS, choose_task
+from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task
 from sparkdl.train import Training
 from sparkdl.versions import tomllib
 
@@ -151,6 +152,7 @@ def convert_argument_to_config(target_type: Any, value: Any, name: str) -> Any:
 
 def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     where.check_nesting_depth(table)
+    table = drop_omitted_keys(table, where)
     redact(table)  # registers the credentials, so that later error messages mask them too
     config = SCHEMA.build_dataclass(Config, add_implied_keys(_add_network_task(table), where), where)
     check_history_config(config)
@@ -159,8 +161,7 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
         for module in where.allow_code:  # one of them may register the task
             _import_user_module(module, where.locate_child("data").locate_child("task"))
     task = choose_task(spec, config.loss if "loss" in table else None)
-    has_own_loss = config._histories is not None or task.name in DENOISING_TASKS
-    if "loss" not in table and not has_own_loss and "task" in table["data"]:
+    if "loss" not in table and task.network is None and "task" in table["data"]:
         config = replace(config, loss=task.default_loss)
     keys = (
         f"{section}.{key}" for section, keys in table.items() for key in (keys if isinstance(keys, Mapping) else ())
@@ -170,16 +171,17 @@ def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
 
 
 def _add_network_task(table: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Fill in the task of the networks "anomaly" and "autoencoder", and the network of these tasks."""
+    """Fill in the task of a network such as "anomaly", and the network of such a task."""
     data = table.get("data")
     model = table.get("model", {})
     model = {"name": model} if isinstance(model, str) else model
     if not (isinstance(data, Mapping) and isinstance(model, Mapping)):
         return table
-    if str(model.get("name")) in DENOISING_TASKS:
-        return {**table, "data": {"task": model["name"], **data}}
-    if str(data.get("task")) in DENOISING_TASKS and not find_keys_defining_network(model):
-        return {**table, "model": {"name": data["task"], **model}}
+    if (owner := NETWORK_TASKS.get(str(model.get("name")))) is not None:
+        return {**table, "data": {"task": owner.name, **data}}
+    task = TASKS.get(str(data.get("task")))
+    if task is not None and task.network in NETWORK_TASKS and not find_keys_defining_network(model):
+        return {**table, "model": {"name": task.network, **model}}
     return table
 
 
@@ -192,15 +194,15 @@ def to_dict(config: Config) -> dict[str, Any]:
         config: A validated configuration, as returned by `load` or `from_dict`.
 
     Returns:
-        Nested dicts with the structure of the TOML file.
+        Nested dicts with the structure of the TOML file. The further section "omitted" repeats the defaults that the
+            user did not set and that a model may replace. `from_dict` leaves those unset, unless they were edited.
     """
     table: dict[str, Any] = SCHEMA.dump(config)
     if config.data.spec._task_name is None:
         del table["data"]["task"]  # the loss implies it
-    is_loss_unset = config.data.spec._task_name in DENOISING_TASKS and "loss" not in config.given
-    if config._histories is not None or is_loss_unset:
+    if config.model.name in NETWORK_TASKS and "loss" not in config.given:
         del table["loss"]  # the task has its own
-    return table
+    return table | {OMITTED: list_omitted_keys(config, table)}
 
 
 def load_network_speeds(path: str | Path) -> MeasuredNetworkSpeeds:

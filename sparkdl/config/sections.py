@@ -26,10 +26,10 @@ from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Sampler, Space, SuccessiveHalving
 from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, Strategy, check_compatibility
+from sparkdl.tasks import Task
 from sparkdl.tasks._forecasting.spec import TimeSeries
-from sparkdl.tasks._history import HistorySpec
 from sparkdl.tasks._recommendation import Interactions
-from sparkdl.tasks._registry import DENOISING_TASKS, HISTORY_TASKS, lacks_label
+from sparkdl.tasks.registry import HISTORY_TASKS, choose_task, describe_histories, lacks_label
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.config import Training
@@ -322,21 +322,29 @@ class Config:
     def __post_init__(self) -> None:
         if self.data.train is None and self.data.synthetic is None and self.lake is None:
             raise InvalidValueError("data.train is required: a path. Alternatively, set data.synthetic or add [lake].")
-        has_histories = any(task.name == self.data.spec._task_name for task in HISTORY_TASKS)
-        has_own_metric = has_histories or self.data.spec._task_name in DENOISING_TASKS
-        if self.lake is not None and self.data.spec.label is None and not has_own_metric:
+        if self.lake is not None and lacks_label(self.data.spec):
             raise InvalidValueError("[lake] needs data.label, by which retraining compares versions. Remove [lake].")
-        if self.lake is not None and self.lake.label_delay and has_histories:
+        if self.lake is not None and self.lake.label_delay and self.data.spec.label is None:
             raise InvalidValueError(
-                f"lake.label_delay must be 0 for a forecaster or a recommender, whose targets are later rows; got "
+                f"lake.label_delay must be 0 without data.label, as for a forecaster or a recommender; got "
                 f"{self.lake.label_delay:g}. Remove it."
             )
         check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
 
-    @property
-    def _histories(self) -> HistorySpec | None:
-        """The section that describes a table of histories, such as [timeseries], if there is one."""
-        return next(filter(None, (getattr(self, task.section) for task in HISTORY_TASKS)), None)
+    def resolve_spec(self) -> DataSpec:
+        """Return the columns as `fit` takes them: those of a section such as [timeseries], or else those of [data].
+
+        :meta private:
+        """
+        sources = filter(None, (getattr(self, task.section) for task in HISTORY_TASKS))
+        return next(map(describe_histories, sources), self.data.spec)
+
+    def resolve_task(self) -> Task:
+        """Return the task that the configuration trains.
+
+        :meta private:
+        """
+        return choose_task(self.resolve_spec(), self.get_user_specified_section("loss"))
 
     def get_user_specified_section(self, section: str) -> Any:
         """Return what the user configured for a section, as opposed to its defaults.

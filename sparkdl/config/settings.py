@@ -16,7 +16,7 @@ from sparkdl.codec import ClassRegistry, format_value, list_config_keys
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
-from sparkdl.nn import OperatorGraph, encode
+from sparkdl.nn import Layer, encode
 from sparkdl.nn.layer import config_name_of
 from sparkdl.optim import SCHEDULES
 from sparkdl.train import Training
@@ -138,7 +138,7 @@ def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
                 for attribute in config_key.path[1:]:
                     field_value = getattr(field_value, attribute)
                 yield from _flatten_to_dotted_keys(f"{key}.{name}", field_value)
-    elif isinstance(value, OperatorGraph):  # its steps would fill the checkpoints and the messages
+    elif isinstance(value, Layer) and value.is_imported:  # its steps would fill the checkpoints and the messages
         yield f"{key}.kind", "operator_graph"
         yield f"{key}.checksum", f"{zlib.crc32(json.dumps(encode(value)).encode()):08x}"
     elif is_dataclass(value) and not isinstance(value, type):

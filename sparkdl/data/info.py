@@ -183,7 +183,7 @@ class DataInfo:
             "detected": dict(self.detected),
             "vectors": dict(self.vectors),
             **({"path_columns": list(self._path_columns)} if self._path_columns else {}),
-            **({"task": self.spec.task.to_json()} if hasattr(self.spec.task, "to_json") else {}),  # type: ignore[union-attr]
+            **({"task": state} if (state := self.spec._task_state) is not None else {}),
         }
 
     @classmethod

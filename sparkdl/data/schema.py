@@ -26,6 +26,7 @@ from sparkdl.data.io.arrow import (
     is_spark_image_type,
     is_text,
 )
+from sparkdl.data.rules import get_rules
 from sparkdl.data.shards.records import format_column_dtypes, parse_record_layout
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular._companions import add_companions
@@ -268,7 +269,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     if spec.image != "none":
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
         field = StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
-        return replace(field, _is_legacy=spec.defaults_version < 3)
+        return replace(field, _is_legacy=not get_rules(spec).normalizes_images)
     if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
     field = _choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)

@@ -36,6 +36,9 @@ class _NamedTask(Protocol):
     def make_targets(self, rows: pa.RecordBatch, spec: DataSpec) -> pa.RecordBatch:
         """Compute the targets of rows that have no label."""
 
+    def to_json(self) -> dict[str, Any] | None:
+        """Return what the task has learned, if anything."""
+
 
 class _RestrictedLoss(Protocol):
     """A `sparkdl.nn.Loss` that does not take all targets."""
@@ -222,6 +225,11 @@ class DataSpec:
         """The name in `task`, or None for the two names that only set `target` and that a loss overrules."""
         name = self.task if isinstance(self.task, str | None) else self.task.name
         return None if name in TARGETS else name
+
+    @property
+    def _task_state(self) -> dict[str, Any] | None:
+        """What the attached task has learned from the data, if anything."""
+        return None if isinstance(self.task, str | None) else self.task.to_json()
 
     @property
     def _target_maker(self) -> _NamedTask | None:

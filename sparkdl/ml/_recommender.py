@@ -32,9 +32,9 @@ from sparkdl.ml.params import (
 from sparkdl.ml.persistence import StageReader, StageWriter, _resolve_path
 from sparkdl.ml.stages import StagePersistenceMixin
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
-from sparkdl.tasks._groups import get_schema, map_groups
 from sparkdl.tasks._recommendation import Interactions, Recommendation, factors
 from sparkdl.tasks._recommendation.recommender import Recommender
+from sparkdl.tasks.groups import get_schema, map_groups
 from sparkdl.versions import create_dataframe
 
 log = logging.getLogger(__name__)

@@ -34,7 +34,7 @@ from sparkdl.storage._encryption import create_plain_temporary_folder
 from sparkdl.strategies import LBFGS
 from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks import Classification
-from sparkdl.tasks._registry import choose_loss, choose_task, reject_denoising_task
+from sparkdl.tasks.registry import choose_loss, choose_task, match_task_and_network
 
 __all__ = ["build_fit_arguments", "initial_model_as_path", "match_column_case_to_params"]
 
@@ -68,13 +68,18 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         options["seed"] = values["seed"] % SEED_MODULUS
     training = SCHEMA.build_dataclass(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
     spec, network = _choose_network(df, _build_data_spec(df, list_feature_columns(params), values), values, full_batch)
-    for name in (spec._task_name, getattr(network, "name", None), values.get("network")):
-        reject_denoising_task(name if isinstance(name, str) else None, "An estimator")
+    name = network if isinstance(network, str) else getattr(network, "name", None)
+    spec, own = match_task_and_network(spec, name if isinstance(name, str) else None, is_default=name == "tabular")
+    if own is not None and own.estimator is not None:
+        raise ConfigError(f"The network {own.network!r} reads histories. Train it with sparkdl.ml.{own.estimator}.")
+    task = choose_task(spec, None)
+    if not task.needs_label and not params.isSet("labelCol"):
+        spec = replace(spec, label=None)
     loss = values.get("loss")
     if is_foreign_loss(loss):
         declared = spec if default_loss is None else replace(spec, target="values")
         loss = import_network_and_loss(df, declared, FitSettings(network, loss), None).settings.loss
-    loss = _choose_loss(spec, loss, default_loss, "task" in values.get("data", {}))
+    loss = _choose_loss(spec, loss, default_loss, "task" in values.get("data", {}) or own is not None)
     optimizer = values.get("optimizer")
     config = network if isinstance(network, ModelConfig) else ModelConfig()
     if "stepSize" in values and not full_batch:
@@ -177,6 +182,8 @@ def _choose_network(
         return spec, partial(_build_perceptron, tuple(param_values["layers"]))
     if "network" in param_values:
         return spec, param_values["network"]
+    if choose_task(spec, None).network is not None:
+        return spec, "tabular"  # which stands for the task's own
     types = [field.dataType for field in df.schema if field.name in spec.features]
     is_array = len(spec.features) == len(types) == 1 and isinstance(types[0], VectorUDT | T.ArrayType)
     if not full_batch:  # the presets use dropout, which L-BFGS does not support

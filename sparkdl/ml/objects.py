@@ -11,11 +11,11 @@ from sparkdl.api.training.settings import resolve_component
 from sparkdl.codec import ConfigLocation, NotSerializableError, list_config_keys
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
 from sparkdl.config.changes import SECTIONS
+from sparkdl.config.choices import NETWORKS
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidTypeError
-from sparkdl.nn import Layer, Loss, OperatorGraph, Sequential, decode_layer, decode_loss, encode
+from sparkdl.nn import Layer, Loss, Sequential, decode_layer, decode_loss, encode
 from sparkdl.nn.codec import LOSSES
-from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import STRATEGIES, PeerStrategy
 from sparkdl.train import Callback, Training
@@ -76,7 +76,8 @@ def build_param_object(name: str, value: Any) -> Any:
 
 def _serialize_param_value(name: str, value: Any) -> Any:
     """Convert a param value, such as an optimizer, to JSON-compatible data. Return it unchanged if that fails."""
-    if isinstance(value, str | Mapping | OperatorGraph) or (name == "loss" and is_foreign_loss(value)):
+    is_imported = isinstance(value, Layer) and value.is_imported
+    if isinstance(value, str | Mapping) or is_imported or (name == "loss" and is_foreign_loss(value)):
         return value  # an imported network would lose its weights
     try:
         if isinstance(value, Layer | Loss) and type(value) not in LOSSES.values():
@@ -113,8 +114,8 @@ def _normalize_dict_param(
 def _parse_network_param(value: Any, location: ConfigLocation) -> Any:
     """Convert the `network` param to a zoo name, a layer, a builder function or a ModelConfig."""
     if isinstance(value, str) and ":" not in value:
-        if value not in ZOO:
-            raise location.build_choice_error(ZOO, value)
+        if value not in NETWORKS:
+            raise location.build_choice_error(NETWORKS, value)
         return value
     if isinstance(value, str):
         value = {"function": value}

@@ -11,7 +11,6 @@ from sparkdl._typing import Shape
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.limits import format_bytes
-from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.sequential import Container
 from sparkdl.nn.layer import Layer
 
@@ -102,9 +101,14 @@ def _substitute(value: Any, sizes: Mapping[int, int]) -> Any:
         return Inputs(_substitute(value.parts, sizes))
     if type(value) in (tuple, list):
         return type(value)(_substitute(item, sizes) for item in value)
-    if is_dataclass(value) and not isinstance(value, type | OperatorGraph):
+    if _has_settings(value):
         return replace(value, **{f.name: _substitute(getattr(value, f.name), sizes) for f in fields(value) if f.init})
     return value
+
+
+def _has_settings(value: Any) -> bool:
+    """Return whether a value is a dataclass whose integers the user has chosen."""
+    return is_dataclass(value) and not isinstance(value, type) and not getattr(value, "is_imported", False)
 
 
 def _iter_sizes(value: Any, owner: object = None, name: str = "") -> Iterator[tuple[object, str, int]]:
@@ -114,7 +118,7 @@ def _iter_sizes(value: Any, owner: object = None, name: str = "") -> Iterator[tu
     elif isinstance(value, tuple | list):
         for item in value.parts if isinstance(value, Inputs) else value:
             yield from _iter_sizes(item, owner, name)
-    elif is_dataclass(value) and not isinstance(value, type | OperatorGraph):  # a graph's integers are no settings
+    elif _has_settings(value):
         for field in fields(value):
             yield from _iter_sizes(getattr(value, field.name), value, field.name)
 

@@ -11,11 +11,11 @@ import inspect
 import math
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
 from typing_extensions import Self
@@ -308,6 +308,46 @@ class Layer(ABC):
             A mapping from each embedding table's name to column positions in a flattened sample. Empty by default.
         """
         return {}
+
+    # The next members differ only for built-in networks, such as imported ones, and are not in the extension API.
+
+    is_imported: ClassVar[bool] = False  # whether the fields describe a program, and are no settings
+    reads_raw_inputs: ClassVar[bool] = False  # whether a fit must not embed the columns for it
+
+    def list_constant_names(self) -> list[str]:
+        """Name the entries of the parameter vector that never change, which a fit should freeze.
+
+        :meta private:
+        """
+        return []
+
+    def count_imported_batch_norms(self, frozen: Collection[str]) -> int:
+        """Count the operators that use batch statistics while the parameters `frozen` are constant.
+
+        :meta private:
+        """
+        return 0
+
+    def list_offset_lookups(self) -> Mapping[str, tuple[Sequence[int], Sequence[int]]]:
+        """Map each embedding table that may be read at an offset to its input positions and their offsets.
+
+        :meta private:
+        """
+        return {}
+
+    def find_hidden_matrices(self, is_output: bool) -> Mapping[str, bool] | None:
+        """Map each matrix with the outputs first to whether it is hidden. None leaves that to the parameter names.
+
+        :meta private:
+        """
+        return None
+
+    def untie(self, p: Params) -> tuple[Layer, Mapping[str, Array]] | None:
+        """Return the ordinary layers that an imported network wraps and their weights, or None if there are none.
+
+        :meta private:
+        """
+        return None
 
     @property
     def _sampled_table(self) -> str | None:

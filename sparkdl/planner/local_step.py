@@ -18,7 +18,7 @@ from sparkdl.nn import Ctx, Sequential
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layout import Layout
 from sparkdl.resources import BASE_BYTES
-from sparkdl.tasks._registry import find_history_task
+from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec, Profile, ShardWorker, StepVector, TrainState, apply_update
 from sparkdl.train.step import allocator as memory
 
@@ -226,7 +226,7 @@ class _SyntheticShardReader(ShardReader):
         super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)
         shape = model.loss.infer_prediction_shape(model.out_shape)
-        if task.info.spec._target_maker is not None or find_history_task(task.info.spec):
+        if not get_task(task.info).needs_label_column:
             shape = task.info.target_shape
         self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if task.info.classes else rng.random((rows, *shape))
 

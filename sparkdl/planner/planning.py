@@ -13,8 +13,8 @@ import pyarrow as pa
 
 from sparkdl._text import format_table
 from sparkdl.api.sources import create_backend
-from sparkdl.api.training._plan import FitPlan, _drop_conflicting_defaults
 from sparkdl.api.training._workload import estimate_start_s
+from sparkdl.api.training.plan import FitPlan, _drop_conflicting_defaults
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config, load
 from sparkdl.data import read_path

@@ -6,11 +6,10 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl.api.sources import is_spark_frame
-from sparkdl.api.training._dataset import read_data
-from sparkdl.api.training._plan import FitPlan, plan_for_data
-from sparkdl.api.training._request import FitRequest, resolve_arguments
 from sparkdl.api.training._workers import describe_cluster
-from sparkdl.api.training.defaults._large_batch import choose_defaults_version
+from sparkdl.api.training.dataset import choose_defaults_version, prepare_spec, read_data
+from sparkdl.api.training.plan import FitPlan, plan_for_data
+from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
@@ -19,7 +18,7 @@ from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import Auto
-from sparkdl.tasks._registry import choose_task
+from sparkdl.tasks.registry import choose_task
 from sparkdl.train import FitSpec
 
 __all__ = ["build_benchmark_fit_spec"]
@@ -58,20 +57,19 @@ class _ConfiguredFit(NamedTuple):
         request = self.request
         strategy, workers = request.strategy.plan(request.workers, slots)
         cluster = describe_cluster(request, strategy, workers or default_workers, slots)
-        return plan_for_data(request.settings, self.info, cluster, request.freeze, self.shard_bytes, self.start)
+        return plan_for_data(request, self.info, cluster, self.shard_bytes, self.start)
 
 
 def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _ConfiguredFit:
     """Resolve a configuration's arguments, and read its data unless the settings determine the model."""
     section = config.training
     loss, optimizer, schedule = map(config.get_user_specified_section, ("loss", "optimizer", "schedule"))
-    spec = config.data.spec
+    spec = config.resolve_spec()
     rows = config.data.train if data is None else data
     if valid is None and not is_spark_frame(rows):
         valid = config.data.valid
     if config.data.valid is not None:
         spec = replace(spec, valid_fraction=0.0)
-    spec = replace(spec, defaults_version=choose_defaults_version(spec.defaults_version, config.strategy, is_new=True))
     settings = FitSettings(
         config.model,
         loss,
@@ -84,7 +82,7 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
     )
     request = resolve_arguments(
         rows,
-        config._histories or spec,
+        spec,
         settings,
         valid=valid,
         classes=config.data.classes,
@@ -93,9 +91,9 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
         workers=section.workers,
     )
     request = replace(request, strategy=config.strategy)  # the planner advises on a strategy that `fit` would reject
-    is_declared = settings.hyperparameter_preset is None and config._histories is None
-    if is_declared and (request.weights is None or rows is None):
-        declared = settings.adapt_data_spec(spec, config.data.valid is not None)
+    if not request.recipe.chooses_epochs and (request.weights is None or rows is None):
+        declared = prepare_spec(replace(request, valid=config.data.valid))
+        declared = replace(declared, defaults_version=choose_defaults_version(request, StartingPoint({})))
         if (info := _describe_dataset_from_config(config, declared)) is not None:
             return _ConfiguredFit(request, info)
     return _describe_dataset_from_rows(request)
@@ -131,13 +129,11 @@ def _describe_dataset_from_rows(request: FitRequest) -> _ConfiguredFit:
     try:
         with read_data(replace(request, strategy=Auto(), workers=0)) as dataset:
             info = dataset.shards.info
-            version = choose_defaults_version(
-                info.spec.defaults_version, request.strategy, is_new=request.weights is None
+            info = replace(
+                info, spec=replace(info.spec, defaults_version=choose_defaults_version(request, dataset.start))
             )
-            info = replace(info, spec=replace(info.spec, defaults_version=version))
-            return _ConfiguredFit(
-                replace(request, settings=dataset.settings), info, dataset.count_bytes(), dataset.start
-            )
+            request = replace(request, settings=replace(request.settings, loss=dataset.loss))
+            return _ConfiguredFit(request, info, dataset.count_bytes(), dataset.start)
     except DataError as e:
         raise DataError(
             f"Cannot infer the model's shape from data.train: {e} Set data.shape and data.classes to skip reading it."

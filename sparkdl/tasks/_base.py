@@ -20,13 +20,14 @@ from sparkdl.nn.losses.standardized import count_required_outputs, supports_stan
 from sparkdl.tasks._analysis import ErrorAnalysis, analyze_residuals
 from sparkdl.tasks._decoders import Decoder
 from sparkdl.tasks._scaling import scale_targets
+from sparkdl.tasks.lifecycle import TaskLifecycle
 from sparkdl.train import Metric, default_metrics
 
 MAX_PRIOR_OUTPUT = 8.0  # a logit, or a number of standard deviations
 BISECTIONS = 16
 
 
-class Task(ABC):
+class Task(TaskLifecycle, ABC):
     """Base class for tasks, which decide what a label means.
 
     A subclass sets `name`, `default_loss` and `primary_metric`, implements `create_decoder`, and is passed to
@@ -201,6 +202,15 @@ class Task(ABC):
         return np.asarray(np.average(y.reshape(len(y), -1), axis=0, weights=w))
 
     # The remaining hooks differ only among the built-in tasks, and are not part of the extension API.
+
+    def _make_fit_examples(self, rows: Any, spec: DataSpec) -> Any:
+        """Make the examples of a fit, which may differ from those for evaluation."""
+        return self.make_examples(rows, spec)
+
+    @property
+    def calibrates(self) -> bool:
+        """Whether the task overrides `calibrate`."""
+        return type(self).calibrate is not Task.calibrate
 
     @property
     def _family(self) -> str:

@@ -46,6 +46,9 @@ class Classification(Task):
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         return np.asarray(np.bincount(y, w, len(data.classes)) / w.sum())
 
+    def describe_prediction(self, loss: Loss, data: DataInfo) -> str:
+        return f"{super().describe_prediction(loss, data)} as one of {len(data.classes):,} classes"
+
     def _collects_tags(self, loss: Loss | None) -> bool:
         return loss is None  # the label column then decides between this task and multi-label classification
 

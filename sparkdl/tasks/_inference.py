@@ -13,7 +13,7 @@ from sparkdl.data import DataSpec
 from sparkdl.data._text_labels import look_like_tag_lists, split_numbers_and_words
 from sparkdl.data.io.arrow import is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.tasks._base import Task
-from sparkdl.tasks._registry import CLASSIFICATION, MULTILABEL, REGRESSION
+from sparkdl.tasks.registry import CLASSIFICATION, MULTILABEL, REGRESSION
 
 log = logging.getLogger(__name__)
 

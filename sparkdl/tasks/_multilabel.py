@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo
+from sparkdl.data.rules import get_rules
 from sparkdl.errors import ConfigError
 from sparkdl.nn import BinaryCrossEntropy, Layer, Loss
 from sparkdl.tasks._base import Task
@@ -26,6 +27,7 @@ class MultiLabel(Task):
     default_loss = BinaryCrossEntropy()
     primary_metric = LogLoss()
     is_classification = True
+    has_tags = True
 
     def accepts_loss(self, loss: Loss) -> bool:
         return loss.target == "values" and loss.from_logits
@@ -36,15 +38,19 @@ class MultiLabel(Task):
             return ClassDecoder(shape, classes=(0, 1), has_numeric_target=True)
         return _SigmoidDecoder(shape, targets=targets, lists_tags=bool(data.spec.tags))
 
+    def describe_prediction(self, loss: Loss, data: DataInfo) -> str:
+        outputs = f"any of {len(data.spec.tags):,} tags" if data.spec.tags else "probabilities"
+        return f"{super().describe_prediction(loss, data)} as {outputs}"
+
     def _collects_tags(self, loss: Loss | None) -> bool:
         return True
 
     def _count_classes(self, data: DataInfo) -> int:
-        return len(data.spec.tags) if data.spec.defaults_version >= 3 else 0
+        return len(data.spec.tags) if get_rules(data.spec).summarizes_labels else 0
 
     def _choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
         # Most tags are absent from most rows, so predicting none has a high accuracy. Programs may still read it.
-        return (F1("binary"), Accuracy()) if data.spec.tags and data.spec.defaults_version >= 3 else ()
+        return (F1("binary"), Accuracy()) if data.spec.tags and get_rules(data.spec).summarizes_labels else ()
 
     def _compute_initial_bias(self, data: DataInfo) -> Array | None:
         # Starting from each tag's log-odds keeps the first updates from only pushing all outputs down.

@@ -57,6 +57,11 @@ class QuantileRegression(Task):
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         return ValueDecoder(shape, targets=_unwrap_quantile_loss(loss).levels)
 
+    def describe_prediction(self, loss: Loss, data: DataInfo) -> str:
+        levels = _unwrap_quantile_loss(loss).levels
+        listed = f"the quantiles {', '.join(map(str, levels))}" if len(levels) <= 5 else f"{len(levels):,} quantiles"
+        return f"predicts {listed} of {data.spec.label_name!r}"
+
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         return compute_weighted_quantiles(y.reshape(-1), w, _unwrap_quantile_loss(loss).levels)
 

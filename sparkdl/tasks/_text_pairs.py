@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -21,6 +22,7 @@ from sparkdl.tasks._base import Task
 from sparkdl.tasks._decoders import Decoder, ValueDecoder
 from sparkdl.train.metrics import MatchAccuracy
 
+DEFAULT_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 ID_BYTES = 6  # float64 holds such integers exactly
 
 
@@ -31,6 +33,7 @@ class TextPairs(Task):
     default_loss = nn.InBatchContrastive()
     primary_metric = MatchAccuracy()
     needs_label = False
+    feature_kinds = ("text", "category")  # short texts look like categories
 
     def accepts_loss(self, loss: nn.Loss) -> bool:
         return isinstance(loss, nn.InBatchContrastive)
@@ -83,6 +86,13 @@ class TextPairs(Task):
 
     def predict_baseline(self, loss: nn.Loss, data: DataInfo, y: Array, w: Array) -> Array:
         return np.empty(0)
+
+    def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
+        query, positive = data.spec.features[:2]
+        return f"scores how well {positive!r} matches {query!r}"
+
+    def suggest_column_kinds(self, features: Sequence[str]) -> dict[str, dict[str, Any]]:
+        return {features[0]: {"kind": "text", "encoder": DEFAULT_ENCODER, "tune": "full"}}
 
     def _name_prompts(self, data: DataInfo) -> dict[str, str]:
         query, positive = (cast(Text, data.spec.columns[name])._get_tokenizer() for name in data.spec.features[:2])

@@ -6,8 +6,7 @@ import math
 
 from sparkdl._typing import Shape
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.nn import FeatureTokens, Graph, Layer, LocallyConnected2D, MemberDense, Model, OperatorGraph
-from sparkdl.nn._operators.program import iter_references
+from sparkdl.nn import FeatureTokens, Graph, Layer, LocallyConnected2D, MemberDense, Model
 from sparkdl.nn.containers.sequential import Concat, Container
 from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups
 from sparkdl.optim.muon import Muon, _is_weight_name, _MatrixRole
@@ -32,8 +31,8 @@ def _classify(layer: Layer, in_shape: Shape, is_output: bool) -> dict[str, _Matr
             for child in layer.children(in_shape)
             for name, role in _classify(child.layer, child.in_shape, child.name in outputs).items()
         }
-    if isinstance(layer, OperatorGraph):
-        return _classify_imported(layer, is_output)
+    if (imported := layer.find_hidden_matrices(is_output)) is not None:
+        return {name: _MatrixRole(1, is_hidden, outputs_first=True) for name, is_hidden in imported.items()}
     specs = layer.declare_params(in_shape)
     shapes = {name: spec.shape for name, spec in specs.items() if spec.trainable and len(spec.shape) > 1}
     hidden = [] if isinstance(layer, FeatureTokens) else list(filter(_is_weight_name, shapes))
@@ -41,21 +40,6 @@ def _classify(layer: Layer, in_shape: Shape, is_output: bool) -> dict[str, _Matr
         hidden = hidden[:-1]
     stack_axes = 1 if isinstance(layer, MemberDense) else 2 if isinstance(layer, LocallyConnected2D) else 0
     return {name: _MatrixRole(math.prod(shape[:-2][:stack_axes]), name in hidden) for name, shape in shapes.items()}
-
-
-def _classify_imported(graph: OperatorGraph, is_output: bool) -> dict[str, _MatrixRole]:
-    """Describe the matrices of an imported network. Hidden ones are weights that are no table and no output layer."""
-    names = [v.name for v in graph.variables if v.role == "parameter" and len(v.shape) > 1]
-    weights = {name for name in names if "weight" in name.rpartition(".")[2]}
-    reached = {y.name for y in graph.outputs} if is_output else set[str]()
-    excluded = set[str]()
-    for step in reversed(graph.training_steps or graph.steps):
-        used = set(iter_references(step.args))
-        if step.name in reached or step.operator.startswith(("embedding", "layer_norm", "rms_norm")):
-            excluded |= used & weights
-        if step.name in reached and not used & weights:
-            reached |= used
-    return {name: _MatrixRole(1, name in weights - excluded, outputs_first=True) for name in names}
 
 
 def _find_output_children(container: Container, in_shape: Shape) -> set[str]:

@@ -13,19 +13,26 @@ from sparkdl.data import DataSpec
 
 
 class ModuleCache:
-    """Imports each distinct module once. The lock is needed because `torch.export` is not thread-safe."""
+    """Imports each distinct module once, with the arguments of the first call. `torch.export` is not thread-safe."""
 
-    def __init__(self, data: Any, spec: DataSpec, classes: Sequence[Label] | None) -> None:
-        self._data = data
-        self._spec = spec
-        self._classes = classes
+    def __init__(self) -> None:
+        self._arguments: tuple[Any, DataSpec, Sequence[Label] | None] | None = None
         self._imported: dict[str, Adapted] = {}
         self._lock = threading.Lock()
 
+    def import_first(
+        self, data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None
+    ) -> Adapted:
+        """Do the work of `import_network_and_loss`, and remember the arguments."""
+        self._arguments = data, spec, classes
+        return self.get_or_import(settings)
+
     def get_or_import(self, settings: FitSettings) -> Adapted:
         """Import the network of a trial, whose settings name a module or a factory with its arguments."""
+        assert self._arguments is not None
+        data, spec, classes = self._arguments
         key = f"{settings.net!r} {settings.training.seed}"
         with self._lock:
             if key not in self._imported:
-                self._imported[key] = import_network_and_loss(self._data, self._spec, settings, self._classes)
+                self._imported[key] = import_network_and_loss(data, spec, settings, classes)
             return self._imported[key]

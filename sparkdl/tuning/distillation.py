@@ -2,35 +2,42 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
+
+from pyspark import StorageLevel
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, supervise
+from sparkdl.api.sources import Master, is_spark_frame, supervise
 from sparkdl.api.training._bags import warn_of_seen_validation_rows
-from sparkdl.api.training._dataset import read_data
-from sparkdl.api.training._memory import check_training_memory
-from sparkdl.api.training._plan import plan_training
-from sparkdl.api.training._request import resolve_arguments
-from sparkdl.api.training._verdict import add_verdict
-from sparkdl.api.training.fit import train_on_shards
+from sparkdl.api.training.dataset import Dataset, read_data
+from sparkdl.api.training.execution import Outcome, regroup, train
+from sparkdl.api.training.plan import FitPlan, plan_training
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.quantiles import _evaluate_on_validation_rows
-from sparkdl.api.training.settings import Build, FitSettings, resolve_component
-from sparkdl.config import convert_argument_to_config
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.api.training.recipes.selection import require_support
+from sparkdl.api.training.request import FitRequest, resolve_arguments
+from sparkdl.api.training.settings import Build, FitSettings, resolve_training_options
+from sparkdl.data import DataInfo, DataSpec, Text
+from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, unwrap_loss
-from sparkdl.strategies import Auto, Strategy, check_compatibility
-from sparkdl.tasks._registry import reject_denoising_task
+from sparkdl.strategies import Strategy, check_compatibility
+from sparkdl.tasks.registry import choose_task
 from sparkdl.train import Training
-from sparkdl.train.interrupt import defer_interrupt, propagate_stop
+from sparkdl.train.interrupt import propagate_stop
 from sparkdl.train.step.distillation import Teacher
+from sparkdl.tuning._teacher_labels import WEIGHT, add_predictions, lacks_labels, open_rows, soften_labels
 from sparkdl.tuning.shard_cache import TrainingData
 
 __all__ = ["DistillationResult", "distill"]
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -71,9 +78,12 @@ def distill(
 ) -> DistillationResult:
     """Train a student network on a teacher's predictions and the true labels (Hinton et al. 2015).
 
+    The student of a fine-tuned text encoder reads hashed n-grams instead. It validates only on `valid`, and learns the
+    teacher's probabilities at temperature 1.
+
     Args:
         teacher: The trained model to imitate. Its preprocessing and validation split are reused.
-        data: Training data, in any form that `fit` accepts.
+        data: Training data, in any form that `fit` accepts. Rows without a label get the teacher's prediction.
         net: The student network, as in `fit`.
         temperature: Softmax temperature. Higher values give softer targets.
         soft: Weight of the teacher's predictions in the loss. The labels get `1 - soft`.
@@ -94,41 +104,95 @@ def distill(
         Interrupted: On Ctrl-C. Its `result` holds the student so far.
     """
     backend = resolve_renamed_argument(distill, settings, "backend", backend)
-    info = teacher.data
-    loss = teacher.model.loss
-    training = replace(convert_argument_to_config(Training, training, "training") or Training(), dtype=info.spec.dtype)
-    settings = {"loss": unwrap_loss(loss)} | settings
-    fit_settings = FitSettings(net, training=training, **settings)
-    for name in (teacher._task.name, fit_settings._network_name):
-        reject_denoising_task(name, "distill")
-    requested = resolve_component("strategy", strategy) or Auto()
-    check_compatibility(
-        requested, training, optimizer=fit_settings.resolved_components.optimizer, net=net, distillation=True
-    )
-    spec = _build_student_data_spec(info, valid is not None)._restrict_labels(unwrap_loss(loss))
-    request = resolve_arguments(
-        data, spec, fit_settings, valid=valid, strategy=requested, workers=workers, backend=backend
-    )
-    with supervise(data) as stop, read_data(request, info) as dataset:
-        plan = plan_training(request, dataset, Teacher(teacher.model, teacher.params, temperature, soft))
-        task = dataset.regroup(plan.placement, plan.task)
-        shards = dataset.shards
-        executor = dataset.backend
-        check_training_memory(task, plan.strategy, shards, executor, callbacks=plan.callbacks)
-        task, run, _ = dataset.start.initialize_training_state(task, executor, None)
-        model = train_on_shards(task, run, plan.strategy, shards, executor, plan.callbacks)
-        with defer_interrupt():
-            model = add_verdict(model, task, plan.callbacks, shards, executor)
-        if teacher.verdict is not None and teacher.verdict.bags > 1:
-            model = warn_of_seen_validation_rows(model, info)
-        metrics = [
-            _evaluate_on_validation_rows(trained, task.metrics.metrics, task, shards, executor)
-            for trained in (teacher, model)
-            if not stop.is_set
-        ]
-    propagate_stop(stop, "raise", f"distillation was interrupted after {run.step:,} updates", model, is_complete=False)
-    sizes = teacher.model.layout.size, model.model.layout.size
-    return DistillationResult(model, metrics[0], metrics[1], sizes)
+    require_support(teacher._task, "distillation")
+    _check_targets(teacher)
+    mentor = Teacher(teacher.model, teacher.params, temperature, soft)
+    loss = unwrap_loss(teacher.model.loss)
+    training = replace(resolve_training_options(training), dtype=teacher.data.spec.dtype)
+    fit_settings = FitSettings(net, training=training, **{"loss": loss} | settings)
+    options: dict[str, Any] = {"strategy": strategy, "workers": workers, "backend": backend}
+    with supervise(data) as stop, ExitStack() as cached:
+        is_unlabelled = lacks_labels(teacher, data)
+        if is_unlabelled and valid is None:
+            log.warning(
+                "the teacher supplies missing labels, which flatters it in validation. Pass labelled rows as valid"
+            )
+        if is_unlabelled or _list_token_columns(teacher):
+            data = _cache(add_predictions(teacher, open_rows(teacher, data)), cached)
+        if _list_token_columns(teacher):
+            request = _request_n_gram_student(mentor, teacher, data, valid, fit_settings, options)
+        else:
+            spec = _build_student_data_spec(teacher.data, valid is not None)._restrict_labels(loss)
+            request = resolve_arguments(data, spec, fit_settings, valid=valid, **options)
+            request = replace(request, teacher=mentor, encoding=teacher.data)
+            optimizer = fit_settings.resolved_components.optimizer
+            check_compatibility(request.strategy, training, optimizer=optimizer, net=net, distillation=True)
+        request.recipe.require("distillation", choose_task(request.spec, None).name)
+        metrics = list[Mapping[str, Any]]()
+        with Outcome(stop) as outcome, read_data(request) as dataset:
+            plan = plan_training(replace(request, separates_bags=False), dataset)
+            with regroup(plan, dataset) as (plan, dataset):
+                student = train(plan, dataset, outcome)
+                outcome.model = student = _finish_student(student, teacher, request)
+                if not stop.is_set:
+                    metrics = [_evaluate(model, plan, dataset, request, valid) for model in (teacher, student)]
+    message = f"distillation was interrupted after {outcome.run.step:,} updates"
+    propagate_stop(stop, "raise", message, outcome.model, is_complete=False)
+    sizes = teacher.model.layout.size, outcome.model.model.layout.size
+    return DistillationResult(outcome.model, metrics[0], metrics[1], sizes)
+
+
+def _check_targets(teacher: TrainedModel) -> None:
+    outputs = math.prod(teacher.model.loss.infer_prediction_shape(teacher.model.out_shape))
+    has_other_outputs = not teacher.classes and outputs != math.prod(teacher.data.target_shape)
+    if has_other_outputs:
+        raise ConfigError(
+            f"A teacher must predict its targets, as classifiers and regressors do; this one "
+            f"{teacher._task.describe_prediction(teacher.model.loss, teacher.data)}. Train a smaller model with fit."
+        )
+
+
+def _list_token_columns(teacher: TrainedModel) -> list[str]:
+    """List the text columns that the teacher's own layers encode, and that a student must read in another way."""
+    return [name for name, kind in teacher.data.spec.columns.items() if isinstance(kind, Text) and kind.is_fine_tuned]
+
+
+def _cache(rows: Any, cleanup: ExitStack) -> Any:
+    """Keep a Spark DataFrame on disk, so that the teacher scores each row once."""
+    if is_spark_frame(rows):
+        rows = rows.persist(StorageLevel.DISK_ONLY)
+        cleanup.callback(rows.unpersist)
+    return rows
+
+
+def _request_n_gram_student(
+    mentor: Teacher, teacher: TrainedModel, scored: Any, valid: Any, settings: FitSettings, options: Mapping[str, Any]
+) -> FitRequest:
+    """Describe an ordinary fit on soft labels, which hashes the texts instead of encoding them."""
+    old = teacher.data.spec
+    columns = {**old.columns, **dict.fromkeys(_list_token_columns(teacher), Text())}
+    spec = replace(old, columns=columns, weight=WEIGHT, valid_fraction=0.0, valid_column=None)
+    if valid is not None:
+        valid = soften_labels(teacher, add_predictions(teacher, open_rows(teacher, valid)), soft=0.0)
+    rows = soften_labels(teacher, scored, mentor.soft)
+    return resolve_arguments(rows, spec, settings, valid=valid, classes=teacher.classes or None, **options)
+
+
+def _finish_student(student: TrainedModel, teacher: TrainedModel, request: FitRequest) -> TrainedModel:
+    if request.encoding is None:  # the weights of the soft labels are not a column of the user's data
+        spec = replace(student.data.spec, weight=teacher.data.spec.weight)
+        return replace(student, data=replace(student.data, spec=spec))
+    if teacher.verdict is not None and teacher.verdict.bags > 1:
+        return warn_of_seen_validation_rows(student, teacher.data)
+    return student
+
+
+def _evaluate(model: TrainedModel, plan: FitPlan, dataset: Dataset, request: FitRequest, valid: Any) -> dict[str, Any]:
+    """Compute the student's metrics for a model on the validation rows. Return {} if there are none."""
+    metrics = plan.fit_spec.metrics.metrics
+    if request.encoding is None:  # the teacher cannot read the shards
+        return {} if valid is None else replace(model, metrics=metrics).evaluate(valid, request.workers)
+    return _evaluate_on_validation_rows(model, metrics, plan.fit_spec, dataset.shards, dataset.backend)
 
 
 def _build_student_data_spec(info: DataInfo, has_validation_data: bool) -> DataSpec:

@@ -9,6 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Shape
 from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.recipes.selection import require_support
 from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
 from sparkdl.nn import (
@@ -28,7 +29,6 @@ from sparkdl.nn import (
 from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.losses.regression import TargetScalingLoss
 from sparkdl.tasks import Task
-from sparkdl.tasks._registry import reject_denoising_task
 from sparkdl.train import History
 
 __all__ = ["ensemble", "have_same_data_encoding"]
@@ -49,7 +49,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
     if not models:
         raise ConfigError("An ensemble needs at least one model; got none.")
     first = models[0]
-    reject_denoising_task(first._task.name, "ensemble")
+    require_support(first._task, "ensembles")
     losses = [_unwrap_ensemble_loss(model.model.loss) for model in models]
     plain = [unwrap_loss(loss) for loss in losses]
     for i, model in enumerate(models):

@@ -26,8 +26,8 @@ class SearchResult:
     """The result of a hyperparameter search. It prints as a table of trials.
 
     Args:
-        model: The best trial's model with the weights of its best epoch. It was not trained on the validation set.
-            Unless the search was stopped, it has a `verdict`.
+        model: The best trial's model with the weights of its best epoch. Unless the search was stopped, it is
+            finished as by `fit`: bagged if the defaults say so, calibrated, and given a `verdict`.
         records: One record per trial, from best to worst, with failed trials last.
         monitor: The metric that ranked the trials.
         settings: The best hyperparameters, nested like a configuration.

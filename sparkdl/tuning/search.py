@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from threading import Thread
-from typing import Any, cast
+from typing import Any
 
 from pyspark import InheritableThread
 from pyspark.sql import DataFrame
@@ -19,13 +19,12 @@ from pyspark.sql import DataFrame
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec, supervise
-from sparkdl.api.training._column_kinds import allows_ambiguous_columns, allows_column_inference
-from sparkdl.api.training.defaults._large_batch import choose_defaults_version
+from sparkdl.api.sources import Master, create_backend, supervise
+from sparkdl.api.training.dataset import choose_defaults_version, choose_inference
 from sparkdl.api.training.presets import TabularModelPreset
+from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
-from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.compiled.blas import single_threaded_blas
@@ -39,18 +38,18 @@ from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
 from sparkdl.resources import available_cpus
-from sparkdl.samplers import Distribution, Evolution, GridSearch, Sampler, Space, Trial
+from sparkdl.samplers import Distribution, GridSearch, Sampler, Space, Trial
 from sparkdl.storage._encryption import open_temporary_files
 from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import to_safetensors
-from sparkdl.tasks._registry import reject_denoising_task
+from sparkdl.tasks.history import HistorySpec
 from sparkdl.train import History, OnInterrupt, Training
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.train.interrupt import propagate_stop, stop_on_interrupt
-from sparkdl.tuning._modules import ModuleCache
+from sparkdl.tuning._arguments import pin_defaults_version, resolve_search
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.journal import TrialJournal, TrialRecord, read_search_settings
 from sparkdl.tuning.results import SearchResult, format_trial_line
@@ -70,12 +69,13 @@ MAX_SHOWN_FAILURES = 3  # errors listed if all trials fail
 
 INFERS_KINDS = "data.infers_kinds"  # a saved setting, which searches of earlier releases lack
 MARKS_AMBIGUOUS = "data.marks_ambiguous"  # likewise
+FOLLOWS_FIT = "tune.follows_fit"  # likewise
 
 
 def search(
     data: TrainingData,
     net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset,
-    spec: DataSpec | Mapping[str, Any],
+    spec: DataSpec | HistorySpec | Mapping[str, Any],
     space: Mapping[str, Distribution | Sequence[object]],
     *,
     sampler: Sampler | str | Mapping[str, Any] | None = None,
@@ -96,16 +96,17 @@ def search(
 ) -> SearchResult:
     """Search for the hyperparameters with the best validation score.
 
-    The data is prepared once and shared by the trials. A failed trial is recorded and the search continues.
+    A trial is a `fit` that keeps its best epoch. The data is prepared once and shared by the trials. A failed trial is
+    recorded and the search continues.
 
     Args:
         data: Training data, in any form that `fit` accepts.
         net: The network, as in `fit`.
-        spec: The feature and label columns and their preprocessing.
+        spec: The columns and their preprocessing, as in `fit`.
         space: Distributions or lists of values by configuration key, such as {"optimizer.lr": LogUniform(1e-4, 1e-1)}.
             Keys under "model" are arguments of the network's builder function.
         sampler: The search algorithm, seeded by `training.seed`. Defaults to `SuccessiveHalving`.
-        monitor: The metric that ranks trials. Defaults to the validation loss.
+        monitor: The metric that ranks trials. Defaults to the validation loss, or to the task's own metric.
         mode: Whether "min" or "max" of `monitor` is better. "auto" infers it from the metric's name.
         slots: Number of concurrent trials. 0 runs as many as the cluster allows.
         workers: Number of workers per trial. With one worker, the whole dataset must fit on each host's disk.
@@ -141,9 +142,7 @@ def search(
         2
     """
     backend = resolve_renamed_argument(search, settings, "backend", backend)
-    trial_settings = TrialSettings.from_fit_arguments(
-        convert_argument_to_config(DataSpec, spec, "spec"), net, **settings
-    )
+    trial_settings = TrialSettings.from_fit_arguments(resolve_spec(spec), net, **settings)
     algorithm = (
         convert_argument_to_config(Sampler, sampler, "sampler") if isinstance(sampler, str | Mapping) else sampler
     )
@@ -188,7 +187,7 @@ def fit_ensemble(
     """
     check_limit("members", members, MAX_TRIALS, lowest=1)
     seed = (convert_argument_to_config(Training, arguments.get("training"), "training") or Training()).seed
-    columns = convert_argument_to_config(DataSpec, spec, "spec")
+    columns = resolve_spec(spec)
     held_out = arguments.get("valid") is not None or columns.valid_fraction or columns.valid_column
     if not held_out and not (net == "tabular" or isinstance(net, TabularModelPreset)):
         arguments.setdefault("monitor", "loss")
@@ -236,8 +235,7 @@ def run_search(
         TrainingError: If all trials fail.
     """
     with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
-        settings, classes = _import_modules(data, settings, tune, classes)
-        settings = _validate_and_adapt_settings_to_data(data, settings, tune)
+        settings, request = resolve_search(settings, tune, data, valid, classes)
         backend = create_backend(data, tune.workers, master)
         start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
         files = backend.files(tune.folder) if tune.folder else open_temporary_files()
@@ -245,29 +243,30 @@ def run_search(
             Location(files, tune.folder).require_outside_tables("tune.folder")
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
-        searches_networks = bool({"model", "model.name"} & {*tune.space.distributions})
-        detect_text = settings.to_fit_settings().should_detect_text_columns and not searches_networks
-        saved_settings = read_search_settings(files, folder)
-        is_for_tables = settings.to_fit_settings()._is_network_for_tables and allows_column_inference(settings.data)
-        infer_kinds = saved_settings.get(INFERS_KINDS, False) if saved_settings else is_for_tables
-        marks_ambiguous = allows_ambiguous_columns(settings.data)
-        if saved_settings:
-            marks_ambiguous = saved_settings.get(MARKS_AMBIGUOUS, False)
-        settings = _pin_default_hyperparameters_version(settings, tune, start.known, saved_settings)
-        detect_text = detect_text and settings.data.defaults_version > 1
+        saved = read_search_settings(files, folder)
+        follows_fit = saved.get(FOLLOWS_FIT, not saved)
+        inference = choose_inference(request)
+        if saved:  # a journal keeps its columns and its validation split
+            inference = inference._replace(
+                infers_kinds=saved.get(INFERS_KINDS, False), marks_ambiguous=saved.get(MARKS_AMBIGUOUS, False)
+            )
+        settings = pin_defaults_version(settings, tune, choose_defaults_version(request, start), saved)
         shard_cache = ShardCache(
             data,
             valid,
-            classes,
+            request.classes,
             start,
             tune.workers,
             master,
-            detect_text=detect_text,
-            infer_kinds=infer_kinds,
-            marks_ambiguous=marks_ambiguous,
+            detect_text=inference.detects_text and not {"model", "model.name"} & {*tune.space.distributions},
+            infer_kinds=inference.infers_kinds,
+            marks_ambiguous=inference.marks_ambiguous,
+            choose_holdout=inference.chooses_holdout and follows_fit,
         )
         stack.enter_context(shard_cache)
-        trials = TrialFactory(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
+        trials = TrialFactory(
+            settings, tune, shard_cache, start, backend.slots(), tuple(freeze), follows_fit=follows_fit
+        )
         info = _prepare_data(trials)
         journal = TrialJournal(files, folder, _collect_settings_for_resume_check(trials, info))
         slots = _create_trial_executor(trials, backend, stack)
@@ -303,52 +302,6 @@ def _create_trial_thread(data: TrainingData, target: Callable[[], None], name: s
     spark = data.sparkSession if isinstance(data, DataFrame) else None
     is_classic = spark is not None and not is_connect_session(spark)
     return create_job_thread(target, name, spark, InheritableThread if is_classic else Thread)
-
-
-def _import_modules(
-    data: TrainingData, settings: TrialSettings, tune: TuneConfig, classes: Sequence[Label] | None
-) -> tuple[TrialSettings, Sequence[Label] | None]:
-    """Adapt the settings and the classes to a PyTorch module, and convert a loss that is a function."""
-    for name in (settings.data._task_name, settings._collect_fit_settings()._network_name):
-        reject_denoising_task(name, "Hyperparameter search")  # without labels, no metric would rank the trials
-    searched = {key: values for key, values in tune.space.distributions.items() if key.startswith("model.")}
-    first = settings.with_overrides({key: values.get_grid_values(2)[0] for key, values in searched.items()})
-    modules = ModuleCache(data, settings.data, classes)
-    spec, imported, classes, module = modules.get_or_import(first.to_fit_settings())
-    training = replace(settings.training, metrics=cast(Any, imported.metrics))
-    settings = replace(settings, data=spec, loss=cast(Any, imported.loss), training=training)
-    return replace(settings, _modules=None if module is None else modules), classes
-
-
-def _validate_and_adapt_settings_to_data(
-    data: TrainingData, settings: TrialSettings, tune: TuneConfig
-) -> TrialSettings:
-    """Validate the search space, and adapt the label, loss and features to the columns of the data."""
-    if not tune.space.distributions and not isinstance(tune.sampler, Evolution):
-        raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
-    settings.validate_search_space(tune.space)
-    spec, loss = resolve_multilabel_target(data, settings.data, settings.loss)
-    settings = replace(settings, data=spec, loss=loss)
-    if settings.model_preset is not None:
-        settings = replace(settings, data=expand_vector_features_in_spec(data, settings.data))
-    return settings
-
-
-def _pin_default_hyperparameters_version(
-    settings: TrialSettings, tune: TuneConfig, pretrained_info: DataInfo | None, saved_settings: Mapping[str, Any]
-) -> TrialSettings:
-    """Return trial settings that keep an earlier run's default hyperparameters, which can change between releases.
-
-    A resumed search takes the version of the defaults from `saved_settings`. A search that fine-tunes a model takes
-    it from that model's dataset metadata, `pretrained_info`.
-    """
-    spec = settings.data if pretrained_info is None else pretrained_info.spec
-    version = choose_defaults_version(spec.defaults_version, settings.strategy, is_new=pretrained_info is None)
-    if any(key.partition(".")[0] in ("optimizer", "schedule", "strategy") for key in tune.space.distributions):
-        version = min(version, 3)  # such trials get small batches, so the baseline trial must too
-    if saved_settings:
-        version = saved_settings.get("data.defaults_version", 1)
-    return replace(settings, data=replace(settings.data, defaults_version=version))
 
 
 def _print_progress(writer: ThrottledWriter, record: TrialRecord) -> None:
@@ -389,6 +342,7 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         "data.rows": info.checksum,
         INFERS_KINDS: trial_factory.shard_cache.infers_kinds,
         MARKS_AMBIGUOUS: trial_factory.shard_cache.marks_ambiguous,
+        FOLLOWS_FIT: trial_factory.follows_fit,
     }
     return trial_factory.settings.to_json() | sampler | space | rest
 
@@ -446,7 +400,7 @@ def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler)
         else ensemble([m for m in models if have_same_data_encoding(m.data, models[0].data)])
     )
     if stop_reason is None:
-        model = trial_factory._add_verdict(model, best[0].values)
+        model = trial_factory._finish(model, best[0].values)
     settings = trial_factory.to_config_sections(best[0].values)
     return SearchResult(
         model,

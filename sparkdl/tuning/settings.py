@@ -8,11 +8,21 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
+from sparkdl._typing import Label
 from sparkdl.api.training._function_losses import is_foreign_loss
+from sparkdl.api.training._modules import Adapted
 from sparkdl.api.training.presets import TabularModelPreset, find_hyperparameter_preset
-from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, LossArgument, resolve_component, resolve_loss
+from sparkdl.api.training.settings import (
+    UNNAMED,
+    Build,
+    FitSettings,
+    LossArgument,
+    resolve_callbacks,
+    resolve_component,
+    resolve_loss,
+)
 from sparkdl.codec import ConfigLocation
-from sparkdl.config import Config, ModelConfig, TrainingConfig, apply_overrides, convert_argument_to_config
+from sparkdl.config import SCHEMA, Config, ModelConfig, TrainingConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import find_keys_defining_network, get_parameter_defaults
 from sparkdl.config.settings import Settings, flatten_settings
@@ -23,6 +33,9 @@ from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Space, Values
 from sparkdl.strategies import Auto, Strategy
+from sparkdl.tasks import Task
+from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.registry import choose_task, describe_histories
 from sparkdl.train import Callback, Metric, Training
 from sparkdl.tuning._modules import ModuleCache
 
@@ -66,7 +79,7 @@ class TrialSettings:
         training: Training | Mapping[str, Any] | None = None,
         strategy: Strategy | str | Mapping[str, Any] | None = None,
         metrics: Sequence[Metric | str | Mapping[str, Any]] = (),
-        callbacks: Sequence[Callback] = (),
+        callbacks: Sequence[Callback] | Callback = (),
         scale_lr: bool = False,
         **rules: Any,
     ) -> TrialSettings:
@@ -99,7 +112,7 @@ class TrialSettings:
                 hyperparameters, tuple(resolve_component("metrics", m) for m in listed), scale_lr=scale_lr
             ),
             strategy=resolve_component("strategy", strategy) or Auto(),
-            callbacks=tuple(callbacks),
+            callbacks=resolve_callbacks(callbacks),
             **{section: resolve_component(section, rule) for section, rule in rules.items()},
         )
 
@@ -113,7 +126,12 @@ class TrialSettings:
         chosen = {name: config.get_user_specified_section(name) for name in ("loss", "optimizer", "schedule")}
         model = replace(config.model, weights=None, freeze=())
         return cls(
-            config.data.spec, model, **chosen, training=config.training, strategy=config.strategy, python_errors=False
+            config.resolve_spec(),
+            model,
+            **chosen,
+            training=config.training,
+            strategy=config.strategy,
+            python_errors=False,
         )
 
     def with_overrides(self, values: Values) -> TrialSettings:
@@ -128,7 +146,13 @@ class TrialSettings:
         sections: dict[str, dict[str, Any]] = {}
         for key, value in values.items():
             section, _, rest = key.partition(".")
-            if section not in SECTIONS:
+            own_keys = self._task.searchable_keys
+            if own_keys and key not in own_keys and (section == "data" or section not in SECTIONS):
+                raise ConfigError(
+                    f"{self.format_option_name('space')}: with the task {self._task.name!r}, only "
+                    f"{', '.join(own_keys)} and the settings of training can be searched; got {key}. Remove it."
+                )
+            if section not in SECTIONS and not own_keys:
                 raise self._config_location_for_errors.build_unknown_key_error(key, SECTIONS)
             sections.setdefault(section, {})[rest] = value
         updated = self
@@ -148,6 +172,10 @@ class TrialSettings:
         for key, distribution in space.distributions.items():
             for value in distribution.get_grid_values(2):
                 self.with_overrides({key: value})
+
+    @property
+    def _task(self) -> Task:
+        return choose_task(self.data, None)
 
     @property
     def model_preset(self) -> TabularModelPreset | None:
@@ -170,14 +198,16 @@ class TrialSettings:
 
     def to_fit_settings(self) -> FitSettings:
         """Return this trial's settings for `fit`, with validation after every epoch, since a trial may stop early."""
-        settings = self._collect_fit_settings()
-        if self._modules is None:
-            return settings
-        return replace(settings, net=self._modules.get_or_import(settings).settings.net)
+        return self._substitute_module(None, self.data, self._collect_fit_settings(), None).settings
 
-    def _get_module(self) -> Any:
-        """Return the PyTorch module that this trial's network was imported from, or None."""
-        return None if self._modules is None else self._modules.get_or_import(self._collect_fit_settings()).module
+    def _substitute_module(
+        self, data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None
+    ) -> Adapted:
+        """Stand in for `import_network_and_loss`. The search has adapted the other arguments already."""
+        if self._modules is None:
+            return Adapted(spec, settings, classes)
+        imported = self._modules.get_or_import(settings)
+        return Adapted(spec, replace(settings, net=imported.settings.net), classes, imported.module)
 
     def _collect_fit_settings(self) -> FitSettings:
         net = self.model_preset or (self.model.build_network if isinstance(self.model, ModelConfig) else self.model)
@@ -189,7 +219,8 @@ class TrialSettings:
         """Flatten the settings to plain values by dotted key, for comparison when a search resumes."""
         names = ("data", "model", "loss", "optimizer", "schedule", "strategy")
         flat = flatten_settings(**{name: getattr(self, name) for name in names}, training=self.training.settings)
-        return {**flat, "training.epochs": self.training.settings.epochs}
+        own = flatten_settings(task=(self._task.to_json() or {}).get("source", {}))
+        return {**flat, **own, "training.epochs": self.training.settings.epochs}
 
     def format_option_name(self, name: str) -> str:
         """Spell a search option for an error message, as the caller wrote it.
@@ -210,6 +241,10 @@ class TrialSettings:
         where = self._config_location_for_errors
         if section == "model":
             return replace(self, model=_apply_model_overrides(self.model, keys, where))
+        if section not in SECTIONS:  # such as [timeseries]
+            source = cast(HistoryTask[Any], self._task).source
+            changed = SCHEMA.convert(type(source), SCHEMA.dump(source) | keys, where.locate_child(section))
+            return replace(self, data=replace(describe_histories(changed), defaults_version=self.data.defaults_version))
         value = getattr(self, section)
         if section in UNNAMED and (value is None or isinstance(value, Mapping)) and not {"", "name"} & keys.keys():
             # This call only validates the keys.

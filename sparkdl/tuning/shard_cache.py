@@ -6,16 +6,14 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from sparkdl.api.sources import Master, materialize_shards
-from sparkdl.api.training._column_kinds import infer_column_kinds
+from sparkdl.api.sources import Master, create_backend
+from sparkdl.api.training.dataset import Inference, open_examples
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.api.training.targets import _make_training_examples
-from sparkdl.api.training.text import adapt_spec_to_text_columns
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataSpec, Placement
+from sparkdl.tasks.registry import choose_task
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -39,6 +37,8 @@ class ShardCache:
         master: The local backend, "threads" or "processes".
         detect_text: Whether new models detect free text and sparse vector columns.
         infer_kinds: Whether new models detect identifiers, and numbers and times that are written as strings.
+        marks_ambiguous: Whether such a guess keeps both readings of the column.
+        choose_holdout: Whether text and images get their own default validation split.
     """
 
     def __init__(
@@ -53,22 +53,18 @@ class ShardCache:
         detect_text: bool = False,
         infer_kinds: bool = False,
         marks_ambiguous: bool = False,
+        choose_holdout: bool = False,
     ) -> None:
         self.data = data
         self.held_out = valid is not None
         self.workers = workers
-        self._valid = valid
-        self._options: dict[str, Any] = {"workers": workers, "master": master}
-        self._classes = classes
-        self._start = start or StartingPoint({})
-        self._options["refine"] = partial(
-            adapt_spec_to_text_columns, should_detect=detect_text and self._start.is_from_scratch
-        )
-        self.infers_kinds = infer_kinds and self._start.is_from_scratch
+        self.valid = valid
+        self.classes = classes
+        self.infers_kinds = infer_kinds and (start is None or start.is_from_scratch)
         self.marks_ambiguous = marks_ambiguous
-        self._options["infer"] = (
-            partial(infer_column_kinds, marks_ambiguous=marks_ambiguous) if self.infers_kinds else None
-        )
+        self._master = master
+        self._start = start or StartingPoint({})
+        self._inference = Inference(detect_text, infer_kinds, marks_ambiguous, choose_holdout)
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack = ExitStack()
         self._lock = threading.Lock()
@@ -83,23 +79,15 @@ class ShardCache:
             placement: Maps the number of workers to the assignment of rows to workers.
             copy_index: Index of a separate copy, for trials that cannot share shards.
         """
-        cache_key = spec, placement(self.workers), copy_index
+        ranks = placement(self.workers)
+        cache_key = spec, choose_task(spec, None).to_json(), ranks, copy_index
         with self._lock:
             for key, cached in self._cache:
                 if key == cache_key:
                     return cached
-            data, valid = _make_training_examples(self.data, self._valid, spec)
-            shards = materialize_shards(
-                data,
-                self._start.apply_saved_scaling(spec),
-                valid=valid,
-                labels=self._start.merge_class_labels(self._classes),
-                preprocess=self._start.get_saved_preprocessing(spec.dtype),
-                placement=placement,
-                info=self._start.known,
-                **self._options,
-            )
-            entry = self._stack.enter_context(shards)
+            source, final = open_examples(self.data, self.valid, spec, self._start, self.classes, self._inference)
+            backend = create_backend(self.data, self.workers, self._master)
+            entry = backend, self._stack.enter_context(source.write_shards(final, ranks))
             self._cache.append((cache_key, entry))
             return entry
 

@@ -15,7 +15,7 @@ from sparkdl._security import Security, get_security, inherit_security
 from sparkdl._stopping import get_stop_request
 from sparkdl._typing import Array
 from sparkdl.api.training._memory import check_training_memory
-from sparkdl.api.training.fit import train_on_shards
+from sparkdl.api.training.execution import train_on_shards
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement

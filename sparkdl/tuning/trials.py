@@ -4,33 +4,39 @@ from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import MISSING, dataclass, fields, replace
+from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
+from sparkdl._stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training._verdict import add_verdict
-from sparkdl.api.training._workers import Cluster, choose_workers
-from sparkdl.api.training._workload import measure_workload
+from sparkdl.api.training._networks import drop_input_layer
+from sparkdl.api.training._workers import describe_cluster
+from sparkdl.api.training.dataset import Dataset, choose_defaults_version, prepare_spec
+from sparkdl.api.training.execution import Outcome, finish
+from sparkdl.api.training.plan import FitPlan, plan_training
+from sparkdl.api.training.recipes.selection import choose_recipe
+from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.backends import Backend, Shards, TaskSlots
+from sparkdl.api.training.settings import UNNAMED
+from sparkdl.backends import LocalBackend, TaskSlots
 from sparkdl.codec import NotSerializableError
 from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
 from sparkdl.config.changes import SECTIONS
-from sparkdl.data import DataInfo, DataSpec, Placement
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Sequential, SoftmaxCrossEntropy
+from sparkdl.nn import Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import from_safetensors
-from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement_function
-from sparkdl.strategies._traits import get_traits
-from sparkdl.tasks._registry import choose_task
-from sparkdl.train import Callback, FitSpec, History
+from sparkdl.strategies import Auto
+from sparkdl.tasks.registry import find_named_task
+from sparkdl.train import BestModel, FitSpec, History, Metric
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
@@ -52,6 +58,8 @@ class TrialFactory:
         start: The initial weights.
         free: The Spark task slots or local cores available to the search.
         frozen: Glob patterns of parameters that are not trained.
+        follows_fit: Whether a trial is planned like a fit. Journals up to sparkdl 0.3.0 hold trials of one network that
+            a single worker trained by gradient descent, whatever the strategy.
     """
 
     settings: TrialSettings
@@ -60,6 +68,7 @@ class TrialFactory:
     start: StartingPoint
     free: TaskSlots
     frozen: tuple[str, ...] = ()
+    follows_fit: bool = field(default=True, kw_only=True)
 
     @cached_property
     def monitored_metric(self) -> str:
@@ -67,20 +76,18 @@ class TrialFactory:
 
         Raises ConfigError if the trials use different loss functions and no common metric is available.
         """
-        recipe = self.settings.model_preset
-        if self.tune.monitor is not None:
-            return self.tune.monitor
-        varies_loss = any(key.partition(".")[0] == "loss" for key in self.tune.space.distributions)
-        if recipe is not None:  # the metrics of version 1 do not depend on the loss, so they compare different ones
-            version = 1 if varies_loss else self.settings.data.defaults_version
-            task = choose_task(self.settings.data, self.settings.loss)
-            return recipe.choose_monitored_metric(self.settings.loss, version=version, task=task)
-        if varies_loss:
+        monitor = self.tune.monitor or self._choose_search_metric(self.tune.space.distributions)[0]
+        if monitor is None:
             raise ConfigError(
                 f"Different losses are not comparable: set {self.settings.format_option_name('monitor')} to a metric "
                 "such as val_accuracy."
             )
-        return "val_loss"
+        return monitor
+
+    def _choose_search_metric(self, searched_keys: Collection[str]) -> tuple[str | None, Metric | None]:
+        settings = self.settings
+        recipe = choose_recipe(settings._collect_fit_settings().net, find_named_task(settings.data))
+        return recipe.choose_search_metric(settings.data, settings.loss, searched_keys)
 
     @cached_property
     def baseline_fit_spec(self) -> FitSpec | None:
@@ -114,54 +121,87 @@ class TrialFactory:
 
     def build_training_job(self, trial: Trial, state: StateFiles | None) -> tuple[DataSpec, TrialJob]:
         """Return a trial's preprocessing settings and its training job, which resumes from the checkpoint `state`."""
-        trial_settings = self.settings.with_overrides(trial.values)
         tune = self.tune
-        strategy = self._choose_strategy(trial_settings)
-        readers = len(self._choose_data_placement(trial_settings)(tune.workers).rank_by_partition)
-        task, callbacks = self._build_for_workers(trial_settings, readers)
-        fit = (task, callbacks, self._protect_batch_norm(trial_settings, task, strategy))
+        request = self._resolve(self.settings.with_overrides(trial.values))
+        plan = plan_training(request, self._read(request))
+        if plan.workers < tune.workers:
+            raise ConfigError(
+                f"A trial cannot use {tune.workers} workers: {plan.reason}. Set "
+                f"{self.settings.format_option_name('workers')} to at most {plan.workers}, or raise the batch size."
+            )
+        fit = plan.fit_spec, plan.callbacks, plan.strategy
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
         job = TrialJob(*fit, self.monitored_metric, tune.mode, trial.share, state, trial.share < 1, **common)
-        return self._build_data_spec(trial_settings), job
+        return self._prepare_spec(request), job
 
     def build_fit_spec(self, values: Values) -> FitSpec:
         """Build the training setup for a trial's hyperparameters. Raise TypeError if a model argument is missing."""
-        return self._build_for_workers(self.settings.with_overrides(values), 1)[0]
-
-    def _build_for_workers(self, trial_settings: TrialSettings, workers: int) -> tuple[FitSpec, Sequence[Callback]]:
-        start = self.start
-        return trial_settings.to_fit_settings().build_fit_spec(
-            self.get_data_info(trial_settings),
-            workers,
-            start.saved_network_config,
-            is_warm_start=start.weights is not None,
-        )
+        return self._plan(values)[0].fit_spec
 
     def get_data_info(self, trial_settings: TrialSettings) -> DataInfo:
         """Return the dataset's metadata, such as shapes and classes, running the trial's preprocessing if needed."""
-        return self._get_shards(trial_settings)[1].info
+        return self._read(self._resolve(trial_settings)).shards.info
 
-    def _get_shards(self, trial_settings: TrialSettings) -> tuple[Backend, Shards]:
-        spec = self._build_data_spec(trial_settings)
-        return self.shard_cache.get_or_materialize(spec, self._choose_data_placement(trial_settings))
+    def _resolve(self, settings: TrialSettings) -> FitRequest:
+        """Take the first step of a fit, with a trial's settings."""
+        # A trial that sets the optimizer or the schedule keeps small batches and one network. So must the others.
+        searched = {key.partition(".")[0] for key in self.tune.space.distributions}
+        unset: dict[str, Any] = {name: {} for name in searched & UNNAMED.keys() if getattr(settings, name) is None}
+        cache = self.shard_cache
+        request = resolve_arguments(
+            cache.data,
+            settings.data,
+            replace(settings, **unset)._collect_fit_settings(),
+            valid=cache.valid,
+            classes=cache.classes,
+            strategy=settings.strategy if self.follows_fit or self.tune.workers > 1 else Auto(),
+            freeze=self.frozen,
+            workers=self.tune.workers,
+            importer=settings._substitute_module,
+        )
+        return replace(request, separates_bags=self.follows_fit and self.tune.ensemble == 1)
 
-    def _add_verdict(self, model: TrainedModel, values: Values) -> TrainedModel:
-        """Compare a trial's model, or an ensemble that starts with it, with the baseline."""
-        backend, shards = self._get_shards(self.settings.with_overrides(values))
-        return add_verdict(model, self.build_fit_spec(values), (), shards, backend)
+    def _prepare_spec(self, request: FitRequest) -> DataSpec:
+        return replace(prepare_spec(request), defaults_version=choose_defaults_version(request, self.start))
+
+    def _read(self, request: FitRequest) -> Dataset:
+        """Take the second step of a fit, on shared shards. A single worker is a thread of the process that runs it."""
+        workers = self.tune.workers
+        slots = LocalBackend().slots() if workers == 1 else self.free
+        strategy, _ = request.strategy.plan(workers, slots)
+        # The other slots belong to other trials.
+        cluster = describe_cluster(request, strategy, workers, slots._replace(tasks=workers, dynamic=False))
+        backend, shards = self.shard_cache.get_or_materialize(self._prepare_spec(request), cluster.place)
+        loss = cast("Loss | None", request.settings.loss)
+        return Dataset(shards, cluster.place(workers), loss, self.start, cluster, backend)
+
+    def _plan(self, values: Values) -> tuple[FitPlan, Dataset]:
+        request = self._resolve(self.settings.with_overrides(values))
+        dataset = self._read(request)
+        return plan_training(request, dataset), dataset
+
+    def _finish(self, model: TrainedModel, values: Values) -> TrainedModel:
+        """End the fit of a trial's model, or of an ensemble that starts with it."""
+        plan, dataset = self._plan(values)
+        plan = replace(plan, callbacks=[*plan.callbacks, BestModel(self.monitored_metric, self.tune.mode)])
+        with Outcome(get_stop_request()) as outcome:
+            for latest in finish(model, plan.fit_spec, plan, dataset):
+                outcome.model = latest
+        return outcome.model
 
     def load_trained_model(self, values: Values, files: Mapping[str, bytes]) -> TrainedModel:
         """Rebuild a trial's trained model from its hyperparameters and saved files."""
-        task = self.build_fit_spec(values)
-        params = np.empty(task.model.layout.size, task.training.dtype)
-        copy_tensors_into(params, WEIGHTS, from_safetensors(files[WEIGHTS]), task.model.layout)
+        plan, _ = self._plan(values)
+        spec = plan.fit_spec
+        params = np.empty(spec.model.layout.size, spec.training.dtype)
+        copy_tensors_into(params, WEIGHTS, from_safetensors(files[WEIGHTS]), spec.model.layout)
         history = History.from_json(files[HISTORY].decode())
         updates = int(history[-1]["step"])
         _, best = _find_best_epoch(history[self.monitored_metric], self.monitored_metric, self.tune.mode)
-        metrics = task.metrics.metrics
-        model = task.model._without_initial_values()
-        trained = TrainedModel(model, params, task.info, metrics, history, updates=updates, saved_epoch=best)
-        return replace(trained, _module=self.settings.with_overrides(values)._get_module())
+        model = spec.model._without_initial_values()
+        info = drop_fine_tuned_encoder_weights(spec.info)
+        trained = TrainedModel(model, params, info, spec.metrics.metrics, history, updates=updates, saved_epoch=best)
+        return replace(trained, _module=plan.module)
 
     def build_search_problem(self) -> SearchProblem:
         """Build the sampler's input: the search space, the seed and a description of the base network."""
@@ -170,58 +210,31 @@ class TrialFactory:
         if self.baseline_fit_spec is None:
             return SearchProblem(self.tune.space, seed, as_given=False)
         net = self.baseline_fit_spec.model.net
-        if (
-            isinstance(self.tune.sampler, Evolution)
-            and isinstance(net, Sequential)
-            and self.settings.model_preset is None
-        ):
-            layers = tuple(encode(layer) for layer in net.layers)
+        if isinstance(self.tune.sampler, Evolution) and isinstance(net, Sequential):
+            layers = tuple(map(encode, drop_input_layer(net, self.baseline_fit_spec.info)))
         return SearchProblem(self.tune.space, seed, layers=layers, work=self._estimate_forward_pass_cost)
 
     def to_config_sections(self, values: Values) -> dict[str, Any]:
         """Return a trial's hyperparameters grouped by configuration section, such as {"optimizer": {"lr": 0.1}}."""
         trial_settings = self.settings.with_overrides(values)
         tables = dict[str, dict[str, Any]]()
-        for key, value in {**self.baseline_hyperparameters, **values}.items():
+        plan, _ = self._plan(values)
+        baseline = self.baseline_hyperparameters if plan.bags == 1 else {}  # setting them would rule out bagging
+        for key, value in {**baseline, **values}.items():
             section, _, name = key.partition(".")
             tables.setdefault(section, {})[name] = value
-        objects = _collect_config_sections(trial_settings, self.build_fit_spec(values))
+        objects = _collect_config_sections(trial_settings, plan.fit_spec)
         for section in tables.keys() & {"optimizer", "schedule", "loss", "strategy"}:
             tables[section] = _serialize_non_default_options(section, objects[section], tables[section])
         if isinstance(trial_settings.model, ModelConfig) and "model" in tables and not trial_settings.model.layers:
             dumped = SCHEMA.dump(trial_settings.model, ModelConfig)
             tables["model"] = dumped | {k: v for k, v in tables["model"].items() if k and k not in dumped}
-        recipe = self.settings.model_preset
-        task = choose_task(self.settings.data, self.settings.loss)
-        if recipe is None or recipe.choose_monitored_metric(self.settings.loss, task=task) != self.monitored_metric:
+        if self.settings.model_preset is None or self._choose_search_metric(())[0] != self.monitored_metric:
             best = {"monitor": self.monitored_metric} | ({} if self.tune.mode == "auto" else {"mode": self.tune.mode})
             tables.setdefault("training", {})["best_model"] = best
-        return {section: _expand_dotted_keys(tables[section]) for section in SECTIONS if section in tables}
-
-    def _build_data_spec(self, trial_settings: TrialSettings) -> DataSpec:
-        """Return the feature columns, preprocessing and validation split that a trial uses."""
-        return trial_settings.to_fit_settings().adapt_data_spec(trial_settings.data, self.shard_cache.held_out)
-
-    def _choose_strategy(self, trial_settings: TrialSettings) -> Strategy:
-        """Choose a trial's distributed training strategy. One worker uses TreeAggregate, which needs no peers."""
-        workers = self.tune.workers
-        return TreeAggregate() if workers == 1 else trial_settings.strategy.plan(workers, self.free)[0]
-
-    def _protect_batch_norm(self, trial_settings: TrialSettings, task: FitSpec, strategy: Strategy) -> Strategy:
-        """Synchronize batch normalization as `fit` does. Raise ConfigError where `fit` would use fewer workers."""
-        workers = self.tune.workers
-        is_automatic = get_traits(trial_settings.strategy).is_automatic
-        cluster = Cluster(strategy, is_automatic, task.training, self.free, workers, is_explicit=True)
-        choice = choose_workers(cluster, task, measure_workload(task, self.frozen, 0))
-        if choice.workers < workers:
-            raise ConfigError(
-                f"With {workers} workers per trial, batch normalization would get too few rows. Set "
-                f"{self.settings.format_option_name('workers')} to at most {choice.workers}, or raise the batch size."
-            )
-        return choice.strategy
-
-    def _choose_data_placement(self, trial_settings: TrialSettings) -> Callable[[int], Placement]:
-        return build_shard_placement_function(self._choose_strategy(trial_settings), trial_settings.training.settings)
+        return {
+            section: _expand_dotted_keys(tables[section]) for section in {**SECTIONS, **tables} if section in tables
+        }
 
     def _estimate_forward_pass_cost(self, values: Values) -> float | None:
         try:
@@ -231,14 +244,14 @@ class TrialFactory:
         return float(model.net.estimate_cost(model.in_shape).work)
 
 
-def _collect_config_sections(settings: TrialSettings, task: FitSpec) -> dict[str, Any]:
+def _collect_config_sections(settings: TrialSettings, fit_spec: FitSpec) -> dict[str, Any]:
     """Return a trial's data, loss, optimizer, schedule, training and strategy settings by section name."""
     return {
         "data": settings.data,
         "loss": settings.loss or SoftmaxCrossEntropy(),
-        "optimizer": task.optimizer,
-        "schedule": task.schedule,
-        "training": replace(settings.training, settings=task.training),
+        "optimizer": fit_spec.optimizer,
+        "schedule": fit_spec.schedule,
+        "training": replace(settings.training, settings=fit_spec.training),
         "strategy": settings.strategy,
     }
 

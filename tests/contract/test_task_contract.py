@@ -25,7 +25,7 @@ from sparkdl.lake.promotion.gate import evaluate_candidate
 from sparkdl.lake.registry.store import Registry
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
 from sparkdl.tasks import Task, register_task
-from sparkdl.tasks._registry import DENOISING_TASKS, HISTORY_TASKS, TASKS, choose_task, get_task
+from sparkdl.tasks.registry import DENOISING_TASKS, HISTORY_TASKS, TASKS, choose_task, get_task
 from sparkdl.tracking.mlflow_model import _list_custom_modules
 from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.tuning import search

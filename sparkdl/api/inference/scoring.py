@@ -24,7 +24,7 @@ from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks._classification import expand_binary_probabilities
 from sparkdl.tasks._decoders import LABEL_TYPES
 from sparkdl.tasks._multilabel import list_tags
-from sparkdl.tasks._registry import get_task
+from sparkdl.tasks.registry import get_task
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory
 from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
 from sparkdl.versions import from_arrow_schema

@@ -17,9 +17,9 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api._python_times import convert_numpy_time
 from sparkdl.api.inference.scoring import log_unseen_categories
 from sparkdl.data import DataInfo, TableEncoder, features_to_array, resolve_column_storage
+from sparkdl.data.io.python_times import convert_numpy_time
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.tabular._kinds.base import Feature
 from sparkdl.data.tabular._kinds.numeric import is_plain_number

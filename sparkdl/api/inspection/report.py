@@ -20,7 +20,7 @@ from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
 from sparkdl.errors import ConfigError
-from sparkdl.tasks._registry import name_fit
+from sparkdl.tasks.registry import name_fit
 from sparkdl.train import History
 
 __all__ = ["ModelReport", "build_report"]

@@ -30,6 +30,8 @@ class Verdict:
         bags: If above 1, the model averages this many networks, and `metrics` are those of the first one, because the
             others trained on its validation rows. The whole model usually scores better.
         baseline_name: What the printed verdict calls the baseline, such as "seasonal naive".
+        unit: What the metrics average over: "rows", "users" or "series".
+        units: Number of those users or series, or None if it is `rows`.
     """
 
     split: str
@@ -42,6 +44,8 @@ class Verdict:
     warnings: tuple[str, ...] = ()
     bags: int = field(default=1, kw_only=True)
     baseline_name: str = field(default="baseline", kw_only=True)
+    unit: str = field(default="rows", kw_only=True)
+    units: int | None = field(default=None, kw_only=True)
     # The baseline's flat prediction. It is not saved.
     _prediction: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
@@ -56,7 +60,7 @@ class Verdict:
     def _summary(self) -> str:
         """One sentence with the finding and the rows that it rests on."""
         finding = {True: "beats the baseline", False: "does not beat the baseline", None: "has no baseline"}
-        rows = f"{self.rows:,} {'validation' if self.split == 'valid' else 'training'} rows"
+        rows = f"{self.units or self.rows:,} {'validation' if self.split == 'valid' else 'training'} {self.unit}"
         if self.sample_rows < self.rows:
             rows += f" ({self.sample_rows:,} sampled)"
         caveat = "" if self.split == "valid" else "; there are no validation rows, so new rows may score worse"
@@ -84,6 +88,8 @@ class Verdict:
             tuple(map(str, data["warnings"])),
             bags=int(data.get("bags", 1)),
             baseline_name=str(data.get("baseline_name", "baseline")),
+            unit=str(data.get("unit", "rows")),
+            units=None if data.get("units") is None else int(data["units"]),
         )
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from sparkdl.api._histories import convert_like, open_histories
+from sparkdl.api._histories import convert_like
 from sparkdl.api.training.fit import fit
 from sparkdl.errors import ConfigError
 from sparkdl.tasks._forecasting.spec import TimeSeries
@@ -56,7 +56,7 @@ def backtest(
         if not isinstance(value, int | np.integer) or value < 1:
             raise ConfigError(f"backtest({name}=...) must be a whole number of at least 1; got {value!r}.")
     levels = name_quantiles(quantiles)
-    rows = open_histories(Forecasting(spec), data)
+    rows = Forecasting(spec).open_frame(data)
     whole = Forecasting(spec).fit_state(rows, None)  # only places the cutoffs
     latest = whole.find_end(rows, int(cutoffs), int(step))
     distances = range(spec.horizon, spec.horizon + cutoffs * step, step)[::-1]

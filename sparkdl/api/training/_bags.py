@@ -20,20 +20,16 @@ import numpy as np
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training._dataset import Dataset
-from sparkdl.api.training._plan import FitPlan
-from sparkdl.api.training._request import FitRequest
+from sparkdl.api.training.dataset import Dataset
+from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.data.shards.reader import CHUNK_ROWS, Batch, _take_rows
-from sparkdl.fields import OverridableDefaultFloat
 from sparkdl.nn._bags import join_bags, name_bag_parameter
 from sparkdl.optim import Muon
-from sparkdl.tasks import Task
-from sparkdl.tasks._registry import get_task
 from sparkdl.train import (
     INTERRUPTED,
     BestModel,
@@ -87,20 +83,11 @@ class _Bag(NamedTuple):
 
 def needs_more_bags(plan: FitPlan, reason: str | None) -> bool:
     """Return whether to train the other networks. Any request to stop, except by early stopping, ends the whole fit."""
-    monitors = [callback.monitor for callback in plan.callbacks if isinstance(callback, EarlyStopping)]
-    has_converged = reason is None or any(reason.startswith(f"{name} has not improved") for name in monitors)
+    stoppers = [callback for callback in plan.callbacks if isinstance(callback, EarlyStopping)]
+    has_converged = reason is None or any(callback._stop_reason == reason for callback in stoppers)
     if plan.bags > 1 and not has_converged:
         log.info("the model has 1 of %d networks, because training was stopped: %s", plan.bags, reason)
     return plan.bags > 1 and has_converged
-
-
-def can_rotate_folds(request: FitRequest, task: FitSpec) -> bool:
-    """Return whether other networks may train on the validation rows: only if nothing else relies on those rows."""
-    spec = task.info.spec
-    is_default = request.valid is None and isinstance(request.spec.valid_fraction, OverridableDefaultFloat)
-    is_random = spec.valid_column is None and not spec.key
-    calibrates = type(get_task(task.info, task.model.loss)).calibrate is not Task.calibrate
-    return is_default and is_random and not calibrates and task.info.valid_rows > 0
 
 
 def warn_of_seen_validation_rows(trained: TrainedModel, bagged_data: DataInfo) -> TrainedModel:
@@ -116,9 +103,7 @@ def warn_of_seen_validation_rows(trained: TrainedModel, bagged_data: DataInfo) -
     return replace(trained, verdict=verdict)
 
 
-def add_bags(
-    first: TrainedModel, plan: FitPlan, dataset: Dataset, freeze: Sequence[str], rotates: bool
-) -> TrainedModel:
+def add_bags(first: TrainedModel, plan: FitPlan, dataset: Dataset, rotates: bool) -> TrainedModel:
     """Train the networks after the first, and return the model that averages all of them.
 
     If `rotates`, each network validates on its own fold, and otherwise all use the fit's validation rows.
@@ -126,7 +111,7 @@ def add_bags(
     """
     signals = TrainState(np.zeros(0))
     with stop_on_interrupt(signals, cancels_jobs=True):
-        bags = [] if signals.stop_reason else _train_bags(plan, dataset, freeze, rotates, signals)
+        bags = [] if signals.stop_reason else _train_bags(plan, dataset, rotates, signals)
     if signals.stop_reason is not None:
         return replace(first, stop_reason=INTERRUPTED)
     single = first.model
@@ -141,14 +126,12 @@ def add_bags(
     return replace(first, model=model, params=params, updates=updates, verdict=verdict)
 
 
-def _train_bags(
-    plan: FitPlan, dataset: Dataset, freeze: Sequence[str], rotates: bool, signals: TrainState
-) -> list[_Bag]:
+def _train_bags(plan: FitPlan, dataset: Dataset, rotates: bool, signals: TrainState) -> list[_Bag]:
     backend = dataset.backend
     shards = dataset.shards
     rows = _collect_rows(shards, backend)
     callbacks = list(_copy_epoch_selection(plan.callbacks))
-    work = _Work(plan.task, callbacks, freeze, rows, plan.bags, rotates, plan.bag_tasks, signals)
+    work = _Work(plan.fit_spec, callbacks, plan.freeze, rows, plan.bags, rotates, plan.bag_tasks, signals)
     with ExitStack() as stack:
         if len(shards.handles) < work.tasks:  # a backend runs one task per shard
             shards = backend.spread(shards, work.tasks)

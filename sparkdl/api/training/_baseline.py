@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.api.training._sample import MAX_VALUES, Rows
 from sparkdl.data import DataInfo
 from sparkdl.nn import GraphLoss, Loss, Model, SoftmaxCrossEntropy, unwrap_loss
-from sparkdl.tasks._registry import get_task
+from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
 
 MIN_PROBABILITY = 1e-12  # keeps the loss finite on a class that the training rows lack

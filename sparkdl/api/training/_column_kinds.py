@@ -22,33 +22,17 @@ from sparkdl.data.tabular._string_columns import (
 )
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, _holds_integer_categories
 from sparkdl.fields import OverridableDefaultInt
-from sparkdl.tasks._registry import DENOISING_TASKS
 
 if TYPE_CHECKING:
-    from sparkdl.api.sources import _LocalSource, _SparkSource
+    from sparkdl.api.sources import Source
 
 log = logging.getLogger(__name__)
 
-VERSION = 3  # of the defaults that introduced these rules
-AMBIGUOUS_VERSION = 5  # from which a guess keeps both readings of a column
 # Values that occur once would be memorized, and would leave the embedding of unseen values untrained.
 IDENTIFIER_DEFAULTS = {"min_category_count": OverridableDefaultInt(2)}
 
 
-def allows_column_inference(requested: DataSpec) -> bool:
-    """Return whether the user's spec leaves a new model free to follow these rules, whatever its strategy."""
-    version = requested.defaults_version
-    return isinstance(version, OverridableDefaultInt) or version >= VERSION
-
-
-def allows_ambiguous_columns(requested: DataSpec) -> bool:
-    """Return whether a new model may read guessed columns in two ways. A denoising network restores only one."""
-    version = requested.defaults_version
-    is_current = isinstance(version, OverridableDefaultInt) or version >= AMBIGUOUS_VERSION
-    return is_current and requested._task_name not in DENOISING_TASKS
-
-
-def infer_column_kinds(spec: DataSpec, source: _SparkSource | _LocalSource, *, marks_ambiguous: bool) -> DataSpec:
+def infer_column_kinds(spec: DataSpec, source: Source, *, marks_ambiguous: bool) -> DataSpec:
     """Return the spec of a new network for tables, with kinds for the columns that their type would misrepresent.
 
     With `marks_ambiguous`, each column whose kind is a guess is added to `DataSpec.ambiguous`.

@@ -9,7 +9,6 @@ import pyarrow as pa
 
 from sparkdl._typing import Shape
 from sparkdl.api.sources import _open_source
-from sparkdl.api.training.targets import _make_training_examples
 from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import (
     get_logical_type,
@@ -23,6 +22,7 @@ from sparkdl.data.io.columns import measure_value
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.tabular._kinds.tensors import unnest
 from sparkdl.errors import DataError
+from sparkdl.tasks.registry import choose_task
 
 Element = Literal["float", "int64", "bool", "string", "other"]
 
@@ -38,7 +38,7 @@ class Column(NamedTuple):
 
 def describe_columns(data: Any, spec: DataSpec, names: Sequence[str], known: dict[str, Shape]) -> list[Column]:
     """Describe the named columns. A row is read only for numeric arrays whose shape is not in `known`."""
-    examples, _ = _make_training_examples(data, None, spec)
+    examples = choose_task(spec, None).make_examples(data, spec)
     source = _open_source(examples, None, spec, info=None, labels=None, preprocess=None)
     require_columns_exactly_once(names, source.column_names)
     types = {field.name: field.type for field in source.get_fields(names)}

@@ -18,7 +18,7 @@ from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import FunctionLoss, Joint, Loss, OperatorGraph
 from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.losses._probing import ROWS, draw_outputs, takes_class_indices
-from sparkdl.tasks._registry import rules_out_classes
+from sparkdl.tasks.registry import choose_task, rules_out_classes
 
 MAX_PROBED_CLASSES = 100
 
@@ -46,7 +46,7 @@ def convert_loss(
     if isinstance(loss, list | tuple):
         return _join(loss, graph)
     are_classes = _are_classes(spec, labels, classes)
-    are_binary = spec._task_name == "multilabel"
+    are_binary = choose_task(spec, None).has_tags and spec._task_name is not None
     if graph is None:
         if (equal := _find_equal_loss(loss)) is not None:
             return equal

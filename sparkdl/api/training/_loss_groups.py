@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from sparkdl.errors import ConfigError
-from sparkdl.fields import OverridableDefaultInt
+from sparkdl.fields import is_omitted
 from sparkdl.nn import Loss
 from sparkdl.strategies import Strategy, check_compatibility
 from sparkdl.train import FitSpec, History, Training
@@ -24,7 +24,7 @@ def fill_groups(training: Training, loss: Loss, strategy: Strategy) -> Training:
     if (rows := loss._compared_rows) is None:
         return training
     batch_size = training.batch_size
-    if isinstance(batch_size, OverridableDefaultInt):
+    if is_omitted(batch_size):
         batch_size = rows * (training.virtual_workers or DEFAULT_GROUPS)
     count = training.virtual_workers or math.ceil(batch_size / rows)
     training = replace(training, batch_size=batch_size, virtual_workers=count)

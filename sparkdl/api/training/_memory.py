@@ -24,7 +24,7 @@ from sparkdl.nn._memory import count_largest_activation, require_memory
 from sparkdl.resources import _measure_process_headroom, available_memory
 from sparkdl.strategies import Strategy
 from sparkdl.strategies._traits import get_traits
-from sparkdl.tasks._registry import find_history_task
+from sparkdl.tasks.registry import get_task
 from sparkdl.train import BestModel, Callback, FitSpec
 
 ACTIVATION_COPIES = 3  # of the widest layer: its output, the next layer's, and a gradient
@@ -117,8 +117,8 @@ def check_training_memory(
     if sum(footprint.estimate(model, driver=True, workers=footprint.workers).values()) < MIN_CHECKED_BYTES:
         return
     advice = ADVICE
-    if (history := find_history_task(task.info.spec)) is not None:
-        advice = f"The sizes of this network follow from {history.describe_sizes()}. {ADVICE}"
+    if sizes := get_task(task.info).describe_sizes():
+        advice = f"The sizes of this network follow from {sizes}. {ADVICE}"
     slots = backend.slots()
     threads = slots.within == "process"
     own = _measure_memory()

@@ -23,7 +23,7 @@ from sparkdl.nn import Layer, Loss, OperatorGraph
 from sparkdl.nn._imported import ImportRecord, get_import_record
 from sparkdl.nn._operators.program import REFERENCE, Argument, Step
 from sparkdl.nn._torch.importing import is_torch_module
-from sparkdl.tasks._registry import INPUT_REGRESSION, predicts_probabilities, takes_classes
+from sparkdl.tasks.registry import choose_task, predicts_probabilities, takes_classes
 from sparkdl.train.metrics import AUC, Accuracy
 
 log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ def import_network_and_loss(
     _check_preprocessing(spec)
     columns = describe_columns(data, spec, [*spec.features, *spec.label_columns], _list_declared_shapes(spec))
     features = [_check_feature(column, spec) for column in columns[: len(spec.features)]]
-    labels = features if spec._task_name == INPUT_REGRESSION.name else columns[len(spec.features) :]
+    labels = features if choose_task(spec, None)._copies_features else columns[len(spec.features) :]
     outputs = None
     if graph is None:
         from sparkdl.nn._torch.modules import copy_module

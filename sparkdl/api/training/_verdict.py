@@ -17,11 +17,10 @@ from sparkdl.api.training._baseline import choose_scoring_stride, predict_consta
 from sparkdl.api.training._leaks import find_leaks, list_leak_candidates
 from sparkdl.api.training._loss_groups import list_group_warnings
 from sparkdl.api.training._sample import Rows, SplitSample, collect_samples
-from sparkdl.api.training.quantiles import _evaluate_on_split, _evaluate_on_validation_rows
+from sparkdl.api.training.quantiles import _evaluate_on_split
 from sparkdl.backends import Backend, Shards
-from sparkdl.data import DataInfo
-from sparkdl.tasks._history import HistoryTask, split_baseline
-from sparkdl.tasks._registry import DENOISING_TASKS, find_history_task
+from sparkdl.tasks import Task
+from sparkdl.tasks.network_task import split_baseline
 from sparkdl.train import INTERRUPTED, Callback, FitSpec
 from sparkdl.train.callbacks.monitor import LOWER_IS_BETTER, get_metric_direction
 
@@ -81,16 +80,14 @@ def _compute_verdict(
     trained: TrainedModel, task: FitSpec, recorded: Mapping[str, Any], shards: Shards, backend: Backend
 ) -> Verdict:
     info = task.info
-    if (own := find_history_task(info.spec)) is not None:
-        results = recorded or _evaluate_on_validation_rows(trained, trained.metrics, task, shards, backend)
-        return _compare_with_measured_baseline(own, results, info)
     split = "valid" if info.valid_rows else "train"
     rows = info.valid_rows or info.train_rows
-    if (denoising := DENOISING_TASKS.get(info.spec._task_name)) is not None:  # the history has the noisy rows' metrics
-        results = _evaluate_on_split(
-            trained, denoising._list_evaluation_metrics((), info), task, shards, backend, split
-        )
-        return Verdict(split, rows, rows, {k: v for k, v in results.items() if not math.isnan(v)}, {}, None)
+    own = trained._task
+    if own.measures_baseline:
+        if own.corrupts_rows or not recorded:
+            wanted = own._list_evaluation_metrics(trained.metrics, info)
+            recorded = _evaluate_on_split(trained, wanted, task, shards, backend, split)
+        return _compare_with_measured_baseline(own, recorded, split, rows)
     columns = 0 if trained._task._copies_features else len(list_leak_candidates(info))
     metric_set = replace(task.metrics, loss=trained.model.loss, out_shape=trained.model.out_shape)
     if recorded and not columns and split == "train" and info.class_counts and info.spec.weight is None:
@@ -114,9 +111,10 @@ def _compute_verdict(
     return replace(verdict, warnings=tuple(_list_warnings(verdict, info.spec.label_name)))
 
 
-def _compare_with_measured_baseline(task: HistoryTask[Any], results: Mapping[str, Any], info: DataInfo) -> Verdict:
+def _compare_with_measured_baseline(task: Task, results: Mapping[str, Any], split: str, rows: int) -> Verdict:
     """Build the verdict of a task whose own metrics measure the baseline."""
     metrics, baseline = split_baseline(results)
+    metrics = {name: value for name, value in metrics.items() if not math.isnan(value)}
     name = task.primary_metric.name
     beats = None
     warnings = []
@@ -127,9 +125,8 @@ def _compare_with_measured_baseline(task: HistoryTask[Any], results: Mapping[str
             f"the model is no better than the {task.baseline_name} baseline: its {name} is {metrics[name]:.4g} "
             f"against {baseline[name]:.4g}. Add more or longer histories, or change training.epochs or optimizer.lr"
         )
-    rows = info.valid_rows or info.train_rows
-    split = "valid" if info.valid_rows else "train"
-    return Verdict(split, rows, rows, metrics, baseline, beats, (), tuple(warnings), baseline_name=task.baseline_name)
+    verdict = Verdict(split, rows, rows, metrics, baseline, beats, (), tuple(warnings))
+    return replace(verdict, baseline_name=task.baseline_name, unit=task.evaluation_unit, units=task.count_units(rows))
 
 
 def _select_scalars(results: Mapping[str, Any]) -> dict[str, float]:

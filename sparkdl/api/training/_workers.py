@@ -7,10 +7,11 @@ import math
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from sparkdl.api.training._request import FitRequest
 from sparkdl.api.training._workload import Exchange, Workload, estimate_start_s
+from sparkdl.api.training.request import FitRequest
 from sparkdl.backends.base import TaskSlots
 from sparkdl.data import Placement
+from sparkdl.data.rules import get_rules
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, Strategy, build_shard_placement_function
 from sparkdl.strategies._traits import get_traits
@@ -211,7 +212,7 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
     if cluster.is_fixed and not cluster.is_automatic and UNUSABLE_ROWS < rows < _MIN_BATCH_NORM_ROWS:
         _warn_of_few_rows("training.workers", rows)  # explicit settings win while the statistics are merely noisy
         return choice
-    matches_one_worker = cluster.is_automatic and task.info.spec.defaults_version > 2
+    matches_one_worker = cluster.is_automatic and get_rules(task.info.spec).synchronizes_batch_norm
     if _can_synchronize(cluster, task) and (matches_one_worker or readers > most_readers):
         synchronize = get_traits(strategy).synchronize_batch_norm
         reason = f"{choice.reason}; batch normalization is synchronized"

@@ -19,9 +19,7 @@ from sparkdl.api.training.finetune import list_frozen_encoder_param_globs
 from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import BatchNorm, Container, EmbeddingBag, Layer, Model, OperatorGraph
-from sparkdl.nn._operators.program import Step
-from sparkdl.nn.containers._operator_graph import _use_frozen_statistics
+from sparkdl.nn import BatchNorm, Container, EmbeddingBag, Layer, Model
 from sparkdl.nn.layers.encoders import TextEncoder
 from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.optim import Muon
@@ -110,9 +108,7 @@ def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> 
     lookups = row_bytes / LOOKUP_BYTES if any(isinstance(layer, EmbeddingBag) for layer, _ in layers) else 0.0
     updated = _count_updated_parameters(task, frozen, batch_size * training.accumulate, lookups)
     statistics = sum(s.name.endswith("/var") and s.name not in frozen for s in model.layout.segments)
-    graphs = [layer for layer, _ in layers if isinstance(layer, OperatorGraph)]
-    steps = [step for graph in graphs for step in graph.training_steps or graph.steps]
-    imported_batch_norms = sum(_uses_batch_statistics(step, frozen) for step in steps)
+    imported_batch_norms = sum(layer.count_imported_batch_norms(frozen) for layer, _ in layers)
     validations = training.epochs / training.validate_every
     inference_s = validations * info.valid_rows * (forward_s + COLUMN_S * columns)
     if task.teacher is not None:  # its predictions are cached unless the rows are augmented
@@ -130,10 +126,6 @@ def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> 
         batch_norms=min(statistics, sum(isinstance(layer, BatchNorm) for layer, _ in layers)) + imported_batch_norms,
         shard_bytes=shard_bytes,
     )
-
-
-def _uses_batch_statistics(step: Step, frozen: Collection[str]) -> bool:
-    return step.operator == "batch_norm" and bool(_use_frozen_statistics(step, frozenset(frozen)).args[5])
 
 
 def _estimate_forward_s(model: Model, row_bytes: float) -> float:

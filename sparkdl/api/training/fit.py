@@ -6,32 +6,24 @@ import functools
 import inspect
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from typing_extensions import Never
 
-from sparkdl import nn
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, supervise
-from sparkdl.api.training import finetune
-from sparkdl.api.training._bags import add_bags, can_rotate_folds, needs_more_bags, warn_of_seen_validation_rows
-from sparkdl.api.training._collapse import check_loss_cannot_collapse
-from sparkdl.api.training._dataset import Dataset, read_data
-from sparkdl.api.training._histories import resolve_spec
-from sparkdl.api.training._memory import check_training_memory
-from sparkdl.api.training._plan import FitPlan, plan_training
-from sparkdl.api.training._request import FitRequest, resolve_arguments
-from sparkdl.api.training._verdict import add_verdict
+from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.display import FitProgressDisplay
-from sparkdl.api.training.presets import SAVED_BAGS, TabularModelPreset
-from sparkdl.api.training.quantiles import calibrate_quantiles
-from sparkdl.api.training.resume import CheckpointPlan, StartingPoint
+from sparkdl.api.training.execution import Outcome, train, train_on_shards
+from sparkdl.api.training.plan import plan_training
+from sparkdl.api.training.presets import TabularModelPreset
+from sparkdl.api.training.request import resolve_arguments, resolve_spec
+from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import (
     Build,
     FitSettings,
@@ -39,34 +31,27 @@ from sparkdl.api.training.settings import (
     resolve_callbacks,
     resolve_training_options,
 )
-from sparkdl.api.training.text import list_finetuned_encoders
-from sparkdl.backends import Backend, Shards
-from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.backends import Backend
 from sparkdl.config import ModelConfig
-from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataSpec
-from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import InvalidTypeError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
-from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
-from sparkdl.tasks._history import HistorySpec
-from sparkdl.tasks._registry import name_fit
+from sparkdl.tasks.history import HistorySpec
+from sparkdl.tasks.registry import name_fit
 from sparkdl.train import (
     INTERRUPTED,
     Callback,
-    CheckpointManager,
     FitSpec,
     Metric,
     OnInterrupt,
     Training,
-    TrainingLoop,
     TrainState,
 )
 from sparkdl.train.callbacks.base import Callbacks
-from sparkdl.train.interrupt import propagate_stop, stop_on_interrupt
+from sparkdl.train.interrupt import propagate_stop
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -104,8 +89,6 @@ def explain_unsupported_keywords(hints: Mapping[str, str]) -> Callable[[Callable
 
 
 log = logging.getLogger(__name__)
-
-MIN_PARALLEL_BLAS_WORK = 1e9  # forward operations per minibatch below which multithreaded BLAS is slower
 
 
 # Keywords that `fit` takes in other frameworks, and where they belong here.
@@ -204,6 +187,12 @@ def fit(
     training = resolve_training_options(training)
     data_spec = resolve_spec(spec)
     display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
+
+    def announce(fit_spec: FitSpec, run: TrainState) -> None:
+        display.collector.record_fit_metadata(fit_spec, run.settings)
+        if on_start is not None:
+            on_start(fit_spec)
+
     with supervise(data) as stop:
         request = resolve_arguments(
             data,
@@ -218,94 +207,17 @@ def fit(
             workers=workers,
             backend=backend,
         )
-        model, run = _fit_or_keep_latest_model(request, display, on_start, stop)
-    _warn_untrained_and_propagate_stop(model, run, request.checkpoints, stop, on_interrupt)
-    return model
-
-
-def _fit_or_keep_latest_model(
-    request: FitRequest, display: FitProgressDisplay, on_start: Callable[[FitSpec], None] | None, stop: StopRequest
-) -> tuple[TrainedModel, TrainState]:
-    """Read, plan and train. Once there is a model, no interrupt or cancellation loses it."""
-    model = None
-    try:
-        with ExitStack() as signals, display:
+        with Outcome(stop) as outcome, display:
             Callbacks(display.callbacks).start_phase("reading the data")
             with read_data(request) as dataset:
                 plan = plan_training(request, dataset)
                 log.info("%s", plan)
                 stop.raise_if_aborted()
-                bagged_data = dataset.start.known if SAVED_BAGS in (dataset.start.saved_network_config or {}) else None
-                task, run, writer = _prepare_training(request, plan, dataset, display, on_start)
-                signals.enter_context(stop_on_interrupt(run))  # until the shards are deleted
-                trained = train_on_shards(
-                    task, run, plan.strategy, dataset.shards, dataset.backend, plan.callbacks, writer
-                )
-                for latest in _finish(trained, task, request, plan, dataset):
-                    model = latest
-                assert model is not None
-                if bagged_data is not None and can_rotate_folds(request, task):
-                    model = warn_of_seen_validation_rows(model, bagged_data)
+                model = train(plan, dataset, outcome, announce)
                 display.show_outcome(model)
-                model = replace(model, record=display.collector.to_json_or_none())
-    except (Exception, KeyboardInterrupt) as error:
-        stop.abort_if_cancelled(error)
-        if model is None or not stop.is_set:
-            raise
-        log.warning("the model is trained, but the fit was stopped before it had finished all later steps")
-    return replace(model, _module=request.module), run
-
-
-def _prepare_training(
-    request: FitRequest,
-    plan: FitPlan,
-    dataset: Dataset,
-    display: FitProgressDisplay,
-    on_start: Callable[[FitSpec], None] | None,
-) -> tuple[FitSpec, TrainState, CheckpointManager | None]:
-    """Give each planned worker a shard, and initialize the weights."""
-    task = dataset.regroup(plan.placement, plan.task)
-    backend = dataset.backend
-    check_training_memory(task, plan.strategy, dataset.shards, backend, freeze=request.freeze, callbacks=plan.callbacks)
-    task, run, writer = dataset.start.initialize_training_state(
-        task, backend, dataset.lock, request.freeze, _bags=plan.bags
-    )
-    run.settings = dataset.start.settings | flatten_settings(training=task.training)  # with the planned values
-    run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
-    run.settings["data.defaults_version"] = task.info.spec.defaults_version
-    del run.settings["model.weights"]
-    dataset.start = StartingPoint({})  # frees the arrays read from the checkpoint
-    display.collector.record_fit_metadata(task, run.settings)
-    if on_start is not None:
-        on_start(task)
-    Callbacks(plan.callbacks).start_phase("starting the workers")
-    return task, run, writer
-
-
-def _finish(
-    trained: TrainedModel, task: FitSpec, request: FitRequest, plan: FitPlan, dataset: Dataset
-) -> Iterator[TrainedModel]:
-    """Add the other networks of a bagged model, calibrate the model and compare it with a baseline.
-
-    Yield the model to keep if the next step is interrupted, and finally the finished model.
-    """
-    yield replace(trained, stop_reason=INTERRUPTED)
-    needs_bags = needs_more_bags(plan, trained.stop_reason)
-    # With rotating folds no row is new to all networks, so the first one is assessed and stands for the model.
-    rotates = needs_bags and can_rotate_folds(request, task)
-    if needs_bags:
-        Callbacks(plan.callbacks).start_phase(f"training the rest of the {plan.bags} networks")
-    if needs_bags and not rotates:
-        trained = add_bags(trained, plan, dataset, request.freeze, rotates=False)
-        yield replace(trained, stop_reason=INTERRUPTED)
-    trained = calibrate_quantiles(trained, task, dataset.shards, dataset.backend)
-    if not rotates:
-        yield trained
-    trained = add_verdict(trained, task, plan.callbacks, dataset.shards, dataset.backend)
-    if rotates:
-        yield replace(trained, stop_reason=INTERRUPTED)
-        trained = add_bags(trained, plan, dataset, request.freeze, rotates=True)
-    yield trained
+                outcome.model = replace(model, record=display.collector.to_json_or_none())
+    _warn_untrained_and_propagate_stop(outcome.model, outcome.run, request.checkpoints, stop, on_interrupt)
+    return outcome.model
 
 
 def _warn_untrained_and_propagate_stop(
@@ -321,43 +233,3 @@ def _warn_untrained_and_propagate_stop(
         log.warning("nothing was trained: %s", model.stop_reason or f"all {run.epoch} epochs were already complete")
     hint = f"; repeat the call to resume from the checkpoint in {checkpoints.folder}" if checkpoints else ""
     propagate_stop(stop, on_interrupt, f"training was interrupted after {run.step:,} updates{hint}", model, is_complete)
-
-
-def train_on_shards(
-    task: FitSpec,
-    run: TrainState,
-    strategy: Strategy,
-    shards: Shards,
-    backend: Backend,
-    callbacks: Sequence[Callback] = (),
-    checkpoints: CheckpointManager | None = None,
-) -> TrainedModel:
-    """Train on already materialized data shards until the last epoch. Several fits may share the shards.
-
-    Raises:
-        ConfigError: If the strategy does not support the model or a training option.
-        TrainingError: If training fails.
-    """
-    check_fit_compatibility(strategy, task)
-    check_loss_cannot_collapse(task.model, run.params)
-    warn_of_dense_updates(strategy, task)
-    # Only the encoders of a new model still hold their weights.
-    if pretrained := [encoder for encoder in list_finetuned_encoders(task.info) if encoder.weights]:
-        task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
-        if not run.step:
-            finetune.fit_output_layer(task, run, pretrained, shards, backend)
-    first_step = run.step
-    loop = TrainingLoop(task, run, callbacks, checkpoints)
-    training = task.training
-    batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
-    shares_cores = len(shards.handles) > 1
-    serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
-    with single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext():
-        strategy.train(loop, shards, backend)
-    model, params = nn.unfreeze(task.model, run.params)
-    metrics = task.metrics.metrics
-    updates = run.step - first_step
-    epoch = run.restored_epoch or (None if run.step_in_epoch else run.epoch) or None
-    return TrainedModel(
-        model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates, saved_epoch=epoch
-    )

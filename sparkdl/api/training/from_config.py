@@ -36,7 +36,7 @@ def fit_from_config(
         fit,
         rows,
         config.model,
-        spec=config._histories or config.data.spec,
+        spec=config.resolve_spec(),
         valid=valid,
         classes=config.data.classes,
         loss=config.get_user_specified_section("loss"),

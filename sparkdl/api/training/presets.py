@@ -17,7 +17,7 @@ from sparkdl.data.info import TargetScale
 from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.nn.zoo import tabular
 from sparkdl.tasks import Task
-from sparkdl.tasks._registry import find_implied_task
+from sparkdl.tasks.registry import find_implied_task
 from sparkdl.train import Metric
 
 __all__ = [

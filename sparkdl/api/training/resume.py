@@ -19,7 +19,6 @@ from sparkdl.api._filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
 from sparkdl.api.training._frozen_weights import restore_frozen_weights, save_frozen_weights
-from sparkdl.api.training._histories import read_previous_task
 from sparkdl.api.training.defaults import _text as text_defaults
 from sparkdl.api.training.presets import SAVED_BAGS, find_legacy_target_scale, inherit_preprocessing_defaults
 from sparkdl.api.training.text import list_finetuned_encoders
@@ -30,14 +29,14 @@ from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Layout, OperatorGraph, freeze, has_affine_output
+from sparkdl.nn import Layout, freeze, has_affine_output
 from sparkdl.nn._bags import BAG_PREFIX, count_bags
 from sparkdl.nn._imported import get_import_record
 from sparkdl.nn.codec import decode_layer
 from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
-from sparkdl.tasks._denoising.network import MAX_STATES
-from sparkdl.tasks._registry import DENOISING_TASKS, find_history_task, get_task
+from sparkdl.tasks import Task
+from sparkdl.tasks.registry import get_task
 from sparkdl.train import CheckpointManager, FitSpec, TrainState
 from sparkdl.train._averaging import prepare_average
 from sparkdl.train.callbacks.monitor import MonitorMode
@@ -150,6 +149,27 @@ class StartingPoint:
         except ValueError:  # the network has custom layers that are not defined here
             return None
 
+    def read_previous_task(self) -> Task | None:
+        """Return the task of the model to fine-tune, with its state, or None if there is no such model."""
+        if self.weights is None or not self.weights.data:
+            return None
+        return get_task(parse_data_info(self.weights.data, self.weights.path)).with_arrays(self.weights.encoders or {})
+
+    def check_task_state(self, spec: DataSpec) -> None:
+        """Raise ConfigError if the task has learned another state from the rows than in the checkpoint's run."""
+        saved = None if self.checkpoint is None or self.known is None else self.known.spec._task_state
+        if saved is not None and saved != spec._task_state:
+            raise ConfigError(
+                "The checkpoint belongs to another run: the data or the description of the table changed. Choose "
+                'another checkpoint folder, or set the checkpoint option resume="never" to train from scratch.'
+            )
+
+    def release_tensors(self) -> None:
+        """Drop the stored weights and optimizer state, in place, once they have been copied."""
+        for source in (self.weights, self.checkpoint):
+            if source is not None:
+                source.tensors.clear()
+
     def apply_saved_scaling(self, spec: DataSpec) -> DataSpec:
         """Return the data spec with the saved model's feature and target scaling. Conflicts raise ConfigError."""
         if self.checkpoint is not None and self.checkpoint.is_legacy:  # its network predicts unscaled targets
@@ -243,12 +263,8 @@ class StartingPoint:
             task = task if self.is_from_scratch else replace(task, info=drop_fine_tuned_encoder_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
-            growth = _measure_vocabulary_growth(known, info)
-            if (own := find_history_task(info.spec)) and (previous := read_previous_task(own, self.weights)):
-                growth = growth._replace(values=frozenset(own.list_grown_tables(previous)))
-            self.weights.copy_into_params(task.model.layout, params, growth)
-        if isinstance(graph := task.model.net, OperatorGraph):
-            frozen = [*frozen, *map(glob.escape, graph._list_constant_names())]
+            self.weights.copy_into_params(task.model.layout, params, _measure_vocabulary_growth(known, info))
+        frozen = [*frozen, *map(glob.escape, task.model.net.list_constant_names())]
         task = replace(task, model=task.model._without_initial_values())  # the workers get `params`
         if frozen:
             try:
@@ -273,7 +289,7 @@ class StartingPoint:
             **({"bags": _bags} if _bags > 1 else {}),
             **({"encoders": prefixes} if prefixes else {}),
         }
-        if isinstance(graph, OperatorGraph):
+        if task.model.net.is_imported:
             about |= save_frozen_weights(task.model, backend, self.plan.folder)
         writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:
@@ -332,7 +348,7 @@ def find_starting_point(
         weights = read_weights(backend.files(path), path)
     if not isinstance(weights, SavedWeights | None):
         raise ConfigError(f"weights must be the path of a saved model; got a {type(weights).__name__}. Save it first.")
-    saved = weights
+    saved = weights and weights._replace(tensors=dict(weights.tensors))  # `release_tensors` must spare the caller's
     if saved is not None and saved.data is None:
         log.info("%s contains only weights; classes and scaling are taken from the new data", saved.path)
     settings = {**settings, "model.weights": None if saved is None else f"weights {saved.crc32:08x}"}
@@ -463,6 +479,6 @@ def _measure_vocabulary_growth(old: DataInfo | None, new: DataInfo) -> Vocabular
     if old is not None and isinstance(old.shape, Inputs) and isinstance(new.shape, Inputs):
         pairs = zip(old.shape.parts, new.shape.parts, strict=True)
         values = frozenset((a.size, b.size) for a, b in pairs if b.size > a.size)
-        if new.spec._task_name in DENOISING_TASKS:
-            values = frozenset((a, min(b, MAX_STATES)) for a, b in values)
+    if old is not None:
+        values = frozenset(get_task(new).list_grown_tables(get_task(old), columns=values))
     return VocabularyGrowth(classes, values)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import re
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -11,56 +10,31 @@ from typing import Any, cast
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
-from sparkdl.api.training._histories import fill_history_defaults
 from sparkdl.api.training._loss_groups import check_groups
+from sparkdl.api.training._networks import build_model
 from sparkdl.api.training.defaults._large_batch import scale_to_large_batches
-from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
-from sparkdl.api.training.defaults.selection import choose_default_hyperparameters_and_network
 from sparkdl.api.training.presets import RECIPES, FitComponents, TabularModelPreset, find_hyperparameter_preset
-from sparkdl.api.training.text import (
-    check_network_supports_columns,
-    list_finetuned_encoders,
-    replace_input_layer_with_column_encoders,
-)
+from sparkdl.api.training.recipes.base import Origin, Recipe
+from sparkdl.api.training.recipes.selection import choose_recipe
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import MODULE_FACTORY_RULE, NETWORKS, build_missing_spec_error
+from sparkdl.config.choices import NETWORKS
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
-from sparkdl.fields import OverridableDefaultInt
-from sparkdl.inputs import Inputs
 from sparkdl.nn import (
-    FunctionLoss,
-    Graph,
     Layer,
     Loss,
-    Model,
-    OperatorGraph,
     Sequential,
-    TableEmbedding,
-    unwrap_loss,
 )
-from sparkdl.nn._bags import get_first_bag
-from sparkdl.nn._imported import get_import_record
-from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.onnx import ImportedNetwork
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
-from sparkdl.tasks import Task
-from sparkdl.tasks._denoising.network import Denoiser, DenoisingLoss
-from sparkdl.tasks._denoising.task import DenoisingTask
-from sparkdl.tasks._history import HistoryTask
-from sparkdl.tasks._registry import (
-    DENOISING_TASKS,
-    HISTORY_TASKS,
-    INPUT_REGRESSION,
-    attach_task,
+from sparkdl.tasks.registry import (
     choose_loss,
-    choose_task,
-    find_history_task,
+    find_named_task,
     get_task,
 )
-from sparkdl.train import Callback, FitSpec, Metric, MetricSet, StopAtValue, TimeBudget, Training
+from sparkdl.train import Callback, FitSpec, Metric, Training
 
 __all__ = [
     "UNNAMED",
@@ -75,10 +49,6 @@ __all__ = [
 Table = Mapping[str, Any]
 # Sections that accept a dict of overrides without a name, each with an object that has every allowed key.
 UNNAMED = {"optimizer": AdamW(), "schedule": WarmUp(epochs=1.0, then=Cosine())}
-TABLE_NETWORKS = (
-    *("tabular", "mlp", "wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer"),
-    *("list_gru", "list_lstm", "list_transformer", "anomaly", "autoencoder"),
-)
 Build = Callable[[Shape, int], Layer]  # (input shape, number of classes or targets) -> network
 LossArgument = Loss | str | Table | Callable[..., Any] | Sequence[Any] | None
 
@@ -148,21 +118,7 @@ class FitSettings:
     @property
     def should_detect_text_columns(self) -> bool:
         """Whether to detect text and sparse vector columns automatically. True for "tabular" and "mlp"."""
-        return self._network_name in ("tabular", "mlp")
-
-    @property
-    def _is_network_for_tables(self) -> bool:
-        """Whether the network is a built-in one that adapts to columns of any kind."""
-        return self._network_name in TABLE_NETWORKS
-
-    @property
-    def _network_name(self) -> str | None:
-        if self.hyperparameter_preset:
-            return "tabular"
-        config = getattr(self.net, "__self__", None)  # set if the builder is `ModelConfig.build_network`
-        if isinstance(config, ModelConfig):
-            return config.name
-        return next((name for name, build in NETWORKS.items() if build is self.net), None)
+        return choose_recipe(self.net).detects_text
 
     @property
     def _user_specified_components(self) -> FitComponents:
@@ -179,57 +135,6 @@ class FitSettings:
         )
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
-    def _match_history_task(self, spec: DataSpec, has_validation_set: bool) -> FitSettings:
-        """Check that a task over histories and its network come together. For such a task, "tabular" means its own."""
-        task = find_history_task(spec)
-        if task is None:
-            for other in HISTORY_TASKS:
-                if other.network == self._network_name or other.name == spec._task_name:
-                    raise build_missing_spec_error(other)
-            return self
-        kind = task.spec_type.__name__
-        preset = self.hyperparameter_preset
-        if self._network_name != task.network and (preset is None or preset._sizes_network):
-            raise ConfigError(
-                f"With {kind}, the network must be {task.network!r}; got {self._network_name or self.net!r}."
-            )
-        if has_validation_set or self.metrics:
-            raise ConfigError(
-                f"With {kind}, a fit validates on the latest rows with its own metrics. Omit valid and metrics."
-            )
-        return replace(self, net=task.network)
-
-    def _match_denoising_task(self, spec: DataSpec) -> tuple[DataSpec, FitSettings]:
-        """Let the networks "anomaly" and "autoencoder" select their task, and such a task its network.
-
-        With another network than these and the default one, "autoencoder" is a regression on the features.
-        """
-        name = self._network_name
-        if name not in DENOISING_TASKS:
-            if spec._task_name not in DENOISING_TASKS:
-                return spec, self
-            if (preset := self.hyperparameter_preset) is not None and not preset._sizes_network:
-                return replace(self, net=str(spec._task_name))._match_denoising_task(spec)
-            if spec._task_name == "anomaly":
-                raise ConfigError('The task "anomaly" builds its own network. Pass "anomaly" as the network.')
-            return replace(spec, task=INPUT_REGRESSION.name), self
-        if spec._task_name not in (None, name):
-            raise ConfigError(
-                f"The network {name!r} cannot be trained for the task {spec._task_name!r}. Omit the task."
-            )
-        if self.loss is not None and not isinstance(self.loss, DenoisingLoss):
-            raise ConfigError(f"The network {name!r} has its own loss; got {self.loss!r}. Omit the loss.")
-        self._build_denoising_options(DENOISING_TASKS[name])  # validates them before the data is read
-        metrics = tuple(map(DENOISING_TASKS[name]._adapt_metric, cast(Sequence[Metric], self.metrics)))
-        return replace(spec, task=name), replace(self, metrics=metrics)
-
-    def _build_denoising_options(self, task: DenoisingTask) -> Any:
-        config = getattr(self.net, "__self__", None)
-        try:
-            return task.options(**(config.args if isinstance(config, ModelConfig) else {}))
-        except ValueError as e:
-            raise ConfigError(f"[model] {task.name}: {e}") from e
-
     def adapt_data_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         """Return a copy of a `DataSpec` with the task's settings, the training dtype and the network's defaults.
 
@@ -240,24 +145,8 @@ class FitSettings:
         Raises:
             ConfigError: If the task needs a label column and none is named, or the reverse.
         """
-        self._match_history_task(spec, has_validation_set)
-        loss = self.resolved_components.loss or choose_task(spec, None).default_loss
-        task = choose_task(spec, loss)
-        spec = replace(
-            spec, target=loss.target, dtype=self.training.dtype, unlabelled=getattr(loss, "ignore_index", None)
-        )
-        spec = spec._restrict_labels(unwrap_loss(loss))
-        if spec.label is not None and not (task.needs_label or task._evaluates_label):
-            raise ConfigError(f"The task {task.name!r} takes no label; got {spec.label!r}. Remove data.label.")
-        spec = task.adapt_spec(attach_task(spec, task), has_validation_set)
-        if self.hyperparameter_preset is not None:
-            spec = self.hyperparameter_preset.apply_preprocessing_defaults(spec, has_validation_set)
-        if spec.label is None and task.needs_label:
-            raise ConfigError(
-                "Training needs targets: name their column in DataSpec.label (data.label). To reconstruct the features "
-                'instead, set the task "autoencoder".'
-            )
-        return spec
+        recipe = choose_recipe(self.net, find_named_task(spec))
+        return recipe.prepare_spec(spec, self.resolved_components, has_validation_set)
 
     def build_fit_spec(
         self, info: DataInfo, workers: int, saved_network_config: Settings | None = None, *, is_warm_start: bool = False
@@ -273,46 +162,35 @@ class FitSettings:
         Raises:
             ConfigError: If the network, loss or metrics do not fit the data.
         """
-        chosen = self.resolved_components
-        net = self.net
-        metrics = cast(Sequence[Metric], self.metrics) or get_task(info, chosen.loss)._choose_metrics_for_data(info)
-        own: Task | None = find_history_task(info.spec) or DENOISING_TASKS.get(info.spec._task_name)
-        if isinstance(own, DenoisingTask):
-            defaults = own.choose_defaults(info, self.training, is_warm_start)
-            net, loss = own.build_model(info, self._build_denoising_options(own))
-            chosen = fill_history_defaults(defaults, self._user_specified_components)._replace(loss=loss)
-            chosen = self._apply_defaults(chosen)
-        elif isinstance(own, HistoryTask):
-            defaults = own.choose_defaults(info, is_warm_start)
-            chosen = self._apply_defaults(fill_history_defaults(defaults, self._user_specified_components))
-            net = cast(Layer, own.build_network(info))
-        elif self.hyperparameter_preset is not None:
-            chosen, net = choose_default_hyperparameters_and_network(
-                self.hyperparameter_preset, info, chosen, saved_network_config
-            )
-            chosen = self._apply_defaults(chosen)
-            metrics = self.hyperparameter_preset.choose_metrics(
-                metrics, chosen.loss, version=info.spec.defaults_version, task=get_task(info, chosen.loss)
-            )
-        elif list_finetuned_encoders(info):
-            chosen = self._apply_defaults(
-                fill_finetuning_defaults(_build_network(cast(Any, net), info, 1), info, self._user_specified_components)
-            )
+        recipe = choose_recipe(self.net, find_named_task(info.spec)).specialize(info, self.resolved_components.loss)
+        fit_spec, callbacks = self._follow_recipe(recipe, info, Origin(saved_network_config, is_warm_start))
+        return self._scale_learning_rate(fit_spec, workers), callbacks
+
+    def _follow_recipe(self, recipe: Recipe, info: DataInfo, origin: Origin) -> tuple[FitSpec, Sequence[Callback]]:
+        """Build the model, and fill in the hyperparameters for one worker."""
+        given = self._user_specified_components
+        chosen = self._apply_defaults(recipe.fill_defaults(info, given, origin))
         assert chosen.loss is not None
-        model, metric_set, info = _build_model(net, chosen.loss, metrics, info)
-        if self._setting_against_large_batches is None and own is None:
+        requested = cast(Sequence[Metric], self.metrics) or get_task(info, given.loss)._choose_metrics_for_data(info)
+        metrics = recipe.choose_metrics(info, requested, chosen.loss)
+        model, metric_set, info = build_model(recipe.build_network(info, origin), chosen.loss, metrics, info)
+        if recipe.supports("large batches") and self._setting_against_large_batches is None:
             is_preset = self.hyperparameter_preset is not None
             chosen = scale_to_large_batches(
-                chosen, self._user_specified_components, info, model, is_preset=is_preset, is_warm_start=is_warm_start
+                chosen, given, info, model, is_preset=is_preset, is_warm_start=origin.is_warm_start
             )
         _, optimizer, schedule, training, callbacks = chosen
         assert optimizer is not None
         assert schedule is not None
         check_groups(training, model.loss)
-        workers = training.virtual_workers or workers
-        if self.scale_lr and workers > 1:
-            optimizer = apply_overrides("optimizer", optimizer, {"lr": optimizer.lr * workers})
         return FitSpec(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule), callbacks
+
+    def _scale_learning_rate(self, fit_spec: FitSpec, workers: int) -> FitSpec:
+        factor = fit_spec.training.virtual_workers or workers
+        if not self.scale_lr or factor == 1:
+            return fit_spec
+        lr = fit_spec.optimizer.lr * factor
+        return replace(fit_spec, optimizer=apply_overrides("optimizer", fit_spec.optimizer, {"lr": lr}))
 
     @property
     def _setting_against_large_batches(self) -> str | None:
@@ -325,14 +203,6 @@ class FitSettings:
             "training.scale_lr": self.scale_lr,
         }
         return next((name for name, value in is_set.items() if value), None)
-
-    @property
-    def _limits_training(self) -> bool:
-        """Whether the user has chosen how to optimize or for how long, which rules out bagging by default."""
-        training = self.training
-        is_sized = not all(isinstance(n, OverridableDefaultInt) for n in (training.epochs, training.batch_size))
-        may_stop = any(isinstance(callback, TimeBudget | StopAtValue) for callback in self.callbacks)
-        return is_sized or may_stop or self._setting_against_large_batches is not None
 
     @property
     def _optimizer_and_schedule_overrides(self) -> dict[str, Table]:
@@ -394,52 +264,3 @@ def resolve_callbacks(value: object) -> tuple[Callback, ...]:
 def resolve_loss(spec: DataSpec, loss: Any) -> Loss | None:
     """Resolve the loss argument. If it is None, return the task's default, or None for classification."""
     return choose_loss(spec, resolve_component("loss", loss))
-
-
-def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo) -> tuple[Model, MetricSet, DataInfo]:
-    """Return the model, its metrics and the data description, without target scaling if the model cannot use it.
-
-    Raises:
-        ConfigError: If the network, loss or metrics do not fit the data.
-    """
-    task = get_task(info, loss)
-    try:
-        built = _build_network(net, info, task.count_outputs(loss, info))
-        check_network_supports_columns(built, info)
-        loss, info = task.adapt_loss(loss, built, info)
-        if isinstance(loss, FunctionLoss):
-            loss = loss._for_network(built, info.shape, info.target_shape)
-        model = Model(built, loss, info.shape)
-        task._check_output_shape(loss, model.out_shape, info)
-        return model, MetricSet(loss, tuple(metrics) or task.choose_metrics(loss), model.out_shape), info
-    except ValueError as e:
-        labels = f" The {len(info.classes)} classes are {info.labels.label_preview}." if info.labels else ""
-        reason = str(e)
-        if isinstance(net, OperatorGraph):  # the losses advise a layer that an imported network cannot use
-            reason = re.sub(r"[A-Z][a-z, ]+ it in Dense\((\w+)\)", r"Make it return the shape (N, \1)", reason)
-        raise ConfigError(
-            f"The model does not fit the data, whose samples have shape {info.shape}: {reason}{labels}"
-        ) from e
-
-
-def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:
-    """Build the network. For tabular data, prepend a layer that embeds the columns unless the network has one."""
-    shape = info.shape
-    built = net if isinstance(net, Layer) else net(shape, outputs)
-    if is_torch_module(built):
-        raise ConfigError(MODULE_FACTORY_RULE)
-    record = get_import_record(built)
-    if isinstance(built, OperatorGraph | Denoiser) or (record is not None and record.is_whole):
-        return built
-    first = get_first_bag(built)
-    while isinstance(first, Sequential) and first.layers:
-        first = first.layers[0]
-    if (
-        not isinstance(shape, Inputs)
-        or isinstance(first, TableEmbedding)
-        or (isinstance(first, Graph) and first.inputs)
-    ):
-        return replace_input_layer_with_column_encoders(built, info)
-    embedding = replace_input_layer_with_column_encoders(TableEmbedding(shape.parts), info)
-    rest = net if isinstance(net, Layer) else net(embedding.out_shape(shape), outputs)
-    return Sequential((embedding, *(rest.layers if isinstance(rest, Sequential) else (rest,))))

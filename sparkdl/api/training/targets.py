@@ -18,7 +18,7 @@ from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.data.io.options import TEXT_FORMATS
 from sparkdl.errors import DataError
 from sparkdl.nn import Loss
-from sparkdl.tasks._registry import check_loss_suits_labels, choose_loss, choose_task
+from sparkdl.tasks.registry import check_loss_suits_labels, choose_loss, choose_task
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -49,12 +49,6 @@ def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> t
     loss = choose_loss(spec, loss)
     check_loss_suits_labels(spec, loss)
     return spec, loss
-
-
-def _make_training_examples(data: Any, valid: Any, spec: DataSpec) -> tuple[Any, Any]:
-    """Let the task turn the training rows and any validation rows into examples."""
-    task = choose_task(spec, None)
-    return task.make_examples(data, spec), None if valid is None else task.make_examples(valid, spec)
 
 
 def _build_multilabel_vocabulary(name: str, values: set[str]) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from sparkdl import nn
 from sparkdl._typing import Shape
 from sparkdl.api.training.defaults import _text as text_defaults
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.rules import get_rules
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input, Inputs
@@ -53,7 +54,7 @@ def adapt_spec_to_text_columns(
     undeclared = [name for name in spec.features if name not in spec.columns]
     if (
         should_detect
-        and spec.defaults_version > 1
+        and get_rules(spec).detects_text
         and not is_array
         and (kinds := detect_column_types(undeclared, spec.missing))
     ):

@@ -14,7 +14,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from sparkdl.cli._image_columns import label_by_subfolder
-from sparkdl.cli.autoconfig import add_data_options, infer_config
+from sparkdl.cli.autoconfig import add_data_options, infer_config, needs_label
 from sparkdl.cli.command import create_parser, start_session
 from sparkdl.config import DataConfig
 from sparkdl.data import DataSpec
@@ -22,7 +22,6 @@ from sparkdl.data._tables.opening import is_table_name
 from sparkdl.errors import ConfigError
 from sparkdl.storage._location import Location
 from sparkdl.storage.files import LocalFiles
-from sparkdl.tasks._registry import DENOISING_TASKS
 
 FORMATS_WITHOUT_SPARK = (None, "csv", "json", "parquet")
 
@@ -36,7 +35,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--master", metavar="URL", help="read the data with Spark on this master")
     args = parser.parse_args(argv)
     label_by_subfolder(args)
-    if not args.label and args.task not in DENOISING_TASKS:
+    if not args.label and needs_label(args):
         parser.error("the following arguments are required: --label")
     return args
 

@@ -42,7 +42,6 @@ from sparkdl.data.io._copies import CopyTarget, map_copied_columns
 from sparkdl.data.io._unpacking import NOT_ON_SPARK
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
-from sparkdl.tasks._history import HistoryTask
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -181,7 +180,7 @@ def _score_without_spark(args: argparse.Namespace, output: PredictionOutputOptio
     if needs_spark_to_read(args.data, args.format, args.option):
         return None
     model = _load_model(args)
-    if isinstance(model._task, HistoryTask):
+    if model._task.reads_histories:
         predict_histories(args, model, output, on_spark=False)
         return {}
     files = open_for_model(
@@ -204,7 +203,7 @@ def _score_on_spark(args: argparse.Namespace, output: PredictionOutputOptions) -
     table = output._find_table(spark)
     is_table = table is not None or output.format.lower() not in FILES
     model = _load_model(args)
-    if isinstance(model._task, HistoryTask):
+    if model._task.reads_histories:
         if in_place:
             raise ConfigError(f"Writing to {args.out} would replace the input. Choose another output path.")
         predict_histories(args, model, output, on_spark=True)

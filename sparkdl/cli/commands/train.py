@@ -24,13 +24,13 @@ from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
 from sparkdl.cli._histories import add_history_options, convert_history_options
 from sparkdl.cli._image_columns import label_by_subfolder, warn_unless_shipped
-from sparkdl.cli.autoconfig import add_data_options, infer_config
+from sparkdl.cli.autoconfig import add_data_options, infer_config, needs_label
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.compiled._background import compile_in_background
 from sparkdl.config import Config, load
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
-from sparkdl.tasks._registry import DENOISING_TASKS, MULTILABEL, choose_task
+from sparkdl.tasks.registry import choose_task
 from sparkdl.train import INTERRUPTED
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         args.label = None
     elif args.conf is None:
         label_by_subfolder(args)
-    required = ("data", "output") if args.histories or args.task in DENOISING_TASKS else ("data", "label", "output")
+    required = ("data", "output") if args.histories or not needs_label(args) else ("data", "label", "output")
     if args.conf is None and (missing := [name for name in required if not getattr(args, name)]):
         parser.error(f"pass a configuration file, or all of --data, --label and --output (--{missing[0]} is missing)")
     if args.conf is not None and (args.features or args.exclude or args.task):
@@ -109,7 +109,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     inferred = infer_config(args, spark, draft.data)
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
     keys = {override.partition("=")[0].strip() for override in args.set}
-    images = [name for name, column in inferred.features.items() if "encoder" in column]
+    images = [name for name, column in inferred.features.items() if column["kind"] == "image"]
     if images and "data.image" in keys:  # the network reads the pixels, without an encoder
         defaults["data"].pop("columns", None)
         defaults["model"]["name"] = "cnn"
@@ -120,12 +120,12 @@ def _infer_config_from_data(args: argparse.Namespace) -> Config:
     if "data.ambiguous" not in keys:
         config = replace(config, data=replace(config.data, spec=replace(spec, _possible_codes=inferred.ambiguous)))
     task = choose_task(spec, config.loss)
-    goal = task.name if task.name in DENOISING_TASKS else f"{task._family} of {spec.label!r}"
+    goal = f"{task._family} of {spec.label!r}" if task.needs_label else task.name
     print(f"task: {goal} from {len(spec.features)} feature column(s)", flush=True)
     for name, kind in select_pretrained(spec.columns).items():
         if name in images:
             print(f"column {name!r} is read as images, with the encoder {kind.encoder}", flush=True)
             warn_unless_shipped(name, kind.encoder, kind.revision)
-    if task is MULTILABEL and isinstance(spec.label, str) and inferred.multilabel:
+    if task.has_tags and isinstance(spec.label, str) and inferred.multilabel:
         print("each label is read as a list of tags; for strings, --task classification makes each one a class")
     return config

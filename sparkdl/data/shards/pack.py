@@ -22,6 +22,7 @@ from sparkdl.data.io.columns import (
     read_scalar_column,
     to_numeric_array,
 )
+from sparkdl.data.rules import get_rules
 from sparkdl.data.schema import RowStorageSpec, StorageField
 from sparkdl.data.shards.hashing import (
     combine_hashes,
@@ -332,7 +333,7 @@ class _ShardFormatConverter:
         if self._payloads is not None:
             assert self.stats.table is not None
             table = self.features.table
-            if self.spec.defaults_version >= 3 and self.spec.valid_fraction and not self.spec.key:
+            if get_rules(self.spec).stratifies_split and self.spec.valid_fraction and not self.spec.key:
                 # Duplicates change sides later, when these moments can no longer be corrected.
                 counted = np.ones(len(valid), bool) if rows.w is None else rows.w > 0
             self.stats.table.update_embedding_moments(

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from sparkdl.data._text_labels import MAX_NAMED, look_like_tag_lists, split_numbers_and_words
+from sparkdl.data.rules import get_rules
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 
@@ -28,7 +29,8 @@ def check_class_labels(spec: DataSpec, rows_per_label: Mapping[Any, int]) -> Non
 
 def _check_numeric_labels(spec: DataSpec, labels: Collection[Any]) -> None:
     is_counted = any(set(labels) == set(range(start, start + len(labels))) for start in (0, 1))
-    if len(labels) <= (MAX_NUMERIC_CLASSES if spec.defaults_version == 1 or is_counted else MAX_IRREGULAR_CLASSES):
+    is_irregular = get_rules(spec).limits_irregular_classes and not is_counted
+    if len(labels) <= (MAX_IRREGULAR_CLASSES if is_irregular else MAX_NUMERIC_CLASSES):
         return
     remedy = 'For regression, use a loss such as "mse".'
     if any(isinstance(label, float) and not label.is_integer() for label in labels):
@@ -63,6 +65,6 @@ def _check_text_labels(spec: DataSpec, rows_per_label: Mapping[str, int]) -> Non
         f"class. {cause}. {KEEP_CLASSES}"
     )
     is_hopeless = len(single) > max(MAX_IRREGULAR_CLASSES, sum(rows_per_label.values()) / 2)
-    if is_hopeless and spec.defaults_version >= 3:
+    if is_hopeless and get_rules(spec).checks_labels:
         raise DataError(message)
     log.warning("%s", message)

@@ -16,6 +16,7 @@ from sparkdl.data._text_labels import find_missing_labels
 from sparkdl.data.info import DataInfo, TargetScale
 from sparkdl.data.labels import LabelMap, find_label_typos
 from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.rules import get_rules
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle
@@ -237,7 +238,7 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     if spec.label in spec.text or packing.label is None or packing.label.kind != "string":
         return ()
     markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
-    if spec.defaults_version >= 3 and spec.handle_invalid == "skip":
+    if get_rules(spec).checks_labels and spec.handle_invalid == "skip":
         return tuple(markers)
     if markers and known is None:
         log.warning(
@@ -258,7 +259,7 @@ def _check_labels_and_split(
     if can_reread and (markers := _check_missing_labels(stats, packing, known)):
         _reread(corrections, missing_labels=markers)
     check_grouped_split(spec, stats.split_extent)
-    is_stratified = can_reread and spec.defaults_version >= 3 and spec.valid_fraction and not corrections.moved
+    is_stratified = can_reread and get_rules(spec).stratifies_split and spec.valid_fraction and not corrections.moved
     train_rows = stats._label_stats.tag_rows if spec.tags else stats.labels
     if is_stratified and train_rows and (moved := choose_moved_rows(spec, stats._label_stats.extents, train_rows)):
         log.info("reading the data again, to put rare classes on both sides of the validation split")
@@ -272,9 +273,9 @@ def _reread(corrections: Corrections, message: str = "The rows must be read agai
 
 
 def _summarize_labels(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None, valid_rows: int) -> LabelSummary:
-    """Summarize the labels for the defaults of version 3, and warn of classes that a side of the split lacks."""
+    """Summarize the labels for the defaults, and warn of classes that a side of the split lacks."""
     found = stats._label_stats
-    if spec.defaults_version < 3:
+    if not get_rules(spec).summarizes_labels:
         return LabelSummary()
     if labels is None or stats.labels is None:
         return LabelSummary(tag_rows=tuple(found.tag_rows[k] for k in range(len(spec.tags))))

@@ -12,6 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import get_element_type, is_number
 from sparkdl.data.preprocess import Preprocess
+from sparkdl.data.rules import get_rules
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular._companions import MIN_COUNT, UnusedCompanion, fit_companion
@@ -83,7 +84,7 @@ class TableEncoder:
             own = own._replace(
                 initial_vocabulary=None if previous is None else previous._vocabulary,
                 min_category_count=max(min_count, MIN_COUNT) if is_ambiguous else min_count,
-                legacy_defaults=spec is not None and spec.defaults_version == 1,
+                legacy_defaults=spec is not None and not get_rules(spec).adapts_encodings,
             )
             if previous is None and column.origin:
                 features.append(fit_companion(column, own, features[-1], by_column[i - 1]))

@@ -22,7 +22,7 @@ from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.records import columns_to_structured_array
 from sparkdl.data.tabular.vocabulary import MAX_VALUES, ValueCounts
-from sparkdl.tasks._groups import Frame
+from sparkdl.tasks.groups import Frame
 
 LIFETIME = 100  # partitions after which a value that has not occurred again is forgotten
 SMALL_VOCABULARY = 1000  # is never pruned, so that seasonal values such as months survive

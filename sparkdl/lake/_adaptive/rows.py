@@ -17,7 +17,7 @@ from sparkdl.lake.partitions._rows import collect_together, sample_partitions
 from sparkdl.lake.partitions.window import choose_remembered_partitions
 from sparkdl.lake.run._selection import Selection
 from sparkdl.strategies import Auto
-from sparkdl.tasks._groups import Frame
+from sparkdl.tasks.groups import Frame
 
 # Below these sizes, Spark's overhead exceeds the time of an update.
 MAX_LOCAL_VALUES = 2_000_000

@@ -20,7 +20,7 @@ from sparkdl.api import TrainedModel
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
 from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
-from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
+from sparkdl.fields import is_omitted
 from sparkdl.lake._adaptive.mixture import widen
 from sparkdl.lake._adaptive.refit import LastRefit
 from sparkdl.lake.partitions._rows import sample_partitions
@@ -28,8 +28,7 @@ from sparkdl.lake.run.warm_start import fit_unless_interrupted
 from sparkdl.nn.codec import encode
 from sparkdl.optim import Cosine, WarmUp
 from sparkdl.strategies._traits import get_traits
-from sparkdl.tasks import Task
-from sparkdl.tasks._groups import Frame
+from sparkdl.tasks.groups import Frame
 from sparkdl.train import Callback
 from sparkdl.train.checkpoint.warm_start import SavedWeights
 
@@ -65,15 +64,14 @@ WARM_UP_SHARE = 0.05
 
 def can_mix(config: Config, model: TrainedModel) -> bool:
     """Return whether three networks are cheap to keep, their updates are short, and no calibration depends on them."""
-    calibrates = type(model._task).calibrate is not Task.calibrate
     is_large = model.params.size > MAX_MIXED_PARAMETERS or bool(list_pretrained_features(model.data))
-    return not (calibrates or is_large or _has_own_length(config))
+    return not (model._task.calibrates or is_large or _has_own_length(config))
 
 
 def _has_own_length(config: Config) -> bool:
     """Return whether the user has decided how long a fit trains."""
     training = config.training.settings
-    is_sized = not isinstance(training.epochs, OverridableDefaultInt) or training.steps_per_epoch is not None
+    is_sized = not is_omitted(training.epochs) or training.steps_per_epoch is not None
     return is_sized or bool(config.training.callbacks) or get_traits(config.strategy).is_full_batch
 
 
@@ -152,17 +150,16 @@ class Updater:
         config = self.config
         spec = replace(config.data.spec, _category_counts=self.counts)
         monitors = config.training.callbacks or config.checkpoint.keep_best or config.schedule.monitored_metric
-        calibrates = type(model._task).calibrate is not Task.calibrate
-        if isinstance(spec.valid_fraction, OverridableDefaultFloat) and not (monitors or calibrates):
+        if is_omitted(spec.valid_fraction) and not (monitors or model._task.calibrates):
             spec = replace(spec, valid_fraction=0.0)
         if get_traits(config.strategy).is_full_batch:
             return {"spec": spec}
         training = config.training.settings
         training = replace(training, seed=zlib.crc32(f"{training.seed} {salt}".encode()))
-        if isinstance(training.batch_size, OverridableDefaultInt) and not model.model.loss._compared_rows:
+        if is_omitted(training.batch_size) and not model.model.loss._compared_rows:
             batch_size = max(32, min(rows // 16, 256), rows // 400)
             training = replace(training, batch_size=min(batch_size, self.refit.batch_size))
-        if isinstance(training.epochs, OverridableDefaultInt):
+        if is_omitted(training.epochs):
             steps = STEPS * min(len(self.fresh), MAX_STEP_FACTOR)
             training = replace(training, epochs=max(1, round(steps * min(training.batch_size / rows, 1))))
         settings: dict[str, Any] = {"spec": spec, "training": training}

@@ -22,7 +22,6 @@ from sparkdl.lake.promotion.gate import choose_metric
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
 from sparkdl.lake.registry.store import Version
 from sparkdl.lake.validation._quarantine import Quarantine
-from sparkdl.tasks._history import HistoryTask
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +70,7 @@ def _score_partition(
     listing: Manifest,
 ) -> ReplayStep:
     own = (step.partition,)
-    has_history = isinstance(models[0]._task, HistoryTask)
+    has_history = models[0]._task.reads_histories
     earlier = listing.partition_values[: listing.partition_values.index(step.partition)]
     window = TrainingWindow(earlier if has_history else own, own, (), own, (), PartitionChanges())
     rows = lake.read_training_window(listing, window, info=models[0].data)

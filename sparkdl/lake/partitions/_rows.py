@@ -15,7 +15,7 @@ from pyspark.sql import functions as F
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.sources.expressions import cast_partition_column, row_hash
-from sparkdl.tasks._groups import Frame, collect
+from sparkdl.tasks.groups import Frame, collect
 
 PARTITION = "__partition"  # column with each row's partition value, as the manifest spells it
 SOURCE = "__source"

@@ -30,7 +30,6 @@ from sparkdl.lake.sources.expressions import build_partition_filter, content_has
 from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.validation.checks import DataQualityReport, _check_holdout, run_data_quality_checks
 from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile, group_columns_by_type, profile_rows
-from sparkdl.tasks._registry import MULTILABEL, choose_task
 
 __all__ = ["LakeTable", "TrainingWindowData"]
 
@@ -69,6 +68,7 @@ class LakeTable:
             raise ConfigError("Retraining requires a [lake] section that says where the data is.")
         self._config = config
         self._lake = config.lake
+        self._task = config.resolve_task()
         spec = config.data.spec
         self._columns = tuple(dict.fromkeys((*spec.required_columns, *config.evaluation.slices, config.lake.partition)))
         for name in config.checks.ranges:
@@ -120,7 +120,7 @@ class LakeTable:
         therefore holds out the same rows. The sample of older rows to train on again differs from run to run.
         """
         if isinstance(self._source, FileSource):
-            self._source.info = info if self._config._histories is None else None  # that describes the examples
+            self._source.info = info and self._task.describe_input(info).info
         fresh, read = self._open_selected_partitions(manifest, window)
         train = read((*window.train, *window.replay))
         require_columns_exactly_once(self._columns, train.columns)
@@ -166,14 +166,10 @@ class LakeTable:
     def check_data_quality(
         self, rows: TrainingWindowData, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
     ) -> DataQualityReport:
-        spec = self._config.data.spec
-        task = choose_task(spec, self._config.get_user_specified_section("loss"))
-        if (source := self._config._histories) is not None:  # new keys and later times are no drift
-            features = tuple(name for name in spec.features if name not in (source.group, source.order))
-            spec = replace(spec, features=features, text=tuple(name for name in spec.text if name in features))
-        kinds = group_columns_by_type(rows.fresh, spec, task.default_loss.target, has_tags=task is MULTILABEL)
-        if source is not None:  # nor are new items, so only their nulls are counted
-            ids = [name for name in source.identifiers if name in spec.features]
+        task = self._task
+        spec, ids = task.select_checked_columns(self._config.data.spec)
+        kinds = group_columns_by_type(rows.fresh, spec, task.default_loss.target, has_tags=task.has_tags)
+        if ids:  # only their nulls are counted
             numbers, categories, others = (tuple(name for name in names if name not in ids) for names in kinds)
             kinds = kinds._replace(numbers=numbers, categories=categories, others=(*others, *ids))
         checks = self._config.checks
@@ -224,7 +220,7 @@ class LakeTable:
 
     def _profile_rows(self, df: DataFrame, kinds: ColumnNamesByType) -> DataProfile:
         spec = self._config.data.spec
-        label = spec.label if isinstance(spec.label, str) and self._config._histories is None else None
+        label = spec.label if isinstance(spec.label, str) else None
         profile = profile_rows(df, self._lake.partition, kinds, spec.missing, label=label)
         profile.labels = {normalize_partition_value(v, self._lake.type): own for v, own in profile.labels.items()}
         profile.rows = Counter(

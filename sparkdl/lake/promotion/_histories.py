@@ -4,31 +4,18 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from pyspark.sql import functions as F
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.api._histories import open_histories
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.errors import ConfigError, DataError
+from sparkdl.errors import DataError
 from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums
-from sparkdl.tasks._groups import Frame, collect, is_spark
-from sparkdl.tasks._history import HistorySpec, HistoryTask
-from sparkdl.tasks._registry import find_history_task
-
-
-def check_histories_comparable(model: TrainedModel, source: HistorySpec | None) -> None:
-    """Raise ConfigError unless a new model of `source`, or of single rows if it is None, predicts what `model` does."""
-    task = find_history_task(model.data.spec)
-    old = None if task is None else task.source
-    if type(old) is not type(source) or (old and source and old.goal != source.goal):
-        raise ConfigError(
-            f"The production version was trained on {old or 'single rows'}, which cannot be compared with "
-            f"{source or 'single rows'}. Use a different registry.name for the new model."
-        )
+from sparkdl.tasks.groups import Frame, collect, is_spark
+from sparkdl.tasks.history import HistoryTask
 
 
 def sum_holdout_scores(
@@ -37,9 +24,8 @@ def sum_holdout_scores(
     """Score each model's predictions of `holdout` from `history`. The result is that of the other tasks' evaluation."""
     buckets = []
     for model in models:
-        task = model._task
-        assert isinstance(task, HistoryTask)
-        scores = task.score_holdout(model._network, open_histories(task, history), open_histories(task, holdout))
+        task = cast(HistoryTask[Any], model._task)
+        scores = task.score_holdout(model._network, task.open_frame(history), task.open_frame(holdout))
         buckets.append(_sum_by_bucket(scores, task.source.group))
     if not buckets[0][:, 1].any():
         raise DataError(

@@ -19,9 +19,6 @@ from sparkdl.lake.promotion._baseline import describe_baseline, find_baseline_ou
 from sparkdl.lake.promotion._histories import sum_holdout_scores
 from sparkdl.lake.promotion._uncertainty import MetricFunction, draw_differences
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
-from sparkdl.tasks._denoising.metrics import Ranking
-from sparkdl.tasks._denoising.task import Anomaly
-from sparkdl.tasks._history import HistoryTask
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
@@ -65,6 +62,7 @@ class PromotionVerdict:
         partitions: Metric values on each holdout partition.
         baseline: The metric of a constant prediction, such as the mean label, if the task has one.
         warnings: Findings that do not prevent a promotion.
+        unit: What the counts in the comparisons count: "rows", "users" or "series".
     """
 
     metric: str
@@ -80,6 +78,7 @@ class PromotionVerdict:
     partitions: Mapping[str, MetricComparison] = field(default_factory=dict, kw_only=True)
     baseline: float | None = field(default=None, kw_only=True)
     warnings: tuple[str, ...] = field(default=(), kw_only=True)
+    unit: str = field(default="rows", kw_only=True)
 
     def __str__(self) -> str:
         rows, new, old = self.score
@@ -88,13 +87,13 @@ class PromotionVerdict:
         baseline = "" if self.baseline is None else f"; baseline {self.baseline:.4g}"
         within = " within one partition" if len(self.partitions) == 1 else ""
         if old is None or self.interval is None or self.gain is None:
-            return f"{self.metric} {new:.4g} on {rows:,} rows{baseline}"
+            return f"{self.metric} {new:.4g} on {rows:,} {self.unit}{baseline}"
         low, high = self.interval
         contrast = "" if self.contrast is None else f"; {_format_contrast(self.contrast)}"
         return (
-            f"{self.metric} {new:.4g}, previously {old:.4g}, on {rows:,} rows: {_format_metric_improvement(self.gain)} "
-            f"(95% interval{within}: {_format_metric_improvement(low)} to {_format_metric_improvement(high)})"
-            f"{contrast}{baseline}"
+            f"{self.metric} {new:.4g}, previously {old:.4g}, on {rows:,} {self.unit}: "
+            f"{_format_metric_improvement(self.gain)} (95% interval{within}: {_format_metric_improvement(low)} to "
+            f"{_format_metric_improvement(high)}){contrast}{baseline}"
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -194,7 +193,7 @@ def _compare_models(
     models = [challenger] if champion is None else [challenger, champion]
     metric = choose_metric(challenger, config)
     sign = get_metric_direction(metric.name)
-    if isinstance(challenger._task, HistoryTask):
+    if challenger._task.reads_histories:
         (scores, *rest), compute_metric = sum_holdout_scores(models, history, holdout)
     else:
         names = holdout.column_names if isinstance(holdout, pa.Table) else holdout.columns
@@ -227,6 +226,7 @@ def _compare_models(
         older=compare(rest[0].buckets.sum(axis=1)) if rest else None,
         slices={f"{name} = {value}": part for (name, value), part in parts.items() if name != PARTITION},
         unknown=scores.unknown,
+        unit=challenger._task.evaluation_unit,
         partitions={value: part for (name, value), part in parts.items() if name == PARTITION},
         baseline=compute_metric(len(models), totals[-1]) if len(totals) > len(models) else None,
     )
@@ -235,18 +235,19 @@ def _compare_models(
         verdict = replace(verdict, warnings=(warning,))
     if champion is None:
         return verdict, None
-    if isinstance(challenger._task, Anomaly) and metric == challenger._task.primary_metric:
-        verdict = replace(verdict, contrast=_compare_detectors(models, holdout))
+    task = challenger._task
+    if task.contrast_metric is not None and metric == task.primary_metric:
+        verdict = replace(verdict, contrast=_compare_detectors(models, task.contrast_metric, holdout))
     by_partition = [sums for (name, _), sums in sorted(scores.slices.items()) if name == PARTITION]
     return verdict, sign * draw_differences(scores.buckets, by_partition, compute_metric)
 
 
-def _compare_detectors(models: Sequence[TrainedModel], holdout: Any) -> MetricComparison | None:
+def _compare_detectors(models: Sequence[TrainedModel], metric: Metric, holdout: Any) -> MetricComparison | None:
     """Compare how well two anomaly detectors find rows with shuffled columns. Return None if neither is clearly better.
 
     The error on normal rows cannot rank detectors, because one that finds nothing has a low error too.
     """
-    (scores,), compute_auc = compute_metric_sums_for_models(models, Ranking("auc"), [holdout], _contrasts=True)
+    (scores,), compute_auc = compute_metric_sums_for_models(models, metric, [holdout], _contrasts=True)
     gains = draw_differences(scores.buckets, [], compute_auc)
     if not len(gains):
         return None
@@ -267,7 +268,7 @@ def apply_promotion_rules(
     score = verdict.score
     reasons = []
     if score.champion is not None and score.rows < MIN_ROWS:
-        reasons.append(f"the holdout must have at least {MIN_ROWS} rows, but has {score.rows}")
+        reasons.append(f"the holdout must have at least {MIN_ROWS} {verdict.unit}, but has {score.rows}")
     elif _scores_next_to_nothing(verdict):
         reasons.append(f"there is too little evidence, because both versions' {verdict.metric} is about 0")
     if (contrast := verdict.contrast) is not None and contrast.challenger < (contrast.champion or 0.0):

@@ -115,11 +115,22 @@ def compute_metric_sums_for_models(
     return totals, compute_metric
 
 
+def check_same_goal(model: TrainedModel, task: Task) -> None:
+    """Raise ConfigError unless a new model of `task` predicts for the same rows or histories as `model`."""
+    old = model._task.describe_goal()
+    if old != task.describe_goal():
+        raise ConfigError(
+            f"The production version was trained on {old}, which cannot be compared with {task.describe_goal()}. Use a "
+            "different registry.name for the new model."
+        )
+
+
 def check_models_comparable(model: TrainedModel, label: str | tuple[str, ...] | None, metric: Metric | None) -> None:
     """Raise ConfigError if a new model with this label column and metric cannot be compared with `model`."""
-    if model.data.spec.label != label:
+    stored = (model._task.describe_input(model.data).spec or model.data.spec).label
+    if stored != label:
         raise ConfigError(
-            f"The production version predicts {model.data.spec.label!r}, but data.label is {label!r}. Use a different "
+            f"The production version predicts {stored!r}, but data.label is {label!r}. Use a different "
             "registry.name for the new model."
         )
     if metric is not None:

@@ -7,7 +7,6 @@ from typing import Literal
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
 from sparkdl.lake.registry.store import Version
-from sparkdl.tasks._registry import choose_task
 
 Policy = Literal["adaptive", "holdout"]
 
@@ -37,11 +36,9 @@ def is_given(config: Config, key: str) -> bool:
 def _find_obstacle_to_adapting(config: Config) -> str | None:
     """Name the setting that requires the holdout policy, if there is one."""
     assert config.registry is not None
-    if (histories := config._histories) is not None:
-        return f"a model of {type(histories).__name__}"
-    task = choose_task(config.data.spec, config.get_user_specified_section("loss"))
-    if not task.needs_label:
-        return f"the task {task.name!r}, which has no label"
+    task = config.resolve_task()
+    if not task.needs_label_column:
+        return f"the task {task.name!r}, which has no label column"
     if config.registry.optimizer_state:
         return "registry.optimizer_state"
     if not config.evaluation.holdout_fraction:

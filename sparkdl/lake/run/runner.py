@@ -23,9 +23,8 @@ from sparkdl.lake._adaptive.trainer import AdaptedModel, AdaptiveTrainer
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import parse_partition_value
 from sparkdl.lake.promotion._baseline import describe_baseline
-from sparkdl.lake.promotion._histories import check_histories_comparable
 from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, evaluate_candidate
-from sparkdl.lake.promotion.scores import check_models_comparable
+from sparkdl.lake.promotion.scores import check_models_comparable, check_same_goal
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.run_records import RunRecord, find_run_records_for_cutoff, save_run_record
 from sparkdl.lake.registry.store import Registry, Version
@@ -220,9 +219,8 @@ class RetrainRun:
         report = selection.report
         production = None if champion is None else self._load_model(champion)
         if production is not None:  # fail before training instead of after it
-            check_histories_comparable(production, config._histories)
-            if config._histories is None:
-                check_models_comparable(production, config.data.spec.label, config.evaluation.metric)
+            check_same_goal(production, config.resolve_task())
+            check_models_comparable(production, config.data.spec.label, config.evaluation.metric)
         trained: CandidateModel | AdaptedModel
         if trainer is None:
             trained, verdict = self._train_and_compare(selection, parent_version, production)

@@ -21,7 +21,7 @@ from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_stat
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.records import stringify_non_finite
-from sparkdl.tasks._registry import HISTORY_TASKS
+from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train import INTERRUPTED, FitSpec
 
 __all__ = ["CandidateModel", "delete_checkpoints", "train_candidate"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any
@@ -50,6 +50,9 @@ class OperatorGraph(Layer):
     training_steps: Sequence[Step] = field(default=(), kw_only=True)
     cost: Sequence[int] = field(default=(0, 0, 0), kw_only=True)
 
+    is_imported = True
+    reads_raw_inputs = True
+
     def __post_init__(self) -> None:
         for name in ("inputs", "outputs", "variables", "steps", "training_steps", "cost"):
             object.__setattr__(self, name, tuple(getattr(self, name)))
@@ -75,8 +78,28 @@ class OperatorGraph(Layer):
         vars(result)["_initial_values"] = values
         return result
 
-    def _list_constant_names(self) -> list[str]:
-        """Name the entries of the parameter vector that never change, which a fit should freeze."""
+    def count_imported_batch_norms(self, frozen: Collection[str]) -> int:
+        steps = (step for step in self.training_steps or self.steps if step.operator == "batch_norm")
+        return sum(bool(_use_frozen_statistics(step, frozenset(frozen)).args[5]) for step in steps)
+
+    def list_offset_lookups(self) -> Mapping[str, Lookup]:
+        return self._lookups
+
+    def find_hidden_matrices(self, is_output: bool) -> dict[str, bool]:
+        # Hidden matrices are weights that are no table and no output layer.
+        names = [v.name for v in self.variables if v.role == "parameter" and len(v.shape) > 1]
+        weights = {name for name in names if "weight" in name.rpartition(".")[2]}
+        reached = {y.name for y in self.outputs} if is_output else set[str]()
+        excluded = set[str]()
+        for step in reversed(self.training_steps or self.steps):
+            used = set(iter_references(step.args))
+            if step.name in reached or step.operator.startswith(("embedding", "layer_norm", "rms_norm")):
+                excluded |= used & weights
+            if step.name in reached and not used & weights:
+                reached |= used
+        return {name: name in weights - excluded for name in names}
+
+    def list_constant_names(self) -> list[str]:
         return [v.name for v in self.variables if v.role == "constant" and not v.data]
 
     @property
@@ -84,8 +107,9 @@ class OperatorGraph(Layer):
         """Whether the graph only computes the tied weights of a network of layers, as those of `from_onnx` do."""
         return any(step.operator == "layer" and step.args[0] == REFERENCE + "input:x" for step in self.steps[-1:])
 
-    def _untie(self, p: Params) -> tuple[Layer, dict[str, Array]]:
-        """Return the wrapped network, and its weights by name, with an entry for each use of a tied weight."""
+    def untie(self, p: Params) -> tuple[Layer, dict[str, Array]] | None:
+        if not self._wraps_one_layer:
+            return None
         *steps, call = self.steps
         inner, names, references = call.args[1:4]
         results = list(iter_references(references))

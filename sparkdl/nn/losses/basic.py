@@ -289,11 +289,13 @@ class ElementwiseLoss(Loss):
             return
         if tuple(target_shape) == () and tuple(out_shape) == (1,):
             return
-        end = f" End it in Dense({math.prod(target_shape)})." if len(target_shape) < 2 else ""
-        raise InvalidValueError(
+        problem = (
             f"{type(self).__name__} needs outputs and targets of equal shape; the net gives {tuple(out_shape)} per "
-            f"row, the target has {tuple(target_shape)}.{end}"
+            f"row, the target has {tuple(target_shape)}."
         )
+        if len(target_shape) < 2:
+            raise OutputShapeError(problem, math.prod(target_shape))
+        raise InvalidValueError(problem)
 
 
 @dataclass(frozen=True)
@@ -402,6 +404,18 @@ def resolve_sample_weights(w: Array | None, rows: int) -> Array:
     return w.astype(np.float64, copy=False)
 
 
+class OutputShapeError(InvalidValueError):
+    """A network has the `problem` that it does not give `units` outputs per row. `verb` begins the advice."""
+
+    def __init__(self, problem: str, units: int | str, verb: str = "End") -> None:
+        super().__init__(problem, units, verb)
+        self.problem = problem
+        self.units = units
+
+    def __str__(self) -> str:
+        return "{0} {2} it in Dense({1}).".format(*self.args)
+
+
 def check_classification_shapes(
     loss: str, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None
 ) -> None:
@@ -409,10 +423,8 @@ def check_classification_shapes(
     expected = "K >= 2" if classes is None else f"K = {classes}, the number of classes"
     if len(out_shape) != 1 or out_shape[0] < 2 or (classes is not None and out_shape[0] != classes):
         first = "Flatten first, or pool, and end" if len(out_shape) > 1 else "End"
-        raise InvalidValueError(
-            f"{loss} needs outputs of shape (K,) with {expected}; the net gives {tuple(out_shape)}. "
-            f"{first} it in Dense({classes or 'K'})."
-        )
+        problem = f"{loss} needs outputs of shape (K,) with {expected}; the net gives {tuple(out_shape)}."
+        raise OutputShapeError(problem, classes or "K", first)
     if target_shape:
         raise InvalidValueError(
             f"{loss} takes one class index for each row, so targets must have shape (N,); got (N, "

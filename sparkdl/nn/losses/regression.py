@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, apply_sample_weights
+from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, OutputShapeError, apply_sample_weights
 
 __all__ = ["LogLinkLoss", "Poisson", "Quantile", "TargetScalingLoss", "Tweedie", "compute_deviance", "parse_quantiles"]
 
@@ -89,9 +89,7 @@ class Quantile(TargetScalingLoss):
                 f"Quantile needs a single target; got shape {target_shape}. Fit one model per target."
             )
         if tuple(out_shape) != (count := len(self.levels),):
-            raise InvalidValueError(
-                f"Quantile needs one output per quantile; the net gives {tuple(out_shape)}. End it in Dense({count})."
-            )
+            raise OutputShapeError(f"Quantile needs one output per quantile; the net gives {tuple(out_shape)}.", count)
 
     def with_target_scale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
         return replace(self, mean=mean[0], std=std[0], offsets=())

@@ -15,7 +15,6 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 from sparkdl.nn._imported import ImportRecord, attach_import, get_import_record
-from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Node
 from sparkdl.nn.containers.sequential import Container, Sequential
 from sparkdl.nn.layer import Layer, config_name_of
@@ -71,7 +70,7 @@ class ImportedNetwork(NamedTuple):
 
     def _to_layer(self) -> Layer:
         """Return the network for a fit. It starts at `params`, which the caller may have changed since the import."""
-        net = self.net if isinstance(self.net, Container | OperatorGraph) else Sequential([self.net])
+        net = self.net if isinstance(self.net, Container) or self.net.is_imported else Sequential([self.net])
         layout = Layout(net.declare_params(self.in_shape))
         if np.shape(self.params) != (layout.size,):
             raise InvalidValueError(

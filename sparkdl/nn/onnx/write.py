@@ -141,7 +141,9 @@ def _emit_tied_network(
     writer: GraphWriter, layer: OperatorGraph, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     """Export a network that `from_onnx` gave tied weights. Each use of a weight gets its own initializer."""
-    inner, values = layer._untie(p)
+    untied = layer.untie(p)
+    assert untied is not None
+    inner, values = untied
     weights = ParamTree()
     for name, value in values.items():
         weights.set_by_path(name, value)

@@ -72,6 +72,8 @@ class Denoiser(nn.Layer):
     noise: float
     embeds: bool = False
 
+    reads_raw_inputs = True
+
     def __post_init__(self) -> None:
         for name in ("inputs", "positions", "bounds"):
             object.__setattr__(self, name, tuple(getattr(self, name)))

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from typing_extensions import Self
 
 from sparkdl import nn
 from sparkdl._typing import Array, Shape
@@ -22,15 +22,22 @@ from sparkdl.data.tabular._kinds.base import Feature
 from sparkdl.data.tabular._kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular._kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.fields import COUNT, NATURAL, Interval, OverridableDefaultFloat, OverridableDefaultInt, check_fields
+from sparkdl.fields import (
+    COUNT,
+    NATURAL,
+    Interval,
+    check_fields,
+    is_omitted,
+)
 from sparkdl.optim import AdamW, Cosine, WarmUp
 from sparkdl.tasks._analysis import MAX_MISTAKES, ErrorAnalysis
 from sparkdl.tasks._base import Task
 from sparkdl.tasks._decoders import Decoder, ValueDecoder
 from sparkdl.tasks._denoising.decoders import RowDecoder, ScoreDecoder
 from sparkdl.tasks._denoising.metrics import RANKINGS, UNKNOWN, ReconstructionError, Threshold
-from sparkdl.tasks._denoising.network import Denoiser, DenoisingLoss
-from sparkdl.tasks._history import Defaults
+from sparkdl.tasks._denoising.network import MAX_STATES, Denoiser, DenoisingLoss
+from sparkdl.tasks.lifecycle import quote_names
+from sparkdl.tasks.network_task import Defaults, NetworkTask
 from sparkdl.train import Metric, Training
 from sparkdl.train.metrics import MeanSquaredError
 
@@ -83,7 +90,7 @@ class AutoencoderOptions:
         check_fields(self)
 
 
-class DenoisingTask(Task):
+class DenoisingTask(NetworkTask):
     """Base class of the tasks that train a `Denoiser`. The network has the task's name.
 
     A label marks known anomalies. Only the metrics read it.
@@ -97,6 +104,9 @@ class DenoisingTask(Task):
     primary_metric = ReconstructionError()
     needs_label = False
     _evaluates_label = True
+    recipe_name = "denoising"
+    feature_kinds = ("number", "category", "time", "array")
+    corrupts_rows = True
     _calibration_split = "train"
 
     options: ClassVar[type[Any]]
@@ -104,6 +114,20 @@ class DenoisingTask(Task):
 
     def accepts_loss(self, loss: nn.Loss) -> bool:
         return True  # `fit` checks it together with the network
+
+    def check_fit(
+        self, options: Mapping[str, Any], loss: object, metrics: Sequence[Metric], has_validation_set: bool
+    ) -> tuple[Metric, ...]:
+        if loss is not None and not isinstance(loss, DenoisingLoss):
+            raise ConfigError(f"The network {self.name!r} has its own loss; got {loss!r}. Omit the loss.")
+        self._parse_options(options)
+        return tuple(map(self._adapt_metric, metrics))
+
+    def _parse_options(self, options: Mapping[str, Any]) -> Any:
+        try:
+            return self.options(**options)
+        except ValueError as e:
+            raise ConfigError(f"[model] {self.name}: {e}") from e
 
     def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         if len(spec.label_columns) > 1 or spec.tags:
@@ -119,7 +143,7 @@ class DenoisingTask(Task):
                 f"{list(spec.ambiguous)}. Set the kinds of these columns in data.columns instead."
             )
         numbers = {name: self._rescale(kind, name) for name, kind in spec.columns.items() if isinstance(kind, Number)}
-        is_split = has_validation_set or spec.valid_column or not _is_default(spec.valid_fraction)
+        is_split = has_validation_set or spec.valid_column or not is_omitted(spec.valid_fraction)
         return replace(
             spec,
             columns={**spec.columns, **numbers},
@@ -127,7 +151,7 @@ class DenoisingTask(Task):
             standardize=False,
             standardize_target=False,
             valid_fraction=spec.valid_fraction if is_split else self.valid_fraction,
-            min_category_count=MIN_CATEGORY_COUNT if _is_default(spec.min_category_count) else spec.min_category_count,
+            min_category_count=MIN_CATEGORY_COUNT if is_omitted(spec.min_category_count) else spec.min_category_count,
         )
 
     def _rescale(self, kind: Number, name: str) -> Number:
@@ -153,9 +177,8 @@ class DenoisingTask(Task):
             )
         return pa.record_batch({"anomaly": pa.array([LABELS[v] for v in distinct], pa.float64()).take(coded.indices)})
 
-    @abstractmethod
-    def build_model(self, data: DataInfo, options: Any) -> tuple[Denoiser, DenoisingLoss]:
-        """Build the network and its loss for the data."""
+    def list_grown_tables(self, previous: Self, *, columns: Collection[tuple[int, int]] = ()) -> set[tuple[int, int]]:
+        return {(old, min(new, MAX_STATES)) for old, new in columns}
 
     def _build_denoiser(self, data: DataInfo, options: Any, dim: int) -> Denoiser:
         encoder = data.preprocess
@@ -181,13 +204,14 @@ class DenoisingTask(Task):
         """Yield the positions of the values that the network reads among those of a time."""
         yield from range(feature.input_spec.width)
 
-    def choose_defaults(self, data: DataInfo, given: Training, is_warm_start: bool) -> Defaults:
+    def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         """Return the hyperparameters, which spend a fixed number of updates on all but large tables."""
-        rows = data.train_rows
+        given = given or Training()
+        rows = info.train_rows
         batch_size = min(max(1 << (rows // STEPS_PER_EPOCH).bit_length(), MIN_BATCH), MAX_BATCH)
-        batch_size = batch_size if _is_default(given.batch_size) else given.batch_size
+        batch_size = batch_size if is_omitted(given.batch_size) else given.batch_size
         steps = given.steps_per_epoch or max(1, round(rows / batch_size / given.accumulate))
-        epochs = min(max(round(UPDATES / steps), MIN_EPOCHS), MAX_EPOCHS) if _is_default(given.epochs) else given.epochs
+        epochs = min(max(round(UPDATES / steps), MIN_EPOCHS), MAX_EPOCHS) if is_omitted(given.epochs) else given.epochs
         # A last minibatch of a few rows would be mostly noise.
         has_small_rest = given.accumulate == 1 and steps * batch_size < rows
         return Defaults(
@@ -208,9 +232,6 @@ class DenoisingTask(Task):
     def _list_evaluation_metrics(self, metrics: tuple[Metric, ...], data: DataInfo) -> tuple[Metric, ...]:
         return (self.primary_metric, *(RANKINGS if data.spec.label else ()))
 
-    def predict_baseline(self, loss: nn.Loss, data: DataInfo, y: Array, w: Array) -> Array:
-        return np.empty(0)
-
     def _analyze_errors(self, predicted: Array, y: Array, data: DataInfo) -> ErrorAnalysis:
         worst = np.argsort(-predicted, kind="stable")[:MAX_MISTAKES]
         names = {1.0: "anomaly", 0.0: "normal", UNKNOWN: "unknown"}
@@ -222,12 +243,35 @@ class Anomaly(DenoisingTask):
     """Scores a row by the noise that a denoiser without a bottleneck finds in it."""
 
     name = "anomaly"
+    network = "anomaly"
+    contrast_metric = RANKINGS[0]
     options = AnomalyOptions
     valid_fraction = 0.0
 
-    def build_model(self, data: DataInfo, options: AnomalyOptions) -> tuple[Denoiser, DenoisingLoss]:
-        net = self._build_denoiser(data, options, 0)
-        return net, net.build_loss(prior=PRIOR, contamination=options.contamination)
+    def build_model(self, data: DataInfo, options: Mapping[str, Any], loss: nn.Loss | None) -> tuple[nn.Layer, nn.Loss]:
+        parsed = self._parse_options(options)
+        net = self._build_denoiser(data, parsed, 0)
+        return net, net.build_loss(prior=PRIOR, contamination=parsed.contamination)
+
+    def choose_search_metric(self, spec: DataSpec, searched_keys: Collection[str]) -> Metric | None:
+        """Rank by known anomalies, or else by the error on noisy rows. Copying the input would win on clean rows."""
+        if spec.label is not None:
+            return self.contrast_metric
+        if "model.noise" in searched_keys:
+            raise ConfigError(
+                "Without a label, trials are ranked by how well they remove noise, so model.noise cannot be searched. "
+                "Remove that key, or set data.label to a column that marks known anomalies."
+            )
+        return None
+
+    def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
+        threshold = self.get_threshold(loss)
+        flags = "" if threshold is None else f" and flags scores above {threshold:.3g}"
+        return f"scores anomalies in {quote_names(data.spec.features)}{flags}"
+
+    def get_threshold(self, loss: nn.Loss) -> float | None:
+        assert isinstance(loss, DenoisingLoss)
+        return loss.threshold
 
     def _select_time_values(self, feature: TimeFeatureEncoder) -> Iterator[int]:
         """Leave out the default parts in which every row after the training period would be new."""
@@ -247,24 +291,6 @@ class Anomaly(DenoisingTask):
     def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
         assert isinstance(loss, DenoisingLoss)
         return ScoreDecoder(shape, loss=loss)
-
-
-class Autoencoder(DenoisingTask):
-    """Restores a row from an embedding."""
-
-    name = "autoencoder"
-    options = AutoencoderOptions
-    valid_fraction = 0.1
-
-    def build_model(self, data: DataInfo, options: AutoencoderOptions) -> tuple[Denoiser, DenoisingLoss]:
-        dim = options.dim or min(max(math.ceil(len(data.spec.features) / 2), 2), MAX_DIM)
-        net = self._build_denoiser(data, options, dim)
-        return net, net.build_loss()
-
-    def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
-        assert isinstance(loss, DenoisingLoss)
-        assert isinstance(data.preprocess, TableEncoder)
-        return RowDecoder((len(data.spec.features),), loss=loss, encoder=data.preprocess)
 
 
 class InputRegression(Task):
@@ -303,9 +329,35 @@ class InputRegression(Task):
         )
         return nn.Standardized(loss, mean, std), replace(data, target_scale=(mean, std))
 
+    def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
+        return f"reconstructs {quote_names(data.spec.features)}"
+
     def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
         return ValueDecoder(shape)
 
 
-def _is_default(value: object) -> bool:
-    return isinstance(value, OverridableDefaultInt | OverridableDefaultFloat)
+INPUT_REGRESSION = InputRegression()
+
+
+class Autoencoder(DenoisingTask):
+    """Restores a row from an embedding."""
+
+    name = "autoencoder"
+    network = "autoencoder"
+    for_other_networks = INPUT_REGRESSION
+    options = AutoencoderOptions
+    valid_fraction = 0.1
+
+    def build_model(self, data: DataInfo, options: Mapping[str, Any], loss: nn.Loss | None) -> tuple[nn.Layer, nn.Loss]:
+        parsed = self._parse_options(options)
+        dim = parsed.dim or min(max(math.ceil(len(data.spec.features) / 2), 2), MAX_DIM)
+        net = self._build_denoiser(data, parsed, dim)
+        return net, net.build_loss()
+
+    def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
+        return f"reconstructs {quote_names(data.spec.features)}"
+
+    def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> Decoder:
+        assert isinstance(loss, DenoisingLoss)
+        assert isinstance(data.preprocess, TableEncoder)
+        return RowDecoder((len(data.spec.features),), loss=loss, encoder=data.preprocess)

@@ -16,7 +16,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import resolve_sample_weights
 from sparkdl.tasks._forecasting.windows import Windows
-from sparkdl.tasks._history import BASELINE_PREFIX
+from sparkdl.tasks.network_task import BASELINE_PREFIX
 from sparkdl.train import Metric
 from sparkdl.train.metrics.regression import _RowAveragedMetric
 

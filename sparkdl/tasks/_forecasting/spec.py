@@ -8,7 +8,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, check_fields
 from sparkdl.limits import MAX_INTEGER, check_limit
 from sparkdl.tasks._forecasting.frequency import parse_frequency
-from sparkdl.tasks._history import HistorySpec
+from sparkdl.tasks.history import HistorySpec
 
 
 @dataclass(frozen=True)

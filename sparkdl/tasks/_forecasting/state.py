@@ -18,7 +18,7 @@ from sparkdl.tasks._forecasting import frequency as grids
 from sparkdl.tasks._forecasting.frequency import Frequency
 from sparkdl.tasks._forecasting.panel import Panel, read_numbers, take
 from sparkdl.tasks._forecasting.spec import TimeSeries
-from sparkdl.tasks._groups import Frame, GroupFunction, collect, count_values, get_schema, map_groups
+from sparkdl.tasks.groups import Frame, GroupFunction, collect, count_values, get_schema, map_groups
 
 SUMMARY = pa.schema({"summary": pa.string()})  # one row of JSON per chunk of series
 MAX_STATIC_VALUES = 64

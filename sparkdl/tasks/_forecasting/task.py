@@ -27,8 +27,10 @@ from sparkdl.tasks._forecasting.panel import Panel, take
 from sparkdl.tasks._forecasting.spec import TimeSeries
 from sparkdl.tasks._forecasting.state import fit_state, map_series, summarize
 from sparkdl.tasks._forecasting.windows import MASK_STRIDE, Windows, cut_windows
-from sparkdl.tasks._groups import Frame, concat_marked, count_values, get_schema, select_columns, select_groups
-from sparkdl.tasks._history import Defaults, HistoryTask, Network
+from sparkdl.tasks.groups import Frame, concat_marked, count_values, get_schema, select_columns, select_groups
+from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.network_task import Defaults
 from sparkdl.train import BestModel, Metric, Training
 
 log = logging.getLogger(__name__)
@@ -56,13 +58,17 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     name = "forecasting"
     network = "forecaster"
+    evaluation_unit = "series"
     section = "timeseries"
     spec_type = TimeSeries
     flags: ClassVar[Mapping[str, str]] = {
         "label": "target",
         **{name: name for name in ("series", "time", "horizon", "static", "future")},
     }
+    searchable_keys = ("timeseries.window",)  # the others change the targets or the scale of the errors
+    estimator = "NeuralNetworkForecaster"
     method = "forecast"
+    score_options: ClassVar[Mapping[str, str]] = {"quantiles": "--quantiles", "future": "--future"}
     baseline_name = "seasonal naive"
     default_loss = ForecastLoss()
     primary_metric = MASE()
@@ -92,7 +98,7 @@ class Forecasting(HistoryTask[TimeSeries]):
     def choose_metrics(self, loss: nn.Loss) -> tuple[Metric, ...]:
         return MASE(), MASE(of_baseline=True), IntervalCoverage()
 
-    def choose_defaults(self, info: DataInfo, is_warm_start: bool) -> Defaults:
+    def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         rows = info.train_rows
         batch_size = max(min(max(rows // 64, 32), 512), min(rows // 2000, 4096))
         updates = UPDATES // 2 if is_warm_start else UPDATES
@@ -106,7 +112,7 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     def calibrate(self, loss: nn.Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> nn.Loss:
         # The further validation windows of a series start about one step apart.
-        series = min(self.state["series"], valid_rows)
+        series = self.count_units(valid_rows)
         horizons = series + (valid_rows - series) / self.source.horizon
         if horizons < FEW_HORIZONS:
             log.warning(
@@ -163,6 +169,10 @@ class Forecasting(HistoryTask[TimeSeries]):
         """A lower bound on the values in one example."""
         return int(self.state["window"] + self.source.horizon * (1 + len(self.source.future)))
 
+    def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
+        spec = self.source
+        return f"forecasts {spec.target!r} {spec.horizon:,} steps ahead for each {spec.series!r}"
+
     def describe_sizes(self) -> str:
         return f"horizon {self.source.horizon:,}, season {self.state['season']:,} and window {self.state['window']:,}"
 
@@ -206,10 +216,6 @@ class Forecasting(HistoryTask[TimeSeries]):
                 yield windows if has_targets.all() else Windows(*(part[has_targets] for part in windows))
 
     def predict(self, net: Network, data: Frame, **options: Any) -> Frame:
-        if unknown := options.keys() - {"quantiles", "future"}:
-            raise ConfigError(
-                f"A forecaster takes --quantiles and --future; got the option {unknown.pop()}. Remove it."
-            )
         return self.forecast(net, data, **options)
 
     def forecast(self, net: Network, data: Frame, quantiles: Sequence[float] = (), future: Frame = None) -> Frame:
@@ -219,6 +225,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         schema = self._build_schema(data, [], ["prediction", *levels])
         if future is None:
             return map_series(data, spec, partial(self._forecast_chunk, net, levels), schema)
+        future = self.open_frame(future, is_complete=False)
         known = (spec.series, spec.time, *spec.future)
         require_columns_exactly_once(known, get_schema(future).names)
         both = concat_marked(data, select_columns(future, known), spec.columns, MARK)

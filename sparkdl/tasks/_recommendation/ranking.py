@@ -11,8 +11,8 @@ from sparkdl._typing import Array, Shape
 from sparkdl.nn.layers._next_item import RANK
 from sparkdl.ops._histories import concat_ranges
 from sparkdl.ops.matmul import matmul
-from sparkdl.tasks._history import BASELINE_PREFIX
 from sparkdl.tasks._recommendation.histories import Histories, pair_keys
+from sparkdl.tasks.network_task import BASELINE_PREFIX
 from sparkdl.train.metrics.base import Metric, divide_or_zero
 
 BLOCK_QUERIES = 256

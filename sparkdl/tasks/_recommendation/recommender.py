@@ -11,11 +11,12 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.nn import NextItem
-from sparkdl.tasks._history import BASELINE_PREFIX, Network
 from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids
 from sparkdl.tasks._recommendation.histories import MAX_EVENTS, Histories, read_histories
 from sparkdl.tasks._recommendation.ranking import Lists, measure_lists, merge_lists, select_first_k, select_top_k
 from sparkdl.tasks._recommendation.spec import Interactions
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.network_task import BASELINE_PREFIX
 
 BATCH_USERS = 1024
 LATER = "__sparkdl_later"  # marks the rows to predict

@@ -7,7 +7,7 @@ from numbers import Integral
 
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_EMBEDDING_DIM, check_limit
-from sparkdl.tasks._history import HistorySpec
+from sparkdl.tasks.history import HistorySpec
 
 
 def check_count(name: str, value: object) -> int:

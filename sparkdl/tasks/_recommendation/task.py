@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
@@ -19,7 +19,12 @@ from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.optim import AdamW, ConstantRate
-from sparkdl.tasks._groups import (
+from sparkdl.tasks._recommendation import histories
+from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids, choose_id_type
+from sparkdl.tasks._recommendation.ranking import LIST_METRICS, RankMetric
+from sparkdl.tasks._recommendation.recommender import LATER, Recommender
+from sparkdl.tasks._recommendation.spec import Interactions, check_count
+from sparkdl.tasks.groups import (
     Frame,
     GroupFunction,
     collect,
@@ -30,12 +35,9 @@ from sparkdl.tasks._groups import (
     map_groups,
     select_cast_exactly,
 )
-from sparkdl.tasks._history import BASELINE_PREFIX, Defaults, HistoryTask, Network
-from sparkdl.tasks._recommendation import histories
-from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids, choose_id_type
-from sparkdl.tasks._recommendation.ranking import LIST_METRICS, RankMetric
-from sparkdl.tasks._recommendation.recommender import LATER, Recommender
-from sparkdl.tasks._recommendation.spec import Interactions, check_count
+from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.network_task import BASELINE_PREFIX, Defaults
 from sparkdl.train import EarlyStopping, Metric, Training
 from sparkdl.versions import create_dataframe
 
@@ -63,10 +65,14 @@ class Recommendation(HistoryTask[Interactions]):
 
     name = "recommendation"
     network = "recommender"
+    evaluation_unit = "users"
     section = "interactions"
     spec_type = Interactions
     flags = {"user": "user", "item": "item", "time": "time"}  # noqa: RUF012
+    searchable_keys = ("interactions.width", "interactions.window", "interactions.negatives")
+    estimator = "NeuralNetworkRecommender"
     method = "recommend"
+    score_options = {"k": "--top-k"}  # noqa: RUF012
     baseline_name = "popularity"
     default_loss = nn.SampledSoftmax()
     primary_metric = RankMetric("ndcg", K)
@@ -123,6 +129,9 @@ class Recommendation(HistoryTask[Interactions]):
         """The user's settings, with the window that the network has."""
         return replace(self.source, window=self.state.get("window", self.source.window))
 
+    def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
+        return f"recommends from {self.state['items']:,} values of {self.source.item!r} to each {self.source.user!r}"
+
     def describe_sizes(self) -> str:
         return f"width {self.source.width:,} and window {self.source.window:,}"
 
@@ -164,7 +173,7 @@ class Recommendation(HistoryTask[Interactions]):
         own = (self.primary_metric, RankMetric("hit_rate", K))
         return (*own, RankMetric("ndcg", None), *(replace(metric, is_baseline=True) for metric in own))
 
-    def choose_defaults(self, info: DataInfo, is_warm_start: bool) -> Defaults:
+    def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         events = self.state["events"]
         batch_events = min(max(BATCH_EVENTS, events / MAX_STEPS), MAX_BATCH_EVENTS, events / MIN_STEPS)
         batch_size = math.ceil(batch_events * self.state["rows"] / events)
@@ -180,7 +189,7 @@ class Recommendation(HistoryTask[Interactions]):
             [stopping] if stops_early else [],
         )
 
-    def list_grown_tables(self, previous: Self) -> set[tuple[int, int]]:
+    def list_grown_tables(self, previous: Self, *, columns: Collection[tuple[int, int]] = ()) -> set[tuple[int, int]]:
         old, new = (task.state["items"] + 1 for task in (previous, self))
         return {(old, new)} if new > old else set()
 
@@ -225,6 +234,9 @@ class Recommendation(HistoryTask[Interactions]):
         schema = pa.schema([(item, self.catalog.ids.type), result])
         return map_groups(data, function, schema, group=item, order=None, columns=())
 
+    def evaluate_frame(self, net: Network, rows: Frame) -> dict[str, Any]:
+        return self.evaluate(net, rows)
+
     def evaluate(self, net: Network, data: Frame, later: Frame | None = None, k: int = K) -> dict[str, Any]:
         """Measure the lists against the events of `later`, or else against each user's last event."""
         names = [prefix + name for prefix in ("", BASELINE_PREFIX) for name in LIST_METRICS]
@@ -243,8 +255,6 @@ class Recommendation(HistoryTask[Interactions]):
         return {f"{name}_at_{k}": pc.sum(sums[name]).as_py() / users for name in names} | {"users": int(users)}
 
     def predict(self, net: Network, data: Frame, **options: Any) -> Frame:
-        if unsuited := options.keys() - {"k"}:
-            raise ConfigError(f"--{min(unsuited)} does not apply to a recommender. Remove it.")
         return self.recommend(net, data, **options)
 
     def score_holdout(self, net: Network, history: Frame, holdout: Frame) -> Frame:

@@ -207,6 +207,7 @@ class EarlyStopping(Callback):
     def _reset(self) -> None:
         self._best = BestEpochTracker(self._monitor.sign)
         self._waited = 0
+        self._stop_reason: str | None = None
 
     def begin(self, run: TrainState) -> None:
         self._reset()
@@ -225,7 +226,8 @@ class EarlyStopping(Callback):
     def on_resume(self, run: TrainState) -> None:
         if self._waited >= self.patience:
             best = "none yet" if self._best.value is None else f"{self._best.value:.4g} in epoch {self._best.epoch}"
-            run.stop(f"{self.monitor} has not improved for {self._waited} epochs (best: {best})")
+            self._stop_reason = f"{self.monitor} has not improved for {self._waited} epochs (best: {best})"
+            run.stop(self._stop_reason)
 
     def end(self, run: TrainState) -> None:
         self._best.restore_best_weights(run)

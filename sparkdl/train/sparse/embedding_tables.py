@@ -14,7 +14,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import Model, OperatorGraph
+from sparkdl.nn import Model
 from sparkdl.nn.layers.encoders import TOKEN_TABLE, find_encoders
 from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups
 
@@ -57,10 +57,9 @@ class SparseEmbeddings:
         groups = dict[tuple[int, ...], list[str]]()
         lookups = dict(find_embedding_lookups(model.net, model.in_shape))
         offsets: list[tuple[int, int]] = []
-        if isinstance(model.net, OperatorGraph):
-            for name, lookup in model.net._lookups.items():
-                lookups[name] = lookup.positions
-                offsets += [pair for pair in zip(*lookup, strict=True) if pair[1]]
+        for name, (positions, shifts) in model.net.list_offset_lookups().items():
+            lookups[name] = tuple(positions)
+            offsets += [pair for pair in zip(positions, shifts, strict=True) if pair[1]]
         for name, entries in lookups.items():
             groups.setdefault(entries, []).append(name)
         uses = Counter(entry for entries in groups for entry in entries)

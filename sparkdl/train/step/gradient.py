@@ -374,7 +374,8 @@ class ShardWorker:
         else:
             if self._targets is None:
                 shape = teacher.model.loss.infer_prediction_shape(teacher.model.out_shape)
-                dtype = np.float64 if teacher.model.loss.target == "values" else x.dtype
+                is_exact = teacher.model.loss.target == "values" or x.dtype.kind != "f"  # as for n-grams
+                dtype = np.float64 if is_exact else x.dtype
                 self._targets = np.full((self.rows.stop - self.rows.start, *shape), np.nan, dtype)
             positions = row_indices - self.rows.start
             uncached = np.isnan(self._targets[positions]).reshape(len(positions), -1).any(axis=1)

@@ -9,7 +9,7 @@ import statistics
 import pytest
 
 import sparkdl
-from sparkdl.tasks._registry import BUILT_IN
+from sparkdl.tasks.registry import BUILT_IN
 from tests.support import quality
 from tests.support.releases import GOLDEN
 

@@ -25,7 +25,7 @@ from sparkdl.nn.losses.basic import MSE, Huber, SoftmaxCrossEntropy
 from sparkdl.optim import SGD, Adam, Clip, ConstantRate, Cosine, Optimizer, Schedule, StepDecay, WarmUp
 from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, TreeAggregate
-from sparkdl.tasks._registry import HISTORY_TASKS
+from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train.callbacks.base import EarlyStopping, StopAtValue
 from sparkdl.train.config import Training
 from sparkdl.train.metrics import Accuracy, Metric, TopKAccuracy

@@ -15,7 +15,7 @@ from examples import deep_stacking_network as stacking
 from sparkdl import nn, optim
 from sparkdl.comm.checker import check_allreduce
 from sparkdl.strategies import AllReduce
-from sparkdl.tasks._registry import TASKS
+from sparkdl.tasks.registry import TASKS
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 

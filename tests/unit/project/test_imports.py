@@ -131,7 +131,7 @@ SPARK = tuple(
         "versions",
         "backends/spark",
         "data/spark",
-        "tasks/_groups",
+        "tasks/groups",
         "api/",
         "tuning/",
         "cli/",

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from sparkdl.config import from_dict
-from sparkdl.tasks._registry import HISTORY_TASKS
+from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]

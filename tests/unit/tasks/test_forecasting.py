@@ -13,7 +13,7 @@ from sparkdl import TimeSeries, nn
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks._forecasting.loss import MISSING, ForecastLoss
 from sparkdl.tasks._forecasting.task import Forecasting
-from sparkdl.tasks._history import Network
+from sparkdl.tasks.lifecycle import Network
 from sparkdl.versions import create_dataframe
 from tests.support.commands import require_success
 from tests.support.spark_processes import ROOT

@@ -5,8 +5,8 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.errors import DataError
-from sparkdl.tasks import _groups
-from sparkdl.tasks._groups import collect, concat_marked, count_values, map_groups
+from sparkdl.tasks import groups
+from sparkdl.tasks.groups import collect, concat_marked, count_values, map_groups
 from sparkdl.versions import create_dataframe
 
 SCHEMA = pa.schema({"id": pa.string(), "values": pa.list_(pa.int64())})
@@ -29,7 +29,7 @@ def list_values(frame):
 
 @pytest.mark.parametrize("chunk_rows", [1, 2, 3, 4, 8, 1000])
 def test_groups_arrive_whole_and_sorted(chunk_rows, monkeypatch):
-    monkeypatch.setattr(_groups, "CHUNK_ROWS", chunk_rows)
+    monkeypatch.setattr(groups, "CHUNK_ROWS", chunk_rows)
     assert list_values(make_rows()) == [(key, list(range(size))) for key, size in SIZES.items()]
     assert list_values(make_rows()[:0]) == []
 

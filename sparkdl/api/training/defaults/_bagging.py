@@ -6,8 +6,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from sparkdl.api.training.defaults import _text as text_defaults
-from sparkdl.api.training.defaults._large_batch import MANY_ROWS, VERSION
+from sparkdl.api.training.defaults._large_batch import MANY_ROWS
+from sparkdl.data import DataInfo
+from sparkdl.data.rules import get_rules
 from sparkdl.optim import AdamW, Muon
 from sparkdl.train import Callback, EarlyStopping, FitSpec, Training
 
@@ -20,33 +21,31 @@ MIN_PATIENCE = 4
 PATIENCE_SHARE = 0.13  # of the epochs
 
 
-def fits_in_one_task(task: FitSpec) -> bool:
+def fits_in_one_task(info: DataInfo) -> bool:
     """Return whether the table is small enough to be copied to every task."""
-    info = task.info
     rows = info.train_rows + info.valid_rows
     values = rows * (math.prod(info.shape) + math.prod(info.target_shape))
     return info.train_rows <= MANY_ROWS and values <= MAX_VALUES
 
 
-def is_bagged_by_default(task: FitSpec) -> bool:
-    """Return whether a new model whose hyperparameters are all left to the defaults is bagged."""
-    spec = task.info.spec
-    is_table = not text_defaults.needs_text_defaults(spec)
-    is_small = fits_in_one_task(task) and task.model.layout.num_trainable <= MAX_PARAMETERS
-    has_enough_rows = task.info.train_rows + task.info.valid_rows >= MIN_ROWS
-    return spec.defaults_version >= VERSION and is_table and is_small and has_enough_rows
+def count_default_bags(fit_spec: FitSpec) -> int:
+    """Count the networks of a new model whose hyperparameters are all left to the defaults."""
+    info = fit_spec.info
+    is_small = fits_in_one_task(info) and fit_spec.model.layout.num_trainable <= MAX_PARAMETERS
+    has_enough_rows = info.train_rows + info.valid_rows >= MIN_ROWS
+    return DEFAULT_BAGS if get_rules(info.spec).bags_small_tables and is_small and has_enough_rows else 1
 
 
-def adapt_to_bagging(task: FitSpec, keeps_optimizer: bool) -> FitSpec:
+def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
     """Spend more time on each network: update the hidden layers with Muon, and average the weights."""
-    training = task.training
+    training = fit_spec.training
     if training.ema_decay is None:
-        task = replace(task, training=replace(training, ema_decay=EMA_DECAY))
-    adam = task.optimizer
+        fit_spec = replace(fit_spec, training=replace(training, ema_decay=EMA_DECAY))
+    adam = fit_spec.optimizer
     if keeps_optimizer or not isinstance(adam, AdamW):
-        return task
+        return fit_spec
     muon = Muon(adam.lr, beta2=adam.beta2, weight_decay=adam.weight_decay, exclude=adam.exclude, rates=adam.rates)
-    return replace(task, optimizer=muon)
+    return replace(fit_spec, optimizer=muon)
 
 
 def shorten_patience(callbacks: Sequence[Callback], given: Sequence[Callback], training: Training) -> list[Callback]:

@@ -15,18 +15,15 @@ from sparkdl.api.training.defaults import _text as text_defaults
 from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.api.training.defaults.tabular import MIN_LAST_BATCH
 from sparkdl.data import DataInfo
+from sparkdl.data.rules import get_rules
 from sparkdl.data.text.encoders import list_pretrained_features
-from sparkdl.fields import OverridableDefaultInt
+from sparkdl.fields import is_omitted
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Model
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
 from sparkdl.optim.muon import _is_weight_name
 from sparkdl.optim.rule import Rule
-from sparkdl.strategies import Strategy
-from sparkdl.strategies._traits import get_traits
 
-VERSION = 4
-NEWEST_VERSION = 5
 MANY_ROWS = 100_000
 WARM_UP_FRACTION = 0.05
 BETA2 = 0.95
@@ -45,7 +42,7 @@ MICROBATCH_WORK = 10**10  # its operations, which also bound layers that do not 
 MIN_MICROBATCH, MAX_MICROBATCH = 32, 2048
 
 
-class Recipe(NamedTuple):
+class BatchRule(NamedTuple):
     """The large-batch rule for one family of models.
 
     Attributes:
@@ -63,30 +60,18 @@ class Recipe(NamedTuple):
     scale_warm_start: Callable[[Rule, int, Model], Optimizer]
 
 
-def choose_defaults_version(version: int, strategy: Strategy, is_new: bool) -> int:
-    """Return the version of the defaults for a fit that does not resume a checkpoint.
-
-    `version` is the user's value for a new model, and the stored one for a model that is fine-tuned. Large batches are
-    tuned for exact, replicated data parallelism, so other strategies get version 3 unless the user asks for more.
-    """
-    if is_new and not isinstance(version, OverridableDefaultInt):
-        return version
-    newest = NEWEST_VERSION if get_traits(strategy).suits_large_batches else VERSION - 1
-    return newest if is_new else min(version, newest)
-
-
 def scale_to_large_batches(
     chosen: FitComponents, given: FitComponents, info: DataInfo, model: Model, *, is_preset: bool, is_warm_start: bool
 ) -> FitComponents:
     """Replace the small-batch defaults in `chosen` if the data is large. `given` holds the user's own settings."""
-    if info.spec.defaults_version < VERSION or info.train_rows <= MANY_ROWS:
+    if not get_rules(info.spec).grows_batches or info.train_rows <= MANY_ROWS:
         return chosen
-    recipe = _select_recipe(info, is_preset)
+    rule = _select_rule(info, is_preset)
     batch_size = given.training.batch_size
-    if isinstance(batch_size, OverridableDefaultInt):
-        batch_size = 1 << round(math.log2(info.train_rows / recipe.steps_per_epoch))
-        batch_size = min(max(batch_size, recipe.min_batch), recipe.max_batch)
-    elif batch_size < recipe.min_batch:
+    if is_omitted(batch_size):
+        batch_size = 1 << round(math.log2(info.train_rows / rule.steps_per_epoch))
+        batch_size = min(max(batch_size, rule.min_batch), rule.max_batch)
+    elif batch_size < rule.min_batch:
         return chosen
     full_steps, rest = divmod(info.train_rows, batch_size)
     training = replace(
@@ -95,19 +80,19 @@ def scale_to_large_batches(
         steps_per_epoch=full_steps if full_steps and 0 < rest < MIN_LAST_BATCH * batch_size else None,
         microbatch_size=given.training.microbatch_size or _choose_microbatch_size(model),
     )
-    if recipe is TABLES and batch_size <= TABLE_BATCH and not is_warm_start and training.ema_decay is None:
+    if rule is TABLES and batch_size <= TABLE_BATCH and not is_warm_start and training.ema_decay is None:
         # Early stopping may keep an epoch whose weights are still noisy from the high rate.
         training = replace(training, ema_decay=TABLE_EMA_DECAY)
     assert isinstance(chosen.optimizer, Rule)
-    scale = recipe.scale_warm_start if is_warm_start else recipe.scale_optimizer
+    scale = rule.scale_warm_start if is_warm_start else rule.scale_optimizer
     optimizer = scale(chosen.optimizer, batch_size, model)
     schedule = WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Cosine())
     return chosen._replace(
-        optimizer=optimizer, schedule=chosen.schedule if recipe is FINE_TUNING else schedule, training=training
+        optimizer=optimizer, schedule=chosen.schedule if rule is FINE_TUNING else schedule, training=training
     )
 
 
-def _select_recipe(info: DataInfo, is_preset: bool) -> Recipe:
+def _select_rule(info: DataInfo, is_preset: bool) -> BatchRule:
     if text_defaults.has_finetuned_encoder(info.spec):
         return FINE_TUNING
     if not is_preset:
@@ -191,8 +176,8 @@ def _choose_microbatch_size(model: Model) -> int | None:
     return min(max(rows, MIN_MICROBATCH), MAX_MICROBATCH)
 
 
-TABLES = Recipe(128, 1024, 1 << 17, _scale_for_tables, _scale_for_trained_tables)
-N_GRAMS = Recipe(128, 512, 1 << 15, _scale_for_n_grams, _scale_for_n_grams)
-FROZEN_ENCODERS = Recipe(128, 512, 1 << 15, _scale_for_frozen_encoders, _scale_for_frozen_encoders)
-NETWORKS = Recipe(256, 256, 1 << 13, _scale_for_networks, _scale_for_trained_networks)
-FINE_TUNING = Recipe(256, 128, 1 << 12, _scale_for_fine_tuning, _scale_for_fine_tuning)
+TABLES = BatchRule(128, 1024, 1 << 17, _scale_for_tables, _scale_for_trained_tables)
+N_GRAMS = BatchRule(128, 512, 1 << 15, _scale_for_n_grams, _scale_for_n_grams)
+FROZEN_ENCODERS = BatchRule(128, 512, 1 << 15, _scale_for_frozen_encoders, _scale_for_frozen_encoders)
+NETWORKS = BatchRule(256, 256, 1 << 13, _scale_for_networks, _scale_for_trained_networks)
+FINE_TUNING = BatchRule(256, 128, 1 << 12, _scale_for_fine_tuning, _scale_for_fine_tuning)

@@ -7,11 +7,12 @@ from dataclasses import replace
 
 from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.rules import get_rules
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
-from sparkdl.fields import OverridableDefaultInt
+from sparkdl.fields import is_omitted
 from sparkdl.optim import Adam, Cosine
 from sparkdl.optim.rule import Rule
-from sparkdl.tasks._registry import get_task
+from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
 
 BAGS = "*_bag/E"  # the tables of all embedding bags
@@ -59,16 +60,16 @@ def starts_from_prior(task: FitSpec) -> bool:
     spec = task.info.spec
     is_short = task.training.epochs < MAX_EPOCHS / 2 and task.total_steps < UPDATES / 2
     has_only_bags = needs_text_defaults(spec) and not select_pretrained(spec.columns)
-    return spec.defaults_version >= 3 and has_only_bags and not is_short
+    return get_rules(spec).summarizes_labels and has_only_bags and not is_short
 
 
 def fill_components(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
     training = components.training
     rows = info.train_rows
-    if isinstance(training.batch_size, OverridableDefaultInt):
+    if is_omitted(training.batch_size):
         training = replace(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), MAX_BATCH))
-    if isinstance(training.epochs, OverridableDefaultInt):
+    if is_omitted(training.epochs):
         epochs = round(UPDATES * training.batch_size / rows)
         training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
     optimizer = components.optimizer or Adam(lr * _compute_lr_factor_from_class_count(info), rates={BAGS: BAG_LR / lr})

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.data import DataInfo
-from sparkdl.fields import OverridableDefaultInt
+from sparkdl.fields import is_omitted
 from sparkdl.nn import Layer
 from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
@@ -34,7 +34,7 @@ def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponen
     base = min(lrs.values())
     training = components.training
     rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
-    if isinstance(training.epochs, OverridableDefaultInt):
+    if is_omitted(training.epochs):
         training = replace(training, epochs=EPOCHS)
     return components._replace(
         optimizer=components.optimizer or AdamW(base, weight_decay=0.0, rates=rates),

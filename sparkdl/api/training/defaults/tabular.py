@@ -8,11 +8,12 @@ from typing import Any, NamedTuple
 
 from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.data import DataInfo, DataSpec, Number
-from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
+from sparkdl.data.rules import Rules, get_rules
+from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt, is_omitted
 from sparkdl.nn import Loss, MemberMean, SoftmaxCrossEntropy
 from sparkdl.optim import AdamW, Cosine, WarmUp
 from sparkdl.tasks import Task
-from sparkdl.tasks._registry import MULTILABEL, REGRESSION, get_task
+from sparkdl.tasks.registry import MULTILABEL, REGRESSION, get_task
 from sparkdl.train import EarlyStopping, Metric, Training
 from sparkdl.train.metrics import LogLoss, find_metric_for_loss
 
@@ -58,7 +59,7 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
     rows = info.train_rows + info.valid_rows
     wide = len(info.spec.features) > MANY_COLUMNS
     classes = get_task(info)._count_classes(info)
-    if info.spec.defaults_version == 1:
+    if not get_rules(info.spec).uses_tuned_hyperparameters:
         return _select_legacy_hyperparameters(rows, wide, classes)
     scale = min(1.0, MANY_ROWS / rows)  # beyond MANY_ROWS, the number of updates grows with the rows
     return Hyperparameters(
@@ -99,14 +100,10 @@ def _select_legacy_hyperparameters(num_rows: int, has_many_columns: bool, num_cl
 
 def fill_preprocessing(spec: DataSpec, has_validation_set: bool) -> DataSpec:
     """Bin numeric features by quantile, and hold out 15 % of the rows if there is no other validation data."""
-    current = spec.defaults_version > 1
+    current = get_rules(spec).adapts_encodings
     spec = fill_unset_spec_fields(spec, CATEGORY_DEFAULTS) if current else spec
     bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=current)
-    explicit = (
-        has_validation_set
-        or spec.valid_column is not None
-        or not isinstance(spec.valid_fraction, OverridableDefaultFloat)
-    )
+    explicit = has_validation_set or spec.valid_column is not None or not is_omitted(spec.valid_fraction)
     return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
 
 
@@ -144,7 +141,7 @@ def find_metric_matching_loss(task: Task, loss: Loss, defaults_version: int) -> 
     Version 1 of the preset's defaults returns log loss or MSE instead of None, and MSE for binary cross-entropy.
     """
     metric = task.primary_metric if type(loss) is type(task.default_loss) else find_metric_for_loss(loss)
-    if defaults_version == 1 and metric in (None, LogLoss()):
+    if not Rules.for_version(defaults_version).uses_tuned_hyperparameters and metric in (None, LogLoss()):
         return (REGRESSION if task is MULTILABEL else task).primary_metric
     return metric
 
@@ -154,21 +151,19 @@ def _fill_batch_size_and_epochs(training: Training, info: DataInfo, preset: Hype
 
     Also drop each epoch's last minibatch if it is so small that its gradient would be mostly noise.
     """
-    rows = preset.batch_size if isinstance(training.batch_size, OverridableDefaultInt) else training.batch_size
+    rows = preset.batch_size if is_omitted(training.batch_size) else training.batch_size
     epochs = min(max(round(preset.updates * rows / info.train_rows), preset.min_epochs), preset.max_epochs)
     full_steps, rest = divmod(info.train_rows, rows * training.accumulate)
-    if info.spec.defaults_version > 1 and full_steps and 0 < rest < MIN_LAST_BATCH * rows:
+    if get_rules(info.spec).uses_tuned_hyperparameters and full_steps and 0 < rest < MIN_LAST_BATCH * rows:
         training = replace(training, steps_per_epoch=training.steps_per_epoch or full_steps)
     return replace(
         training,
         batch_size=rows,
-        epochs=epochs if isinstance(training.epochs, OverridableDefaultInt) else training.epochs,
+        epochs=epochs if is_omitted(training.epochs) else training.epochs,
     )
 
 
 def fill_unset_spec_fields(spec: DataSpec, values: Mapping[str, Any]) -> DataSpec:
     """Return a copy of a `DataSpec` in which the fields that the user left unset are taken from `values`."""
-    unset = [
-        name for name in values if isinstance(getattr(spec, name), OverridableDefaultInt | OverridableDefaultFloat)
-    ]
+    unset = [name for name in values if is_omitted(getattr(spec, name))]
     return replace(spec, **{name: values[name] for name in unset})

@@ -12,9 +12,9 @@ import pytest
 import sparkdl
 from sparkdl import nn
 from sparkdl.api.training import _bags
-from sparkdl.api.training._dataset import read_data
-from sparkdl.api.training._plan import plan_training
-from sparkdl.api.training._request import resolve_arguments
+from sparkdl.api.training.dataset import read_data
+from sparkdl.api.training.plan import plan_training
+from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.errors import ConfigError, Interrupted
 from sparkdl.nn._bags import count_bags

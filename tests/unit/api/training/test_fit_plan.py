@@ -11,12 +11,12 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, optim, tuning
-from sparkdl.api.training._dataset import read_data
-from sparkdl.api.training._plan import plan_for_data
-from sparkdl.api.training._request import resolve_arguments
 from sparkdl.api.training._workers import describe_cluster
 from sparkdl.api.training._workload import measure_workload
+from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.from_config import fit_from_config
+from sparkdl.api.training.plan import plan_for_data
+from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import from_dict
@@ -45,11 +45,11 @@ def plan(case, rows, slots, workers=0, strategy=None, spec=None, shard_bytes=0, 
     request = resolve_arguments(data, spec, FitSettings(net, **settings), strategy=strategy)
     with read_data(replace(request, workers=8 if isinstance(strategy, ParameterServer) else 0)) as dataset:
         info = replace(dataset.shards.info, train_counts=(rows,), valid_counts=(rows // 10,))
-    request = replace(request, workers=workers)
+    request = replace(request, workers=workers, settings=replace(request.settings, loss=dataset.loss))
     free = TaskSlots(slots)
     resolved, most = request.strategy.plan(workers, free)
     cluster = describe_cluster(request, resolved, most or slots, free)
-    return plan_for_data(dataset.settings, info, cluster, shard_bytes=shard_bytes)
+    return plan_for_data(request, info, cluster, shard_bytes=shard_bytes)
 
 
 def warnings(caplog):
@@ -60,10 +60,10 @@ def warnings(caplog):
 @pytest.mark.parametrize("rows", [2_000, 10**6])
 def test_hyperparameters_ignore_the_cluster_and_more_slots_never_slow_the_fit(case, rows, caplog):
     plans = [plan(case, rows, slots) for slots in (1, 7, 256)]
-    task = plans[0].task
+    task = plans[0].fit_spec
     for other in plans[1:]:
-        assert (other.task.training, other.task.optimizer) == (task.training, task.optimizer)
-        assert (other.task.schedule, other.task.model.net) == (task.schedule, task.model.net)
+        assert (other.fit_spec.training, other.fit_spec.optimizer) == (task.training, task.optimizer)
+        assert (other.fit_spec.schedule, other.fit_spec.model.net) == (task.schedule, task.model.net)
     workload = measure_workload(task, (), 0)
     seconds = [workload.estimate_fit_s(each.workers, "network") for each in plans]
     assert max(seconds) == seconds[0]
@@ -88,8 +88,8 @@ def test_plan_line_counts_only_the_rows_that_exist():
 def test_large_image_set_uses_every_slot_with_enough_rows_for_batch_norm():
     planned = plan("resnet", 10**6, 256)
     assert planned.workers == 256
-    assert planned.task.training.batch_size // planned.workers >= 16
-    assert planned.task.training.microbatch_size <= 64
+    assert planned.fit_spec.training.batch_size // planned.workers >= 16
+    assert planned.fit_spec.training.microbatch_size <= 64
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_large_image_set_uses_every_slot_with_enough_rows_for_batch_norm():
 )
 def test_table_batch_size_grows_with_the_rows(rows, batch_size):
     planned = plan("table", rows, 2)
-    task = planned.task
+    task = planned.fit_spec
     assert task.training.batch_size == batch_size
     assert isinstance(task.optimizer, optim.Muon)
     assert planned.bags == (1 if rows > 100_000 else 5)
@@ -109,7 +109,7 @@ def test_table_batch_size_grows_with_the_rows(rows, batch_size):
     [({"training": {"ema_decay": 0.0}}, 0.0), ({"strategy": "gossip", "spec": {"defaults_version": 4}}, None)],
 )
 def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, decay):
-    assert plan("table", 130_000, 2, **setting).task.training.ema_decay == decay
+    assert plan("table", 130_000, 2, **setting).fit_spec.training.ema_decay == decay
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, d
     ids=str,
 )
 def test_settings_made_for_small_batches_keep_them(setting):
-    task = plan("table", 400_000, 2, **setting).task
+    task = plan("table", 400_000, 2, **setting).fit_spec
     assert (task.training.batch_size, type(task.optimizer)) == (512, optim.AdamW)
 
 
@@ -154,7 +154,7 @@ def test_warnings_name_the_requested_count_and_a_remedy_that_works_with_default_
 
 def test_small_explicit_batch_on_large_data_warns_of_idle_slots(caplog):
     planned = plan("table", 10**7, 256, training={"batch_size": 64})
-    assert planned.task.training.batch_size == 64
+    assert planned.fit_spec.training.batch_size == 64
     assert "Leave training.batch_size unset" in warnings(caplog)[0]
 
 
@@ -259,13 +259,13 @@ def test_warm_start_keeps_the_categories_that_the_new_rows_lack(few_rows_are_man
 
 @pytest.mark.parametrize("strategy", [ModelParallel(), AllReduce(sync_batch_norm=True)], ids=["pipeline", "sync"])
 def test_default_microbatch_size_yields_to_the_strategy(strategy):
-    training = plan("batch_norm", 10**6, 2, strategy=strategy, spec={"defaults_version": 4}).task.training
+    training = plan("batch_norm", 10**6, 2, strategy=strategy, spec={"defaults_version": 4}).fit_spec.training
     assert (training.batch_size, training.microbatch_size) == (4096, None)
 
 
 def test_scale_lr_keeps_every_slot_so_that_a_checkpoint_keeps_its_rate():
     planned = plan("mlp", 2_000, 8, scale_lr=True, optimizer=optim.SGD(0.01))
-    assert (planned.workers, planned.task.optimizer.lr) == (8, 0.08)
+    assert (planned.workers, planned.fit_spec.optimizer.lr) == (8, 0.08)
 
 
 @pytest.mark.long

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -12,6 +13,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data import DataSpec
+from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.io.in_memory import to_arrow_table
+from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_schema, to_arrow, to_arrow_schema
 
@@ -24,6 +30,33 @@ CHUNK_ROWS = 1 << 16
 def is_spark(data: Frame) -> bool:
     """Return whether `data` is a Spark DataFrame."""
     return not isinstance(data, pa.Table) and "pyspark.sql" in sys.modules
+
+
+def open_groups(data: Any, table: DataSpec, *, is_complete: bool = True) -> Frame:
+    """Return the features of `table` from a frame or a path. Unless `is_complete`, some may be absent."""
+    names = table.features
+    required = names if is_complete else ()
+    spark_frame: Any = getattr(sys.modules.get("pyspark.sql"), "DataFrame", ())
+    if isinstance(data, spark_frame):
+        if data.isStreaming:
+            raise DataError("Histories must be a batch DataFrame; got a stream. Use foreachBatch.")
+        require_columns_exactly_once(required, data.columns)
+        return select_columns(data, names)
+    if isinstance(data, str | os.PathLike):
+        files = open_file_dataset(data, spec=table, columns=names)
+        files.require_columns(required, data)
+        data = pa.Table.from_batches(files.batches(), files.schema)
+    rows = to_arrow_table(data, names)
+    require_columns_exactly_once(required, rows.column_names)
+    rows = select_columns(rows, names)
+    return pa.table([_decode(column.combine_chunks()) for column in rows.columns], rows.column_names)
+
+
+def _decode(column: pa.Array) -> pa.Array:
+    """Convert a column to a plain type. A pandas period, which is stored as a number, becomes its start time."""
+    if getattr(column.type, "extension_name", None) == "pandas.period":
+        return pa.array(column.to_pandas().dt.start_time)
+    return decode_arrow_encodings(column)
 
 
 def get_schema(data: Frame) -> pa.Schema:

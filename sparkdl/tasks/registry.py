@@ -11,14 +11,15 @@ from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import Loss
 from sparkdl.tasks._base import Task
 from sparkdl.tasks._classification import Classification
-from sparkdl.tasks._denoising.task import Anomaly, Autoencoder, DenoisingTask, InputRegression
+from sparkdl.tasks._denoising.task import INPUT_REGRESSION, Anomaly, Autoencoder, DenoisingTask
 from sparkdl.tasks._forecasting.task import Forecasting
-from sparkdl.tasks._history import HistorySpec, HistoryTask
 from sparkdl.tasks._multilabel import MultiLabel
 from sparkdl.tasks._quantile import QuantileRegression
 from sparkdl.tasks._recommendation import Recommendation
 from sparkdl.tasks._regression import Regression
 from sparkdl.tasks._text_pairs import TextPairs
+from sparkdl.tasks.history import HistorySpec, HistoryTask
+from sparkdl.tasks.network_task import NetworkTask
 from sparkdl.train import Metric
 
 CLASSIFICATION = Classification()
@@ -27,9 +28,9 @@ REGRESSION = Regression()
 # The first of these that accepts a model's loss is its task, so saved models need no name for them.
 IMPLIED_BY_LOSS = (CLASSIFICATION, MULTILABEL, QuantileRegression(), REGRESSION)
 HISTORY_TASKS: tuple[HistoryTask[Any], ...] = (Forecasting(), Recommendation())
-DENOISING_TASKS: dict[str | None, DenoisingTask] = {task.name: task for task in (Anomaly(), Autoencoder())}
-INPUT_REGRESSION = InputRegression()
-NAMED_ONLY = (*HISTORY_TASKS, *DENOISING_TASKS.values(), INPUT_REGRESSION)  # no loss implies these
+DENOISING_TASKS: tuple[DenoisingTask, ...] = (Anomaly(), Autoencoder())
+NETWORK_TASKS: dict[str | None, NetworkTask] = {task.network: task for task in (*HISTORY_TASKS, *DENOISING_TASKS)}
+NAMED_ONLY = (*NETWORK_TASKS.values(), INPUT_REGRESSION)  # no loss implies these
 BUILT_IN = (*NAMED_ONLY, TextPairs(), *IMPLIED_BY_LOSS)
 TASKS: dict[str, Task] = {task.name: task for task in BUILT_IN}
 
@@ -91,22 +92,41 @@ def describe_histories(source: HistorySpec) -> DataSpec:
     return type(task)(source).describe_table()
 
 
-def find_history_task(spec: DataSpec) -> HistoryTask[Any] | None:
-    """Return the task over histories that is attached to `spec`, if any."""
-    return spec.task if isinstance(spec.task, HistoryTask) else None
+def match_task_and_network(
+    spec: DataSpec, network: str | None, is_default: bool
+) -> tuple[DataSpec, NetworkTask | None]:
+    """Let a network such as "anomaly" select its task, and such a task its network.
+
+    `network` is the name of the user's network, if it has one, and `is_default` says that the user chose none.
+
+    Returns:
+        The spec with the task, and that task if it builds the network.
+
+    Raises:
+        ConfigError: If the task and the network do not belong together.
+    """
+    owner = NETWORK_TASKS.get(network)
+    task = find_named_task(spec)
+    if task is None:
+        return (spec, None) if owner is None else (replace(spec, task=owner.name), owner)
+    if isinstance(task, NetworkTask) and (is_default or network == task.network):
+        return spec, task
+    if isinstance(task, NetworkTask) and owner is None and task.for_other_networks is not None:
+        return replace(spec, task=task.for_other_networks.name), None
+    if isinstance(task, NetworkTask):
+        raise ConfigError(
+            f"The task {task.name!r} builds its own network, so the network must be {task.network!r}; got "
+            f"{repr(network) if network else 'your own'}. Pass that name."
+        )
+    if owner is not None:
+        raise ConfigError(f"The network {network!r} cannot be trained for the task {task.name!r}. Omit the task.")
+    return spec, None
 
 
 def name_fit(spec: DataSpec) -> str:
-    """Return the title of a fit: its label, or else the network of its task."""
-    if spec._task_name in DENOISING_TASKS:
-        return str(spec._task_name)
-    return spec.label_name if (task := find_history_task(spec)) is None else task.network
-
-
-def reject_denoising_task(name: str | None, operation: str) -> None:
-    """Raise ConfigError if `name` is that of the task or network "anomaly" or "autoencoder"."""
-    if name in DENOISING_TASKS:
-        raise ConfigError(f"{operation} does not support the network {name!r}. Use the model that sparkdl.fit returns.")
+    """Return the title of a fit: the network of its task, or else its label."""
+    task = spec.task if isinstance(spec.task, Task) else TASKS.get(spec._task_name or "")
+    return (task and task.network) or spec.label_name
 
 
 def find_implied_task(loss: Loss) -> Task:
@@ -154,7 +174,7 @@ def check_loss_suits_labels(spec: DataSpec, loss: Loss | None) -> None:
 def lacks_label(spec: DataSpec) -> bool:
     """Return whether `spec` names no label although its task needs one. An unregistered task gives False."""
     task = spec.task if isinstance(spec.task, Task) else TASKS.get(spec._task_name or CLASSIFICATION.name)
-    return spec.label is None and task is not None and task.needs_label and not isinstance(task, HistoryTask)
+    return spec.label is None and task is not None and task.needs_label_column
 
 
 def rules_out_classes(spec: DataSpec) -> bool:

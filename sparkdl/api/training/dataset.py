@@ -1,0 +1,204 @@
+"""The second step of a fit: deciding the final `DataSpec`, and reading the rows into shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, cast
+
+from sparkdl._typing import Label
+from sparkdl.api.sources import Source, _open_source, create_backend
+from sparkdl.api.training._column_kinds import infer_column_kinds
+from sparkdl.api.training._workers import Cluster, describe_cluster
+from sparkdl.api.training.request import FitRequest
+from sparkdl.api.training.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
+from sparkdl.api.training.targets import resolve_multilabel_target
+from sparkdl.api.training.text import adapt_spec_to_text_columns
+from sparkdl.backends import Backend, Shards
+from sparkdl.config.settings import Settings, flatten_settings
+from sparkdl.data import DataInfo, DataSpec, Placement
+from sparkdl.data.io._warnings import warn_once
+from sparkdl.data.rules import NEWEST_VERSION, SMALL_BATCH_VERSION, Rules
+from sparkdl.data.text.encoders import load_encoders
+from sparkdl.nn import Loss
+from sparkdl.storage.lock import Lock
+from sparkdl.strategies._traits import get_traits
+from sparkdl.tasks.registry import choose_task
+
+
+@dataclass(frozen=True)
+class Dataset:
+    """The rows of a fit in shards, and what else had to be opened to read them.
+
+    Attributes:
+        shards: The rows and their statistics.
+        placement: The assignment of the rows to `shards`.
+        loss: The user's loss, or else the one that the labels imply. None leaves the choice to the recipe.
+        start: The checkpoint or weights that the fit starts from.
+        cluster: The strategy and the worker counts that the backend can run.
+        backend: Runs the workers.
+        lock: The lock of the checkpoint folder, if there is one.
+    """
+
+    shards: Shards
+    placement: Placement
+    loss: Loss | None
+    start: StartingPoint
+    cluster: Cluster
+    backend: Backend
+    lock: Lock | None = None
+
+    def count_bytes(self) -> int:
+        """Return the size of all shards on disk."""
+        return sum(handle.train.bytes + handle.valid.bytes for handle in self.shards.handles)
+
+
+class Inference(NamedTuple):
+    """What a fit may decide from the values in the columns.
+
+    Attributes:
+        detects_text: Whether a new model finds text and sparse vectors.
+        infers_kinds: Whether a new model finds identifiers, and numbers and times that are written as strings.
+        marks_ambiguous: Whether such a guess keeps both readings of the column.
+        chooses_holdout: Whether text and images may change the size of the validation split.
+        has_monitored_metric: Whether anything needs validation rows.
+    """
+
+    detects_text: bool = False
+    infers_kinds: bool = False
+    marks_ambiguous: bool = False
+    chooses_holdout: bool = False
+    has_monitored_metric: bool = True
+
+
+@contextmanager
+def read_data(request: FitRequest) -> Iterator[Dataset]:
+    """Lock the checkpoint folder and write the rows to shards, for the duration of a `with` block."""
+    with warn_once():
+        request = adapt_to_columns(request)
+        prepared = prepare_spec(request)
+        backend = create_backend(request.data, request.workers, request.backend)
+        slots = backend.slots()
+        strategy, workers = request.strategy.plan(request.workers, slots)
+        get_traits(strategy).check_backend(backend)
+        with lock_checkpoint_folder(request.checkpoints, backend) as lock:
+            epochs = None if request.recipe.chooses_epochs else request.settings.training.epochs
+            hyperparameters = _flatten_request(request, prepared)
+            start = find_starting_point(request.checkpoints, request.weights, hyperparameters, epochs, backend)
+            versioned = replace(prepared, defaults_version=choose_defaults_version(request, start))
+            inference = choose_inference(request)
+            source, spec = open_examples(
+                request.data, request.valid, versioned, start, request.classes, inference, request.encoding
+            )
+            cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
+            count = cluster.most
+            if not cluster.is_fixed:
+                count = cluster.round_count(source.guess_shard_count(spec, cluster.most))
+            placement = cluster.place(count)
+            with source.write_shards(spec, placement) as shards:
+                loss = cast("Loss | None", request.settings.loss)
+                yield Dataset(shards, placement, loss, start, cluster, backend, lock)
+
+
+def adapt_to_columns(request: FitRequest) -> FitRequest:
+    """Choose the target type and the loss for the label column, and split vector columns into features."""
+    if request.encoding is not None:
+        return request
+    spec, loss = resolve_multilabel_target(request.data, request.spec, cast("Loss | None", request.settings.loss))
+    expanded = request.recipe.expand_features(request.data, spec)
+    return replace(request, spec=expanded, settings=replace(request.settings, loss=loss))
+
+
+def prepare_spec(request: FitRequest) -> DataSpec:
+    """Return the request's spec with the settings of the task and the recipe."""
+    if request.encoding is not None:
+        return request.spec
+    return request.recipe.prepare_spec(request.spec, request.settings.resolved_components, request.valid is not None)
+
+
+def choose_defaults_version(request: FitRequest, start: StartingPoint) -> int:
+    """Return the version of the defaults: the user's for a new model, and otherwise the stored one.
+
+    Large batches are tuned for exact, replicated data parallelism, so other strategies get small ones unless the user
+    asks for a later version.
+    """
+    stored = start.known or request.encoding
+    version = request.spec.defaults_version if stored is None else stored.spec.defaults_version
+    if start.checkpoint is not None:
+        return version
+    newest = NEWEST_VERSION if get_traits(request.strategy).suits_large_batches else SMALL_BATCH_VERSION
+    if stored is not None:
+        return min(version, newest)
+    return newest if "data.defaults_version" in request.omitted else version
+
+
+def choose_inference(request: FitRequest) -> Inference:
+    """Decide what the values in the columns may change. This depends on the user's version, and not the strategy's."""
+    if request.encoding is not None:
+        return Inference()
+    recipe = request.recipe
+    settings = request.settings
+    is_current = "data.defaults_version" in request.omitted
+    rules = Rules.for_version(NEWEST_VERSION if is_current else request.spec.defaults_version)
+    monitors = [getattr(callback, "monitor", None) for callback in settings.callbacks]
+    monitors.append(request.checkpoints and request.checkpoints.keep_best)
+    monitors.append(getattr(settings.schedule, "monitored_metric", None))
+    allows_dropout = not get_traits(request.strategy).is_full_batch  # hashed n-grams need dropout
+    return Inference(
+        detects_text=recipe.detects_text and allows_dropout,
+        infers_kinds=recipe.infers_kinds and rules.infers_column_kinds,
+        marks_ambiguous=recipe.allows_ambiguous_columns and rules.marks_ambiguous_columns,
+        chooses_holdout="data.valid_fraction" in request.omitted,
+        has_monitored_metric=any(monitors),
+    )
+
+
+def open_examples(
+    data: Any,
+    valid: Any,
+    prepared: DataSpec,
+    start: StartingPoint,
+    classes: Sequence[Label] | None,
+    inference: Inference,
+    encoding: DataInfo | None = None,
+) -> tuple[Source, DataSpec]:
+    """Let the task turn the rows into examples. Return them, not yet read, with their final spec."""
+    task = choose_task(prepared, None)
+    rows = task.open_frame(data)
+    described = task.describe_training_examples(rows, prepared, start.read_previous_task())
+    start.check_task_state(described)
+    spec = replace(load_encoders(start.apply_saved_scaling(described)), defaults_version=prepared.defaults_version)
+    fitted = choose_task(spec, None)
+    source = _open_source(
+        fitted._make_fit_examples(rows, spec),
+        None if valid is None else fitted.make_examples(valid, spec),
+        spec,
+        info=encoding or start.known,
+        labels=encoding.labels if encoding else start.merge_class_labels(classes),
+        preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
+    )
+    return source, _infer_columns(spec, source, inference, start.is_from_scratch)
+
+
+def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new: bool) -> DataSpec:
+    if is_new and inference.infers_kinds:
+        spec = infer_column_kinds(spec, source, marks_ambiguous=inference.marks_ambiguous)
+    return adapt_spec_to_text_columns(
+        spec,
+        source.detect_column_kinds,
+        should_detect=is_new and inference.detects_text,
+        choose_holdout=inference.chooses_holdout,
+        has_monitored_metric=inference.has_monitored_metric,
+    )
+
+
+def _flatten_request(request: FitRequest, spec: DataSpec) -> Settings:
+    """Collect the settings that a resumed fit must share with its checkpoint."""
+    return {
+        **flatten_settings(data=spec, strategy=request.strategy, **request.settings.components_by_config_section),
+        "data.classes": request.classes,
+        **({"data.task": spec._task_name} if spec._task_name else {}),
+        "model.freeze": request.freeze or None,
+        "training.scale_lr": request.settings.scale_lr,
+    }

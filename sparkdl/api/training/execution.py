@@ -1,0 +1,190 @@
+"""The last step of a fit: training as planned, and finishing the model."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+
+from sparkdl import nn
+from sparkdl._stopping import StopRequest
+from sparkdl.api.model import TrainedModel
+from sparkdl.api.training import finetune
+from sparkdl.api.training._bags import add_bags, needs_more_bags, warn_of_seen_validation_rows
+from sparkdl.api.training._collapse import check_loss_cannot_collapse
+from sparkdl.api.training._memory import check_training_memory
+from sparkdl.api.training._verdict import add_verdict
+from sparkdl.api.training.dataset import Dataset
+from sparkdl.api.training.plan import FitPlan
+from sparkdl.api.training.quantiles import calibrate_quantiles
+from sparkdl.api.training.text import list_finetuned_encoders
+from sparkdl.backends import Backend, Shards
+from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.config.settings import flatten_settings
+from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
+from sparkdl.strategies import Strategy
+from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
+from sparkdl.train import INTERRUPTED, Callback, CheckpointManager, FitSpec, TrainingLoop, TrainState
+from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.train.interrupt import stop_on_interrupt
+
+log = logging.getLogger(__name__)
+
+MIN_PARALLEL_BLAS_WORK = 1e9  # forward operations per minibatch below which multithreaded BLAS is slower
+
+
+class Outcome:
+    """The context of a fit. Once there is a model, no interrupt or cancellation loses it.
+
+    Attributes:
+        model: The model to keep if the next step is interrupted, and finally the finished model.
+        run: The training state.
+    """
+
+    model: TrainedModel
+    run: TrainState
+
+    def __init__(self, stop: StopRequest) -> None:
+        self._stop = stop
+        self._signals = ExitStack()
+
+    def begin(self, run: TrainState) -> None:
+        """Let an interrupt stop `run`, from now until the context exits."""
+        self.run = run
+        self._signals.enter_context(stop_on_interrupt(run))
+
+    def __enter__(self) -> Outcome:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: object) -> bool:
+        self._signals.close()
+        if not isinstance(error, Exception | KeyboardInterrupt):
+            return False
+        self._stop.abort_if_cancelled(error)
+        if not (hasattr(self, "model") and self._stop.is_set):
+            return False
+        log.warning("the model is trained, but the fit was stopped before it had finished all later steps")
+        return True
+
+
+def train(
+    plan: FitPlan, dataset: Dataset, outcome: Outcome, on_start: Callable[[FitSpec, TrainState], None] | None = None
+) -> TrainedModel:
+    """Train and finish the planned model. The dataset's starting point is used up.
+
+    Raises:
+        ConfigError: If the memory does not suffice, or the checkpoint belongs to another run.
+        TrainingError: If training fails.
+    """
+    with regroup(plan, dataset) as (plan, dataset):
+        fit_spec, run, writer = _initialize(plan, dataset)
+        if on_start is not None:
+            on_start(fit_spec, run)
+        Callbacks(plan.callbacks).start_phase("starting the workers")
+        outcome.begin(run)
+        first = train_on_shards(fit_spec, run, plan.strategy, dataset.shards, dataset.backend, plan.callbacks, writer)
+        for model in finish(replace(first, _module=plan.module), fit_spec, plan, dataset):
+            outcome.model = model
+    return outcome.model
+
+
+@contextmanager
+def regroup(plan: FitPlan, dataset: Dataset) -> Iterator[tuple[FitPlan, Dataset]]:
+    """Give each planned worker a shard. Shards that are replaced are deleted at once."""
+    if plan.placement == dataset.placement:
+        yield plan, dataset
+        return
+    shards = dataset.backend.spread(dataset.shards, plan.placement)
+    try:
+        dataset.shards.delete()
+        info = replace(plan.fit_spec.info, train_counts=shards.info.train_counts, valid_counts=shards.info.valid_counts)
+        yield (
+            replace(plan, fit_spec=replace(plan.fit_spec, info=info)),
+            replace(dataset, shards=shards, placement=plan.placement),
+        )
+    finally:
+        shards.delete()
+
+
+def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, CheckpointManager | None]:
+    """Check the memory, and initialize or restore the weights."""
+    start = dataset.start
+    check_training_memory(
+        plan.fit_spec, plan.strategy, dataset.shards, dataset.backend, freeze=plan.freeze, callbacks=plan.callbacks
+    )
+    fit_spec, run, writer = start.initialize_training_state(
+        plan.fit_spec, dataset.backend, dataset.lock, plan.freeze, _bags=plan.bags
+    )
+    start.release_tensors()
+    run.settings = start.settings | flatten_settings(training=fit_spec.training)  # with the planned values
+    run.settings["data.valid_fraction"] = fit_spec.info.spec.valid_fraction
+    run.settings["data.defaults_version"] = fit_spec.info.spec.defaults_version
+    del run.settings["model.weights"]
+    return fit_spec, run, writer
+
+
+def finish(trained: TrainedModel, fit_spec: FitSpec, plan: FitPlan, dataset: Dataset) -> Iterator[TrainedModel]:
+    """Add the other networks of a bagged model, calibrate the model and compare it with a baseline.
+
+    Yield the model to keep if the next step is interrupted, and finally the finished model.
+    """
+    yield replace(trained, stop_reason=INTERRUPTED)
+    needs_bags = needs_more_bags(plan, trained.stop_reason)
+    # With rotating folds no row is new to all networks, so the first one is assessed and stands for the model.
+    rotates = needs_bags and plan.rotates_folds
+    if needs_bags:
+        Callbacks(plan.callbacks).start_phase(f"training the rest of the {plan.bags} networks")
+    if needs_bags and not rotates:
+        trained = add_bags(trained, plan, dataset, rotates=False)
+        yield replace(trained, stop_reason=INTERRUPTED)
+    trained = calibrate_quantiles(trained, fit_spec, dataset.shards, dataset.backend)
+    if not rotates:
+        yield trained
+    trained = add_verdict(trained, fit_spec, plan.callbacks, dataset.shards, dataset.backend)
+    if rotates:
+        yield replace(trained, stop_reason=INTERRUPTED)
+        trained = add_bags(trained, plan, dataset, rotates=True)
+    if plan.bagged_ancestor is not None:
+        trained = warn_of_seen_validation_rows(trained, plan.bagged_ancestor)
+    yield trained
+
+
+def train_on_shards(
+    task: FitSpec,
+    run: TrainState,
+    strategy: Strategy,
+    shards: Shards,
+    backend: Backend,
+    callbacks: Sequence[Callback] = (),
+    checkpoints: CheckpointManager | None = None,
+) -> TrainedModel:
+    """Train on already materialized data shards until the last epoch. Several fits may share the shards.
+
+    Raises:
+        ConfigError: If the strategy does not support the model or a training option.
+        TrainingError: If training fails.
+    """
+    check_fit_compatibility(strategy, task)
+    check_loss_cannot_collapse(task.model, run.params)
+    warn_of_dense_updates(strategy, task)
+    # Only the encoders of a new model still hold their weights.
+    if pretrained := [encoder for encoder in list_finetuned_encoders(task.info) if encoder.weights]:
+        task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
+        if not run.step:
+            finetune.fit_output_layer(task, run, pretrained, shards, backend)
+    first_step = run.step
+    loop = TrainingLoop(task, run, callbacks, checkpoints)
+    training = task.training
+    batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
+    shares_cores = len(shards.handles) > 1
+    serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
+    with single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext():
+        strategy.train(loop, shards, backend)
+    model, params = nn.unfreeze(task.model, run.params)
+    metrics = task.metrics.metrics
+    updates = run.step - first_step
+    epoch = run.restored_epoch or (None if run.step_in_epoch else run.epoch) or None
+    return TrainedModel(
+        model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates, saved_epoch=epoch
+    )

@@ -1,0 +1,122 @@
+"""The contract between a recipe and the steps of a fit."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any, ClassVar, Literal, NamedTuple
+
+from sparkdl.api.training.defaults._components import FitComponents
+from sparkdl.config.settings import Settings
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.errors import ConfigError
+from sparkdl.nn import Loss, unwrap_loss
+from sparkdl.tasks.registry import attach_task, choose_task
+from sparkdl.train import Metric
+
+Operation = Literal["bagging", "large batches", "ensembles", "distillation", "architecture search"]
+
+
+class Origin(NamedTuple):
+    """The flattened configuration of the network that a fit continues, if any, and whether the fit fine-tunes it."""
+
+    network_config: Settings | None = None
+    is_warm_start: bool = False
+
+
+class Recipe(ABC):
+    """Base class for recipes. The arguments of `fit` select one, and `specialize` narrows it to the columns found.
+
+    Attributes:
+        operations: What `supports` accepts.
+        chooses_epochs: Whether the default number of epochs depends on the data.
+    """
+
+    operations: ClassVar[frozenset[Operation]]
+    chooses_epochs: ClassVar[bool] = True
+
+    @classmethod
+    def supports(cls, operation: Operation) -> bool:
+        """Return whether the recipe's models can take part in an operation."""
+        return operation in cls.operations
+
+    @classmethod
+    def require(cls, operation: Operation, task_name: str) -> None:
+        """Raise ConfigError unless the recipe supports an operation."""
+        if not cls.supports(operation):
+            raise ConfigError(
+                f"The task {task_name!r} does not support {operation}. Use the model that sparkdl.fit or "
+                "tuning.search returns."
+            )
+
+    @property
+    def detects_text(self) -> bool:
+        """Whether a new model finds its text and sparse vector columns."""
+        return False
+
+    @property
+    def infers_kinds(self) -> bool:
+        """Whether the network adapts to columns of any kind, so that a new model may choose the kinds."""
+        return False
+
+    @property
+    def allows_ambiguous_columns(self) -> bool:
+        """Whether the network can read a column in two ways."""
+        return True
+
+    def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
+        """Make each element of a vector column a feature, if the network reads tables."""
+        return spec
+
+    def prepare_spec(self, spec: DataSpec, given: FitComponents, has_validation_set: bool) -> DataSpec:
+        """Add the task's settings and the training dtype, before any row is read.
+
+        Raises:
+            ConfigError: If the task needs a label column and none is named, or the reverse.
+        """
+        loss = given.loss or choose_task(spec, None).default_loss
+        task = choose_task(spec, loss)
+        unlabelled = getattr(loss, "ignore_index", None)
+        spec = replace(spec, target=loss.target, dtype=given.training.dtype, unlabelled=unlabelled)
+        spec = spec._restrict_labels(unwrap_loss(loss))
+        if spec.label is not None and not (task.needs_label or task._evaluates_label):
+            raise ConfigError(f"The task {task.name!r} takes no label; got {spec.label!r}. Remove data.label.")
+        spec = task.adapt_spec(attach_task(spec, task), has_validation_set)
+        if spec.label is None and task.needs_label_column:
+            raise ConfigError(
+                "Training needs targets: name their column in DataSpec.label (data.label). To reconstruct the features "
+                'instead, set the task "autoencoder".'
+            )
+        return self.fill_preprocessing(spec, has_validation_set)
+
+    def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
+        """Add the network's default preprocessing and validation split."""
+        return spec
+
+    def specialize(self, info: DataInfo, loss: Loss | None) -> Recipe:
+        """Return the recipe for the data that has been read."""
+        return self
+
+    @abstractmethod
+    def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
+        """Add the recipe's hyperparameters where the user set none."""
+
+    @abstractmethod
+    def build_network(self, info: DataInfo, origin: Origin) -> Any:
+        """Return the network, or a function `(input shape, outputs) -> Layer`."""
+
+    def choose_metrics(self, info: DataInfo, requested: Sequence[Metric], loss: Loss) -> Sequence[Metric]:
+        """Add any metric that the default callbacks monitor."""
+        return requested
+
+    @abstractmethod
+    def choose_search_metric(
+        self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
+    ) -> tuple[str | None, Metric | None]:
+        """Name the value that ranks the trials of a search, or give None if the user must. Also give its metric."""
+
+
+def varies_loss(searched_keys: Collection[str]) -> bool:
+    """Return whether the trials of a search have different losses."""
+    return any(key.partition(".")[0] == "loss" for key in searched_keys)

@@ -1,0 +1,53 @@
+"""The recipe of a network that the user brings or names: Adam, unless an encoder is fine-tuned."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any
+
+from sparkdl.api.training._networks import build_network
+from sparkdl.api.training.defaults._components import FitComponents
+from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
+from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
+from sparkdl.api.training.text import list_finetuned_encoders
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.nn import Loss
+from sparkdl.train import Metric
+
+TABLE_NETWORKS = (
+    *("mlp", "wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer"),
+    *("list_gru", "list_lstm", "list_transformer"),
+)
+
+
+@dataclass(frozen=True)
+class PlainRecipe(Recipe):
+    """Trains `net`, a layer or a builder function, whose `name` is set if it comes from the model zoo."""
+
+    net: Any
+    name: str | None
+
+    operations = frozenset({"large batches", "ensembles", "distillation", "architecture search"})
+    chooses_epochs = False
+
+    @property
+    def detects_text(self) -> bool:
+        return self.name == "mlp"
+
+    @property
+    def infers_kinds(self) -> bool:
+        return self.name in TABLE_NETWORKS
+
+    def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
+        if not list_finetuned_encoders(info):
+            return given
+        return fill_finetuning_defaults(build_network(self.net, info, 1), info, given)
+
+    def build_network(self, info: DataInfo, origin: Origin) -> Any:
+        return self.net
+
+    def choose_search_metric(
+        self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
+    ) -> tuple[str | None, Metric | None]:
+        return None if varies_loss(searched_keys) else "val_loss", None

@@ -1,0 +1,136 @@
+"""The first step of a fit: converting its arguments to objects. Only a PyTorch module needs the data's schema."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Label
+from sparkdl.api.sources import Master
+from sparkdl.api.training._loss_groups import fill_groups
+from sparkdl.api.training._modules import import_network_and_loss
+from sparkdl.api.training.recipes.base import Recipe
+from sparkdl.api.training.recipes.selection import choose_recipe, get_network_options, name_network
+from sparkdl.api.training.resume import CheckpointPlan
+from sparkdl.api.training.settings import FitSettings, resolve_component, resolve_loss
+from sparkdl.backends import Backend
+from sparkdl.config import convert_argument_to_config
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.fields import is_omitted
+from sparkdl.strategies import Auto, Strategy, check_compatibility
+from sparkdl.tasks.history import HistorySpec
+from sparkdl.tasks.registry import describe_histories, match_task_and_network
+from sparkdl.train import Metric
+from sparkdl.train.step.distillation import Teacher
+
+
+@dataclass(frozen=True)
+class FitRequest:
+    """What the user asked of a fit. Most attributes are the arguments of `fit`, and `workers=0` means not specified.
+
+    Attributes:
+        recipe: How the model is trained.
+        omitted: The dotted keys that a recipe may choose, although their values look like numbers.
+        module: A copy of the PyTorch module that the network was imported from.
+        teacher: The model to imitate, in distillation.
+        encoding: The teacher's classes and preprocessing, which the fit adopts. `spec` is then final.
+        separates_bags: Whether the networks of a bagged model may train one by one.
+    """
+
+    data: Any = field(repr=False)
+    valid: Any = field(repr=False)
+    spec: DataSpec
+    settings: FitSettings
+    strategy: Strategy
+    classes: Sequence[Label] | None
+    checkpoints: CheckpointPlan | None
+    weights: str | os.PathLike[str] | None
+    freeze: Sequence[str]
+    workers: int
+    backend: Master | Backend
+    recipe: Recipe
+    omitted: frozenset[str]
+    module: Any = field(default=None, repr=False)
+    teacher: Teacher | None = field(default=None, repr=False)
+    encoding: DataInfo | None = field(default=None, repr=False)
+    separates_bags: bool = True
+
+
+def resolve_arguments(
+    data: Any,
+    spec: DataSpec | HistorySpec | Mapping[str, Any],
+    settings: FitSettings,
+    *,
+    valid: Any = None,
+    classes: Sequence[Label] | None = None,
+    strategy: Strategy | str | Mapping[str, Any] | None = None,
+    checkpoints: CheckpointPlan | Mapping[str, Any] | str | os.PathLike[str] | None = None,
+    weights: str | os.PathLike[str] | None = None,
+    freeze: Sequence[str] = (),
+    workers: int = 0,
+    backend: Master | Backend = "threads",
+    importer: Any = import_network_and_loss,
+) -> FitRequest:
+    """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if two conflict.
+
+    `importer` may replace `import_network_and_loss` with a function that caches its results.
+    """
+    chosen = resolve_component("strategy", strategy) or Auto()
+    preset = settings.hyperparameter_preset
+    is_default = preset is not None and not preset._sizes_network
+    data_spec, task = match_task_and_network(resolve_spec(spec), name_network(settings.net), is_default)
+    if task is not None:
+        metrics: Any = settings.metrics
+        checked: Sequence[Metric] = task.check_fit(
+            get_network_options(settings.net), settings.loss, metrics, valid is not None
+        )
+        settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
+    if classes is not None:
+        classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
+    data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
+    if (loss := resolve_loss(data_spec, settings.loss)) is not None:
+        settings = replace(settings, training=fill_groups(settings.training, loss, chosen))
+    check_compatibility(chosen, settings.training, optimizer=settings.resolved_components.optimizer, net=settings.net)
+    return FitRequest(
+        data=data,
+        valid=valid,
+        spec=data_spec,
+        settings=settings,
+        strategy=chosen,
+        classes=classes,
+        checkpoints=_to_checkpoint_plan(checkpoints),
+        weights=weights,
+        freeze=[freeze] if isinstance(freeze, str) else list(freeze),
+        workers=workers,
+        backend=backend,
+        recipe=choose_recipe(settings.net, task),
+        omitted=_list_omitted_keys(data=data_spec, training=settings.training),
+        module=module,
+    )
+
+
+def resolve_spec(spec: DataSpec | HistorySpec | Mapping[str, Any]) -> DataSpec:
+    """Convert the `spec` argument of `fit`."""
+    if isinstance(spec, HistorySpec):
+        return describe_histories(spec)
+    resolved: DataSpec = convert_argument_to_config(DataSpec, spec, "spec")
+    return resolved
+
+
+def _list_omitted_keys(**sections: Any) -> frozenset[str]:
+    return frozenset(
+        f"{name}.{key.name}"
+        for name, section in sections.items()
+        for key in fields(section)
+        if is_omitted(getattr(section, key.name))
+    )
+
+
+def _to_checkpoint_plan(value: object) -> CheckpointPlan | None:
+    if isinstance(value, str | os.PathLike):
+        return CheckpointPlan(os.fspath(value))
+    return None if value is None else convert_argument_to_config(CheckpointPlan, value, "checkpoints")

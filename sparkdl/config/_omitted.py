@@ -1,0 +1,53 @@
+"""The record of the keys that a user left unset, without which a stored configuration would train another model."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+from sparkdl.codec import ConfigLocation
+from sparkdl.config.choices import SCHEMA
+from sparkdl.config.sections import Config
+from sparkdl.fields import is_omitted
+
+OMITTED = "omitted"
+COMPONENTS = ("loss", "optimizer", "schedule")  # a recipe chooses them unless they are set
+# The presence of a key selects the retraining policy, or a hypothetical cluster for the planner.
+SELECTORS = ("window", "evaluation", "simulate")
+
+
+def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return the entries of the dumped configuration `table` that would have another effect if they were set."""
+    omitted = {}
+    for name in ("data", "training"):
+        omitted[name] = {key: value for key, value in table[name].items() if is_omitted(value)}
+    for name in COMPONENTS:
+        given = config.get_user_specified_section(name)
+        if name in table and (given is None or isinstance(given, Mapping)):
+            omitted[name] = {key: value for key, value in table[name].items() if key not in (given or ())}
+    for name in SELECTORS:
+        defaults = SCHEMA.dump(type(getattr(config, name))())
+        unset = {key: value for key, value in table[name].items() if f"{name}.{key}" not in config.given}
+        omitted[name] = {key: value for key, value in unset.items() if value == defaults.get(key)}
+    return {name: copy.deepcopy(keys) for name, keys in omitted.items() if keys}
+
+
+def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
+    """Remove the record from a dumped configuration, together with the entries that still have their recorded value."""
+    result = dict(table)
+    omitted = result.pop(OMITTED, {})
+    if not isinstance(omitted, Mapping) or not all(isinstance(keys, Mapping) for keys in omitted.values()):
+        raise where.locate_child(OMITTED).build_value_error("the table that to_dict has written", omitted)
+    for name, recorded in omitted.items():
+        section = result.get(name)
+        if not isinstance(section, Mapping) or section.get("name") != recorded.get("name", section.get("name")):
+            continue  # the user has replaced the section
+        kept = {key: value for key, value in section.items() if key not in recorded or recorded[key] != value}
+        if kept and name == "loss":
+            continue  # a loss has no overrides without a name
+        if kept:
+            result[name] = kept
+        else:
+            del result[name]
+    return result

@@ -1,0 +1,280 @@
+"""The contract of tasks whose examples come from histories: the rows of one series or one user, in time order."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import Any, ClassVar, Generic, TypeVar
+
+import numpy as np
+from typing_extensions import Self
+
+from sparkdl._typing import Array, Shape
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.errors import ConfigError
+from sparkdl.limits import check_memory
+from sparkdl.nn import Layer, Loss
+from sparkdl.tasks._decoders import Decoder, ValueDecoder
+from sparkdl.tasks.groups import Frame, concat_marked, is_spark, open_groups
+from sparkdl.tasks.lifecycle import InputDescription, Network, ScoringModel, TaskLifecycle
+from sparkdl.tasks.network_task import NetworkTask, split_baseline
+from sparkdl.train import Metric
+
+ARRAYS = "task/"
+# Copies of the parameters. The driver has two, and local workers add the optimizer's two moments.
+DRIVER_COPIES = 2
+LOCAL_COPIES = 4
+
+
+class HistorySpec(ABC):
+    """Base class for the frozen dataclasses that name the columns of a table of histories."""
+
+    @property
+    @abstractmethod
+    def group(self) -> str:
+        """The column that identifies a history."""
+
+    @property
+    @abstractmethod
+    def order(self) -> str | None:
+        """The column that orders the rows of a history, if any."""
+
+    @property
+    @abstractmethod
+    def columns(self) -> tuple[str, ...]:
+        """All columns that are read."""
+
+    @property
+    def identifiers(self) -> tuple[str, ...]:
+        """The columns of ids, which are read from text files as strings, so that "07" differs from "7"."""
+        return (self.group,)
+
+    @property
+    def goal(self) -> object:
+        """The prediction target. The promotion gate compares only models for which this is equal."""
+        return self.group
+
+
+SpecT = TypeVar("SpecT", bound=HistorySpec)
+
+
+class HistoryTask(NetworkTask, Generic[SpecT]):
+    """Base class for tasks that make their examples from histories. Instances are immutable.
+
+    A `data` argument is a Spark DataFrame or an Arrow table with the columns of `source`, and a returned frame is of
+    the same kind.
+
+    Args:
+        source: The user's description of the table. The instance in the registry has none.
+        state: What `fit_state` has learned, as JSON values, with the number of histories under `evaluation_unit`. It
+            is saved with models and checkpoints.
+        arrays: Learned numeric arrays of any size. They are saved with models; a resumed fit computes them again.
+
+    Attributes:
+        section: The configuration section that holds the fields of `spec_type`.
+        spec_type: The class of `source`.
+        flags: The field of `spec_type` that each option of `sparkdl train` sets.
+        method: The method of `TrainedModel` that applies the model.
+        score_options: The options of `score_frame`, each with the flag of `sparkdl predict` that sets it.
+    """
+
+    section: ClassVar[str]
+    spec_type: ClassVar[type[Any]]
+    flags: ClassVar[Mapping[str, str]]
+    method: ClassVar[str]
+    score_options: ClassVar[Mapping[str, str]]
+
+    recipe_name = "histories"
+    reads_histories = True
+
+    def __init__(
+        self,
+        source: SpecT | None = None,
+        state: Mapping[str, Any] | None = None,
+        arrays: Mapping[str, Array] | None = None,
+    ) -> None:
+        self._source = source
+        self.state = dict(state or {})
+        self.arrays = dict(arrays or {})
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
+
+    @property
+    def source(self) -> SpecT:
+        """The user's description of the table."""
+        assert self._source is not None
+        return self._source
+
+    def describe_table(self) -> DataSpec:
+        """Describe the table before it is turned into examples, for the readers of files."""
+        return DataSpec(self.source.columns, text=self.source.identifiers, task=self)
+
+    def with_arrays(self, tensors: Mapping[str, Array]) -> Self:
+        own = {name.removeprefix(ARRAYS): array for name, array in tensors.items() if name.startswith(ARRAYS)}
+        return type(self)(self.source, self.state, own)
+
+    def to_tensors(self) -> dict[str, Array]:
+        return {ARRAYS + name: array for name, array in self.arrays.items()}
+
+    def to_json(self) -> dict[str, Any]:
+        return {"source": asdict(self.source), "state": self.state}  # type: ignore[call-overload]
+
+    @classmethod
+    def from_json(cls, saved: Any) -> Self:
+        fields = {name: tuple(value) if isinstance(value, list) else value for name, value in saved["source"].items()}
+        return cls(cls.spec_type(**fields), saved["state"])
+
+    @abstractmethod
+    def fit_state(self, data: Frame, previous: Self | None) -> Self:
+        """Return the task with what it learns from the table. `previous` is the task of a model to fine-tune.
+
+        The result must not depend on the order or the partitioning of the rows.
+        """
+
+    @abstractmethod
+    def describe_examples(self) -> DataSpec:
+        """Name the feature, label and validation columns of the examples."""
+
+    @abstractmethod
+    def make_training_examples(self, data: Frame) -> Frame:
+        """Make the examples of a fit, with a boolean column that marks those for validation."""
+
+    @abstractmethod
+    def make_examples(self, data: Frame, spec: DataSpec) -> Frame:
+        """Make the examples for evaluation, whose targets are the last rows of each history."""
+
+    @abstractmethod
+    def predict(self, net: Network, data: Frame, **options: Any) -> Frame:
+        """Compute the result of `method`. The options are those of `score_options`."""
+
+    @abstractmethod
+    def score_holdout(self, net: Network, history: Frame, holdout: Frame) -> Frame:
+        """Measure the primary metric on the later rows `holdout`, given `history`, for the promotion gate.
+
+        Return a row per history, with `source.group` and the doubles "total" and "weight". The metric is the ratio of
+        their sums.
+        """
+
+    def count_parameters(self) -> int:
+        """Return a lower bound on the network's parameters, given the fitted state."""
+        return 0
+
+    def count_example_bytes(self, data: Frame) -> int:
+        """Return the size of a local table's training examples, or an upper bound that fits in memory."""
+        return 0
+
+    def describe(self, net: Network, data: Frame) -> dict[str, Any]:
+        """Return further entries of the report.
+
+        Each of "plots" has a "title", an "x_title" and "lines", in the format of the dashboard's line charts.
+        """
+        return {}
+
+    def build_missing_spec_error(self) -> ConfigError:
+        """Build the error for this task, or its network, without the description of the table."""
+        return ConfigError(
+            f"The network {self.network!r} needs a description of the table. Pass "
+            f"sparkdl.{self.spec_type.__name__}(...) as the spec, or add the section [{self.section}]."
+        )
+
+    @property
+    def needs_label_column(self) -> bool:
+        return False
+
+    def check_fit(
+        self, options: Mapping[str, Any], loss: object, metrics: Sequence[Metric], has_validation_set: bool
+    ) -> tuple[Metric, ...]:
+        if self._source is None:
+            raise self.build_missing_spec_error()
+        if has_validation_set or metrics:
+            raise ConfigError(
+                f"With {self.spec_type.__name__}, a fit validates on the latest rows with its own metrics. Omit valid "
+                "and metrics."
+            )
+        return ()
+
+    def build_model(self, data: DataInfo, options: Mapping[str, Any], loss: Loss | None) -> tuple[Layer, Loss]:
+        net = self.build_network(data)
+        assert net is not None
+        return net, loss or self.default_loss
+
+    def accepts_loss(self, loss: Loss) -> bool:
+        return type(loss) is type(self.default_loss)
+
+    def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
+        return loss, data
+
+    def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
+        return ValueDecoder(shape)
+
+    def open_frame(self, data: Any, *, is_complete: bool = True) -> Frame:
+        """Return the task's columns as a frame. Unless `is_complete`, some may be absent."""
+        return open_groups(data, self.describe_table(), is_complete=is_complete)
+
+    def describe_training_examples(self, rows: Frame, spec: DataSpec, previous: TaskLifecycle | None) -> DataSpec:
+        if previous is not None and not isinstance(previous, type(self)):
+            raise ConfigError(f"weights must be a saved {self.network}; got a model of the task {previous.name!r}.")
+        task = self.fit_state(rows, previous)
+        task._check_sizes(rows, spec.dtype)
+        return replace(task.describe_examples(), task=task, target=task.default_loss.target, dtype=spec.dtype)
+
+    def _check_sizes(self, rows: Frame, dtype: str) -> None:
+        """Raise ConfigError if the network or a local table's examples, which do not exist yet, exceed the memory."""
+        copies = DRIVER_COPIES if is_spark(rows) else LOCAL_COPIES
+        purpose = f"A {self.network} with {self.describe_sizes()}"
+        remedy = "Lower the largest of these settings."
+        check_memory(copies * np.dtype(dtype).itemsize * self.count_parameters(), purpose, remedy)
+        if not is_spark(rows):
+            remedy = f"{remedy} With a Spark DataFrame, the examples are not held in memory."
+            check_memory(self.count_example_bytes(rows), purpose, remedy)
+
+    def _make_fit_examples(self, rows: Frame, spec: DataSpec) -> Frame:
+        return self.make_training_examples(rows)
+
+    def describe_split(self, data: DataInfo) -> str:
+        groups = f"{self.state[self.evaluation_unit]:,} {self.evaluation_unit}"
+        return f"{data.train_rows:,} training and {data.valid_rows:,} validation examples from {groups}"
+
+    def count_units(self, examples: int) -> int:
+        return int(min(self.state[self.evaluation_unit], examples))
+
+    def describe_input(self, data: DataInfo) -> InputDescription:
+        return InputDescription(self.describe_table(), None)  # `data` describes the examples
+
+    def require_single_rows(self) -> None:
+        raise ConfigError(
+            f"A {self.network} reads whole histories and cannot be applied to single rows. Call its method "
+            f"{self.method}, or run `sparkdl predict MODEL IN OUT`."
+        )
+
+    def score_frame(self, model: ScoringModel, data: Any, **options: Any) -> Frame:
+        if unknown := options.keys() - self.score_options.keys():
+            raise ConfigError(
+                f"A {self.network} takes {' and '.join(self.score_options.values())}; got the option "
+                f"{min(unknown)!r}. Remove it."
+            )
+        return self.predict(Network(model.model, model.params), self.open_frame(data), **options)
+
+    def describe_frame(self, net: Network, data: Any, evaluate: Callable[[Any], Mapping[str, Any]]) -> dict[str, Any]:
+        rows = self.open_frame(data)
+        metrics, baseline = split_baseline(evaluate(rows))
+        comparison = [[name, value, baseline.get(name)] for name, value in metrics.items()]
+        return {"comparison": comparison, "baseline": self.baseline_name, **self.describe(net, rows)}
+
+    def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
+        """Let the test rows continue the histories of the training rows."""
+        if test is None:
+            return None, train
+        both = concat_marked(self.open_frame(train), self.open_frame(test), self.source.columns, "__test")
+        return both, both
+
+    def select_checked_columns(self, spec: DataSpec) -> tuple[DataSpec, tuple[str, ...]]:
+        """Leave out the keys and the times, which are new in every partition."""
+        features = tuple(name for name in spec.features if name not in (self.source.group, self.source.order))
+        spec = replace(spec, features=features, text=tuple(name for name in spec.text if name in features))
+        return spec, tuple(name for name in self.source.identifiers if name in features)
+
+    def describe_goal(self) -> str:
+        return f"{self.spec_type.__name__} with {self.source.goal}"

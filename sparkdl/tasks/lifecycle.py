@@ -1,0 +1,182 @@
+"""What the commands, the registry, the promotion gate, MLflow, estimators and reports ask of a task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, ClassVar, NamedTuple, Protocol
+
+from typing_extensions import Self
+
+from sparkdl._typing import Array
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.errors import ConfigError
+from sparkdl.nn import Loss, Model
+from sparkdl.train import Metric
+
+
+class Network(NamedTuple):
+    """A trained network: the model with its loss, and the flat parameter vector."""
+
+    model: Model
+    params: Array
+
+
+class ScoringModel(Protocol):
+    """The part of `TrainedModel` that a task needs to score a frame."""
+
+    @property
+    def model(self) -> Model: ...
+    @property
+    def params(self) -> Array: ...
+    def transform(self, df: Any) -> Any: ...
+
+
+class InputDescription(NamedTuple):
+    """How to read a model's input files: with the columns of `spec`, or with the column types of `info`."""
+
+    spec: DataSpec | None
+    info: DataInfo | None
+
+
+class TaskLifecycle:
+    """The part of a `Task` that is not in the extension API. The defaults suit a task that predicts single rows.
+
+    Attributes:
+        evaluation_unit: What the metrics average over, in the plural.
+        recipe_name: The recipe that trains the task, unless the user's network selects it.
+        network: The name in `fit` and `model.name` of a network that only this task builds.
+        feature_kinds: The column kinds that the task can read. Empty means all.
+        searchable_keys: The dotted configuration keys of the task's own section that a search may vary.
+        has_tags: Whether the label may be a list of tags.
+        reads_histories: Whether a prediction needs the earlier rows of its group, and is not aligned with the input.
+        stores_metrics: Whether a saved model lists its metrics. Otherwise `choose_metrics` restores them.
+        measures_baseline: Whether the task's own metrics measure its baseline, if any, instead of `predict_baseline`.
+        baseline_name: What messages call the baseline.
+        corrupts_rows: Whether training adds noise, so that the metrics of an epoch do not describe predictions.
+        contrast_metric: If set, versions are also compared by this metric on rows with shuffled columns.
+    """
+
+    name: ClassVar[str]
+    needs_label: ClassVar[bool]
+
+    evaluation_unit: ClassVar[str] = "rows"
+    recipe_name: ClassVar[str | None] = None
+    network: ClassVar[str | None] = None
+    feature_kinds: ClassVar[tuple[str, ...]] = ()
+    searchable_keys: ClassVar[tuple[str, ...]] = ()
+    has_tags: ClassVar[bool] = False
+    reads_histories: ClassVar[bool] = False
+    stores_metrics: ClassVar[bool] = True
+    measures_baseline: ClassVar[bool] = False
+    baseline_name: ClassVar[str] = "baseline"
+    corrupts_rows: ClassVar[bool] = False
+    contrast_metric: ClassVar[Metric | None] = None
+
+    # Description
+
+    @property
+    def needs_label_column(self) -> bool:
+        """Whether the user names a column that holds the targets."""
+        return self.needs_label
+
+    def describe_prediction(self, loss: Loss, data: DataInfo) -> str:
+        """Say what a model does, as in "predicts 'price'"."""
+        if data.spec.label is None:
+            return f"solves the task {self.name!r}"
+        return f"predicts {quote_names(data.spec.label_columns)}"
+
+    def describe_split(self, data: DataInfo) -> str:
+        """Count the training and validation data."""
+        return f"{data.train_rows:,} training and {data.valid_rows:,} validation rows"
+
+    def count_units(self, examples: int) -> int:
+        """Return how many of `evaluation_unit` this many validation examples stand for."""
+        return examples
+
+    def describe_sizes(self) -> str:
+        """Name the task's own settings that size the network and the examples, if any."""
+        return ""
+
+    def get_threshold(self, loss: Loss) -> float | None:
+        """Return the score above which a row is flagged, if there is one."""
+        return None
+
+    def suggest_column_kinds(self, features: Sequence[str]) -> dict[str, dict[str, Any]]:
+        """Return the entries of [data.columns] that an inferred configuration needs."""
+        return {}
+
+    # Stored state
+
+    def to_json(self) -> dict[str, Any] | None:
+        """Return what the task has learned, for models and checkpoints, or None if it has no state."""
+        return None
+
+    def from_json(self, saved: Any) -> Self:
+        """Return the task with the result of `to_json`."""
+        return self
+
+    def to_tensors(self) -> dict[str, Array]:
+        """Return the learned arrays under the names that they have in a saved model."""
+        return {}
+
+    def with_arrays(self, tensors: Mapping[str, Array]) -> Self:
+        """Return the task with its arrays among the tensors of a saved model."""
+        return self
+
+    # Training
+
+    def open_frame(self, data: Any) -> Any:
+        """Return a frame or a path in the form that the other methods take."""
+        return data
+
+    def describe_training_examples(self, rows: Any, spec: DataSpec, previous: TaskLifecycle | None) -> DataSpec:
+        """Learn the task's state from the rows. `previous` is the task of a model to fine-tune."""
+        return spec
+
+    def list_grown_tables(self, previous: Self, *, columns: Collection[tuple[int, int]] = ()) -> set[tuple[int, int]]:
+        """Return the old and new row count of each grown embedding table, given those of the feature columns."""
+        return set(columns)
+
+    # Scoring and evaluation
+
+    def describe_input(self, data: DataInfo) -> InputDescription:
+        """Describe the files that a model with this training data reads."""
+        return InputDescription(None, data)
+
+    def require_single_rows(self) -> None:
+        """Raise ConfigError unless a model can be applied to each row alone."""
+
+    def score_frame(self, model: ScoringModel, data: Any, **options: Any) -> Any:
+        """Compute the predictions for a Spark DataFrame. Raise ConfigError for an option that does not apply."""
+        if options:
+            raise ConfigError(f"A model of the task {self.name!r} takes no option {min(options)!r} here. Remove it.")
+        return model.transform(data)
+
+    def evaluate_frame(self, net: Network, rows: Any) -> dict[str, Any] | None:
+        """Compute the result of `TrainedModel.evaluate`, or return None to apply the metrics to `make_examples`."""
+        return None
+
+    def describe_frame(
+        self, net: Network, data: Any, evaluate: Callable[[Any], Mapping[str, Any]]
+    ) -> dict[str, Any] | None:
+        """Return the evaluation for the report, or None to have single rows analyzed."""
+        return None
+
+    def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
+        """Return the rows that a training job is tested on, and those that its report shows. Either may be None."""
+        return test, test
+
+    # Retraining
+
+    def select_checked_columns(self, spec: DataSpec) -> tuple[DataSpec, tuple[str, ...]]:
+        """Return the columns that the data checks read, and those among them whose new values are no drift."""
+        return spec, ()
+
+    def describe_goal(self) -> str:
+        """Describe what is predicted, apart from the label. Only models with equal goals can be compared."""
+        return "single rows"
+
+
+def quote_names(names: Sequence[object]) -> str:
+    """List up to three column names, and count more."""
+    return ", ".join(map(repr, names)) if len(names) <= 3 else f"{len(names):,} columns"
