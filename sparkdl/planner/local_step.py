@@ -20,6 +20,7 @@ from sparkdl.nn.layout import Layout
 from sparkdl.resources import BASE_BYTES
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec, Profile, ShardWorker, StepVector, TrainState, apply_update
+from sparkdl.train.footprint import count_worker_vectors
 from sparkdl.train.step import allocator as memory
 
 __all__ = [
@@ -41,12 +42,11 @@ TINY_LR = 1e-9  # small enough to leave the weights unchanged
 STEPS = 7
 MIN_TOTAL_S = 0.2
 MAX_TOTAL_S = 2.0
-VECTORS = 2  # weights and gradients, in addition to the optimizer state
 
 
 def estimate_worker_bytes(task: FitSpec, parameters: int) -> int:
     """Estimate a worker's memory for this many parameters, with gradients, optimizer state and overhead."""
-    vectors = VECTORS + len(task.optimizer.init(np.zeros(1, np.float32)))
+    vectors = count_worker_vectors(task) + 1  # a buffer for communication
     return BASE_BYTES + vectors * parameters * np.dtype(task.training.dtype).itemsize
 
 

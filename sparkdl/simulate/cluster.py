@@ -15,6 +15,7 @@ __all__ = ["ETHERNET", "Cluster", "ComputeTimeModel"]
 
 ETHERNET = LinkCost(alpha=50e-6, beta=8e-10, gamma=1e-10)
 """The default link: 10 Gbit/s, 50 us of latency, and reduction at 10 GB/s."""
+OPERATIONS_PER_S = 1e11  # of one core; real networks are within a factor of two
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,7 @@ from sparkdl.strategies import Strategy
 from sparkdl.strategies._traits import get_traits
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import BestModel, Callback, FitSpec
+from sparkdl.train.footprint import count_state_vectors
 
 ACTIVATION_COPIES = 3  # of the widest layer: its output, the next layer's, and a gradient
 ADVICE = (
@@ -64,8 +65,7 @@ class _Footprint:
         weights, gradients, states = self._count_copies(driver, workers, threads)
         # Frozen parameters are shared, not copied.
         values = weights * trainable + min(1, weights) * (model.layout.size - trainable)
-        probe = np.zeros(16, training.dtype)
-        vectors = sum(a.size == probe.size for a in self.task.optimizer.init(probe).values()) + bool(training.ema_decay)
+        vectors = count_state_vectors(self.task)
         rows = min(training.batch_size, self.task.info.train_rows) / max(self.workers, training.virtual_workers or 0)
         rows = min(rows, training.microbatch_size or rows)
         traits = get_traits(self.strategy)

@@ -23,11 +23,11 @@ from sparkdl.nn import BatchNorm, Container, EmbeddingBag, Layer, Model
 from sparkdl.nn.layers.encoders import TextEncoder
 from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.optim import Muon
+from sparkdl.simulate.cluster import ETHERNET, OPERATIONS_PER_S
 from sparkdl.train import FitSpec
 
 Exchange = Literal["threads", "host", "network", "driver", "rare"]  # how the workers combine gradients
 
-OPERATIONS_PER_S = 1e11
 ACTIVATION_S = 2e-10  # per value that a layer reads or writes
 COLUMN_S = 3e-7  # to read and encode one table column of one row
 LAYER_S = 5e-5  # interpreter time per layer or table column in each step
@@ -37,8 +37,9 @@ ORTHOGONALIZE_S = 5e-10  # per parameter of a Muon matrix and element of its sho
 LOOKUP_BYTES = 8  # stored for each n-gram or entry of a sparse vector
 TOKEN_BYTES = 4
 
-MESSAGE_S = {"host": 5e-5, "network": 1.5e-4}  # per round of an allreduce
-BYTE_S = {"host": 2.5e-10, "network": 1e-9}
+HOST_MESSAGE_S = 5e-5  # the software's time for one round of an allreduce
+MESSAGE_S = {"host": HOST_MESSAGE_S, "network": HOST_MESSAGE_S + 2 * ETHERNET.alpha}
+BYTE_S = {"host": 2.5e-10, "network": ETHERNET.beta + 2 * ETHERNET.gamma}
 JOB_S = 0.06  # of one Spark job
 TASK_S = 2e-3  # the driver's time for each task of a job
 START_S = 2.0  # to start more Python workers and regroup the shards

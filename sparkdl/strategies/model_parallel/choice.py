@@ -11,11 +11,10 @@ from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import ShardHandle
 from sparkdl.resources import BASE_BYTES, available_memory
 from sparkdl.simulate import Cluster, ComputeTimeModel, SimulatedStrategy, simulate
+from sparkdl.simulate.cluster import OPERATIONS_PER_S
 from sparkdl.strategies.model_parallel.division import MICROBATCH, READ, TRAINED, Partitioning
 
 __all__ = ["estimate_step_seconds", "measure_available_memory"]
-
-SPEED = 7e10  # assumed FLOP/s per core; real networks are within a factor of two
 
 _Hosts = dict[str, tuple[int, int]]  # host name -> (free bytes, worker count)
 
@@ -26,7 +25,7 @@ def estimate_step_seconds(partitioning: Partitioning, strategy: SimulatedStrateg
     layout, training, cost = task.model.layout, task.training, task.model.net.estimate_cost(task.model.in_shape)
     rows = training.batch_size * training.accumulate / workers
     microbatches = count * (MICROBATCH + READ * cost.parameters / partitioning.grid.pipeline)
-    own_s = (TRAINED * rows * cost.work + microbatches) / SPEED
+    own_s = (TRAINED * rows * cost.work + microbatches) / OPERATIONS_PER_S
     itemsize = np.dtype(training.dtype).itemsize
     nbytes = layout.size * itemsize
     report = simulate(

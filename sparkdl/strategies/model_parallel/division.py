@@ -24,6 +24,7 @@ from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, count
 from sparkdl.strategies.model_parallel.splitting import TensorParallelBuilder, select_layers_to_shard
 from sparkdl.strategies.model_parallel.stage import LayerRange, Stage
 from sparkdl.train import FitSpec
+from sparkdl.train.footprint import count_worker_vectors
 
 __all__ = ["Partitioning"]
 
@@ -279,7 +280,7 @@ class Partitioning:
             list[StageMemoryCounts](),
         )
         flowing, each = max(count, stages) if self.asynchronous else count, -(-self._batch_rows_per_worker // count)
-        vectors = 2 + len(self.task.optimizer.init(np.empty(0, np.float32))) - 1  # minus the step counter
+        vectors = count_worker_vectors(self.task)
         for stage in range(stages):
             held = count_peak_in_flight(PIPELINE_SCHEDULES[self.schedule](stage, stages, flowing, self.chunks))
             late = self.weight_staleness(stage)  # stashed weight versions
