@@ -540,11 +540,8 @@ class TrainedModel:
 
         Returns:
             A new model that can predict and be saved, but cannot be trained further.
-
-        Raises:
-            ConfigError: If the network was imported from PyTorch.
         """
-        layered = self._to_layers("quantized")
+        layered = self._untie() or self
         model, params = quantize_model(layered.model, layered.params)
         if not model.constants:
             log.warning("int8 quantization has no effect: the model has no weight matrix of at least 64 x 64.")
@@ -701,7 +698,8 @@ class TrainedModel:
         """Export the model and its preprocessing to ONNX. Requires the `onnx` extra.
 
         Each feature is a separate input. Numbers have shape (N, 1), with NaN for missing values. Categories are int64
-        indices, and times are sine and cosine pairs. The output matches `predict`.
+        indices, and times are sine and cosine pairs. The output matches `predict`. An autoencoder has the outputs
+        "numbers", "categories" and "times" instead, whose columns the second file lists.
 
         Args:
             path: File to write. A second file, `<path>.json`, gives each input's dtype, vocabulary and time zone.
@@ -711,26 +709,31 @@ class TrainedModel:
         Raises:
             ValueError: If a layer, the loss or a hashed column has no ONNX equivalent.
         """
-        from sparkdl.api.inference.onnx_export import describe_inputs, export_model
+        from sparkdl.api.inference.onnx_export import export_with_sidecar
 
         layered = self._to_layers("save_onnx")
         check_choice("save_onnx", "input_dtype", input_dtype, ("auto", "float32", "float64"))
         path = os.fspath(path)
-        sidecar = describe_inputs(self._scorer.data, input_dtype)
-        proto = export_model(layered.model, layered.params, self.data, input_dtype)
+        proto, sidecar = export_with_sidecar(layered.model, layered.params, self._scorer.data, input_dtype)
         files = resolve_output_filesystem(path)
         files.write_bytes(path, proto.SerializeToString())
         files.write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
 
     def _to_layers(self, method: str) -> TrainedModel:
-        """Return a model of sparkdl's layers that predicts the same. The weights of an ONNX network are untied."""
-        if not self.model.net.is_imported:
-            return self
-        if (untied := self.model.net.untie(self.model.layout.view_by_layer(self.params))) is None:
+        """Return a model of sparkdl's layers that predicts the same."""
+        if (layered := self._untie()) is None:
             raise ConfigError(
                 f"{method} needs a network of sparkdl's layers, but this one was imported from PyTorch. Use PyTorch's "
                 "own tools on the result of to_torch."
             )
+        return layered
+
+    def _untie(self) -> TrainedModel | None:
+        """Return the model with the tied weights of an ONNX network copied, or None for a PyTorch module."""
+        if not self.model.net.is_imported:
+            return self
+        if (untied := self.model.net.untie(self.model.layout.view_by_layer(self.params))) is None:
+            return None
         net, weights = untied
         model = Model(net, self.model.loss, self.model.in_shape)
         params = np.concatenate([weights[segment.name].ravel() for segment in model.layout.segments])

@@ -342,6 +342,20 @@ class Layer(ABC):
         """
         return None
 
+    def list_product_weights(self, in_shape: Shape) -> Sequence[str]:
+        """Name the matrices of a composite layer that are used only in x @ W, and may therefore be quantized.
+
+        :meta private:
+        """
+        return ()
+
+    def transpose_linear_weights(self, min_dim: int) -> tuple[Layer, Collection[str]]:
+        """Return an equal network for inference, and the matrices that it stores transposed, with the inputs first.
+
+        :meta private:
+        """
+        return self, ()
+
     def untie(self, p: Params) -> tuple[Layer, Mapping[str, Array]] | None:
         """Return the ordinary layers that an imported network wraps and their weights, or None if there are none.
 

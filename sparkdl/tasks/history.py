@@ -76,14 +76,12 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         spec_type: The class of `source`.
         flags: The field of `spec_type` that each option of `sparkdl train` sets.
         method: The method of `TrainedModel` that applies the model.
-        score_options: The options of `score_frame`, each with the flag of `sparkdl predict` that sets it.
     """
 
     section: ClassVar[str]
     spec_type: ClassVar[type[Any]]
     flags: ClassVar[Mapping[str, str]]
     method: ClassVar[str]
-    score_options: ClassVar[Mapping[str, str]]
 
     recipe_name = "histories"
     reads_histories = True
@@ -106,6 +104,11 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         """The user's description of the table."""
         assert self._source is not None
         return self._source
+
+    @property
+    def result_keys(self) -> tuple[str, ...]:
+        """The columns that identify a row of the predictions."""
+        return (self.source.group,)
 
     def describe_table(self) -> DataSpec:
         """Describe the table before it is turned into examples, for the readers of files."""
@@ -250,18 +253,20 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         )
 
     def score_frame(self, model: ScoringModel, data: Any, **options: Any) -> Frame:
-        if unknown := options.keys() - self.score_options.keys():
-            raise ConfigError(
-                f"A {self.network} takes {' and '.join(self.score_options.values())}; got the option "
-                f"{min(unknown)!r}. Remove it."
-            )
+        self.check_score_options(options)
         return self.predict(Network(model.model, model.params), self.open_frame(data), **options)
 
     def describe_frame(self, net: Network, data: Any, evaluate: Callable[[Any], Mapping[str, Any]]) -> dict[str, Any]:
         rows = self.open_frame(data)
-        metrics, baseline = split_baseline(evaluate(rows))
+        results = evaluate(rows)
+        metrics, baseline = split_baseline(results)
         comparison = [[name, value, baseline.get(name)] for name, value in metrics.items()]
-        return {"comparison": comparison, "baseline": self.baseline_name, **self.describe(net, rows)}
+        return {
+            "results": dict(results),
+            "comparison": comparison,
+            "baseline": self.baseline_name,
+            **self.describe(net, rows),
+        }
 
     def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
         """Let the test rows continue the histories of the training rows."""
@@ -275,6 +280,12 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         features = tuple(name for name in spec.features if name not in (self.source.group, self.source.order))
         spec = replace(spec, features=features, text=tuple(name for name in spec.text if name in features))
         return spec, tuple(name for name in self.source.identifiers if name in features)
+
+    def select_scoring_partitions(self, values: Sequence[str], as_of: str) -> Sequence[str]:
+        return values
+
+    def name_output_partition(self, partition: str) -> str:
+        return "as_of" if partition.lower() in map(str.lower, self.result_keys) else partition
 
     def describe_goal(self) -> str:
         return f"{self.spec_type.__name__} with {self.source.goal}"

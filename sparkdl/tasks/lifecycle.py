@@ -13,6 +13,8 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss, Model
 from sparkdl.train import Metric
 
+SCORE_FLAGS = {"k": "--top-k", "quantiles": "--quantiles", "future": "--future"}
+
 
 class Network(NamedTuple):
     """A trained network: the model with its loss, and the flat parameter vector."""
@@ -28,7 +30,7 @@ class ScoringModel(Protocol):
     def model(self) -> Model: ...
     @property
     def params(self) -> Array: ...
-    def transform(self, df: Any) -> Any: ...
+    def transform(self, df: Any, *, top_k: int) -> Any: ...
 
 
 class InputDescription(NamedTuple):
@@ -49,6 +51,8 @@ class TaskLifecycle:
         searchable_keys: The dotted configuration keys of the task's own section that a search may vary.
         has_tags: Whether the label may be a list of tags.
         reads_histories: Whether a prediction needs the earlier rows of its group, and is not aligned with the input.
+        score_options: The options of `score_frame`, with their defaults.
+        result_column: The column that every result of `score_frame` has.
         stores_metrics: Whether a saved model lists its metrics. Otherwise `choose_metrics` restores them.
         measures_baseline: Whether the task's own metrics measure its baseline, if any, instead of `predict_baseline`.
         baseline_name: What messages call the baseline.
@@ -66,6 +70,8 @@ class TaskLifecycle:
     searchable_keys: ClassVar[tuple[str, ...]] = ()
     has_tags: ClassVar[bool] = False
     reads_histories: ClassVar[bool] = False
+    score_options: ClassVar[Mapping[str, Any]] = {"k": 0}
+    result_column: ClassVar[str] = "prediction"
     stores_metrics: ClassVar[bool] = True
     measures_baseline: ClassVar[bool] = False
     baseline_name: ClassVar[str] = "baseline"
@@ -147,10 +153,27 @@ class TaskLifecycle:
         """Raise ConfigError unless a model can be applied to each row alone."""
 
     def score_frame(self, model: ScoringModel, data: Any, **options: Any) -> Any:
-        """Compute the predictions for a Spark DataFrame. Raise ConfigError for an option that does not apply."""
-        if options:
-            raise ConfigError(f"A model of the task {self.name!r} takes no option {min(options)!r} here. Remove it.")
-        return model.transform(data)
+        """Compute the predictions for a Spark DataFrame, with any of `score_options`."""
+        self.check_score_options(options)
+        return model.transform(data, top_k=options.get("k", 0))
+
+    def check_score_options(self, names: Collection[str]) -> None:
+        """Raise ConfigError for an option of `score_frame` that does not apply."""
+        if unsuited := [name for name in names if name not in self.score_options]:
+            flag = SCORE_FLAGS[unsuited[0]]
+            raise ConfigError(f"{flag} does not apply to a model of the task {self.name!r}. Remove it.")
+
+    def emit_onnx_outputs(self, writer: Any, net: Network, data: DataInfo, x: Any) -> Mapping[str, Any]:
+        """Add the graph's outputs for the encoded rows x. Without any, the layers and the loss are exported."""
+        return {}
+
+    def find_prediction_terms(self, loss: Loss) -> Callable[[Array], Array] | None:
+        """Return a function from the network's outputs to each feature's term, if a prediction is a sum of such terms.
+
+        Raises:
+            ConfigError: If a prediction cannot be attributed to the features at all.
+        """
+        return None
 
     def evaluate_frame(self, net: Network, rows: Any) -> dict[str, Any] | None:
         """Compute the result of `TrainedModel.evaluate`, or return None to apply the metrics to `make_examples`."""
@@ -171,6 +194,14 @@ class TaskLifecycle:
     def select_checked_columns(self, spec: DataSpec) -> tuple[DataSpec, tuple[str, ...]]:
         """Return the columns that the data checks read, and those among them whose new values are no drift."""
         return spec, ()
+
+    def select_scoring_partitions(self, values: Sequence[str], as_of: str) -> Sequence[str]:
+        """Choose the partitions that the predictions for `as_of` need, among the `values` up to `as_of`."""
+        return (as_of,)
+
+    def name_output_partition(self, partition: str) -> str:
+        """Name the column that partitions the predictions for a lake with this partition column."""
+        return partition
 
     def describe_goal(self) -> str:
         """Describe what is predicted, apart from the label. Only models with equal goals can be compared."""

@@ -26,20 +26,27 @@ from sparkdl.nn import (
 )
 from sparkdl.nn.losses.regression import MAX_LOG_MEAN, LogLinkLoss, Quantile
 from sparkdl.nn.losses.standardized import MAX_ASINH
-from sparkdl.nn.onnx.common import ExportedTensor
+from sparkdl.nn.onnx.common import DOUBLE, FLOAT, INT64, ExportedTensor, GraphOutput
 from sparkdl.nn.onnx.emit_tabular import emit_tabular_input
 from sparkdl.nn.onnx.write import emit_network
 from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
+from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.registry import get_task
 
 __all__ = ["describe_inputs", "export_model"]
 
 FORMAT_VERSION = 1  # of the sidecar
-FLOAT, INT64, DOUBLE = 1, 7, 11  # ONNX element types
 ELEMENT_TYPES = {"float32": FLOAT, "int64": INT64, "float64": DOUBLE}
 
 
 def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str = "auto") -> Any:
     """Build the `onnx.ModelProto` for `TrainedModel.save_onnx`."""
+    return export_with_sidecar(model, params, data, input_dtype)[0]
+
+
+def export_with_sidecar(model: Model, params: Array, data: DataInfo, input_dtype: str) -> tuple[Any, dict[str, Any]]:
+    """Build the `onnx.ModelProto` and the sidecar for `TrainedModel.save_onnx`."""
+    sidecar = describe_inputs(data, input_dtype)
     writer = GraphWriter()
     dtypes = _choose_input_dtypes(data, input_dtype)
     if isinstance(data.preprocess, TableEncoder):
@@ -50,12 +57,21 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
         x = emit_tabular_input(writer, data.preprocess.shape)
     else:
         x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape)
+    task = get_task(data, model.loss)
+    outputs = task.emit_onnx_outputs(writer, Network(*unfreeze(model, params)), data, x)
+    proto = writer.build_with_outputs(outputs or {"output": _emit_predictions(writer, model, params, x)})
+    if outputs:
+        columns = (list(output.columns) for output in outputs.values())
+        sidecar["outputs"] = {info.name: names for info, names in zip(proto.graph.output, columns, strict=True)}
+        sidecar["threshold"] = task.get_threshold(model.loss)
+    return proto, sidecar
+
+
+def _emit_predictions(writer: GraphWriter, model: Model, params: Array, x: ExportedTensor) -> GraphOutput:
     loss = model.loss.loss if isinstance(model.loss, MemberMean) else model.loss
     z = emit_network(writer, *fuse_for_inference(*unfreeze(model, params)), x)
-    return writer.build_model_proto(
-        _emit_output_activation(writer, model.loss, z),
-        DOUBLE if isinstance(loss, Standardized | Quantile | AsinhScaled) else FLOAT,
-    )
+    element_type = DOUBLE if isinstance(loss, Standardized | Quantile | AsinhScaled) else FLOAT
+    return GraphOutput(_emit_output_activation(writer, model.loss, z), element_type)
 
 
 def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:
@@ -136,6 +152,10 @@ class _ColumnExporter:
 
     def cast_mask(self, mask: ExportedTensor) -> ExportedTensor:
         return _emit_cast(self.writer, mask, "bool", self.dtype)
+
+    def asinh(self, x: ExportedTensor) -> ExportedTensor:
+        y = self.emit("Asinh", _emit_cast(self.writer, x, self.dtype, "float32"))  # onnxruntime has none for doubles
+        return _emit_cast(self.writer, y, "float32", self.dtype)
 
     def interpolate(self, x: ExportedTensor, knots: Array, values: Array) -> ExportedTensor:
         """Emit ONNX nodes for piecewise linear interpolation, equal to `np.interp(x, knots, values)`."""

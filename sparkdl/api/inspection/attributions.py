@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,7 +22,6 @@ from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_REPEATS, check_limit
-from sparkdl.tasks._denoising.network import DenoisingLoss
 
 __all__ = ["PERMUTATIONS", "Attributions", "Explainer", "map_features_to_input_slices"]
 
@@ -56,14 +55,14 @@ class Explainer:
         baseline: The encoded baseline row (1, width).
         output: Index of the prediction to explain, or None for each row's most probable label.
         ranks: Position of each feature in each of the P permutations, with shape (P, F).
-        splits_score: Whether to report the terms of an anomaly score instead, which is a sum over the features.
+        terms: A function of the network's outputs that replaces the estimate, if a prediction is a sum over features.
     """
 
     features: Mapping[str, slice]
     baseline: Array
     output: int | None
     ranks: Array
-    splits_score: bool = field(default=False, kw_only=True)
+    terms: Callable[[Array], Array] | None = field(default=None, kw_only=True)
 
     @classmethod
     def create(
@@ -74,11 +73,7 @@ class Explainer:
         permutations: int = PERMUTATIONS,
     ) -> Explainer:
         """Build an explainer from the arguments of `TrainedModel.explain`. Raise ConfigError if one is invalid."""
-        if scorer._task.name == "autoencoder":
-            raise ConfigError(
-                'An autoencoder has no single prediction to attribute. Train the network "anomaly" to find the columns '
-                "that make a row unusual."
-            )
+        terms = scorer._task.find_prediction_terms(scorer.model.loss)
         features = map_features_to_input_slices(scorer.data, "Attribution")
         values = {} if baseline is None else dict(baseline)
         if permutations < 1 or len(features) > MAX_FEATURES:
@@ -97,7 +92,7 @@ class Explainer:
             encoded,
             _find_explained_output_index(scorer, target),
             _draw_feature_permutations(len(features), permutations),
-            splits_score=not values and isinstance(scorer.model.loss, DenoisingLoss),
+            terms=None if values else terms,
         )
 
     def explain(self, scorer: Scorer, x: Array) -> Array:
@@ -106,8 +101,8 @@ class Explainer:
         Returns:
             An array (N, F + 1). The last column is the prediction for the baseline row.
         """
-        if self.splits_score and isinstance(loss := scorer.model.loss, DenoisingLoss):
-            return np.column_stack([loss.compute_column_errors(scorer._run_network(x)), np.zeros(len(x))])
+        if self.terms is not None:
+            return np.column_stack([self.terms(scorer._run_network(x)), np.zeros(len(x))])
         count = len(self.features)
         step = max(1, scorer.max_rows_per_chunk // (count + 1))
         result = np.zeros((len(x), count + 1))

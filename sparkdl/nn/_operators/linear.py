@@ -27,6 +27,7 @@ from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D, Conv1DTranspose
 from sparkdl.nn.layers.conv3d import Conv3D
 from sparkdl.ops.attention import attention, attention_grad, softmax_grad_in_place, softmax_in_place
+from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import matmul
 from sparkdl.ops.norm import channel_sum
 
@@ -64,6 +65,14 @@ def _linear(x: Any, weight: Any, bias: Any) -> Any:
     if order != tuple(range(x.ndim)):  # such as (T, N, D) over batch-first memory, which needs no copy this way
         return _multiply_rows(x.transpose(order), weight, bias).transpose(invert_permutation(order))
     return _multiply_rows(x, weight, bias)
+
+
+@register()
+def _dense(x: Array, W: Any, bias: Array | None) -> Array:
+    """Compute x W + b for float or int8 weights W (D, units), in inference only."""
+    rows = np.ascontiguousarray(x, W.dtype).reshape(math.prod(x.shape[:-1]), len(W))
+    y = apply_linear(rows, W).reshape(*x.shape[:-1], W.shape[1])
+    return y if bias is None else y + bias
 
 
 def _multiply_rows(x: Any, weight: Any, bias: Any) -> Any:

@@ -99,6 +99,28 @@ class OperatorGraph(Layer):
                 reached |= used
         return {name: name in weights - excluded for name in names}
 
+    def list_product_weights(self, in_shape: Shape) -> Sequence[str]:
+        return self._transposed_names
+
+    def transpose_linear_weights(self, min_dim: int) -> tuple[Layer, Collection[str]]:
+        names = {v.name for v in self.variables if v.role == "parameter" and len(v.shape) == 2}
+        names &= {v.name for v in self.variables if min(v.shape, default=0) >= min_dim}
+        weights = set[str]()
+        for step in self.steps:
+            is_linear = step.operator == "linear"
+            weights.update(iter_references(step.args[1:2] if is_linear else ()))
+            names.difference_update(iter_references(step.args[::2] if is_linear else step.args))
+        names &= weights
+        if not names:
+            return self, ()
+        variables = [replace(v, shape=v.shape[::-1]) if v.name in names else v for v in self.variables]
+        steps = [replace(s, operator="dense") if names & {*iter_references(s.args)} else s for s in self.steps]
+        return replace(self, variables=variables, steps=steps, training_steps=()), names
+
+    @cached_property
+    def _transposed_names(self) -> list[str]:
+        return sorted({name for s in self.steps if s.operator == "dense" for name in iter_references(s.args[1])})
+
     def list_constant_names(self) -> list[str]:
         return [v.name for v in self.variables if v.role == "constant" and not v.data]
 
@@ -128,7 +150,8 @@ class OperatorGraph(Layer):
         """
         state: dict[str, Array] = {}
         for variable in self.variables:
-            value = variable.decode() if variable.data else params[variable.name]
+            value = variable.decode() if variable.data else np.asarray(params[variable.name])
+            value = value.T if variable.name in self._transposed_names else value
             state |= {key: _cast(value, variable.dtype).copy() for key in variable.keys}
         return state
 

@@ -144,6 +144,9 @@ class PackedTransformer(Layer):
         shapes = {"qkv": (d, 3 * d), "out": (d, d), "up": (d, hidden), "down": (hidden, d)}
         return {f"block_{i}/{name}": shape for i in range(self.depth) for name, shape in shapes.items()}
 
+    def list_product_weights(self, in_shape: Shape) -> list[str]:
+        return [f"{prefix}/W" for prefix in self.dense_weight_shapes]
+
     @property
     def _pooled_shape(self) -> Shape:
         return (self.width * len(self.pooling.split("+")),)

@@ -32,6 +32,7 @@ __all__ = [
 OPSET = 21
 DOMAIN = "sparkdl"  # ONNX domain of the local functions embedded in exported models
 Order = tuple[int, ...]
+FLOAT, INT64, BOOL, DOUBLE = 1, 7, 9, 11  # ONNX element types
 
 ELEMENTWISE: dict[type[Layer], str] = {
     Arctan: "Atan",
@@ -137,3 +138,11 @@ def require_onnx_package() -> Any:
         import onnx.reference
         import onnx.shape_inference
     return onnx
+
+
+class GraphOutput(NamedTuple):
+    """An output of an exported graph, with its ONNX element type and the columns that it holds, if they have names."""
+
+    tensor: ExportedTensor
+    element_type: int = FLOAT
+    columns: tuple[str, ...] = ()

@@ -9,13 +9,11 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
 from sparkdl.nn.layers.tabular import NUMBERS, TableEmbedding, escape_column_name
-from sparkdl.nn.onnx.common import ExportedTensor, identity_axis_order
+from sparkdl.nn.onnx.common import FLOAT, INT64, ExportedTensor, identity_axis_order
 from sparkdl.nn.onnx.emit import Emitter
 from sparkdl.nn.onnx.writer import GraphWriter
 
 __all__ = ["TABLE_EMITTERS", "emit_tabular_input"]
-
-FLOAT, INT64 = 1, 7  # ONNX element types
 
 
 def emit_tabular_input(writer: GraphWriter, shape: Inputs) -> ExportedTensor:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._typing import Array
 from sparkdl.inputs import Inputs
 from sparkdl.nn._autodiff.passes import ParamTree
-from sparkdl.nn.containers._operator_graph import OperatorGraph
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import DEFAULT_INPUT, Graph, Merge
 from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
@@ -17,7 +16,7 @@ from sparkdl.nn.layer import Layer, Params, config_name_of
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model
-from sparkdl.nn.onnx.common import ExportedTensor
+from sparkdl.nn.onnx.common import BOOL, ExportedTensor
 from sparkdl.nn.onnx.emit import EMITTERS
 from sparkdl.nn.onnx.emit_math import FORMULA_EMITTERS
 from sparkdl.nn.onnx.emit_sequence import MASKING_UNSUPPORTED, SEQUENCE_EMITTERS
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
 __all__ = ["emit_network", "to_onnx"]
 
 Walker = Callable[[GraphWriter, Any, Params, ExportedTensor, str], ExportedTensor]
-BOOL = 9  # ONNX element type
 MERGES = {"add": "Add", "subtract": "Sub", "multiply": "Mul", "divide": "Div"}
 
 
@@ -75,8 +73,8 @@ def emit_network(writer: GraphWriter, model: Model, params: Array, x: ExportedTe
 def _emit_layer(writer: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Add the ONNX nodes of a layer and its sublayers to the exported graph. Return the output tensor."""
     walker = WALKERS.get(type(layer))
-    if isinstance(layer, OperatorGraph) and layer._wraps_one_layer:
-        walker = _emit_tied_network
+    if (untied := layer.untie(p)) is not None:
+        return _emit_untied_network(writer, *untied, x, path or config_name_of(type(layer)))
     if walker is None:
         raise build_export_error(
             layer, f"this layer type is not supported. Supported: {', '.join(sorted(cls.__name__ for cls in WALKERS))}."
@@ -137,13 +135,10 @@ def _emit_graph(writer: GraphWriter, layer: Graph, p: Params, x: ExportedTensor,
     return outs[0] if len(outs) == 1 else writer.concatenate([writer.reshape(y, (math.prod(y.shape),)) for y in outs])
 
 
-def _emit_tied_network(
-    writer: GraphWriter, layer: OperatorGraph, p: Params, x: ExportedTensor, path: str
+def _emit_untied_network(
+    writer: GraphWriter, inner: Layer, values: Mapping[str, Array], x: ExportedTensor, path: str
 ) -> ExportedTensor:
     """Export a network that `from_onnx` gave tied weights. Each use of a weight gets its own initializer."""
-    untied = layer.untie(p)
-    assert untied is not None
-    inner, values = untied
     weights = ParamTree()
     for name, value in values.items():
         weights.set_by_path(name, value)

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.onnx.common import DOMAIN, OPSET, ExportedTensor, Order, identity_axis_order, require_onnx_package
+from sparkdl.nn.onnx.common import (
+    DOMAIN,
+    OPSET,
+    ExportedTensor,
+    GraphOutput,
+    Order,
+    identity_axis_order,
+    require_onnx_package,
+)
 
 __all__ = ["GraphWriter", "build_export_error"]
 
@@ -127,13 +135,20 @@ class GraphWriter:
 
     def build_model_proto(self, y: ExportedTensor, element_type: int = 1) -> Any:
         """Build and validate the ModelProto with the output y, whose ONNX element type is `element_type`."""
+        return self.build_with_outputs({"output": GraphOutput(y, element_type)})
+
+    def build_with_outputs(self, outputs: Mapping[str, GraphOutput]) -> Any:
+        """Build and validate the ModelProto. An output that has the name of an input gets a trailing underscore."""
         onnx = require_onnx_package()
-        name = "output_" if any(x.name == "output" for x in self.inputs) else "output"
-        self.nodes.append(onnx.helper.make_node("Identity", [self.restore_axis_order(y).name], [name]))
-        info = onnx.helper.make_tensor_value_info(name, element_type, ["N", *y.shape])
-        nodes, used = self._prune_nodes(name)
+        infos = []
+        for name, (y, element_type, _) in outputs.items():
+            while any(x.name == name for x in self.inputs):
+                name += "_"
+            self.nodes.append(onnx.helper.make_node("Identity", [self.restore_axis_order(y).name], [name]))
+            infos.append(onnx.helper.make_tensor_value_info(name, element_type, ["N", *y.shape]))
+        nodes, used = self._prune_nodes({info.name for info in infos})
         weights = [weight for name, weight in self.weights.items() if name in used]
-        graph = onnx.helper.make_graph(nodes, "sparkdl", self.inputs, [info], weights)
+        graph = onnx.helper.make_graph(nodes, "sparkdl", self.inputs, infos, weights)
         versions = [onnx.helper.make_opsetid("", OPSET)]
         if self.functions:
             versions.append(onnx.helper.make_opsetid(DOMAIN, 1))
@@ -147,9 +162,10 @@ class GraphWriter:
         onnx.checker.check_model(model)
         return model
 
-    def _prune_nodes(self, output: str) -> tuple[list[Any], set[str]]:
-        """Return the nodes that `output` depends on, and the names of the tensors they use."""
-        nodes, used = list[Any](), {output}
+    def _prune_nodes(self, outputs: set[str]) -> tuple[list[Any], set[str]]:
+        """Return the nodes that `outputs` depend on, and the names of the tensors they use."""
+        nodes = []
+        used = set(outputs)
         for node in reversed(self.nodes):
             if used & set(node.output):
                 used |= set(node.input)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 import numpy as np
 
@@ -13,7 +14,6 @@ from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.layers.cross_attention import CrossAttention
 from sparkdl.nn.layers.dense import Dense
-from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.fold import fuse_for_inference
 from sparkdl.nn.transforms.transfer import freeze_at_values
@@ -31,9 +31,22 @@ def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
 
     Matrices with fewer than 64 rows or columns stay in floating point.
     """
-    model, params = fuse_for_inference(model, params)
+    model, params = _transpose_linear_weights(*fuse_for_inference(model, params))
     chosen = quantize_weights(model.net, model.in_shape, model.layout.view_by_name(params))
     return freeze_at_values(model, params, chosen) if chosen else (model, params)
+
+
+def _transpose_linear_weights(model: Model, params: Array) -> tuple[Model, Array]:
+    """Store the matrices of an imported network with their inputs first, as the int8 product needs them."""
+    net, names = model.net.transpose_linear_weights(MIN_DIM)
+    if not names:
+        return model, params
+    weights = model.layout.view_by_name(params)
+    model = replace(model, net=net)
+    params = np.empty_like(params)
+    for name, view in model.layout.view_by_name(params).items():
+        view[...] = weights[name].T if name in names else weights[name]
+    return model, params
 
 
 def quantize_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
@@ -80,7 +93,6 @@ def _find_quantizable_weights(layer: Layer, in_shape: Shape, path: str = "") -> 
             yield from _find_quantizable_weights(child.layer, child.in_shape, f"{path}{child.name}/")
         return
     specs = layer.declare_params(in_shape)
-    projections = layer.dense_weight_shapes if isinstance(layer, PackedTransformer) else ()
-    for name in (*PRODUCTS.get(type(layer), ()), *(f"{prefix}/W" for prefix in projections)):
+    for name in PRODUCTS.get(type(layer)) or layer.list_product_weights(in_shape):
         if min(specs[name].shape) >= MIN_DIM:
             yield path + name

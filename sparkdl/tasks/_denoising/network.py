@@ -121,8 +121,7 @@ class Denoiser(nn.Layer):
         np.put_along_axis(marks, self._starts + observed, 1, axis=1)
         marks[:, self._starts[~self._is_category] + PRESENT] = 0  # constant inputs would only slow training
 
-        tables = [p[name]["E"] for name in p if name == "numbers" or name.startswith("column_")]
-        table = np.concatenate(tables)[self._table_order] if len(tables) > 1 else tables[0]
+        table = self._join_tables(p)
         width = self._head_width
         first = np.concatenate([values, marks], axis=1) @ table[:, :width] + p["input"]["b"]
         h = self._apply_dense(p, "hidden", nn.apply_layer(nn.ReLU(), {}, first[:, : self.hidden], ctx), ctx)
@@ -137,6 +136,14 @@ class Denoiser(nn.Layer):
         z = h @ table[:, width:-1].T + table[:, -1]
         z = z + self._build_offsets(values, observed)
         return np.concatenate([z, clean.astype(dtype), states.astype(dtype)], axis=1)
+
+    def list_product_weights(self, in_shape: Shape) -> Sequence[str]:
+        return [name for name in self.declare_params(in_shape) if name.endswith("/W")]
+
+    def _join_tables(self, p: Params) -> Any:
+        """Return one table with a row for each value and then for each state."""
+        tables = [p[name]["E"] for name in p if name == "numbers" or name.startswith("column_")]
+        return np.concatenate(tables)[self._table_order] if len(tables) > 1 else tables[0]
 
     def _apply_dense(self, p: Params, name: str, x: Any, ctx: nn.Ctx) -> Any:
         return nn.apply_layer(nn.ReLU(), {}, nn.apply_layer(nn.Dense(self.hidden), p[name], x, ctx), ctx)
@@ -158,19 +165,21 @@ class Denoiser(nn.Layer):
         return (values + self.noise * level * (hit < share**2) * normal) * states[:, self._owners], states
 
     def _build_offsets(self, values: Array, observed: Array) -> Array:
-        """Return what is added to the outputs, so that the network need not learn to copy its input.
-
-        For a state, that is the log-likelihood of the observation, which turns the logits into the posterior's.
-        """
+        """Return what is added to the outputs, so that the network need not learn to copy its input."""
         offsets = np.zeros((len(values), values.shape[1] + self._counts.sum()), values.dtype)
+        if not self.dim:
+            offsets[:, : values.shape[1]] = values
+        np.put_along_axis(offsets, values.shape[1] + self._starts + observed, self._evidence, axis=1)
+        return offsets
+
+    @cached_property
+    def _evidence(self) -> Array:
+        """For each column, the log-likelihood of the observed state, which turns the logits into the posterior's."""
         rates = self._redraw_rates
-        evidence = np.log1p(self._counts * (1 - rates) / rates)
+        evidence: Array = np.log1p(self._counts * (1 - rates) / rates)
         if self.dim:  # only the presence of a value may bypass the bottleneck
             evidence[self._is_category] = 0
-        else:
-            offsets[:, : values.shape[1]] = values
-        np.put_along_axis(offsets, values.shape[1] + self._starts + observed, evidence, axis=1)
-        return offsets
+        return evidence
 
     @property
     def _head_width(self) -> int:

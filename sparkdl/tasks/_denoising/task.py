@@ -36,7 +36,7 @@ from sparkdl.tasks._decoders import Decoder, ValueDecoder
 from sparkdl.tasks._denoising.decoders import RowDecoder, ScoreDecoder
 from sparkdl.tasks._denoising.metrics import RANKINGS, UNKNOWN, ReconstructionError, Threshold
 from sparkdl.tasks._denoising.network import MAX_STATES, Denoiser, DenoisingLoss
-from sparkdl.tasks.lifecycle import quote_names
+from sparkdl.tasks.lifecycle import Network, quote_names
 from sparkdl.tasks.network_task import Defaults, NetworkTask
 from sparkdl.train import Metric, Training
 from sparkdl.train.metrics import MeanSquaredError
@@ -220,6 +220,16 @@ class DenoisingTask(NetworkTask):
             Training(epochs=epochs, batch_size=batch_size, steps_per_epoch=steps if has_small_rest else None),
         )
 
+    def emit_onnx_outputs(self, writer: Any, net: Network, data: DataInfo, x: Any) -> Mapping[str, Any]:
+        from sparkdl.tasks._denoising.onnx import DenoiserGraph
+
+        model, params = net
+        assert isinstance(model.net, Denoiser)
+        assert isinstance(model.loss, DenoisingLoss)
+        assert isinstance(data.preprocess, TableEncoder)
+        graph = DenoiserGraph(writer, model.net, model.layout.view_by_layer(params), x)
+        return graph.emit_rows(data.preprocess) if model.net.dim else graph.emit_score(model.loss)
+
     def choose_metrics(self, loss: nn.Loss) -> tuple[Metric, ...]:
         return (self.primary_metric,)
 
@@ -272,6 +282,10 @@ class Anomaly(DenoisingTask):
     def get_threshold(self, loss: nn.Loss) -> float | None:
         assert isinstance(loss, DenoisingLoss)
         return loss.threshold
+
+    def find_prediction_terms(self, loss: nn.Loss) -> Callable[[Array], Array]:
+        assert isinstance(loss, DenoisingLoss)
+        return loss.compute_column_errors
 
     def _select_time_values(self, feature: TimeFeatureEncoder) -> Iterator[int]:
         """Leave out the default parts in which every row after the training period would be new."""
@@ -361,3 +375,9 @@ class Autoencoder(DenoisingTask):
         assert isinstance(loss, DenoisingLoss)
         assert isinstance(data.preprocess, TableEncoder)
         return RowDecoder((len(data.spec.features),), loss=loss, encoder=data.preprocess)
+
+    def find_prediction_terms(self, loss: nn.Loss) -> None:
+        raise ConfigError(
+            'An autoencoder has no single prediction to attribute. Train the network "anomaly" to find the columns '
+            "that make a row unusual."
+        )

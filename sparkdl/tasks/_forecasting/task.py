@@ -68,10 +68,14 @@ class Forecasting(HistoryTask[TimeSeries]):
     searchable_keys = ("timeseries.window",)  # the others change the targets or the scale of the errors
     estimator = "NeuralNetworkForecaster"
     method = "forecast"
-    score_options: ClassVar[Mapping[str, str]] = {"quantiles": "--quantiles", "future": "--future"}
+    score_options: ClassVar[Mapping[str, Any]] = {"quantiles": (), "future": None}
     baseline_name = "seasonal naive"
     default_loss = ForecastLoss()
     primary_metric = MASE()
+
+    @property
+    def result_keys(self) -> tuple[str, ...]:
+        return self.source.series, self.source.time
 
     def fit_state(self, data: Frame, previous: Self | None) -> Self:
         if previous is None:

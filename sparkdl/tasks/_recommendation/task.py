@@ -72,7 +72,8 @@ class Recommendation(HistoryTask[Interactions]):
     searchable_keys = ("interactions.width", "interactions.window", "interactions.negatives")
     estimator = "NeuralNetworkRecommender"
     method = "recommend"
-    score_options = {"k": "--top-k"}  # noqa: RUF012
+    score_options = {"k": K}  # noqa: RUF012
+    result_column = "recommendations"
     baseline_name = "popularity"
     default_loss = nn.SampledSoftmax()
     primary_metric = RankMetric("ndcg", K)

@@ -291,8 +291,15 @@ class AsinhFeatureEncoder(Feature):
     def _encode_value(self, fallback: base.ValueEncoder, x: Any) -> Any:
         return self.encode(np.array([float(x)]))[0].tolist() if is_plain_number(x) else fallback(x)
 
-    def _describe_onnx_input(self) -> dict[str, Any]:
-        raise NotImplementedError('the scale "asinh" has no ONNX equivalent. Train with another scale.')
+    def _choose_onnx_dtype(self, requested: str) -> str:
+        return choose_float_dtype(requested, is_lossy_in_float32(self.center, self.width * self.std))
+
+    def _emit_onnx(self, graph: base.OnnxColumn) -> Any:
+        x = graph.add_input((1,))
+        null = graph.emit("IsNaN", x)
+        transformed = graph.asinh(_emit_standardization(graph, x, self.center, self.width))
+        z = _emit_standardization(graph, transformed, self.mean, self.std)
+        return graph.concatenate(graph.emit("Where", null, 0.0, z), graph.cast_mask(graph.emit("Not", null)))
 
 
 @dataclass(frozen=True)
