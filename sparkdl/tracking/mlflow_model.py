@@ -18,6 +18,7 @@ from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
 from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, _require_package
+from sparkdl.tasks.registry import get_task
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel, build_signature, enable_csv_requests
 
 if TYPE_CHECKING:
@@ -196,7 +197,10 @@ def _copy_package_sources(package: Any, target: Path, with_data: bool) -> None:
 def _list_custom_modules(model: TrainedModel) -> list[str]:
     """List the importable modules that define the model's custom layers, losses and task."""
     modules = set()
-    for cls in {type(model._scorer._task), *_find_nested_dataclasses((model.model.net, model.model.loss))}:
+    for cls in {
+        type(get_task(model.data, model.model.loss)),
+        *_find_nested_dataclasses((model.model.net, model.model.loss)),
+    }:
         if cls.__module__ == "__main__" or not getattr(sys.modules.get(cls.__module__), "__file__", None):
             log.warning(
                 "The MLflow model does not include the class %s, because it is defined in a script or notebook. Move "

@@ -13,6 +13,7 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference._image_requests import decode_base64_images, reject_image_paths
+from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.session_zone import (
     find_task_time_zone,
@@ -23,13 +24,18 @@ from sparkdl.api.sources import read_rows
 from sparkdl.data.io._image_files import list_image_columns
 from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
+from sparkdl.tasks import Task
+from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.registry import get_task
 
 if TYPE_CHECKING:
     import pandas as pd
 
 __all__ = ["MlflowModel", "build_signature", "enable_csv_requests"]
 
-PROBABILITY = "probability"  # name of the inference parameter
+# Inference parameters of the models that predict single rows.
+PROBABILITY = "probability"
+NAMED = "named"
 
 
 class MlflowModel:
@@ -42,27 +48,39 @@ class MlflowModel:
     def __init__(self, model: TrainedModel) -> None:
         self.model = model
 
-    def predict(self, rows: pd.DataFrame | Array, params: Mapping[str, Any] | None = None) -> Array:
-        """Predict labels, probabilities or regression values.
+    def predict(self, rows: pd.DataFrame | Array, params: Mapping[str, Any] | None = None) -> Array | pd.DataFrame:
+        """Predict labels, probabilities, regression values, forecasts or recommendations.
 
         Args:
             rows: Raw feature columns, or an array of samples. Images are bytes or base64 text.
-            params: `{"probability": True}` returns class probabilities (N, K) instead of labels.
+            params: `{"probability": True}` returns class probabilities (N, K) instead of labels. `{"named": True}`
+                returns a DataFrame with a column per output. A forecaster takes "quantiles", and a recommender "k".
 
         Returns:
-            One prediction per row. Skipped rows get None, or NaN in a numeric result.
+            One prediction per row. Skipped rows get None, or NaN in a numeric result. A forecaster or a recommender
+                returns the DataFrame of its own method.
 
         Raises:
             DataError: If a column is missing or a row is invalid.
         """
         model = self.model
+        params = params or {}
+        task = get_task(model.data, model.model.loss)
+        if task.reads_histories:
+            options = {name: value for name, value in params.items() if name in _list_request_options(task)}
+            return task.score_frame(model, rows, **options).to_pandas()
         if list_image_columns(None, model.data) and hasattr(rows, "assign") and len(rows):
             rows = decode_base64_images(rows, model.data)
             rows = pa.Table.from_batches(reject_image_paths(read_rows(rows, model.data), model.data))
         zone = find_task_time_zone()
         if zone is not None and len(rows) and (zoned := list_columns_with_time_zone(model.data)):
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
-        if not model.classes or (params or {}).get(PROBABILITY):
+        if params.get(NAMED):
+            scorer = Scorer(model.model, model.params, model.data)
+            return predict_named_outputs(
+                scorer, reject_image_paths(read_rows(rows, model.data), model.data)
+            ).to_pandas()
+        if not model.classes or params.get(PROBABILITY):
             return model.predict(rows)
         labels = model.predict_labels(rows)
         if zone is not None and labels.dtype == object and _choose_label_type(model) == "double":
@@ -80,12 +98,29 @@ def build_signature(model: TrainedModel) -> Any:
     from mlflow.types import ColSpec, DataType, ParamSchema, ParamSpec, Schema
     from mlflow.types import schema as types
 
-    output: Any = DataType[_choose_label_type(model)]
-    shape = Scorer(model.model, model.params, model.data)._decoder.shape
-    for _ in () if model.classes or shape == (1,) else shape:
-        output = types.Array(output)
-    inputs = Schema([ColSpec(types.AnyType(), name) for name in model.data.scoring_spec.required_columns])
-    return ModelSignature(inputs, Schema([ColSpec(output)]), ParamSchema([ParamSpec(PROBABILITY, "boolean", False)]))
+    task = get_task(model.data, model.model.loss)
+    if isinstance(task, HistoryTask):
+        inputs = task.source.columns
+        outputs = [ColSpec(types.AnyType(), name) for name in (*task.result_keys, task.result_column)]
+        params = [
+            ParamSpec(name, "long", default) if isinstance(default, int) else ParamSpec(name, "double", [], (-1,))
+            for name, default in _list_request_options(task).items()
+        ]
+    else:
+        output: Any = DataType[_choose_label_type(model)]
+        shape = Scorer(model.model, model.params, model.data)._decoder.shape
+        for _ in () if model.classes or shape == (1,) else shape:
+            output = types.Array(output)
+        inputs = tuple(model.data.scoring_spec.required_columns)
+        outputs = [ColSpec(output, task.result_column)]
+        params = [ParamSpec(name, "boolean", False) for name in (PROBABILITY, NAMED)]
+    columns = Schema([ColSpec(types.AnyType(), name) for name in inputs])
+    return ModelSignature(columns, Schema(list(outputs)), ParamSchema(params))
+
+
+def _list_request_options(task: Task) -> dict[str, Any]:
+    """Return the task's scoring options with their defaults, except those that take a frame."""
+    return {name: default for name, default in task.score_options.items() if default is not None}
 
 
 @functools.cache
