@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Any, Literal
 
@@ -27,10 +27,13 @@ from sparkdl.lake._output.copies import CopiedColumns
 from sparkdl.lake._output.folders import require_earlier_predictions
 from sparkdl.lake._output.tables import TableOutput, find_table_output
 from sparkdl.lake.delta_output import DeltaOutput
+from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.sources import open_source
+from sparkdl.lake.sources.expressions import row_hash
 from sparkdl.storage.filesystems import is_remote, is_within
+from sparkdl.tasks.registry import get_task
 
 __all__ = ["ServedModel", "score_partition"]
 
@@ -50,12 +53,23 @@ class ServedModel:
         int8: Whether to score with int8 weights, as `TrainedModel.quantized` does.
         tolerant: Whether to give invalid rows null predictions instead of raising, as
             `TrainedModel.with_invalid_rows_allowed` does.
+        top_k: Length of a recommender's lists, or the number of most probable labels to add for a classifier.
+        quantiles: Levels that a forecaster adds to its forecasts.
     """
 
-    def __init__(self, registry: Registry, int8: bool = False, tolerant: bool = False) -> None:
+    def __init__(
+        self,
+        registry: Registry,
+        int8: bool = False,
+        tolerant: bool = False,
+        *,
+        top_k: int = 0,
+        quantiles: Sequence[float] = (),
+    ) -> None:
         self.registry = registry
         self.int8 = int8
         self.tolerant = tolerant
+        self._options = {name: value for name, value in (("k", top_k), ("quantiles", tuple(quantiles))) if value}
         self._loaded: tuple[str, TrainedModel] | None = None
         self._about: Mapping[str, Any] = {}  # a recreated registry reuses version names
 
@@ -83,16 +97,16 @@ class ServedModel:
         """Score a DataFrame with the production version.
 
         Args:
-            df: Rows with the model's feature columns.
+            df: Rows with the model's feature columns, or the histories for a forecaster or a recommender.
 
         Returns:
-            The output of `TrainedModel.transform`, plus a `model_version` column.
+            The output of `TrainedModel.transform`, `forecast` or `recommend`, plus a `model_version` column.
 
         Raises:
             ConfigError: If no version is in production.
             DataError: If `df` lacks a feature or already has a `model_version` column.
         """
-        return _predict_with_version_column(df, *self.load_production_model())
+        return _predict_with_version_column(df, *self.load_production_model(), self._options)
 
 
 def score_partition(
@@ -106,10 +120,13 @@ def score_partition(
     lake_options: Mapping[str, str] | None = None,
     lake_sql: str | None = None,
     spark: SparkSession | None = None,
+    future: DataFrame | None = None,
 ) -> tuple[str, int | None]:
     """Predict one partition of the input table, such as one day, with the production model and write the results.
 
-    The same partition of the output is overwritten, so repeating a call is safe.
+    The same partition of the output is overwritten, so repeating a call is safe. A forecaster or a recommender reads
+    all partitions up to `as_of` as its histories, and its results become the partition `as_of`. If the results have a
+    column with the name of the partition column, such as a forecast's date, the output is partitioned by "as_of".
 
     Args:
         served: Model to score with.
@@ -123,6 +140,7 @@ def score_partition(
             or in environment variables.
         lake_sql: Query to run instead of the stored `lake.sql`. Required if credentials were masked in that query.
         spark: Session to use. Defaults to the active session or a new local one.
+        future: A forecaster's `future` columns for the steps to forecast, as in `TrainedModel.forecast`.
 
     Returns:
         The version's name and the number of rows written. The number is None if a Delta table was up to date.
@@ -142,34 +160,61 @@ def score_partition(
     value = normalize_partition_value(str(as_of), config.type, "as_of")
     waits = watch_jobs(spark, "score the partition", long_tasks=True)
     table = find_table_output(spark, str(out), form, options or {})
-    copies = CopiedColumns.find(spark, table, str(out), form, [config.partition])
-    with waits, closing(open_source(spark, config, info=model.data, _copies=copies.target)) as source:
+    task = get_task(model.data, model.model.loss)
+    score_options = served._options | ({} if future is None else {"future": future})
+    task.check_score_options(score_options)
+    column = task.name_output_partition(config.partition)
+    copies = CopiedColumns.find(spark, table, str(out), form, [column])
+    spec, info = task.describe_input(model.data)
+    with waits, closing(open_source(spark, config, spec=spec, info=info, _copies=copies.target)) as source:
         manifest = source.list_partitions(value)
-        digest = next((p.digest for p in manifest.partitions if p.value == value), None)
-        if digest is None:
-            latest = f" The latest before it is {manifest.partition_values[-1]}." if manifest.partition_values else ""
-            fix = "Set as_of (--as-of) to an existing partition."
-            if config.sql is not None:
-                fix += (
-                    " If lake.sql leaves out partitions without labels, pass a query that keeps them with --lake-sql "
-                    "(lake_sql= in Python), and retrain with lake.label_delay instead of that filter."
-                )
-            raise DataError(f"The lake has no partition {value}.{latest} {fix}")
+        _require_partition(manifest, value, config)
+        needed = task.select_scoring_partitions(manifest.partition_values, value)
         weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
-        inputs = f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table} {digest}"
-        delta = DeltaOutput(str(out), config.partition, value, f"sparkdl {served.registry.name}", inputs, options or {})
+        inputs = [
+            f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table}",
+            *(p.digest for p in manifest.partitions if p.value in needed),
+        ]
+        inputs += [f"{name}={_identify_option(option)}" for name, option in score_options.items()]
+        delta = DeltaOutput(str(out), column, value, f"sparkdl {served.registry.name}", " ".join(inputs), options or {})
         if table is not None and table.prefers_deltalake() and delta.is_up_to_date():
             return version, None
-        features = source.read(manifest, [value])
-        scored = copies.select(_predict_with_version_column(features, version, model))
+        features = source.read(manifest, needed)
+        scored = _predict_with_version_column(features, version, model, score_options)
+        if column not in scored.columns:  # the results have other rows than the input
+            partition = source.read(manifest, [value]).select(quote_column(config.partition).alias(column))
+            scored = features = scored.crossJoin(F.broadcast(partition.limit(1)))
+        scored = copies.select(scored)
         copies.warn_about_changes(scored, (), ())
         if table is None:
-            rows = _write_parquet(scored, str(out), config.partition, value, options or {})
+            rows = _write_parquet(scored, str(out), column, value, options or {}, task.result_column)
         else:
+            table.require_earlier_predictions([task.result_column])
             rows = _write_table(scored, features, table, delta)
     if not rows:
         raise DataError(f"Partition {value} of the lake has no rows to score. The output {out} is unchanged.")
     return version, rows
+
+
+def _require_partition(manifest: Manifest, value: str, config: LakeConfig) -> None:
+    if value in manifest.partition_values:
+        return
+    latest = f" The latest before it is {manifest.partition_values[-1]}." if manifest.partition_values else ""
+    fix = "Set as_of (--as-of) to an existing partition."
+    if config.sql is not None:
+        fix += (
+            " If lake.sql leaves out partitions without labels, pass a query that keeps them with --lake-sql "
+            "(lake_sql= in Python), and retrain with lake.label_delay instead of that filter."
+        )
+    raise DataError(f"The lake has no partition {value}.{latest} {fix}")
+
+
+def _identify_option(option: Any) -> Any:
+    """Return a scoring option, or a hash of its rows if it is a DataFrame."""
+    if not isinstance(option, DataFrame):
+        return option
+    with translate_spark_errors():
+        return option.agg(F.sum(row_hash(option).cast("decimal(38,0)"))).collect()[0][0]
 
 
 def _restore_lake_config(stored: Mapping[str, Any], path: str | None, overrides: Mapping[str, str]) -> LakeConfig:
@@ -196,7 +241,6 @@ def _write_table(scored: DataFrame, features: DataFrame, table: TableOutput, del
     """
     partition = _convert_partition_column(scored.schema[delta.column], table)
     scored = scored.withColumn(delta.column, partition)
-    table.require_earlier_predictions(["prediction"])
     if table.prefers_deltalake(scored):
         return delta.write(scored)
     with translate_spark_errors():
@@ -218,10 +262,12 @@ def _convert_partition_column(field: StructField, table: TableOutput) -> Column:
     return column
 
 
-def _write_parquet(scored: DataFrame, path: str, partition: str, value: str, options: Mapping[str, str]) -> int:
+def _write_parquet(
+    scored: DataFrame, path: str, partition: str, value: str, options: Mapping[str, str], marker: str
+) -> int:
     """Overwrite only the partitions that occur in `scored`, and return the number of rows written."""
     check_file_options(scored.sparkSession, "parquet", options, writing=True)
-    require_earlier_predictions(locate(scored.sparkSession, path), scored, ["prediction"], [partition], value=value)
+    require_earlier_predictions(locate(scored.sparkSession, path), scored, [marker], [partition], value=value)
     observation = Observation()
     writer = (
         scored.observe(observation, F.count(F.lit(1)).alias("rows")).write.partitionBy(partition).options(**options)
@@ -232,7 +278,10 @@ def _write_parquet(scored: DataFrame, path: str, partition: str, value: str, opt
     return int(observation.get["rows"])
 
 
-def _predict_with_version_column(df: DataFrame, version: str, model: TrainedModel) -> DataFrame:
+def _predict_with_version_column(
+    df: DataFrame, version: str, model: TrainedModel, options: Mapping[str, Any]
+) -> DataFrame:
     if VERSION in df.columns:
         raise DataError(f"The input already has a column {VERSION!r}, which scoring adds. Drop or rename it.")
-    return model.transform(df).withColumn(VERSION, F.lit(version))
+    scored: DataFrame = get_task(model.data, model.model.loss).score_frame(model, df, **options)
+    return scored.withColumn(VERSION, F.lit(version))

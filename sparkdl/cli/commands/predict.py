@@ -5,7 +5,8 @@
 
 A forecaster writes one row per series and future step instead, and a recommender --top-k items per user.
 
-The second form scores one lake partition with the production model and replaces that partition in OUT.
+The second form scores one lake partition with the production model and replaces that partition in OUT. A
+forecaster or a recommender also reads the earlier partitions.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING
 
 import sparkdl
 from sparkdl.api.inference.embeddings import create_extractor
+from sparkdl.api.inference.named_outputs import name_label_columns
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Explainer
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read, open_for_model
@@ -60,6 +62,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         _add_registry_arguments(parser)
     else:
         _add_file_scoring_arguments(parser)
+    parser.add_argument("--top-k", type=int, default=0, metavar="K", help="add the K most probable labels or items")
+    parser.add_argument("--quantiles", type=_parse_levels, metavar="A,B", help="quantiles to forecast, such as 0.1,0.9")
+    parser.add_argument("--future", metavar="PATH", help="a forecaster's future columns, for the steps to forecast")
     add_key_value_option(parser, "--output-option", "writer option, such as compression=zstd")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
@@ -88,9 +93,6 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--class-probabilities", action="store_true", help="add a column probability_CLASS for each class or tag"
     )
-    parser.add_argument("--top-k", type=int, default=0, metavar="K", help="add the K most probable labels")
-    parser.add_argument("--quantiles", type=_parse_levels, metavar="A,B", help="quantiles to forecast, such as 0.1,0.9")
-    parser.add_argument("--future", metavar="PATH", help="a forecaster's future columns, for the steps to forecast")
     parser.add_argument("--embeddings", action="store_true", help="write the column embedding instead of predictions")
     parser.add_argument("--attributions", action="store_true", help="add each feature's contribution to the prediction")
     parser.add_argument("--target", metavar="NAME", help="class, tag, label or quantile that --attributions explains")
@@ -134,13 +136,13 @@ def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Score the input and print where the predictions were written."""
     import_allowed_modules(args.allow_code)
+    if args.future and is_within(args.future, args.out):
+        raise ConfigError(f"Writing to {args.out} would delete {args.future}. Choose another output path.")
     print(_score_files(args) if args.registry is None else _score_lake_partition(args))
     return 0
 
 
 def _score_files(args: argparse.Namespace) -> str:
-    if args.future and is_within(args.future, args.out):
-        raise ConfigError(f"Writing to {args.out} would delete {args.future}. Choose another output path.")
     for source in (args.model,) if is_within(args.out, args.data) or args.partition_by else (args.model, args.data):
         if is_within(source, args.out):
             raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
@@ -258,20 +260,9 @@ def _create_scorer(
         attributions="attributions" if args.attributions else "",
         explainer=Explainer.create(scorer, args.baseline, args.target, PERMUTATIONS) if args.attributions else None,
         prediction_probability=confidence,
-        class_probabilities=_name_class_columns(args.probability or "probability", labels),
+        class_probabilities=name_label_columns(args.probability or "probability", labels),
     )
     return replace(scorer, outputs=outputs._avoid_flag_clash(inputs))
-
-
-def _name_class_columns(prefix: str, labels: Sequence[object]) -> tuple[str, ...]:
-    """Name one column per label. Spark ignores letter case, so labels that differ only in case get a suffix."""
-    names: dict[str, str] = {}
-    for label in labels:
-        name = f"{prefix}_{label}"
-        while name.lower() in names:
-            name += "_"
-        names[name.lower()] = name
-    return tuple(names.values())
 
 
 def _is_in_place(args: argparse.Namespace, spark: SparkSession) -> bool:
@@ -296,7 +287,13 @@ def _score_lake_partition(args: argparse.Namespace) -> str:
     from sparkdl.lake import Registry, ServedModel, score_partition
 
     spark = start_session("sparkdl predict", args.master)
-    model = ServedModel(Registry.at(args.registry, args.name), args.int8, args.skip_invalid)
+    registry = Registry.at(args.registry, args.name)
+    model = ServedModel(registry, args.int8, args.skip_invalid, top_k=args.top_k, quantiles=args.quantiles or ())
+    future = None
+    if args.future:
+        from sparkdl.cli.predicting import read_with_training_schema
+
+        future = read_with_training_schema(model.load_production_model()[1].data, spark, args.future)
     version, rows = score_partition(
         model,
         args.as_of,
@@ -307,6 +304,7 @@ def _score_lake_partition(args: argparse.Namespace) -> str:
         spark=spark,
         form=args.output_format,
         options=args.output_option,
+        future=future,
     )
     if rows is None:
         return f"{args.out} already has predictions for {args.as_of} from version {version}. Nothing was written."

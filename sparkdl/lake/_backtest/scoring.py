@@ -11,6 +11,7 @@ from pyspark.sql import SparkSession
 
 from sparkdl.api import TrainedModel, load
 from sparkdl.config import Config
+from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
 from sparkdl.lake._backtest.result import ReplayResult, ReplayStep
 from sparkdl.lake.partitions.dataset import LakeTable
@@ -50,7 +51,7 @@ def score_runs(config: Config, spark: SparkSession, runs: Iterable[FinishedRun],
         for step, production in runs:
             if models and step.partition in labeled:
                 try:
-                    step = _score_partition(step, models, baseline, config, lake, listing)
+                    step = _score_partition(step, models, baseline, config.evaluation, lake, listing)
                 except DataError as e:
                     log.warning("Partition %s cannot be scored: %s", step.partition, e)
             steps.append(step)
@@ -65,7 +66,7 @@ def _score_partition(
     step: ReplayStep,
     models: Sequence[TrainedModel],
     baseline: Sequence[float] | None,
-    config: Config,
+    rules: PromotionRulesConfig,
     lake: LakeTable,
     listing: Manifest,
 ) -> ReplayStep:
@@ -77,7 +78,7 @@ def _score_partition(
     if has_history:
         (scores,), compute_metric = sum_holdout_scores(models, rows.train, rows.holdout)
     else:
-        metric = choose_metric(models[0], config.evaluation)
+        metric = choose_metric(models[0], rules)
         outputs = find_baseline_outputs(models[0], baseline)
         (scores,), compute_metric = compute_metric_sums_for_models(models, metric, [rows.holdout], baseline=outputs)
     totals = scores.buckets.sum(axis=1)
