@@ -1,5 +1,6 @@
 """Neural network estimators for Spark ML pipelines, CrossValidator and evaluators."""
 
+from sparkdl.ml._forecaster import NeuralNetworkForecaster, NeuralNetworkForecastingModel
 from sparkdl.ml._recommender import NeuralNetworkRecommendationModel, NeuralNetworkRecommender
 from sparkdl.ml.classifier import NeuralNetworkClassificationModel, NeuralNetworkClassifier
 from sparkdl.ml.encoder import PretrainedEncoder
@@ -10,6 +11,8 @@ from sparkdl.ml.summary import TrainingSummary
 __all__ = [
     "NeuralNetworkClassificationModel",
     "NeuralNetworkClassifier",
+    "NeuralNetworkForecaster",
+    "NeuralNetworkForecastingModel",
     "NeuralNetworkRecommendationModel",
     "NeuralNetworkRecommender",
     "NeuralNetworkRegressionModel",

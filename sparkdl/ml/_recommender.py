@@ -11,19 +11,15 @@ from typing import Any
 import pyarrow as pa
 from pyspark.ml import Estimator, Model
 from pyspark.ml.param import TypeConverters
-from pyspark.ml.param.shared import HasPredictionCol, HasSeed
+from pyspark.ml.param.shared import HasPredictionCol
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
-from typing_extensions import Self
 
-from sparkdl._text import format_suggestion
-from sparkdl.api import TrainedModel, fit
+from sparkdl.api import TrainedModel
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.errors import ConfigError, DataError, InvalidTypeError
-from sparkdl.ml.arguments import initial_model_as_path
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.ml._history_estimator import HistoryEstimator
 from sparkdl.ml.params import (
-    FitParams,
-    NetworkParams,
     add_param_getters,
     add_param_setters,
     declare_param,
@@ -78,7 +74,7 @@ class _SharedParams(HasPredictionCol, StagePersistenceMixin):
 
 @add_param_getters
 @add_param_setters
-class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _SharedParams, HasSeed):
+class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _SharedParams, HistoryEstimator):
     """Trains a "recommender" on implicit feedback. It replaces `ALS(implicitPrefs=True)`.
 
     Args:
@@ -102,31 +98,16 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
     rank = declare_param("rank", "size of an embedding", TypeConverters.toInt)
     repeats = declare_param("repeats", "whether to learn repeated events with an item", TypeConverters.toBoolean)
     implicitPrefs = declare_param("implicitPrefs", "must be true: ratings are not predicted", TypeConverters.toBoolean)
-    maxIter = NetworkParams.maxIter
-    numWorkers = NetworkParams.numWorkers
-    initialModel = FitParams.initialModel
 
     def __init__(self, **params: Any) -> None:
         super().__init__()
         self._setDefault(ratingCol="rating", rank=Interactions.width, repeats=False, implicitPrefs=True, seed=0)
         self.setParams(**params)
 
-    def setParams(self, **params: Any) -> Self:
-        """Set several params.
-
-        Args:
-            **params: Any arguments of the constructor.
-
-        Returns:
-            This estimator.
-        """
+    def _drop_ignored_params(self, params: dict[str, Any]) -> dict[str, Any]:
         if ignored := [name for name in SOLVER_PARAMS if params.pop(name, None) is not None]:
             log.warning("ignoring %s, which only ALS's solver uses", ", ".join(ignored))
-        known = [param.name for param in self.params]
-        if unknown := [name for name in params if name not in known]:
-            hint = format_suggestion(unknown[0], known, noun="params")
-            raise InvalidTypeError(f"{type(self).__name__} has no param {unknown[0]!r}. {hint}")
-        return self._set(**{name: value for name, value in params.items() if value is not None})
+        return params
 
     def _fit(self, dataset: DataFrame) -> NeuralNetworkRecommendationModel:
         values = get_param_values(self)
@@ -142,18 +123,12 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
             raise DataError(f"ratingCol must name a column or be empty; got {rating!r}. Columns: {dataset.columns}.")
         columns = values["userCol"], values["itemCol"], values.get("timeCol")
         spec = Interactions(*columns, repeats=values["repeats"], width=values["rank"])
-        training = {"seed": values["seed"] % 2**63} | ({"epochs": values["maxIter"]} if "maxIter" in values else {})
         stopwatch = Stopwatch()
-        with initial_model_as_path(values.get("initialModel")) as weights:
-            options = {"training": training, "weights": weights, "workers": values.get("numWorkers", 0)}
-            trained = fit(dataset, Recommendation.network, spec, callbacks=[stopwatch], **options)
         model = NeuralNetworkRecommendationModel()
-        model.trained = trained
+        model.trained = self._train(dataset, Recommendation.network, spec, stopwatch)
         model._users = model._encode_users(dataset).cache()
         model._users.count()  # as in ALS, later changes to the source must not change the model
-        stopwatch.start_phase("")
-        saved = trained._saved_record
-        model.summary = TrainingSummary(trained.history, stopwatch.seconds, trained.stop_reason, savedMetrics=saved)
+        model.summary = self._summarize(model.trained, stopwatch)
         return self._copyValues(model._resetUid(self.uid))
 
 

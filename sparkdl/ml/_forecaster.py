@@ -1,0 +1,104 @@
+"""A Spark ML estimator that forecasts many time series."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pyspark.ml import Estimator, Model
+from pyspark.ml.param import TypeConverters
+from pyspark.ml.param.shared import HasLabelCol, HasPredictionCol
+from pyspark.sql import DataFrame
+
+from sparkdl.api import TrainedModel
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.ml._history_estimator import HistoryEstimator
+from sparkdl.ml.params import add_param_getters, add_param_setters, declare_param, get_param_values
+from sparkdl.ml.stages import StagePersistenceMixin
+from sparkdl.ml.summary import Stopwatch, TrainingSummary
+from sparkdl.tasks._forecasting.spec import TimeSeries
+
+
+@add_param_getters
+@add_param_setters
+class _SharedParams(HasPredictionCol, StagePersistenceMixin):
+    quantiles = declare_param("quantiles", "levels that each add a column, such as p90", TypeConverters.toListFloat)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._setDefault(quantiles=[])
+
+
+@add_param_getters
+@add_param_setters
+class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _SharedParams, HistoryEstimator, HasLabelCol):
+    """Trains a "forecaster" on a table with one row per series and time.
+
+    Args:
+        **params: `seriesCol`, `timeCol`, `labelCol`, `horizon`, `staticCols`, `futureCols`, `frequency`, `season` and
+            `window` as in `sparkdl.TimeSeries`, and `quantiles`, `predictionCol`, `maxIter`, `seed`, `numWorkers` and
+            `initialModel`. `explainParams` describes them. `horizon` is required.
+
+    Raises:
+        TypeError: If a param is unknown.
+
+    Example:
+        >>> rows = [(store, day, float(day % 7)) for store in "ab" for day in range(60)]
+        >>> sales = spark.createDataFrame(rows, ["series", "time", "label"])
+        >>> model = NeuralNetworkForecaster(horizon=7, quantiles=[0.9], maxIter=1).fit(sales)
+        >>> model.transform(sales).columns
+        ['series', 'time', 'prediction', 'p90']
+    """
+
+    seriesCol = declare_param("seriesCol", "column that identifies the series", TypeConverters.toString)
+    timeCol = declare_param("timeCol", "column of timestamps, dates or integers", TypeConverters.toString)
+    horizon = declare_param("horizon", "number of steps to forecast", TypeConverters.toInt)
+    staticCols = declare_param("staticCols", "columns that describe a series", TypeConverters.toListString)
+    futureCols = declare_param("futureCols", "columns that are known in advance", TypeConverters.toListString)
+    frequency = declare_param("frequency", 'length of a step, such as "D"', TypeConverters.toString)
+    season = declare_param("season", "steps per season, or 1 for none", TypeConverters.toInt)
+    window = declare_param("window", "number of past steps that the network reads", TypeConverters.toInt)
+
+    def __init__(self, **params: Any) -> None:
+        super().__init__()
+        self._setDefault(seriesCol="series", timeCol="time", staticCols=[], futureCols=[], seed=0)
+        self.setParams(**params)
+
+    def _fit(self, dataset: DataFrame) -> NeuralNetworkForecastingModel:
+        values = get_param_values(self)
+        if "horizon" not in values:
+            raise ConfigError("A forecaster needs the number of steps to forecast. Set horizon, as in horizon=28.")
+        spec = TimeSeries(
+            values["seriesCol"],
+            values["timeCol"],
+            values["labelCol"],
+            values["horizon"],
+            static=values["staticCols"],
+            future=values["futureCols"],
+            **{name: values.get(name) for name in ("frequency", "season", "window")},
+        )
+        stopwatch = Stopwatch()
+        model = NeuralNetworkForecastingModel()
+        model.trained = self._train(dataset, "forecaster", spec, stopwatch)
+        model.summary = self._summarize(model.trained, stopwatch)
+        return self._copyValues(model._resetUid(self.uid))
+
+
+class NeuralNetworkForecastingModel(Model, _SharedParams):
+    """A fitted forecaster. `transform` takes the past rows, and returns one row per series and future step.
+
+    Values of `futureCols` come from rows with a null label, which are appended to the past rows.
+
+    Attributes:
+        trained: The underlying `sparkdl.TrainedModel`.
+        summary: Metrics and timings of the fit.
+    """
+
+    trained: TrainedModel
+    summary: TrainingSummary
+
+    def _transform(self, dataset: DataFrame) -> DataFrame:
+        forecasts: DataFrame = self.trained.forecast(dataset, quantiles=self.getOrDefault("quantiles"))
+        output = self.getPredictionCol()
+        if output != "prediction" and output.lower() in map(str.lower, forecasts.columns):
+            raise DataError(f"The forecasts already have a column {output!r}. Choose another predictionCol.")
+        return forecasts.withColumnRenamed("prediction", output)
