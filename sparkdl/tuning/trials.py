@@ -30,6 +30,7 @@ from sparkdl.config.changes import SECTIONS
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import ConfigError
+from sparkdl.inputs import Inputs
 from sparkdl.nn import Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
@@ -45,6 +46,8 @@ from sparkdl.tuning.trial_job import StateFiles, TrialJob, _find_best_epoch
 __all__ = ["HISTORY", "TrialFactory"]
 
 HISTORY = "history.json"
+# A fit with a list of layers would not choose these as the search did.
+ENCODING_KEYS = ("numbers", "columns", "ambiguous", "min_category_count", "category_dropout", "valid_fraction")
 
 
 @dataclass(frozen=True)
@@ -229,6 +232,9 @@ class TrialFactory:
         if isinstance(trial_settings.model, ModelConfig) and "model" in tables and not trial_settings.model.layers:
             dumped = SCHEMA.dump(trial_settings.model, ModelConfig)
             tables["model"] = dumped | {k: v for k, v in tables["model"].items() if k and k not in dumped}
+        if isinstance(self.tune.sampler, Evolution) and isinstance(plan.fit_spec.info.shape, Inputs):
+            encoding = _serialize_non_default_options("data", plan.fit_spec.info.spec)
+            tables["data"] = {key: encoding[key] for key in ENCODING_KEYS if key in encoding} | tables.get("data", {})
         if self.settings.model_preset is None or self._choose_search_metric(())[0] != self.monitored_metric:
             best = {"monitor": self.monitored_metric} | ({} if self.tune.mode == "auto" else {"mode": self.tune.mode})
             tables.setdefault("training", {})["best_model"] = best
