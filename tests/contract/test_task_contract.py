@@ -74,9 +74,7 @@ def train(name, epochs=6, **options):
     )
 
 
-@pytest.fixture(
-    scope="module", params=[name for name, task in TASKS.items() if task.needs_label and task not in HISTORY_TASKS]
-)
+@pytest.fixture(scope="module", params=list(LABELS))
 def name(request):
     return request.param
 
@@ -463,7 +461,7 @@ def test_a_task_over_histories_needs_its_spec_and_its_network(history_task, hist
     with pytest.raises(DataError, match="'key' is not in the data"):
         sparkdl.fit(histories.drop_columns("key"), history_task.network, spec)
     table = {"data": {"train": "rows"}, history_task.section: HISTORIES[history_task.name][1]}
-    assert from_dict(to_dict(from_dict(table)))._histories == spec
+    assert from_dict(to_dict(from_dict(table))).resolve_task().source == spec
     with pytest.raises(ConfigError, match=r"data\.valid_fraction cannot be combined"):
         from_dict(table | {"data": {"train": "rows", "valid_fraction": 0.1}})
     with pytest.raises(ConfigError, match=r"data\.features cannot be combined"):
@@ -550,7 +548,7 @@ def fit_denoiser(name, rows=None, label="y", **options):
     return sparkdl.fit(rows, describe_denoiser(name), DataSpec(MIXED, label), **SHORTLY | options)
 
 
-@pytest.fixture(scope="module", params=[pytest.param(name, marks=pytest.mark.long) for name in DENOISING_TASKS])
+@pytest.fixture(scope="module", params=[pytest.param(task.name, marks=pytest.mark.long) for task in DENOISING_TASKS])
 def denoising(request):
     return request.param
 

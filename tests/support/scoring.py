@@ -82,6 +82,11 @@ def post_to_mlflow(model: Any, body: str, content_type: str) -> list[Any]:
 
 
 def predict_with_onnx(path: Path, table: pa.Table) -> np.ndarray:
+    """Return the first output of `run_onnx`."""
+    return run_onnx(path, table)[0]
+
+
+def run_onnx(path: Path, table: pa.Table) -> list[np.ndarray]:
     """Score a table with ONNX Runtime, encoding the inputs from the sidecar alone."""
     import onnxruntime
 
@@ -93,7 +98,7 @@ def predict_with_onnx(path: Path, table: pa.Table) -> np.ndarray:
         entry, shape = sidecar[graph_input.name], graph_input.shape[1:]
         rows = [_encode_value(value, entry, shape[0]) for value in table[graph_input.name].to_pylist()]
         inputs[graph_input.name] = np.array(rows, entry["dtype"]).reshape(-1, *shape)
-    return np.asarray(session.run(None, inputs)[0])
+    return list(session.run(None, inputs))
 
 
 def _encode_value(value: Any, entry: dict[str, Any], width: int) -> Any:

@@ -287,7 +287,7 @@ def test_inspection_works_and_unsupported_features_say_so(tmp_path):
     model.report(ROWS).save(tmp_path / "report.html")
     assert "%input" not in (tmp_path / "report.html").read_text()
     assert model.explain(ROWS[:2]).values.shape == (2, 2)
-    for call in (model.quantized, lambda: model.embed(ROWS), lambda: model.save_onnx(tmp_path / "m.onnx")):
+    for call in (lambda: model.embed(ROWS), lambda: model.save_onnx(tmp_path / "m.onnx")):
         with pytest.raises(ValueError, match="to_torch"):
             call()
     with pytest.raises(ConfigError, match="Sequential"):
@@ -401,3 +401,28 @@ def test_a_module_may_hold_the_activations_of_an_earlier_call():
     module = Net()
     module.activations = [module.encoder(torch.tensor(X))]
     assert fit(module).to_torch().activations[0].shape == (N, 4)
+
+
+class SharesOneMatrix(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first = torch.nn.Linear(2, 64)
+        self.shared = torch.nn.Linear(64, 64)
+        self.wide = torch.nn.Linear(64, 96)
+        self.last = torch.nn.Linear(96, 2)
+
+    def forward(self, x):
+        h = self.shared(self.first(x).relu()) @ self.shared.weight
+        return self.last(self.wide(h.reshape(-1, 1, 64)).relu()).flatten(1)
+
+
+def test_linear_weights_are_quantized_and_keep_their_shape_in_the_state(tmp_path):
+    x = np.random.default_rng(0).normal(size=(64, 2)).astype(np.float32)
+    rows = {"a": x[:, 0], "b": x[:, 1], "y": (x[:, 0] > 0) * 1}
+    model = sparkdl.fit(pa.table(rows), SharesOneMatrix(), sparkdl.DataSpec(["a", "b"], "y"), workers=1)
+    model.quantized().quantized().save(tmp_path / "int8")
+    small = sparkdl.load(tmp_path / "int8")
+    assert list(small.model.constants) == ["wide.weight"]
+    np.testing.assert_allclose(small.predict(rows), model.predict(rows), atol=0.02)
+    for name, value in model.state_dict().items():
+        np.testing.assert_allclose(small.state_dict()[name], value, atol=0.005)

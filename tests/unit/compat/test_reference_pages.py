@@ -33,13 +33,13 @@ GUIDES = [page for page in GUIDES if page.name not in ("upgrading.md", "formats.
 
 
 def read_public_modules():
-    """Map each module without an underscore prefix in its path to its `__all__`, without importing it."""
+    """Map each module without an underscore prefix in its path to its `__all__`, if it has one."""
     modules = {}
     for path in (ROOT / "sparkdl").rglob("*.py"):
         module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
         if "._" not in module:
             exports = re.search(r"(?ms)^__all__\b.*?= (\[.*?\])", path.read_text(encoding="utf-8"))
-            modules[module] = ast.literal_eval(exports[1]) if exports else []
+            modules |= {module: ast.literal_eval(exports[1])} if exports else {}
     return modules
 
 

@@ -119,7 +119,7 @@ LIBRARIES = {
     "onnx": {"nn"},
     "torch": {"nn"},
     "optuna": {"samplers"},
-    "pandas": {"tracking", "api", "tuning"},
+    "pandas": {"data", "tracking", "api", "tuning"},
     "deltalake": {"data", "lake"},
     "mlflow": {"lake", "tracking"},
     "tensorboardX": {"tracking"},
@@ -314,3 +314,35 @@ def test_test_file_names_are_unique() -> None:
     """Pytest imports them as modules of one folder, and refuses the second of a name once both are collected."""
     names = [path.name for path in (ROOT / "tests").rglob("test_*.py")]
     assert [name for name in {*names} if names.count(name) > 1] == []
+
+
+def count_private_uses_across_packages() -> tuple[int, int]:
+    """Count the imports of another package's private modules and names, and the reads of its private attributes."""
+    defined: dict[str, set[str]] = {}
+    for path in FILES:
+        for node in nodes(path):
+            is_stored = isinstance(getattr(node, "ctx", None), ast.Store)
+            name = getattr(node, "attr", getattr(node, "id", None)) if is_stored else getattr(node, "name", None)
+            if not isinstance(node, ast.alias):
+                defined.setdefault(name, set()).add(package_of(module_name(path)))
+    imported = accessed = 0
+    for path in FILES:
+        own = package_of(module_name(path))
+        for node in nodes(path):
+            if isinstance(node, ast.ImportFrom) and node.module.startswith("sparkdl."):
+                parts = [*node.module.split(".")[2:], *(alias.name for alias in node.names)]
+                imported += package_of(node.module) != own and any(map(is_private, parts))
+            elif isinstance(node, ast.Attribute) and is_private(node.attr):
+                accessed += own not in defined.get(node.attr, {own})
+    return imported, accessed
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.startswith("__")
+
+
+def test_private_names_cross_packages_no_more_often_than_before() -> None:
+    """An underscore means private to the package. Lower these limits when the counts fall, and never raise them."""
+    imported, accessed = count_private_uses_across_packages()
+    assert imported <= 334
+    assert accessed <= 320

@@ -135,7 +135,8 @@ def test_metrics_are_those_of_the_returned_model(options, epoch):
     measured = model.evaluate(VALID, workers=1)
     assert model.saved_epoch == epoch
     assert model.verdict.metrics == pytest.approx({name: measured[name] for name in model.verdict.metrics}, rel=1e-4)
-    assert f"val_loss {model.verdict.metrics['loss']:.4g}" in repr(model)
+    shown = "accuracy" if model.classes else "pinball"
+    assert f"val_{shown} {model.verdict.metrics[shown]:.4g} (baseline" in repr(model)
 
 
 def test_a_resumed_fit_remembers_the_saved_epoch(tmp_path):
