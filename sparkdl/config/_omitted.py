@@ -41,9 +41,9 @@ def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[s
         raise where.locate_child(OMITTED).build_value_error("the table that to_dict has written", omitted)
     for name, recorded in omitted.items():
         section = result.get(name)
-        if not isinstance(section, Mapping) or section.get("name") != recorded.get("name", section.get("name")):
-            continue  # the user has replaced the section
-        kept = {key: value for key, value in section.items() if key not in recorded or recorded[key] != value}
+        if not isinstance(section, Mapping) or _is_replaced(section, recorded):
+            continue
+        kept = {key: value for key, value in section.items() if key not in recorded or _is_edited(value, recorded[key])}
         if kept and name == "loss":
             continue  # a loss has no overrides without a name
         if kept:
@@ -51,3 +51,16 @@ def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[s
         else:
             del result[name]
     return result
+
+
+def _is_replaced(section: Mapping[str, Any], recorded: Mapping[str, Any]) -> bool:
+    """Return whether the user has written a component anew, even if under the default's name."""
+    if "name" not in recorded:
+        return False
+    is_partial = any(key not in section for key, value in recorded.items() if value is not None)  # TOML has no null
+    return is_partial or section["name"] != recorded["name"]
+
+
+def _is_edited(value: object, recorded: object) -> bool:
+    """Return whether a value differs from its record. An assignment of the default's own value removes its mark."""
+    return value != recorded or (is_omitted(recorded) and not is_omitted(value))

@@ -69,10 +69,12 @@ def load(
     """
     table = upgrade_keys(copy.deepcopy(defaults or {}) if path is None else _parse_file(path))
     overridden: dict[str, OverriddenConfigSection] = {}
+    folder = os.getcwd() if path is None else os.path.dirname(os.path.abspath(path))
+    where = ConfigLocation(str(path or "command line"), "", folder, allow_code, overridden)
+    table = drop_omitted_keys(table, where)  # first, because an override is set even if it equals the default
     for text in overrides:
         _apply_override(table, text, overridden, os.getcwd())
-    folder = os.getcwd() if path is None else os.path.dirname(os.path.abspath(path))
-    return _build_config(table, ConfigLocation(str(path or "command line"), "", folder, allow_code, overridden))
+    return _build_config(table, where)
 
 
 def find_relative_paths(path: str | Path | None, overrides: Sequence[str] = ()) -> dict[str, str]:
@@ -122,7 +124,8 @@ def from_dict(
         >>> from_dict({"data": data, "optimizer": {"name": "sgd", "lr": 0.5}}).optimizer.lr
         0.5
     """
-    return _build_config(upgrade_keys(table), ConfigLocation(source, "", folder, allow_code))
+    where = ConfigLocation(source, "", folder, allow_code)
+    return _build_config(drop_omitted_keys(upgrade_keys(table), where), where)
 
 
 def convert_argument_to_config(target_type: Any, value: Any, name: str) -> Any:
@@ -152,7 +155,6 @@ def convert_argument_to_config(target_type: Any, value: Any, name: str) -> Any:
 
 def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     where.check_nesting_depth(table)
-    table = drop_omitted_keys(table, where)
     redact(table)  # registers the credentials, so that later error messages mask them too
     config = SCHEMA.build_dataclass(Config, add_implied_keys(_add_network_task(table), where), where)
     check_history_config(config)

@@ -20,6 +20,7 @@ from sparkdl.config import SCHEMA, Config, ConfigLocation, from_dict, load, load
 from sparkdl.config.choices import NETWORKS
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
 from sparkdl.errors import ConfigError
+from sparkdl.fields import is_omitted
 from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
 from sparkdl.nn.losses.basic import MSE, Huber, SoftmaxCrossEntropy
 from sparkdl.optim import SGD, Adam, Clip, ConstantRate, Cosine, Optimizer, Schedule, StepDecay, WarmUp
@@ -232,6 +233,18 @@ def test_round_trip(text: str) -> None:
     again = from_dict(to_dict(config))
     assert again == config
     assert to_dict(again) == to_dict(config)
+
+
+def test_an_edit_of_a_dumped_configuration_is_set_even_if_it_repeats_a_default() -> None:
+    dumped = to_dict(from_dict(table(SMALL)))
+    overridden = load(None, ["training.epochs=10"], defaults=json.loads(json.dumps(dumped)))
+    dumped["training"]["epochs"] = 10
+    dumped["optimizer"] = {"name": "adam", "lr": 0.01}
+    edited = from_dict(dumped)
+    for config in (overridden, edited):
+        assert not is_omitted(config.training.settings.epochs)
+        assert is_omitted(config.training.settings.batch_size)
+    assert edited.get_user_specified_section("optimizer") == Adam(lr=0.01)
 
 
 @pytest.mark.parametrize(
