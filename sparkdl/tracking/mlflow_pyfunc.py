@@ -22,6 +22,9 @@ from sparkdl.api.inference.session_zone import (
 )
 from sparkdl.api.sources import read_rows
 from sparkdl.data.io._image_files import list_image_columns
+from sparkdl.data.io.arrow import is_text
+from sparkdl.data.io.normalize import trim_and_mask_missing
+from sparkdl.data.io.values import BOOLEAN, MISSING_MARKERS, PLAIN, parse_values
 from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 from sparkdl.tasks import Task
@@ -66,9 +69,10 @@ class MlflowModel:
         model = self.model
         params = params or {}
         task = get_task(model.data, model.model.loss)
-        if task.reads_histories:
+        if isinstance(task, HistoryTask):
             options = {name: value for name, value in params.items() if name in _list_request_options(task)}
-            return task.score_frame(model, rows, **options).to_pandas()
+            return task.score_frame(model, _parse_text_cells(task, rows), **options).to_pandas()
+        index = getattr(rows, "index", None)
         if list_image_columns(None, model.data) and hasattr(rows, "assign") and len(rows):
             rows = decode_base64_images(rows, model.data)
             rows = pa.Table.from_batches(reject_image_paths(read_rows(rows, model.data), model.data))
@@ -77,9 +81,9 @@ class MlflowModel:
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
         if params.get(NAMED):
             scorer = Scorer(model.model, model.params, model.data)
-            return predict_named_outputs(
-                scorer, reject_image_paths(read_rows(rows, model.data), model.data)
-            ).to_pandas()
+            batches = reject_image_paths(read_rows(rows, model.data), model.data)
+            named = predict_named_outputs(scorer, batches).to_pandas()
+            return named if index is None else named.set_axis(index)  # so that pandas joins it to the right rows
         if not model.classes or params.get(PROBABILITY):
             return model.predict(rows)
         labels = model.predict_labels(rows)
@@ -116,6 +120,21 @@ def build_signature(model: TrainedModel) -> Any:
         params = [ParamSpec(name, "boolean", False) for name in (PROBABILITY, NAMED)]
     columns = Schema([ColSpec(types.AnyType(), name) for name in inputs])
     return ModelSignature(columns, Schema(list(outputs)), ParamSchema(params))
+
+
+def _parse_text_cells(task: HistoryTask[Any], rows: Any) -> pa.Table:
+    """Convert the numbers and booleans that a CSV request gives as text. Ids and categories stay as they are."""
+    table = task.open_frame(rows)
+    kept = task.describe_table().text
+    for i, name in enumerate(table.column_names):
+        if name in kept or not is_text(table[name].type):
+            continue
+        texts = trim_and_mask_missing(table[name].combine_chunks(), MISSING_MARKERS)
+        for value_format in (PLAIN, BOOLEAN):
+            if (values := parse_values(texts, value_format)) is not None:
+                table = table.set_column(i, name, values)
+                break
+    return table
 
 
 def _list_request_options(task: Task) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import logging
 import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar
 
@@ -76,6 +77,12 @@ class Forecasting(HistoryTask[TimeSeries]):
     @property
     def result_keys(self) -> tuple[str, ...]:
         return self.source.series, self.source.time
+
+    def describe_table(self) -> DataSpec:
+        """Also read the categories of the training data as text, even if a file has only those like "007"."""
+        table = super().describe_table()
+        categories = (name for name, encoding in self.state.get("encodings", {}).items() if "values" in encoding)
+        return replace(table, text=(*table.text, *categories))
 
     def fit_state(self, data: Frame, previous: Self | None) -> Self:
         if previous is None:

@@ -20,6 +20,7 @@ from sparkdl.nn import Dense
 from sparkdl.tracking.mlflow_model import create_client, package_model
 from sparkdl.tracking.mlflow_pyfunc import build_signature
 from tests.support.scoring import post_to_mlflow
+from tests.support.task_cases import compute_numbers, list_numbers
 
 mlflow = pytest.importorskip("mlflow")
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]  # MLflow's own warnings
@@ -107,3 +108,31 @@ def test_model_loads_without_sparkdl_spark_or_the_custom_module(tmp_path: Path) 
 def test_unity_catalog_requires_a_three_level_name() -> None:
     with pytest.raises(ConfigError, match=r"catalog\.schema\.model; got 'income'"):
         create_client("databricks-uc", "tracking.mlflow", "income")
+
+
+def test_named_outputs_keep_the_index(tmp_path: Path) -> None:
+    served = mlflow.pyfunc.load_model(str(package_model(fit(["a", "b"]), tmp_path)))
+    rows = pd.DataFrame({"x": [-1.0, 1.0], "z": [0, 1]}, index=[7, 0])
+    joined = rows.join(served.predict(rows, {"named": True}))
+    assert joined["probability_a"].tolist() == pytest.approx(served.predict(rows, {"probability": True})[:, 0])
+
+
+@pytest.mark.parametrize("network", ["forecaster", "recommender"])
+def test_histories_are_read_from_csv(network: str, tmp_path: Path) -> None:
+    rows = pd.DataFrame(
+        [
+            {"key": key, "t": t, "y": t % 3 + len(key), "zip": key + "1", "offer": t % 5 == 0, "item": t + len(key)}
+            for key in ("07", "7")
+            for t in range(30)
+        ]
+    )
+    spec: Any = sparkdl.Interactions("key", "item", "t")
+    if network == "forecaster":
+        spec = sparkdl.TimeSeries("key", "t", "y", 2, static=["zip"], future=["offer"], season=3)
+    model = sparkdl.fit(rows, network, spec, training={"epochs": 1}, workers=1)
+    rows = rows.assign(y=rows["y"].where(rows["t"] < 28))[list(spec.columns)]
+    served = mlflow.pyfunc.load_model(str(package_model(model, tmp_path)))
+    expected = list_numbers(served.predict(rows).to_dict("records"))
+    assert list_numbers(post_to_mlflow(served, rows.to_csv(index=False, na_rep="NA"), "text/csv")) == expected
+    rows.to_csv("rows.csv", index=False)
+    assert compute_numbers(model, "rows.csv") == expected
