@@ -16,6 +16,7 @@ from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, Times
 from sparkdl.api import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config import LakeConfig
+from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.credentials import SQL_MASK, is_masked, redact
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._location import locate
@@ -32,6 +33,7 @@ from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import row_hash
+from sparkdl.lake.validation._quarantine import Quarantine
 from sparkdl.storage.filesystems import is_remote, is_within
 from sparkdl.tasks.registry import get_task
 
@@ -125,8 +127,9 @@ def score_partition(
     """Predict one partition of the input table, such as one day, with the production model and write the results.
 
     The same partition of the output is overwritten, so repeating a call is safe. A forecaster or a recommender reads
-    all partitions up to `as_of` as its histories, and its results become the partition `as_of`. If the results have a
-    column with the name of the partition column, such as a forecast's date, the output is partitioned by "as_of".
+    the partitions up to `as_of` as its histories, except those that its retraining run excluded or quarantined. Its
+    results become the partition `as_of`. If they have a column with the name of the partition column, such as a
+    forecast's date, the output is partitioned by "as_of".
 
     Args:
         served: Model to score with.
@@ -151,7 +154,8 @@ def score_partition(
             files or is a table that cannot be written.
     """
     version, model = served.load_production_model()
-    stored = served.registry.version(version).about["config"]["lake"]
+    about = served.registry.version(version).about
+    stored = about["config"]["lake"]
     config = _restore_lake_config(stored if lake_sql is None else {**stored, "sql": lake_sql}, lake, lake_options or {})
     is_lake_path = config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out))
     if is_lake_path or str(out).lower() == (config.table or "").lower():
@@ -169,7 +173,7 @@ def score_partition(
     with waits, closing(open_source(spark, config, spec=spec, info=info, _copies=copies.target)) as source:
         manifest = source.list_partitions(value)
         _require_partition(manifest, value, config)
-        needed = task.select_scoring_partitions(manifest.partition_values, value)
+        needed = task.select_scoring_partitions(_list_sound_partitions(manifest, value, about), value)
         weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
         inputs = [
             f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table}",
@@ -207,6 +211,13 @@ def _require_partition(manifest: Manifest, value: str, config: LakeConfig) -> No
             "(lake_sql= in Python), and retrain with lake.label_delay instead of that filter."
         )
     raise DataError(f"The lake has no partition {value}.{latest} {fix}")
+
+
+def _list_sound_partitions(manifest: Manifest, as_of: str, about: Mapping[str, Any]) -> list[str]:
+    """List `as_of`, and the earlier partitions that the run of a version has neither excluded nor quarantined."""
+    checks = DataQualityChecksConfig(exclude=tuple(about["config"].get("checks", {}).get("exclude", ())))
+    skipped = Quarantine(checks, manifest, about.get("quarantine", ())).skipped - {as_of}
+    return [value for value in manifest.partition_values if value not in skipped]
 
 
 def _identify_option(option: Any) -> Any:

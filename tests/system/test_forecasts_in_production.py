@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import datetime as dt
+import shutil
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable
@@ -49,11 +51,14 @@ def test_the_estimator_is_fitted_saved_and_forecasts(spark, tmp_path):
 
 def test_forecasts_are_partitioned_by_their_origin_and_follow_their_inputs(spark, tmp_path):
     pq.write_to_dataset(PAST, tmp_path / "lake", partition_cols=["day"])
+    excluded = tmp_path / "lake" / f"day={DAYS[5]}"
+    shutil.copy(next(excluded.iterdir()), excluded / "duplicates.parquet")
     pq.write_table(FUTURE, tmp_path / "future.parquet")
     sections = {
         "timeseries": {"series": "store", "time": "day", "target": "sales", "horizon": 3, "future": ["offer"]},
         "training": {"epochs": 2, "workers": 1},
         "lake": {"path": "lake", "partition": "day"},
+        "checks": {"exclude": [str(DAYS[5])]},
         "evaluation": {"holdout": 3},
         "registry": {"path": "registry", "name": "sales"},
     }
@@ -63,7 +68,8 @@ def test_forecasts_are_partitioned_by_their_origin_and_follow_their_inputs(spark
     source = ("--registry", tmp_path / "registry", "--name", "sales", "--as-of", as_of, "--output-format", "delta")
     require_success("predict", *source, "--quantiles", "0.9", "--future", tmp_path / "future.parquet", out)
     served = ServedModel(Registry.at(tmp_path / "registry", "sales"), quantiles=[0.9])
-    expected = served.load_production_model()[1].forecast(PAST, quantiles=[0.9], future=FUTURE)
+    history = PAST.filter(pc.field("day") != DAYS[5])
+    expected = served.load_production_model()[1].forecast(history, quantiles=[0.9], future=FUTURE)
     written = pa.table(DeltaTable(out).scan()).to_pandas().sort_values(["store", "day"])
     assert DeltaTable(out).metadata().partition_columns == ["as_of"]
     assert written["as_of"].tolist() == [DAYS[-4]] * 9
