@@ -37,6 +37,10 @@ def resolve_search(
         raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
     if tune.workers == 1 and not any(key.partition(".")[0] == "strategy" for key in keys):
         settings = replace(settings, strategy=_adapt_to_one_worker(settings.strategy))
+    network = choose_task(settings.data, None).network
+    preset = settings.model_preset
+    if network is not None and preset is not None and dict(preset.args) in ({}, {"bags": 1}):
+        settings = replace(settings, model=ModelConfig(network))  # the searched keys are those of the task's network
     # A builder function may lack defaults for the searched arguments.
     first = settings.with_overrides({key: keys[key].get_grid_values(2)[0] for key in keys if key.startswith("model.")})
     modules = ModuleCache()
@@ -59,8 +63,6 @@ def resolve_search(
         _modules=None if request.module is None else modules,
     )
     task = choose_task(request.spec, settings.loss)
-    if task.network is not None and settings.model_preset is not None:
-        settings = replace(settings, model=ModelConfig(task.network))
     if tune.ensemble > 1:
         request.recipe.require("ensembles", task.name)
     if isinstance(tune.sampler, Evolution):

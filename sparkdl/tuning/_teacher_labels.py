@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import is_spark_frame, to_arrow_table
@@ -39,44 +40,59 @@ def open_rows(teacher: TrainedModel, data: Any) -> Frame:
 
 
 def lacks_labels(teacher: TrainedModel, data: Any) -> bool:
-    """Return whether the teacher's label column is absent or has a null."""
-    label = teacher.data.spec.label
-    if not isinstance(label, str):
+    """Return whether a label column of the teacher is absent or has a null."""
+    labels = teacher.data.spec.label_columns
+    if not labels:
         return False
     if is_spark_frame(data):
         from sparkdl.data.spark.columns import quote_column
 
-        return label not in data.columns or not data.where(quote_column(label).isNull()).isEmpty()
+        return any(
+            label not in data.columns or not data.where(quote_column(label).isNull()).isEmpty() for label in labels
+        )
     if isinstance(data, str | os.PathLike):
-        files = open_file_dataset(data, info=teacher.data, columns=[label])
-        return label not in files.schema.names or any(batch[label].null_count for batch in files.batches())
-    rows = open_rows(teacher, data)
-    return label not in rows.column_names or bool(rows[label].null_count)
+        files = open_file_dataset(data, info=teacher.data, columns=labels)
+        names, parts = files.schema.names, files.batches()
+    else:
+        rows = open_rows(teacher, data)
+        names, parts = rows.column_names, iter([rows])
+    return not {*labels} <= {*names} or any(part[label].null_count for part in parts for label in labels)
 
 
 def add_predictions(teacher: TrainedModel, rows: Frame) -> Frame:
     """Add the teacher's probabilities, if it has any, and put its prediction where a label is missing."""
-    label = teacher.data.spec.label_name
+    labels = teacher.data.spec.label_columns
     if is_spark(rows):
         from pyspark.sql import functions as F
 
         from sparkdl.data.spark.columns import quote_column
 
         scored = teacher.transform(rows, PREDICTION, PROBABILITY, output_types="plain")
-        predicted = F.col(PREDICTION)
-        if label in rows.columns:
-            predicted = F.coalesce(quote_column(label), predicted)
-        return scored.withColumn(label, predicted)
+        for i, label in enumerate(labels):
+            predicted = F.col(PREDICTION)[i] if len(labels) > 1 else F.col(PREDICTION)
+            if label in rows.columns:
+                predicted = F.coalesce(quote_column(label), predicted)
+            scored = scored.withColumn(label, predicted)
+        return scored
     outputs = OutputColumns(PREDICTION, PROBABILITY, plain_types=True)
     scorer = Scorer(teacher.model, teacher.params, teacher.data, outputs)
     results = pa.chunked_array(scorer.score_batches(rows.to_batches()), pa.struct(scorer.arrow_schema))
     columns = dict(zip(rows.column_names, rows.columns, strict=True))
-    columns[PREDICTION] = columns[label] = pc.struct_field(results, "prediction")
+    columns[PREDICTION] = pc.struct_field(results, "prediction")
     if "probability" in scorer.arrow_schema.names:
         columns[PROBABILITY] = pc.struct_field(results, "probability")
-    if label in rows.column_names:
-        columns[label] = _fill_nulls(decode_arrow_encodings(rows[label].combine_chunks()), columns[PREDICTION], label)
+    for label, values in _split_by_label(columns[PREDICTION], labels).items():
+        columns[label] = values
+        if label in rows.column_names:
+            columns[label] = _fill_nulls(decode_arrow_encodings(rows[label].combine_chunks()), values, label)
     return pa.table(columns)
+
+
+def _split_by_label(predicted: Any, labels: Sequence[str]) -> dict[str, Any]:
+    """Return the predictions for each label column. With several columns, a prediction is a list."""
+    if len(labels) == 1:
+        return {labels[0]: predicted}
+    return {label: pc.list_element(predicted, i) for i, label in enumerate(labels)}
 
 
 def _fill_nulls(given: pa.Array, predicted: pa.ChunkedArray, name: str) -> pa.Array:
@@ -93,45 +109,60 @@ def soften_labels(teacher: TrainedModel, scored: Frame, soft: float) -> Frame:
     """Mix the labels in a result of `add_predictions` with the teacher's predictions, which get the share `soft`.
 
     A row with a class becomes a row for each likely class, with its share as `WEIGHT`. The weighted cross-entropy of
-    these rows is that of the soft target. A single number becomes the weighted mean of label and prediction.
+    these rows is that of the soft target. A number becomes the weighted mean of label and prediction.
     """
     spec = teacher.data.spec
     names = [*replace(spec, valid_column=None).required_columns, PREDICTION]
     names += [PROBABILITY] * bool(teacher.classes)
-    soften = partial(_soften_batches, spec.label_name, teacher.classes, spec.weight, soft)
+    soften = partial(_soften_batches, spec.label_columns, teacher.classes, spec.weight, soft)
     if not is_spark(scored):
-        return pa.Table.from_batches(soften(iter(scored.select(names).to_batches())))
+        scored = scored.select(names)
+        batches = scored.to_batches() or [pa.RecordBatch.from_pylist([], scored.schema)]
+        return pa.Table.from_batches(soften(iter(batches)))
     from sparkdl.data.spark.columns import quote_column
 
     scored = scored.select(*map(quote_column, names))
     schema = get_schema(scored)
-    kept = [field for field in schema if field.name not in (spec.label, PREDICTION, PROBABILITY)]
-    result = pa.schema([*kept, (spec.label_name, schema.field(PREDICTION).type), (WEIGHT, pa.float64())])
+    labels = spec.label_columns
+    kept = [field for field in schema if field.name not in (*labels, PREDICTION, PROBABILITY)]
+    kind = pa.float64() if len(labels) > 1 else schema.field(PREDICTION).type
+    result = pa.schema([*kept, *((label, kind) for label in labels), (WEIGHT, pa.float64())])
     return scored.mapInArrow(soften, from_arrow_schema(result))
 
 
 def _soften_batches(
-    label: str, classes: tuple[Any, ...], weight: str | None, soft: float, batches: Iterator[pa.RecordBatch]
+    names: Sequence[str], classes: tuple[Any, ...], weight: str | None, soft: float, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     for batch in batches:
         batch = batch.filter(batch[PREDICTION].is_valid())
-        predicted = batch[PREDICTION]
-        labels = batch[label].cast(predicted.type)
         rows = np.arange(len(batch))
         weights = np.ones(len(batch))
-        if classes:
-            known = pa.array(classes, predicted.type)
-            shares = soft * batch[PROBABILITY].flatten().to_numpy().reshape(len(batch), len(classes))
-            shares += (1 - soft) * np.equal.outer(pc.index_in(labels, known).fill_null(-1), np.arange(len(classes)))
-            is_kept = shares >= np.minimum(MIN_SHARE, shares.max(axis=1, keepdims=True))
-            rows, indices = np.nonzero(is_kept)
-            weights = shares[rows, indices] / (shares * is_kept).sum(axis=1)[rows]
-            labels = known.take(indices)
-        elif pa.types.is_floating(predicted.type):
-            labels = pc.add(pc.multiply(predicted, soft), pc.multiply(labels, 1 - soft))
+        targets = {}
+        for name, predicted in _split_by_label(batch[PREDICTION], names).items():
+            labels = batch[name].cast(predicted.type)
+            if classes:  # which implies a single label column
+                probabilities = batch[PROBABILITY].flatten().to_numpy().reshape(len(batch), len(classes))
+                rows, labels, weights = _copy_rows_per_class(
+                    labels, pa.array(classes, labels.type), probabilities, soft
+                )
+            elif pa.types.is_floating(predicted.type):
+                labels = pc.add(pc.multiply(predicted, soft), pc.multiply(labels, 1 - soft))
+            targets[name] = labels
         if weight is not None:
             weights = weights * batch[weight].to_numpy(zero_copy_only=False)[rows]
-        kept = {
-            name: batch[name].take(rows) for name in batch.schema.names if name not in (label, PREDICTION, PROBABILITY)
-        }
-        yield pa.record_batch(kept | {label: labels, WEIGHT: pa.array(weights)})
+        dropped = (*names, PREDICTION, PROBABILITY)
+        kept = {name: batch[name].take(rows) for name in batch.schema.names if name not in dropped}
+        yield pa.record_batch(kept | targets | {WEIGHT: pa.array(weights)})
+
+
+def _copy_rows_per_class(
+    labels: pa.Array, classes: pa.Array, probabilities: Array, soft: float
+) -> tuple[Array, pa.Array, Array]:
+    """Return the row, label and weight of each copy. A label that is no class stays, so that the fit reports it."""
+    given = pc.index_in(labels, classes).fill_null(-1).to_numpy()
+    shares = soft * probabilities + (1 - soft) * np.equal.outer(given, np.arange(len(classes)))
+    shares[given < 0] = np.arange(len(classes)) == 0
+    is_kept = shares >= np.minimum(MIN_SHARE, shares.max(axis=1, keepdims=True))
+    rows, indices = np.nonzero(is_kept)
+    weights = shares[rows, indices] / (shares * is_kept).sum(axis=1)[rows]
+    return rows, pc.if_else(given[rows] < 0, labels.take(rows), classes.take(indices)), weights

@@ -25,7 +25,7 @@ from sparkdl.api.training.recipes.selection import require_support
 from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.settings import Build, FitSettings, resolve_training_options
 from sparkdl.data import DataInfo, DataSpec, Text
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, unwrap_loss
 from sparkdl.strategies import Strategy, check_compatibility
 from sparkdl.tasks.registry import choose_task
@@ -104,8 +104,7 @@ def distill(
         Interrupted: On Ctrl-C. Its `result` holds the student so far.
     """
     backend = resolve_renamed_argument(distill, settings, "backend", backend)
-    require_support(teacher._task, "distillation")
-    _check_targets(teacher)
+    _check_teacher(teacher)
     mentor = Teacher(teacher.model, teacher.params, temperature, soft)
     loss = unwrap_loss(teacher.model.loss)
     training = replace(resolve_training_options(training), dtype=teacher.data.spec.dtype)
@@ -113,7 +112,7 @@ def distill(
     options: dict[str, Any] = {"strategy": strategy, "workers": workers, "backend": backend}
     with supervise(data) as stop, ExitStack() as cached:
         is_unlabelled = lacks_labels(teacher, data)
-        if is_unlabelled and valid is None:
+        if is_unlabelled and valid is None and not _list_token_columns(teacher):
             log.warning(
                 "the teacher supplies missing labels, which flatters it in validation. Pass labelled rows as valid"
             )
@@ -142,13 +141,15 @@ def distill(
     return DistillationResult(outcome.model, metrics[0], metrics[1], sizes)
 
 
-def _check_targets(teacher: TrainedModel) -> None:
+def _check_teacher(teacher: TrainedModel) -> None:
+    task = teacher._task
+    require_support(task, "distillation")
     outputs = math.prod(teacher.model.loss.infer_prediction_shape(teacher.model.out_shape))
     has_other_outputs = not teacher.classes and outputs != math.prod(teacher.data.target_shape)
     if has_other_outputs:
         raise ConfigError(
             f"A teacher must predict its targets, as classifiers and regressors do; this one "
-            f"{teacher._task.describe_prediction(teacher.model.loss, teacher.data)}. Train a smaller model with fit."
+            f"{task.describe_prediction(teacher.model.loss, teacher.data)}. Train a smaller model with fit."
         )
 
 
@@ -173,12 +174,16 @@ def _request_n_gram_student(
     columns = {**old.columns, **dict.fromkeys(_list_token_columns(teacher), Text())}
     spec = replace(old, columns=columns, weight=WEIGHT, valid_fraction=0.0, valid_column=None)
     if valid is not None:
+        if old.handle_invalid != "skip" and lacks_labels(teacher, valid):
+            raise DataError(f"Every row of valid must have a value in {old.label_name!r}. Pass only labelled rows.")
         valid = soften_labels(teacher, add_predictions(teacher, open_rows(teacher, valid)), soft=0.0)
     rows = soften_labels(teacher, scored, mentor.soft)
     return resolve_arguments(rows, spec, settings, valid=valid, classes=teacher.classes or None, **options)
 
 
 def _finish_student(student: TrainedModel, teacher: TrainedModel, request: FitRequest) -> TrainedModel:
+    if not student.data.detected:  # the teacher has read any files, so the student reads later ones in the same way
+        student = replace(student, data=replace(student.data, csv=teacher.data.csv, detected=teacher.data.detected))
     if request.encoding is None:  # the weights of the soft labels are not a column of the user's data
         spec = replace(student.data.spec, weight=teacher.data.spec.weight)
         return replace(student, data=replace(student.data, spec=spec))

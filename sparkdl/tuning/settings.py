@@ -104,10 +104,12 @@ class TrialSettings:
         )
         hyperparameters = convert_argument_to_config(Training, training, "training") or Training()
         listed = (metrics,) if isinstance(metrics, str | Mapping | Metric) else metrics
+        # A task with its own network stands for another task, with another loss, if the user brings a network.
+        is_undecided = loss is None and choose_task(spec, None).network is not None
         return cls(
             spec,
             model,
-            cast(Any, loss) if is_foreign_loss(loss) else resolve_loss(spec, loss),
+            cast(Any, loss) if is_undecided or is_foreign_loss(loss) else resolve_loss(spec, loss),
             training=TrainingConfig(
                 hyperparameters, tuple(resolve_component("metrics", m) for m in listed), scale_lr=scale_lr
             ),

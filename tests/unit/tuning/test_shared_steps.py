@@ -11,7 +11,7 @@ import pytest
 import sparkdl
 from sparkdl import tuning
 from sparkdl.config import from_dict, to_dict
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, DataError
 from tests.support.task_cases import CASES, ENCODER, make_pairs
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -75,6 +75,20 @@ def test_the_sizes_of_a_task_are_searched(name, key):
         search(case.make_rows(400, 0), "tabular", case.spec, {f"{section}.time": ["t"]})
 
 
+@pytest.mark.parametrize(("name", "key"), [("anomaly", "hidden"), ("autoencoder", "dim")])
+def test_the_default_model_stands_for_the_network_of_a_task(name, key):
+    case = CASES[name]
+    result = search(case.make_rows(100, 0), "tabular", case.spec, {f"model.{key}": [2]}, training={"epochs": 1})
+    assert result.settings["model"] == {"name": name, key: 2}
+    assert getattr(result.model.model.net, key) == 2
+
+
+def test_an_mlp_that_reconstructs_its_input_is_searched():
+    spec = {"features": ["x", "z"], "task": "autoencoder", "valid_fraction": 0.2}
+    result = search(CLASSES.make_rows(100, 0), "mlp", spec, {"model.hidden": [[1], [8]]}, **BRIEFLY)
+    assert result.settings["model"]["hidden"] == [8]
+
+
 @pytest.fixture(scope="module")
 def teacher():
     return sparkdl.fit(CLASSES.make_rows(400, 0), "tabular", SPEC, workers=1, **BRIEFLY)
@@ -89,6 +103,18 @@ def test_a_student_learns_from_rows_without_labels(teacher, has_column):
     result = tuning.distill(teacher, rows, "mlp", valid=valid, workers=1, **BRIEFLY)
     assert result.student["accuracy"] == pytest.approx(measure_accuracy(result.model, valid))
     assert result.student["accuracy"] > result.teacher["accuracy"] - 0.05
+
+
+def test_a_student_of_several_targets_learns_from_a_file_without_labels(tmp_path):
+    rows = CLASSES.make_rows(300, 0).to_pandas().assign(a=lambda d: 2 * d.x, b=lambda d: 50 - d.z)
+    rows.to_csv(tmp_path / "labelled.csv", sep=";", decimal=",", index=False)
+    rows[["x", "z"]].to_csv(tmp_path / "new.csv", sep=";", decimal=",", index=False)
+    spec = {"features": ["x", "z"], "label": ["a", "b"], "standardize_target": True}
+    teacher = sparkdl.fit(tmp_path / "labelled.csv", "mlp", spec, loss="mse", workers=1, **BRIEFLY)
+    student = tuning.distill(teacher, tmp_path / "new.csv", "mlp", soft=0.5, workers=1, **BRIEFLY).model
+    assert np.abs(student.predict(rows) - rows[["a", "b"]]).mean(axis=None) < 0.3
+    (tmp_path / "large.csv").write_text("x;z\n1.250;2.500\n")  # ambiguous without the format of the training files
+    np.testing.assert_allclose(student.predict(tmp_path / "large.csv"), student.predict({"x": 1250, "z": 2500}), 1e-5)
 
 
 def make_texts(count, seed):
@@ -118,6 +144,27 @@ def test_an_encoder_is_distilled_into_n_grams(text_teacher, tmp_path):
     rows = make_texts(400, 1).drop_columns("y")
     result = tuning.distill(text_teacher, rows, "tabular", valid=make_texts(100, 2), workers=1)
     check_text_student(text_teacher, result, tmp_path)
+
+
+def test_the_student_of_an_encoder_refuses_unusable_rows_before_training(text_teacher):
+    rows = make_texts(20, 1)
+    misspelled = rows.set_column(1, "y", pa.array(["bank"] * 19 + ["bnak"]))
+    for data, valid, message in [
+        (misspelled, None, "bnak"),
+        (rows, rows.drop_columns("y"), "Pass only labelled rows"),
+        (rows[:0], None, "no rows"),
+    ]:
+        with pytest.raises(DataError, match=message):
+            tuning.distill(text_teacher, data, "tabular", valid=valid, workers=1)
+
+
+def test_an_encoder_with_several_targets_is_distilled():
+    rows = make_texts(60, 0).to_pandas().assign(a=1.0, b=lambda d: 50.0 + (d.y == "bank"))
+    spec = {"features": ["text"], "label": ["a", "b"], "columns": {"text": ENCODER}}
+    options = {"workers": 1, "training": {"epochs": 1}}
+    teacher = sparkdl.fit(rows, "tabular", spec, loss="mse", **options)
+    student = tuning.distill(teacher, rows[["text"]], "tabular", **options).model
+    np.testing.assert_allclose(student.predict(rows).mean(axis=0), teacher.predict(rows).mean(axis=0), atol=0.5)
 
 
 def test_an_encoder_is_distilled_on_spark(text_teacher, spark, tmp_path):
