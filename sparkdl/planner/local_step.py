@@ -217,18 +217,14 @@ def _split_time_by_layer(profile: Profile, gradient_s: float) -> dict[str, float
 
 
 class _SyntheticShardReader(ShardReader):
-    """A source of random training batches for benchmarks. Features are 0 or 1, so they are also valid token ids."""
+    """A source of random training batches for benchmarks."""
 
     def __init__(self, task: FitSpec, rng: np.random.Generator) -> None:
         rows = task.info.train_rows
-        model = task.model
         empty_piece = ShardFileInfo("", 0, 0, 0)
         super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
-        self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)
-        shape = model.loss.infer_prediction_shape(model.out_shape)
-        if not get_task(task.info).needs_label_column:
-            shape = task.info.target_shape
-        self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if task.info.classes else rng.random((rows, *shape))
+        x, self._y = get_task(task.info, task.model.loss).draw_examples(rng, task.model, task.info)
+        self._x = x.astype(task.training.dtype)
 
     def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
         x = self._x.take(index, axis=0)

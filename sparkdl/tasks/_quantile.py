@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo
 from sparkdl.limits import check_memory
-from sparkdl.nn import AsinhScaled, Layer, Loss, MemberMean, unwrap_loss
+from sparkdl.nn import AsinhScaled, Layer, Loss, MemberMean, Model, unwrap_loss
 from sparkdl.nn.losses.regression import Quantile
 from sparkdl.nn.losses.standardized import _replace_innermost_loss
 from sparkdl.tasks._base import Task
@@ -41,6 +41,9 @@ class QuantileRegression(Task):
             remedy = "List fewer in loss.quantiles, or set loss.calibrate = false."
             check_memory(needed, f"The calibration of {len(inner.levels):,} quantiles", remedy)
         return super().adapt_loss(loss, net, data)
+
+    def draw_examples(self, rng: np.random.Generator, model: Model, data: DataInfo) -> tuple[Array, Array]:
+        return super().draw_examples(rng, model, data)[0], rng.random((data.train_rows, 1))
 
     def calibrate(self, loss: Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> Loss:
         # A network fits its training rows better than new rows, so its outer quantiles tend to be too narrow. As in

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, Protocol
 
+import numpy as np
 from typing_extensions import Self
 
 from sparkdl._typing import Array
@@ -142,6 +143,15 @@ class TaskLifecycle:
     def list_grown_tables(self, previous: Self, *, columns: Collection[tuple[int, int]] = ()) -> set[tuple[int, int]]:
         """Return the old and new row count of each grown embedding table, given those of the feature columns."""
         return set(columns)
+
+    def draw_examples(self, rng: np.random.Generator, model: Model, data: DataInfo) -> tuple[Array, Array]:
+        """Draw `data.train_rows` inputs and targets to time a step. Inputs are 0 or 1, which are also valid indices."""
+        rows = data.train_rows
+        x = rng.integers(0, 2, (rows, *model.in_shape))
+        shape = model.loss.infer_prediction_shape(model.out_shape) if self.needs_label_column else data.target_shape
+        if data.classes:
+            return x, rng.integers(0, shape[-1], (rows, *shape[:-1]))
+        return x, rng.random((rows, *shape))
 
     # Scoring and evaluation
 

@@ -15,7 +15,9 @@ import sparkdl
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError
 from sparkdl.lake import Registry, ServedModel, retrain, score_partition
-from sparkdl.tasks.registry import TASKS
+from sparkdl.planner import local_step
+from sparkdl.planner.task import build_benchmark_fit_spec
+from sparkdl.tasks.registry import TASKS, get_task
 from sparkdl.tracking.mlflow_model import package_model
 from sparkdl.tuning import search
 from tests.support.commands import require_success
@@ -125,6 +127,16 @@ def test_a_search_finds_the_rate_that_learns(name, case):
     result = search(case.make_rows(ROWS, 0), case.model, spec, {"optimizer.lr": [1e-9, 3e-3]}, **options)
     assert result.model._task.name == name
     assert result.settings["optimizer"]["lr"] == 3e-3
+
+
+def test_the_planner_times_a_step_of_the_fit(name, case, monkeypatch):
+    monkeypatch.setattr(local_step, "MIN_TOTAL_S", 0.0)
+    sections = {"data": {}, case.section: dict(case.keys), "model": dict(case.model), "training": dict(case.training)}
+    sections["data"]["train"] = "rows"
+    config = from_dict(sections)
+    spec = build_benchmark_fit_spec(config, case.make_rows(ROWS, 0))
+    assert get_task(spec.info, spec.model.loss).name == name
+    assert local_step.measure_step_time(spec, 32).gradient_s > 0  # the network and the loss take the random rows
 
 
 def test_the_commands_evaluate_and_predict(model, rows, tmp_path):

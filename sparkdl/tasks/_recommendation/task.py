@@ -194,6 +194,13 @@ class Recommendation(HistoryTask[Interactions]):
         old, new = (task.state["items"] + 1 for task in (previous, self))
         return {(old, new)} if new > old else set()
 
+    def draw_examples(self, rng: np.random.Generator, model: nn.Model, data: DataInfo) -> tuple[Array, Array]:
+        net = model.net
+        assert isinstance(net, nn.NextItem)
+        x, y = super().draw_examples(rng, model, data)
+        length = max(net.typical_length or x.shape[1], 2)
+        return rng.integers(1, net.items + 1, x.shape) * (np.arange(x.shape[1]) < length), y
+
     def create_recommender(
         self, net: Network, k: int = K, exclude_seen: bool | None = None, items: Any = None
     ) -> Recommender:
