@@ -28,7 +28,7 @@ COMPILE_KERNELS := $(BIN)/python -m sparkdl.compiled --quiet \
 ARCHIVE_CLASSES := bash scripts/archive_spark.sh \
     || echo "Archiving Spark's classes failed; Spark will start more slowly." >&2
 
-TEST_EXTRAS := cloud pretrained plot image excel onnx delta iceberg test
+TEST_EXTRAS := cloud pretrained plot image excel onnx delta iceberg serve test
 PYTEST      := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 
 # Spark loads an incubator module, and the JVM's warning about it cannot be disabled.

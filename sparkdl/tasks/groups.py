@@ -90,6 +90,11 @@ def map_groups(
     names = list(dict.fromkeys([*required, *columns]))
     apply = partial(_apply_to_sorted_batches, function, names, len(required))
     if not is_spark(data):
+        for field in map(data.schema.field, required if len(data) else ()):
+            if pa.types.is_nested(field.type) or pa.types.is_null(field.type):
+                raise DataError(
+                    f"column {field.name!r} must have one value in every row; got the type {field.type}. Correct it."
+                )
         keys = [(name, "ascending") for name in names if not pa.types.is_nested(data.schema.field(name).type)]
         batches = data.select(names).sort_by(keys).to_batches(CHUNK_ROWS)
         return pa.Table.from_batches(apply(schema, batches), schema)

@@ -50,6 +50,14 @@ class MlflowModel:
 
     def __init__(self, model: TrainedModel) -> None:
         self.model = model
+        task = get_task(model.data, model.model.loss)
+        spec, info = task.describe_input(model.data)
+        self.default_params = _list_request_options(task)
+        if info is not None:
+            spec = info.scoring_spec
+            self.default_params = {PROBABILITY: False, NAMED: False}
+        assert spec is not None
+        self.input_columns = tuple(spec.required_columns)
 
     def predict(self, rows: pd.DataFrame | Array, params: Mapping[str, Any] | None = None) -> Array | pd.DataFrame:
         """Predict labels, probabilities, regression values, forecasts or recommendations.

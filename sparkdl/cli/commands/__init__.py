@@ -6,6 +6,7 @@ COMMANDS = {
     "train": "train a model from a data file or a configuration",
     "evaluate": "compute the metrics of a model on labeled data",
     "predict": "write the predictions of a model",
+    "serve": "serve a model over HTTP",
     "init": "generate a configuration file from a data file",
     "tune": "search for hyperparameters",
     "retrain": "update the production model with new partitions",

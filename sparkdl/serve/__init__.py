@@ -1,0 +1,1 @@
+"""The HTTP server of `sparkdl serve`, which speaks MLflow's scoring protocol."""

@@ -1,0 +1,58 @@
+"""The server's process: its socket, its threads and its shutdown."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import uvicorn
+
+from sparkdl.errors import ConfigError
+from sparkdl.serve.app import Limits, ScoringApp
+from sparkdl.serve.models import ModelFollower
+
+DRAIN_S = 25  # schedulers usually kill a process 30 seconds after SIGTERM
+KEEP_ALIVE_S = 75  # longer than the idle timeout of common load balancers
+
+
+def open_listener(host: str, port: int) -> socket.socket:
+    """Bind a listening socket. Raise ConfigError if the address is unknown or in use."""
+    try:
+        family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        listener = socket.create_server(address, family=family)
+    except OSError as e:
+        raise ConfigError(f"Cannot listen on {host}:{port}: {e}. Choose another --host or --port.") from e
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
+    return listener
+
+
+def run_server(
+    listener: socket.socket, models: ModelFollower, limits: Limits, *, token: str | None, poll_s: float | None
+) -> None:
+    """Answer requests until SIGTERM or Ctrl-C, and then finish those that have begun. Call it on the main thread."""
+    stop = threading.Event()
+    with ThreadPoolExecutor(1, "sparkdl-score") as executor:
+        app = ScoringApp(models, executor, limits, token).build()
+        config = uvicorn.Config(
+            app,
+            lifespan="off",
+            ws="none",
+            log_config=None,
+            access_log=False,
+            server_header=False,
+            proxy_headers=False,
+            timeout_keep_alive=KEEP_ALIVE_S,
+            timeout_graceful_shutdown=DRAIN_S,
+        )
+        server = uvicorn.Server(config)
+        # uvicorn raises the signal again after draining, and the default handler would then kill the process.
+        previous = signal.signal(signal.SIGTERM, server.handle_exit)
+        if poll_s is not None:
+            threading.Thread(target=models.follow, args=(poll_s, stop), name="sparkdl-follow", daemon=True).start()
+        try:
+            server.run([listener])
+        finally:
+            stop.set()
+            signal.signal(signal.SIGTERM, previous)

@@ -1,0 +1,286 @@
+"""`sparkdl serve` as a process on a loopback port, and its scoring of every task."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import itertools
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+pytest.importorskip("starlette")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
+
+import sparkdl  # noqa: E402
+from sparkdl.errors import DataError  # noqa: E402
+from sparkdl.lake import Registry  # noqa: E402
+from sparkdl.serve.models import ModelFollower  # noqa: E402
+from sparkdl.serve.protocol import JSON, Query, encode_reply, parse_query  # noqa: E402
+from tests.support.commands import require_success, run_command  # noqa: E402
+from tests.support.pretrained import make_images  # noqa: E402
+from tests.support.task_cases import CASES, compute_numbers, list_numbers  # noqa: E402
+
+ROOT = Path(__file__).parents[2]
+CASE = CASES["classification"]
+ROWS = CASE.make_rows(6, 1).select(CASE.columns)
+RECORDS = {"dataframe_records": ROWS.to_pylist()}
+PROBABILITIES = {"params": {"probability": True}}
+TOKEN = "made-up-token"
+PATIENCE_S = 120
+
+
+def train(case=CASE, seed=0):
+    return case.fit(case.make_rows(200, 0), training={"epochs": 1, "seed": seed})
+
+
+@pytest.fixture(scope="module")
+def models():
+    return [train(seed=seed) for seed in (0, 1)]
+
+
+@contextmanager
+def serve(*arguments, **variables):
+    """Yield the process and its port. The environment has no Java."""
+    command = [sys.executable, "-m", "sparkdl", "serve", "--port", "0", *map(str, arguments)]
+    env = os.environ | {"PYTHONPATH": str(ROOT), "JAVA_HOME": "absent", "PATH": ""} | variables
+    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process, int(re.search(r"http://127\.0\.0\.1:(\d+)/", process.stdout.readline())[1])
+        finally:
+            process.kill()
+
+
+def call(port, body=None, path="/invocations", **headers):
+    """Return the status, the parsed body and the headers."""
+    body = json.dumps(body) if isinstance(body, dict) else body
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)) as connection:
+        connection.request("GET" if body is None else "POST", path, body, {"Content-Type": JSON} | headers)
+        reply = connection.getresponse()
+        text = reply.read().decode()
+        return reply.status, json.loads(text) if text.startswith("{") else text, reply.headers
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+@pytest.fixture(scope="module")
+def folder(models, tmp_path_factory):
+    path = tmp_path_factory.mktemp("served") / "model"
+    models[0].save(path)
+    return path
+
+
+@pytest.fixture(scope="module")
+def port(folder):
+    with serve(folder, "--max-request-mib", 0.01) as (_, port):
+        yield port
+
+
+@pytest.mark.filterwarnings("ignore")  # MLflow's own warnings
+def test_mlflows_client_gets_the_predictions_of_the_command(port, folder, tmp_path):
+    client = pytest.importorskip("mlflow.pyfunc.scoring_server.client").ScoringServerClient("127.0.0.1", port)
+    pq.write_table(ROWS, tmp_path / "rows.parquet")
+    require_success("predict", folder, tmp_path / "rows.parquet", tmp_path / "out.parquet")
+    expected = pq.read_table(tmp_path / "out.parquet")
+    client.ping()
+    assert client.invoke(ROWS.to_pandas())["predictions"] == expected["prediction"].to_pylist()
+    probabilities = client.invoke(ROWS.to_pandas(), {"probability": True}).get_predictions("ndarray")
+    np.testing.assert_allclose(probabilities, expected["probability"].to_pylist(), atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        RECORDS,
+        {"dataframe_split": ROWS.select(["side", "z", "x"]).to_pandas().to_dict("split")},
+        {"instances": ROWS.to_pylist()},
+        {"instances": ROWS.to_pandas().to_numpy().tolist()},
+        {"inputs": ROWS.to_pydict()},
+    ],
+)
+def test_every_layout_gives_the_same_predictions(port, models, body):
+    status, reply, headers = call(port, body | PROBABILITIES)
+    assert (status, reply["model_version"]) == (200, headers["X-Model-Version"])
+    np.testing.assert_allclose(reply["predictions"], models[0].predict(ROWS), atol=1e-6)
+
+
+def test_csv_single_rows_and_no_rows(port, models):
+    labels = models[0].predict_labels(ROWS).tolist()
+    assert call(port, ROWS.to_pandas().to_csv(index=False), **{"Content-Type": "text/csv"})[1]["predictions"] == labels
+    assert call(port, {"inputs": ROWS.to_pylist()[2]})[1]["predictions"] == labels[2:3]
+    assert call(port, {"inputs": []})[1]["predictions"] == []
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "text"),
+    [
+        ({"inputs": [{"x": "many", "z": 1, "side": "left"}]}, 400, "'x'"),
+        ({"inputs": [{"x": 1, "z": 1, "side": "left"}, {"x": 1, "z": [2], "side": "left"}]}, 400, "column z"),
+        ({"inputs": [{"x": 1, "z": {"a": 1}, "side": "left"}]}, 400, "'z'"),
+        ({"inputs": [{"x": 1, "side": "left"}]}, 400, "'z'"),
+        ({"inputs": [[1, 2]]}, 400, "x, z, side"),
+        ({"inputs": "rows.csv"}, 400, "list of rows"),
+        ({"inputs": {"x": [1], "z": [1, 2], "side": ["a"]}}, 400, "same length"),
+        ({"dataframe_split": {"columns": ["x", "x", "z"], "data": [[1, 2, 3]]}}, 400, "distinct"),
+        ({"rows": []}, 400, "exactly one of"),
+        (RECORDS | {"params": {"k": 3}}, 400, "probability, named"),
+        (RECORDS | {"params": {"probability": "no"}}, 400, "bool"),
+        ('{"inputs": [', 400, "valid application/json"),
+        (b"\xff", 400, "UTF-8"),
+        ({"inputs": ROWS.to_pylist() * 40}, 413, "10,485 bytes"),
+    ],
+)
+def test_a_bad_request_is_explained(port, body, status, text):
+    actual, reply, _ = call(port, body)
+    assert actual == status
+    assert text in reply["message"]
+    assert call(port, RECORDS)[0] == 200
+
+
+def test_other_content_types_are_refused(port):
+    for content_type in ("text/plain", "application/json; charset=latin-1"):
+        assert call(port, RECORDS, **{"Content-Type": content_type})[0] == 415
+
+
+def test_the_command_explains_a_used_port_and_an_empty_token(port, folder, monkeypatch):
+    assert run_command("serve", folder, "--port", port)[:1] == (2,)
+    monkeypatch.setenv("SPARKDL_SERVE_TOKEN", "")
+    assert "must not be empty" in run_command("serve", folder, "--port", port).text
+
+
+def test_the_token_the_queue_and_draining(folder):
+    authorized = {"Authorization": f"Bearer {TOKEN}"}
+    with serve(folder, "--max-queue", 1, SPARKDL_SERVE_TOKEN=TOKEN) as (process, port):
+        assert call(port, RECORDS)[0] == call(port, RECORDS, Authorization="Bearer caf\xe9")[0] == 401
+        assert [call(port, path=path)[0] for path in ("/ping", "/health", "/metrics")] == [200, 200, 401]
+        body = json.dumps(RECORDS).encode()
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)) as slow:
+            slow.request(
+                "POST", "/invocations", body[:9], authorized | {"Content-Type": JSON, "Content-Length": len(body)}
+            )
+            wait_until(lambda: "sparkdl_pending_requests 1.0" in call(port, path="/metrics", **authorized)[1])
+            assert call(port, RECORDS, **authorized)[0] == 503
+            metrics = call(port, path="/metrics", **authorized)[1]
+            assert 'sparkdl_requests_total{status="401"} 2.0' in metrics
+            process.send_signal(signal.SIGTERM)
+
+            def is_closed():
+                with socket.socket() as probe:
+                    return probe.connect_ex(("127.0.0.1", port)) != 0
+
+            wait_until(is_closed)
+            slow.send(body[9:])
+            with slow.getresponse() as reply:
+                assert len(json.load(reply)["predictions"]) == len(ROWS)
+        assert process.wait(PATIENCE_S) == 0
+
+
+def test_no_request_fails_during_promotions_rollbacks_and_a_damaged_version(models, tmp_path):
+    registry = Registry.at(tmp_path, "m")
+    names = [registry.publish(lambda path, m=m: m.save(f"{path}/model"), {}).name for m in (*models, models[0])]
+    expected = {name: model.predict(ROWS) for name, model in zip(names, models, strict=False)}
+    next(Path(registry.version(names[2]).model_path).glob("*.safetensors")).write_bytes(b"damaged")
+    registry.promote(names[0], None, "first")
+    replies = []
+    done = threading.Event()
+    with serve("--registry", tmp_path, "--name", "m", "--poll-s", 0.02) as (_, port):
+
+        def load():
+            while not done.is_set():
+                try:
+                    replies.append(call(port, RECORDS | PROBABILITIES)[:2])
+                except OSError as e:
+                    replies.append((None, e))
+
+        clients = [threading.Thread(target=load) for _ in range(2)]
+        for client in clients:
+            client.start()
+        try:
+            for turn in range(1, 21):
+                name = names[turn % 2]
+                assert registry.promote(name, names[0], "better") if turn % 2 else registry.rollback(name)
+                wait_until(lambda name=name: call(port, RECORDS)[1]["model_version"] == name)
+            registry.promote(names[2], names[0], "damaged")
+            wait_until(lambda: "sparkdl_load_failures 0.0" not in call(port, path="/metrics")[1])
+            assert call(port, RECORDS)[1]["model_version"] == names[0]
+        finally:
+            done.set()
+            for client in clients:
+                client.join()
+    assert {status for status, _ in replies} == {200}
+    assert {reply["model_version"] for _, reply in replies} == expected.keys()
+    for _, reply in replies:
+        np.testing.assert_allclose(reply["predictions"], expected[reply["model_version"]], atol=1e-6)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_every_task_is_served(name):
+    case = CASES[name]
+    model = train(case)
+    rows = case.make_rows(80, 1).select(case.columns)
+    served = ModelFollower(lambda: ("1", model)).current
+    params = {"probability": True} if model.classes else {}
+    query = parse_query(json.dumps({"inputs": rows.to_pydict(), "params": params}).encode(), JSON, served.columns)
+    reply = json.loads(encode_reply(served.predict(query), served.version))
+    np.testing.assert_allclose(list_numbers(reply["predictions"]), compute_numbers(model, rows), rtol=1e-4, atol=1e-6)
+
+
+def test_a_skipped_row_is_null():
+    model = train(CASES["regression"]).with_invalid_rows_allowed()
+    rows = [{"x": "many", "z": 1, "side": "left"}, {"x": "1", "z": 1, "side": "left"}]
+    reply = json.loads(encode_reply(ModelFollower(lambda: ("1", model)).current.predict(Query(rows, {})), "1"))
+    assert [value is None for (value,) in reply["predictions"]] == [True, False]
+
+
+def test_a_model_that_was_trained_on_paths_opens_none_from_a_request(tmp_path, monkeypatch):
+    monkeypatch.setenv("SPARKDL_IMAGE_PATHS", "1")
+    paths = [tmp_path / f"{i}.png" for i in range(3)]
+    for path in paths:
+        path.write_bytes(make_images()[0])
+    rows = pa.table({"image": list(map(str, paths)), "y": ["a", "b", "a"]})
+    spec = sparkdl.DataSpec(["image"], "y", image="encoded", shape=(40, 57, 3))
+    model = sparkdl.fit(rows, "mlp", spec, training={"epochs": 1}, workers=1)
+    served = ModelFollower(lambda: ("1", model)).current
+    encoded = base64.b64encode(paths[0].read_bytes()).decode()
+    np.testing.assert_allclose(
+        served.predict(Query([{"image": encoded}], {"probability": True})), model.predict(rows)[:1], atol=1e-6
+    )
+    for value in (str(paths[0]), paths[0].as_uri(), {"path": str(paths[0]), "bytes": None}, [str(paths[0])]):
+        with pytest.raises(DataError, match="opens no path"):
+            served.predict(Query([{"image": value}], {}))
+
+
+@pytest.mark.parametrize("name", ["classification", "autoencoder", "text_pairs", "forecasting", "recommendation"])
+def test_any_json_value_in_any_column_is_scored_or_refused(name):
+    case = CASES[name]
+    served = ModelFollower(lambda: ("1", train(case))).current
+    rows = case.make_rows(40, 1).select(case.columns).to_pylist()[:12]
+    values = [None, True, 1.5, 10**30, float("inf"), "", "text", "\ud800", [], [1, "a"], [[1]], {}, {"a": 1}]
+    crashes = []
+    for column, value, count in itertools.product(case.columns, values, (1, 2, 12)):
+        changed = [row | {column: value} if i == 0 or count == 12 else row for i, row in enumerate(rows[:count])]
+        try:
+            encode_reply(served.predict(Query(changed, {})), "1")
+        except DataError:
+            pass
+        except Exception as e:
+            crashes.append(f"{column}={value!r} in {count}: {type(e).__name__} {str(e)[:60]}")
+    assert not crashes, "\n".join(crashes)
