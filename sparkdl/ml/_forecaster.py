@@ -99,6 +99,8 @@ class NeuralNetworkForecastingModel(Model, _SharedParams):
     def _transform(self, dataset: DataFrame) -> DataFrame:
         forecasts: DataFrame = self.trained.forecast(dataset, quantiles=self.getOrDefault("quantiles"))
         output = self.getPredictionCol()
+        if not output:
+            return forecasts.drop("prediction")
         if output != "prediction" and output.lower() in map(str.lower, forecasts.columns):
             raise DataError(f"The forecasts already have a column {output!r}. Choose another predictionCol.")
         return forecasts.withColumnRenamed("prediction", output)

@@ -44,6 +44,7 @@ def test_the_estimator_is_fitted_saved_and_forecasts(spark, tmp_path):
     expected = fitted.stages[0].trained.forecast(PAST, quantiles=[0.9], future=FUTURE)
     assert list(actual) == ["store", "day", "expected", "p90"]
     assert actual["expected"].tolist() == pytest.approx(expected["prediction"].to_pylist(), rel=1e-5)
+    assert fitted.stages[0].setPredictionCol("").transform(rows).columns == ["store", "day", "p90"]
     assert fitted.stages[0].summary.totalIterations == 2
     with pytest.raises(ConfigError, match="NeuralNetworkForecaster"):
         NeuralNetworkRegressor(featuresCol=["store", "day"], labelCol="sales", network="forecaster").fit(past)
