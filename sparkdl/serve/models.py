@@ -47,7 +47,7 @@ class LoadedModel:
             return []
         is_plain = not self._images and "probability" in self._params and not query.params.get("named")
         if is_plain:  # a single dict has the lowest latency
-            return self._adapter.predict(query.rows, query.params)  # type: ignore[arg-type]
+            return self._adapter.predict(query.rows, query.params)
         rows = unify_time_columns(pd.DataFrame(query.rows, dtype=object), keeps_offsets=True)
         return self._adapter.predict(self._decode_images(rows), query.params)
 

@@ -46,6 +46,10 @@ class MlflowModel:
 
     Args:
         model: The model to serve.
+
+    Attributes:
+        input_columns: The columns that a request needs.
+        default_params: The inference parameters, with their defaults.
     """
 
     def __init__(self, model: TrainedModel) -> None:
@@ -112,21 +116,20 @@ def build_signature(model: TrainedModel) -> Any:
 
     task = get_task(model.data, model.model.loss)
     if isinstance(task, HistoryTask):
-        inputs = task.source.columns
         outputs = [ColSpec(types.AnyType(), name) for name in (*task.result_keys, task.result_column)]
-        params = [
-            ParamSpec(name, "long", default) if isinstance(default, int) else ParamSpec(name, "double", [], (-1,))
-            for name, default in _list_request_options(task).items()
-        ]
     else:
         output: Any = DataType[_choose_label_type(model)]
         shape = Scorer(model.model, model.params, model.data)._decoder.shape
         for _ in () if model.classes or shape == (1,) else shape:
             output = types.Array(output)
-        inputs = tuple(model.data.scoring_spec.required_columns)
         outputs = [ColSpec(output, task.result_column)]
-        params = [ParamSpec(name, "boolean", False) for name in (PROBABILITY, NAMED)]
-    columns = Schema([ColSpec(types.AnyType(), name) for name in inputs])
+    adapter = MlflowModel(model)
+    columns = Schema([ColSpec(types.AnyType(), name) for name in adapter.input_columns])
+    kinds = {bool: ("boolean", None), int: ("long", None), tuple: ("double", (-1,))}
+    params = []
+    for name, default in adapter.default_params.items():
+        dtype, dimensions = kinds[type(default)]
+        params.append(ParamSpec(name, dtype, list(default) if dimensions else default, dimensions))
     return ModelSignature(columns, Schema(list(outputs)), ParamSchema(params))
 
 
