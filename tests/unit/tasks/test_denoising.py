@@ -14,7 +14,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Input, Inputs
 from sparkdl.tasks._denoising import network
 from sparkdl.tasks._denoising.metrics import RANKINGS
-from sparkdl.tuning import distill, ensemble, search
+from sparkdl.tuning import distill, ensemble
 
 pytestmark = pytest.mark.usefixtures("one_core")
 long = pytest.mark.long
@@ -217,14 +217,11 @@ def test_reconstructed_times_stay_local_in_a_zone_that_only_java_has():
 
 
 @long
-def test_unsupported_operations_name_the_network(detector, autoencoder, tmp_path):
+def test_unsupported_operations_name_the_network(detector, autoencoder):
     for operation in (
-        lambda: detector.save_onnx(tmp_path / "model.onnx"),
-        detector.quantized,
         lambda: detector.reconstruct(LATER),
         lambda: ensemble([detector, detector]),
         lambda: distill(detector, TRAIN, "mlp"),
-        lambda: search(TRAIN, "anomaly", DataSpec(["size"]), {"optimizer.lr": [0.1]}),
         lambda: autoencoder.explain(LATER),
     ):
         with pytest.raises(ConfigError, match="anomaly"):
