@@ -95,7 +95,7 @@ def write_data(folder: Path) -> None:
     shutil.copytree(GOLDEN / "bert", folder / "encoder")
     days = [datetime.date(2013, 1, day) for day in range(1, 6)]
     parts = [pd.read_parquet(ROOT / f"data/flights/day={day}").assign(day=day) for day in days]
-    rows = pd.concat([*parts[:3], parts[3].head(50), parts[4]], ignore_index=True)
+    rows = pd.concat([*parts[:4], parts[4].head(50)], ignore_index=True)
     deltalake.write_deltalake(folder / "flights", rows, partition_by=["day"])
 
 
