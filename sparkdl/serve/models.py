@@ -13,9 +13,8 @@ import numpy as np
 import pandas as pd
 
 from sparkdl.api import TrainedModel
-from sparkdl.api.inference._image_requests import decode_base64_images
+from sparkdl.api.inference.image_requests import decode_base64_images
 from sparkdl.credentials import redact_text
-from sparkdl.data.io._image_files import list_image_columns
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.serve.protocol import Query
@@ -38,7 +37,7 @@ class LoadedModel:
         self._adapter = MlflowModel(model)
         self.columns = self._adapter.input_columns
         self._params = self._adapter.default_params
-        self._images = list_image_columns(None, model.data)
+        self._images = self._adapter.image_columns
 
     def predict(self, query: Query) -> Any:
         """Return an array or a DataFrame. Raise DataError or ConfigError if the query is invalid."""

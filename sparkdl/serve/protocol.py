@@ -14,7 +14,7 @@ import numpy as np
 import pandas as pd
 
 from sparkdl.errors import DataError
-from sparkdl.tracking.mlflow_pyfunc import _read_csv_as_text
+from sparkdl.tracking.mlflow_pyfunc import read_csv_as_text
 
 JSON = "application/json"
 CSV = "text/csv"
@@ -39,7 +39,7 @@ def parse_query(body: bytes, media_type: str, columns: Sequence[str]) -> Query:
     try:
         text = body.decode("utf-8-sig")
         if media_type == CSV:
-            frame = _read_csv_as_text(io.StringIO(text, newline=""))
+            frame = read_csv_as_text(io.StringIO(text, newline=""))
             return Query(_name_values(frame.to_numpy().tolist(), list(frame.columns)), {})
         content = json.loads(text)
     except (ValueError, csv.Error, RecursionError) as e:

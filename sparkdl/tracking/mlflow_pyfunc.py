@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.api.inference._image_requests import decode_base64_images, reject_image_paths
+from sparkdl.api.inference.image_requests import decode_base64_images, reject_image_paths
 from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.session_zone import (
@@ -49,6 +49,7 @@ class MlflowModel:
 
     Attributes:
         input_columns: The columns that a request needs.
+        image_columns: Those that hold image files.
         default_params: The inference parameters, with their defaults.
     """
 
@@ -62,6 +63,7 @@ class MlflowModel:
             self.default_params = {PROBABILITY: False, NAMED: False}
         assert spec is not None
         self.input_columns = tuple(spec.required_columns)
+        self.image_columns = list_image_columns(None, model.data)
 
     def predict(self, rows: pd.DataFrame | Array, params: Mapping[str, Any] | None = None) -> Array | pd.DataFrame:
         """Predict labels, probabilities, regression values, forecasts or recommendations.
@@ -85,7 +87,7 @@ class MlflowModel:
             options = {name: value for name, value in params.items() if name in _list_request_options(task)}
             return task.score_frame(model, _parse_text_cells(task, rows), **options).to_pandas()
         index = getattr(rows, "index", None)
-        if list_image_columns(None, model.data) and hasattr(rows, "assign") and len(rows):
+        if self.image_columns and hasattr(rows, "assign") and len(rows):
             rows = decode_base64_images(rows, model.data)
             rows = pa.Table.from_batches(reject_image_paths(read_rows(rows, model.data), model.data))
         zone = find_task_time_zone()
@@ -172,14 +174,14 @@ def enable_csv_requests() -> None:
         if schema is None or not all(isinstance(dtype, AnyType) for dtype in schema.input_types()):
             return original(csv_input, schema)
         try:
-            return _read_csv_as_text(csv_input)
+            return read_csv_as_text(csv_input)
         except (ValueError, csv.Error) as e:
             raise MlflowException.invalid_parameter_value(f"The request body is not valid CSV: {e}") from e
 
     server.parse_csv_input = parse_csv_input
 
 
-def _read_csv_as_text(lines: Iterable[str]) -> pd.DataFrame:
+def read_csv_as_text(lines: Iterable[str]) -> pd.DataFrame:
     """Parse standard CSV without guessing types. Unlike `pandas.read_csv`, reject rows of the wrong length."""
     import pandas as pd
 

@@ -88,7 +88,7 @@ def write_site_defaults(folder: Path) -> None:
 
 
 def write_data(folder: Path) -> None:
-    """Write the income data, texts, an encoder, and a Delta table of five days. The fourth is nearly empty."""
+    """Write the income data, texts, an encoder, and a Delta table of five days. The last is nearly empty."""
     shutil.copytree(ROOT / "data/income", folder / "income")
     texts = ["good day", "bad night"] * 20
     pd.DataFrame({"a": texts, "b": texts, "label": [1, 0] * 20}).to_csv(folder / "texts.csv", index=False)

@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api.inference._image_requests import reject_image_paths
+from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import DataInfo
 from sparkdl.data.io.python_times import unify_time_columns

@@ -95,7 +95,8 @@ for name in {[".".join(path.parts) for path in paths]}:
     try:
         __import__(name)
     except ImportError as error:
-        if not any(extra in str(error).lower() for extra in ("mlflow", "optuna", "tensorboard", "torch")):
+        extras = ("mlflow", "optuna", "tensorboard", "torch", "prometheus", "starlette", "uvicorn")
+        if not any(extra in str(error).lower() for extra in extras):
             raise
 """
     assert not (stderr := run_python(code)), stderr
