@@ -54,7 +54,7 @@ def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[s
 
 
 def _is_replaced(section: Mapping[str, Any], recorded: Mapping[str, Any]) -> bool:
-    """Return whether the user has written a component anew, even if under the default's name."""
+    """Return whether the user has replaced a whole section, such as [optimizer], even under the default's name."""
     if "name" not in recorded:
         return False
     is_partial = any(key not in section for key, value in recorded.items() if value is not None)  # TOML has no null

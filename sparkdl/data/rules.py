@@ -1,4 +1,4 @@
-"""The rules that each version of the defaults switches on.
+"""Feature flags for each value of `data.defaults_version`.
 
 A stored model resumes and fine-tunes with the rules of its `DataSpec.defaults_version`, so released versions never
 change. A new rule is a new flag with a new version.

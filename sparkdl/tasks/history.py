@@ -150,7 +150,7 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
 
     @abstractmethod
     def predict(self, net: Network, data: Frame, **options: Any) -> Frame:
-        """Compute the result of `method`. The options are those of `score_options`."""
+        """Compute forecasts or recommendations from histories. `score_options` lists the valid options."""
 
     @abstractmethod
     def score_holdout(self, net: Network, history: Frame, holdout: Frame) -> Frame:
@@ -269,7 +269,7 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         }
 
     def select_test_rows(self, train: Any, test: Any) -> tuple[Any, Any]:
-        """Let the test rows continue the histories of the training rows."""
+        """Append the test rows to the training rows, because a prediction needs the whole history."""
         if test is None:
             return None, train
         both = concat_marked(self.open_frame(train), self.open_frame(test), self.source.columns, "__test")

@@ -93,7 +93,7 @@ class TaskLifecycle:
         return f"predicts {quote_names(data.spec.label_columns)}"
 
     def describe_split(self, data: DataInfo) -> str:
-        """Count the training and validation data."""
+        """Format the sizes of the training and validation sets, as in "800 training and 200 validation rows"."""
         return f"{data.train_rows:,} training and {data.valid_rows:,} validation rows"
 
     def count_units(self, examples: int) -> int:
@@ -119,7 +119,7 @@ class TaskLifecycle:
         return None
 
     def from_json(self, saved: Any) -> Self:
-        """Return the task with the result of `to_json`."""
+        """Restore the task from the result of `to_json`."""
         return self
 
     def to_tensors(self) -> dict[str, Array]:
@@ -127,13 +127,13 @@ class TaskLifecycle:
         return {}
 
     def with_arrays(self, tensors: Mapping[str, Array]) -> Self:
-        """Return the task with its arrays among the tensors of a saved model."""
+        """Restore the task's arrays from the tensors of a saved model."""
         return self
 
     # Training
 
     def open_frame(self, data: Any) -> Any:
-        """Return a frame or a path in the form that the other methods take."""
+        """Convert a DataFrame or a path to the input of the task's other methods. By default, return it unchanged."""
         return data
 
     def describe_training_examples(self, rows: Any, spec: DataSpec, previous: TaskLifecycle | None) -> DataSpec:
@@ -174,7 +174,7 @@ class TaskLifecycle:
             raise ConfigError(f"{flag} does not apply to a model of the task {self.name!r}. Remove it.")
 
     def emit_onnx_outputs(self, writer: Any, net: Network, data: DataInfo, x: Any) -> Mapping[str, Any]:
-        """Add the graph's outputs for the encoded rows x. Without any, the layers and the loss are exported."""
+        """Add task-specific ONNX outputs for the encoded rows x. Return {} to use the generic export."""
         return {}
 
     def find_prediction_terms(self, loss: Loss) -> Callable[[Array], Array] | None:
@@ -219,5 +219,5 @@ class TaskLifecycle:
 
 
 def quote_names(names: Sequence[object]) -> str:
-    """List up to three column names, and count more."""
+    """Format up to three column names, or else the number of columns."""
     return ", ".join(map(repr, names)) if len(names) <= 3 else f"{len(names):,} columns"

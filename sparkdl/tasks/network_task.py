@@ -19,7 +19,7 @@ BASELINE_PREFIX = "baseline_"  # of a metric that measures the task's baseline i
 
 
 class Defaults(NamedTuple):
-    """The hyperparameters of a task's network, each of which yields to a choice of the user."""
+    """The default hyperparameters of a task's network, which the user's settings override."""
 
     optimizer: Optimizer
     schedule: Schedule
@@ -28,7 +28,7 @@ class Defaults(NamedTuple):
 
 
 class NetworkTask(Task):
-    """Base class of the tasks that are selected by the name of their network, and select that network in turn.
+    """Base class of tasks with a built-in network, such as "anomaly". Naming the task or the network selects both.
 
     Attributes:
         for_other_networks: The task that this task's name stands for if the user brings a network.

@@ -95,7 +95,7 @@ def describe_histories(source: HistorySpec) -> DataSpec:
 def match_task_and_network(
     spec: DataSpec, network: str | None, is_default: bool
 ) -> tuple[DataSpec, NetworkTask | None]:
-    """Let a network such as "anomaly" select its task, and such a task its network.
+    """Infer the task from a network name such as "anomaly", and check that a given task suits the network.
 
     `network` is the name of the user's network, if it has one, and `is_default` says that the user chose none.
 

@@ -75,7 +75,7 @@ class MlflowModel:
 
         Returns:
             One prediction per row. Skipped rows get None, or NaN in a numeric result. A forecaster or a recommender
-                returns the DataFrame of its own method.
+                returns the DataFrame of `forecast` or `recommend`.
 
         Raises:
             DataError: If a column is missing or a row is invalid.

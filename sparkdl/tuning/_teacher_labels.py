@@ -29,7 +29,7 @@ MIN_SHARE = 0.02  # of a row's weight, below which a class is not worth a copy o
 
 
 def open_rows(teacher: TrainedModel, data: Any) -> Frame:
-    """Return those of the teacher's columns that the data has, as a Spark DataFrame or an Arrow table."""
+    """Load local data as an Arrow table of the teacher's columns. Return a Spark DataFrame unchanged."""
     if is_spark_frame(data):
         return data
     names = teacher.data.spec.required_columns

@@ -146,7 +146,7 @@ class TrialFactory:
         return self._read(self._resolve(trial_settings)).shards.info
 
     def _resolve(self, settings: TrialSettings) -> FitRequest:
-        """Take the first step of a fit, with a trial's settings."""
+        """Resolve a trial's settings to a `FitRequest`, as `fit` does."""
         # A trial that sets the optimizer or the schedule keeps small batches and one network. So must the others.
         searched = {key.partition(".")[0] for key in self.tune.space.distributions}
         unset: dict[str, Any] = {name: {} for name in searched & UNNAMED.keys() if getattr(settings, name) is None}
@@ -168,7 +168,7 @@ class TrialFactory:
         return replace(prepare_spec(request), defaults_version=choose_defaults_version(request, self.start))
 
     def _read(self, request: FitRequest) -> Dataset:
-        """Take the second step of a fit, on shared shards. A single worker is a thread of the process that runs it."""
+        """Return a trial's dataset from the shard cache. A trial with one worker is planned as a single thread."""
         workers = self.tune.workers
         slots = LocalBackend().slots() if workers == 1 else self.free
         strategy, _ = request.strategy.plan(workers, slots)
@@ -184,7 +184,7 @@ class TrialFactory:
         return plan_training(request, dataset), dataset
 
     def _finish(self, model: TrainedModel, values: Values) -> TrainedModel:
-        """End the fit of a trial's model, or of an ensemble that starts with it."""
+        """Bag and calibrate the winning model or ensemble, and compare it with the baseline."""
         plan, dataset = self._plan(values)
         plan = replace(plan, callbacks=[*plan.callbacks, BestModel(self.monitored_metric, self.tune.mode)])
         with Outcome(get_stop_request()) as outcome:

@@ -29,7 +29,7 @@ from sparkdl.tasks.registry import choose_task
 
 @dataclass(frozen=True)
 class Dataset:
-    """The rows of a fit in shards, and what else had to be opened to read them.
+    """The sharded rows of a fit, with its backend and its initial weights.
 
     Attributes:
         shards: The rows and their statistics.
@@ -55,7 +55,7 @@ class Dataset:
 
 
 class Inference(NamedTuple):
-    """What a fit may decide from the values in the columns.
+    """Which column kinds and splits a fit may infer from the data.
 
     Attributes:
         detects_text: Whether a new model finds text and sparse vectors.
@@ -134,7 +134,7 @@ def choose_defaults_version(request: FitRequest, start: StartingPoint) -> int:
 
 
 def choose_inference(request: FitRequest) -> Inference:
-    """Decide what the values in the columns may change. This depends on the user's version, and not the strategy's."""
+    """Choose what a fit infers from the data. The user's defaults version decides, whatever the strategy."""
     if request.encoding is not None:
         return Inference()
     recipe = request.recipe

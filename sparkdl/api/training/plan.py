@@ -93,7 +93,7 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
 def plan_for_data(
     request: FitRequest, info: DataInfo, cluster: Cluster, shard_bytes: int = 0, start: StartingPoint | None = None
 ) -> FitPlan:
-    """Choose the hyperparameters for the data that `info` describes, and then the workers that pay."""
+    """Choose the hyperparameters for the data that `info` describes, and then the worker count."""
     start = start or StartingPoint({})
     settings = request.settings
     fit_spec, callbacks, bags = _choose_hyperparameters(request, info, cluster.strategy, start)

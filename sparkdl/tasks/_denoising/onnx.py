@@ -105,8 +105,8 @@ class DenoiserGraph:
         columns = range(len(loss.counts))
         log_p = graph.writer.concatenate([graph.emit("LogSoftmax", self._emit_logits(i), axis=1) for i in columns])
         log_p = graph.emit("Mul", log_p, self._marks)
-        doubts = graph.emit("Mul", graph.emit("Sub", graph.emit("Exp", log_p), 1), log_p)
-        total = graph.emit("Mul", graph.sum(doubts), STATE_WEIGHT)
+        state_errors = graph.emit("Mul", graph.emit("Sub", graph.emit("Exp", log_p), 1), log_p)
+        total = graph.emit("Mul", graph.sum(state_errors), STATE_WEIGHT)
         if self._clean is not None:
             residuals = graph.emit("Sub", graph.take(self._z, range(self._value_count)), self._clean)
             priors = graph.emit("Mul", graph.emit("Pow", self._clean, 2), loss.prior)
@@ -140,7 +140,7 @@ class DenoiserGraph:
         }
 
     def _emit_number(self, feature: AsinhFeatureEncoder, values: ExportedTensor) -> ExportedTensor:
-        """Undo the encoding. The last steps use doubles, because a number may be large beside its spread."""
+        """Invert the asinh encoding. The last steps use float64, because a column's mean may far exceed its spread."""
         graph = self._graph
         ratios = graph.emit("Sinh", graph.emit("Add", graph.emit("Mul", values, feature.std), feature.mean))
         x = graph.emit("Cast", ratios, to=DOUBLE)

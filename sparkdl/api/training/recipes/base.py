@@ -114,7 +114,7 @@ class Recipe(ABC):
     def choose_search_metric(
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
     ) -> tuple[str | None, Metric | None]:
-        """Name the value that ranks the trials of a search, or give None if the user must. Also give its metric."""
+        """Return the name and the metric that rank a search's trials. The name is None if the user must choose."""
 
 
 def varies_loss(searched_keys: Collection[str]) -> bool:

@@ -29,7 +29,7 @@ from sparkdl.train import Metric
 
 @dataclass(frozen=True)
 class DefaultRecipe(Recipe):
-    """What the recipes of this module share, which is everything that precedes the reading."""
+    """Base class of the default model's recipes, which prepare the `DataSpec` in the same way."""
 
     preset: TabularModelPreset
 
