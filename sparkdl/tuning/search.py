@@ -32,8 +32,8 @@ from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io._warnings import warn_once
-from sparkdl.data.spark._supervision import create_job_thread
 from sparkdl.data.spark.session import is_connect_session
+from sparkdl.data.spark.supervision import create_job_thread
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer

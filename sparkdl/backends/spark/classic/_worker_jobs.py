@@ -16,10 +16,10 @@ from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.errors import record_worker_job_error, translate_spark_error
 from sparkdl.backends.spark.peers import _run_without_retry
 from sparkdl.data import ShardHandle
-from sparkdl.data.spark._supervision import create_job_thread
 from sparkdl.data.spark.errors import SPARK_ENDED
 from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
+from sparkdl.data.spark.supervision import create_job_thread
 from sparkdl.errors import TrainingError
 
 
