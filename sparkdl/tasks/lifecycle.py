@@ -41,6 +41,22 @@ class InputDescription(NamedTuple):
     info: DataInfo | None
 
 
+class Outcome(NamedTuple):
+    """Where a lake holds what later happened to a prediction from a history.
+
+    Attributes:
+        keys: The columns that the predictions and the lake share.
+        column: The lake's column with the actual value, or with the items that a list should have held.
+        partitions: The number of later partitions to look in.
+        is_list: Whether a prediction is a list of structs with an "item" and a "score", instead of a number.
+    """
+
+    keys: tuple[str, ...]
+    column: str
+    partitions: int
+    is_list: bool = False
+
+
 class TaskLifecycle:
     """The part of a `Task` that is not in the extension API. The defaults suit a task that predicts single rows.
 
@@ -212,6 +228,10 @@ class TaskLifecycle:
     def name_output_partition(self, partition: str) -> str:
         """Name the column that partitions the predictions for a lake with this partition column."""
         return partition
+
+    def describe_outcome(self) -> Outcome | None:
+        """Say how to check a stored prediction, or return None if its row has the inputs and gets the label."""
+        return None
 
     def describe_goal(self) -> str:
         """Describe what is predicted, apart from the label. Only models with equal goals can be compared."""

@@ -30,7 +30,7 @@ from sparkdl.tasks._forecasting.state import fit_state, map_series, summarize
 from sparkdl.tasks._forecasting.windows import MASK_STRIDE, Windows, cut_windows
 from sparkdl.tasks.groups import Frame, concat_marked, count_values, get_schema, select_columns, select_groups
 from sparkdl.tasks.history import HistoryTask
-from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import Defaults
 from sparkdl.train import BestModel, Metric, Training
 
@@ -77,6 +77,9 @@ class Forecasting(HistoryTask[TimeSeries]):
     @property
     def result_keys(self) -> tuple[str, ...]:
         return self.source.series, self.source.time
+
+    def describe_outcome(self) -> Outcome:
+        return Outcome(self.result_keys, self.source.target, self.source.horizon)
 
     def describe_table(self) -> DataSpec:
         """Also read the categories of the training data as text, even if a file has only those like "007"."""

@@ -36,7 +36,7 @@ from sparkdl.tasks.groups import (
     select_cast_exactly,
 )
 from sparkdl.tasks.history import HistoryTask
-from sparkdl.tasks.lifecycle import Network
+from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import BASELINE_PREFIX, Defaults
 from sparkdl.train import EarlyStopping, Metric, Training
 from sparkdl.versions import create_dataframe
@@ -223,6 +223,9 @@ class Recommendation(HistoryTask[Interactions]):
         _check_list_memory(recommender, data, self.source.user)
         fields = [get_schema(data).field(self.source.user), ("recommendations", recommender.list_type)]
         return self.map_users(data, recommender.recommend, pa.schema(fields))
+
+    def describe_outcome(self) -> Outcome:
+        return Outcome(self.result_keys, self.source.item, 1, is_list=True)
 
     def find_similar_items(self, net: Network, data: Frame | None, k: int) -> Frame:
         """List the nearest items of each item in `data`, or else in the catalog."""

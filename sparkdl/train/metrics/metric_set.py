@@ -224,6 +224,18 @@ class MetricSet:
         if self.loss.target == "classes":
             y = y.astype(np.int64, copy=False)
         pred = self.loss.to_predictions(z.astype(np.float64) if self._needs_float64 else z)
+        self._update_metrics(acc, z, pred, y, weights)
+
+    def update_from_predictions(self, acc: Array, pred: Array, y: Array, w: Array) -> None:
+        """Add stored predictions (N, ...) to the sums of the metrics, in place. The loss stays 0.
+
+        :meta private:
+        """
+        acc[1] += w.sum()
+        acc[2] += len(pred)
+        self._update_metrics(acc, pred, pred, y, w)
+
+    def _update_metrics(self, acc: Array, z: Array, pred: Array, y: Array, weights: Array) -> None:
         for (_, _, column), (metric, sums) in zip(self._reported_metrics, self._split_sums_by_metric(acc), strict=True):
             y_pred, y_true = pred, y
             if isinstance(metric, R2) and self.target_mean_for_r2 is not None:
