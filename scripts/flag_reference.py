@@ -23,7 +23,7 @@ Every `sparkdl` command also accepts `--help`, and `--verbose` for detailed logs
 for `--set`.
 """
 # Flags that select another parser for the same command.
-FORMS = {"predict": ("--registry",)}
+FORMS = {"predict": ("--registry",), "evaluate": ("--registry",)}
 
 
 class ParsingStartedError(Exception):

@@ -63,7 +63,7 @@ def supervise(data: object) -> AbstractContextManager[StopRequest]:
     if not is_spark_frame(data):
         return use_stop_request()
     _require_batch(data)
-    from sparkdl.data.spark._supervision import supervise_session
+    from sparkdl.data.spark.supervision import supervise_session
 
     return supervise_session(data.sparkSession)
 
@@ -72,7 +72,7 @@ def _require_batch(data: object) -> None:
     if is_spark_frame(data) and data.isStreaming:
         raise DataError(
             "Training and evaluation need a batch DataFrame; got a streaming one. Read the data with spark.read, or "
-            "write the stream to a partitioned table and retrain on that table. See docs/retraining.md."
+            "write the stream to a partitioned table and retrain on that table. See docs/streams.md."
         )
 
 

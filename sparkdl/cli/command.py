@@ -64,6 +64,13 @@ def add_verbose_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--verbose", action="store_true", help="show detailed logs and tracebacks")
 
 
+def add_lake_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that change the lake that a version has stored."""
+    parser.add_argument("--lake", metavar="PATH", help="lake to read (default: the one used in training)")
+    parser.add_argument("--lake-sql", metavar="QUERY", help="query to run instead of the stored lake.sql")
+    add_key_value_option(parser, "--lake-option", "lake reader option, such as a storage credential")
+
+
 def add_master_option(parser: argparse.ArgumentParser) -> None:
     """Add the `--master` option, which sets the Spark master URL."""
     parser.add_argument("--master", metavar="URL", help="Spark master (default: spark.master, or this machine's cores)")

@@ -217,3 +217,33 @@ class RegistryConfig:
     keep: int = field(default=30, metadata=COUNT)
     optimizer_state: bool = False
     mlflow: str | None = field(default=None, repr=False)
+
+
+@dataclass(frozen=True)
+class MonitorConfig:
+    """The `[monitor]` section: the stored predictions that monitoring reads, and how their labels are found.
+
+    Args:
+        path: Output of `score_partition`, or the server's request log: Parquet folders, or a Delta or Iceberg table.
+        table: Table in the Spark catalog, instead of `path`.
+        options: Options for the file reader, deltalake or pyiceberg. Credentials among them are never stored.
+        key: Columns that identify a row within a partition, in both the predictions and the lake. Defaults to
+            `data.key`.
+        label_window: Number of later partitions of the lake that may hold a prediction's label. Defaults to the horizon
+            for a forecaster, to 1 for a recommender, and otherwise to 0.
+        tolerance: Relative worsening of the metric that never raises an alert.
+
+    Raises:
+        ValueError: Unless exactly one of `path` and `table` is set.
+    """
+
+    path: Annotated[str, PATH] | None = None
+    table: str | None = None
+    options: Mapping[str, bool | int | float | str] = field(default_factory=dict, repr=False)
+    key: tuple[str, ...] = ()
+    label_window: Annotated[int, NATURAL["within"]] | None = None
+    tolerance: float = field(default=0.05, metadata=NON_NEGATIVE)
+
+    def __post_init__(self) -> None:
+        if (self.path is None) == (self.table is None):
+            raise InvalidValueError("path or monitor.table must name the stored predictions. Set exactly one of them.")

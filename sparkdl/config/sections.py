@@ -12,6 +12,7 @@ from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
 from sparkdl.config.retraining import (
     DataQualityChecksConfig,
     LakeConfig,
+    MonitorConfig,
     PromotionRulesConfig,
     RegistryConfig,
     TrainingWindowConfig,
@@ -315,6 +316,7 @@ class Config:
     checks: DataQualityChecksConfig = field(default_factory=DataQualityChecksConfig)
     evaluation: PromotionRulesConfig = field(default_factory=PromotionRulesConfig)
     registry: RegistryConfig | None = None
+    monitor: MonitorConfig | None = field(default=None, kw_only=True)
     timeseries: TimeSeries | None = field(default=None, kw_only=True)
     interactions: Interactions | None = field(default=None, kw_only=True)
     given: ClassVar[frozenset[str]] = frozenset()  # set per instance by load() and from_dict()

@@ -7,12 +7,17 @@ from sparkdl.lazy import make_lazy_getattr
 if TYPE_CHECKING:
     from sparkdl.lake._backtest.api import replay
     from sparkdl.lake._backtest.result import ReplayResult, ReplayStep
+    from sparkdl.lake._monitoring.api import monitor
+    from sparkdl.lake._monitoring.result import Alert, MonitorResult, Observation
     from sparkdl.lake.api import retrain, retrain_range
     from sparkdl.lake.registry.store import Promotion, Registry, Version
     from sparkdl.lake.run.runner import RetrainResult
     from sparkdl.lake.serving import ServedModel, score_partition
 
 __all__ = [
+    "Alert",
+    "MonitorResult",
+    "Observation",
     "Promotion",
     "Registry",
     "ReplayResult",
@@ -20,6 +25,7 @@ __all__ = [
     "RetrainResult",
     "ServedModel",
     "Version",
+    "monitor",
     "replay",
     "retrain",
     "retrain_range",
@@ -37,6 +43,10 @@ __getattr__ = make_lazy_getattr(
         "Version": "sparkdl.lake.registry.store",
         "ReplayResult": "sparkdl.lake._backtest.result",
         "ReplayStep": "sparkdl.lake._backtest.result",
+        "Alert": "sparkdl.lake._monitoring.result",
+        "MonitorResult": "sparkdl.lake._monitoring.result",
+        "Observation": "sparkdl.lake._monitoring.result",
+        "monitor": "sparkdl.lake._monitoring.api",
         "replay": "sparkdl.lake._backtest.api",
         "retrain": "sparkdl.lake.api",
         "retrain_range": "sparkdl.lake.api",

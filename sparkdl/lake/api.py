@@ -10,8 +10,8 @@ from typing_extensions import Never
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl.config import Config, LakeConfig, load
-from sparkdl.data.spark._supervision import supervise_session
 from sparkdl.data.spark._waits import watch_jobs
+from sparkdl.data.spark.supervision import supervise_session
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
@@ -77,7 +77,7 @@ def retrain(
         if value is not None:
             raise ConfigError(f"Remove {key}: retraining stores its models and checkpoints in the registry.")
     spark = spark or SparkSession.builder.getOrCreate()
-    partition = _parse_partition_argument(as_of, config.lake, "as_of")
+    partition = parse_partition_argument(as_of, config.lake, "as_of")
     registry = Registry.at(config.registry.path, config.registry.name)
     Location(registry.files, registry.root).require_outside_tables("registry.path")
     with (
@@ -128,8 +128,8 @@ def list_partition_range(config: Config, first: str, last: str, spark: SparkSess
     if config.lake is None:
         raise ConfigError("Retraining requires a [lake] section in the configuration. See docs/retraining.md.")
     kind = config.lake.type
-    start = parse_partition_value(_parse_partition_argument(first, config.lake, "the first partition"), kind)
-    end = _parse_partition_argument(last, config.lake, "the last partition")
+    start = parse_partition_value(parse_partition_argument(first, config.lake, "the first partition"), kind)
+    end = parse_partition_argument(last, config.lake, "the last partition")
     with watch_jobs(spark, "list the partitions"), LakeTable(config, spark) as lake:
         seen = lake.list_partitions(end)
     partitions = [value for value in seen.partition_values if parse_partition_value(value, kind) >= start]  # type: ignore[operator]
@@ -138,7 +138,7 @@ def list_partition_range(config: Config, first: str, last: str, spark: SparkSess
     return partitions
 
 
-def _parse_partition_argument(text: str, lake: LakeConfig, argument_name: str) -> str:
+def parse_partition_argument(text: str, lake: LakeConfig, argument_name: str) -> str:
     """Normalize a partition value given by the caller, raising ConfigError if it is invalid."""
     try:
         return normalize_partition_value(str(text), lake.type, argument_name)

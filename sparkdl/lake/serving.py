@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import zlib
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from typing import Any, Literal
 
 from pyspark.sql import Column, DataFrame, Observation, SparkSession
@@ -30,7 +30,7 @@ from sparkdl.lake._output.tables import TableOutput, find_table_output
 from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_partition_value
-from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import row_hash
 from sparkdl.lake.validation._quarantine import Quarantine
@@ -84,9 +84,7 @@ class ServedModel:
         Raises:
             ConfigError: If no version is in production.
         """
-        version = self.registry.get_production_version()
-        if version is None:
-            raise ConfigError(f"The registry {self.registry.root} has no production version. Run retraining first.")
+        version = self.registry.require_production_version()
         if self._loaded is None or (self._loaded[0], self._about) != (version.name, version.about):
             model = load(version.model_path)
             model = model.quantized() if self.int8 else model
@@ -155,8 +153,7 @@ def score_partition(
     """
     version, model = served.load_production_model()
     about = served.registry.version(version).about
-    stored = about["config"]["lake"]
-    config = _restore_lake_config(stored if lake_sql is None else {**stored, "sql": lake_sql}, lake, lake_options or {})
+    config = _restore_lake_config(_read_lake_section(about, lake_sql), lake, lake_options or {})
     is_lake_path = config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out))
     if is_lake_path or str(out).lower() == (config.table or "").lower():
         raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
@@ -198,6 +195,39 @@ def score_partition(
     if not rows:
         raise DataError(f"Partition {value} of the lake has no rows to score. The output {out} is unchanged.")
     return version, rows
+
+
+@contextmanager
+def open_labeled_partition(
+    spark: SparkSession,
+    registry: Registry,
+    version: Version,
+    model: TrainedModel,
+    as_of: str,
+    *,
+    lake: str | None,
+    lake_options: Mapping[str, str],
+    lake_sql: str | None,
+) -> Iterator[DataFrame]:
+    """Read a partition of a version's lake for evaluation, with the earlier ones if the model needs histories."""
+    config = _restore_lake_config(_read_lake_section(version.about, lake_sql), lake, lake_options)
+    value = normalize_partition_value(as_of, config.type, "as_of")
+    task = get_task(model.data, model.model.loss)
+    spec, info = task.describe_input(model.data)
+    if value in Manifest.from_json(registry.read_version_json(version, "manifest.json")).partition_values:
+        log.warning("Version %s was trained on partition %s, so these metrics may be too good", version.name, value)
+    with closing(open_source(spark, config, spec=spec, info=info)) as source:
+        manifest = source.list_partitions(value)
+        _require_partition(manifest, value, config)
+        needed = task.select_scoring_partitions(_list_sound_partitions(manifest, value, version.about), value)
+        yield source.read(manifest, needed)
+
+
+def _read_lake_section(about: Mapping[str, Any], sql: str | None) -> Mapping[str, Any]:
+    stored = about.get("config", {}).get("lake")
+    if stored is None:
+        raise ConfigError("The version has no lake, because retraining did not publish it. Name the data instead.")
+    return dict(stored if sql is None else {**stored, "sql": sql})
 
 
 def _require_partition(manifest: Manifest, value: str, config: LakeConfig) -> None:

@@ -11,6 +11,7 @@ COMMANDS = {
     "tune": "search for hyperparameters",
     "retrain": "update the production model with new partitions",
     "replay": "measure retraining on past partitions",
+    "monitor": "check stored predictions for drift and a worse metric",
     "registry": "list, compare and roll back model versions",
     "report": "compare models in an HTML report",
     "pack": "pack a Python environment for a cluster",

@@ -1,6 +1,10 @@
 """Print the loss and metrics of a trained model on labeled data.
 
-sparkdl evaluate model test.csv --importance
+  sparkdl evaluate model test.csv --importance
+  sparkdl evaluate --registry REGISTRY --name NAME test.csv
+  sparkdl evaluate --registry REGISTRY --name NAME --as-of PARTITION
+
+The other forms evaluate the production version, on the data or on one partition of its lake.
 """
 
 from __future__ import annotations
@@ -8,13 +12,14 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import sparkdl
 from sparkdl.api._filesystem import identify, resolve_filesystem
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read, open_for_model
 from sparkdl.cli.command import (
     add_allow_code_option,
+    add_lake_options,
     add_master_option,
     add_reader_options,
     create_parser,
@@ -24,12 +29,26 @@ from sparkdl.cli.command import (
 from sparkdl.data import DataFiles
 from sparkdl.storage.records import write_json
 
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl evaluate`."""
     parser = create_parser(__doc__, prog="sparkdl evaluate")
-    parser.add_argument("model", help="model folder")
-    parser.add_argument("data", help="file, folder or table with the feature and label columns used in training")
+    data_help = "file, folder or table with the feature and label columns used in training"
+    uses_registry = any(argument.startswith("--registry") for argument in argv)
+    if uses_registry:
+        parser.add_argument("--registry", required=True, help="registry folder (registry.path in the configuration)")
+        parser.add_argument("--name", required=True, help="model name (registry.name in the configuration)")
+        parser.add_argument("--version", metavar="N", help="version to evaluate (default: the one in production)")
+        parser.add_argument("data", nargs="?", help=data_help)
+        parser.add_argument("--as-of", metavar="PARTITION", help="partition of the lake to evaluate on instead")
+        add_lake_options(parser)
+    else:
+        parser.set_defaults(registry=None, as_of=None)
+        parser.add_argument("model", help="model folder")
+        parser.add_argument("data", help=data_help)
     parser.add_argument("--label", metavar="COLUMN", help="column that marks known anomalies, for an anomaly detector")
     parser.add_argument("--importance", action="store_true", help="also print permutation feature importance")
     parser.add_argument(
@@ -39,25 +58,62 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     add_reader_options(parser)
     add_allow_code_option(parser)
     add_master_option(parser)
-    return parser.parse_args(argv)
+    args = parser.parse_args(argv)
+    if (args.data is None) == (args.as_of is None):
+        parser.error("give either the data or --as-of")
+    if uses_registry and args.as_of is None and (args.lake or args.lake_sql or args.lake_option):
+        parser.error("--lake, --lake-sql and --lake-option need --as-of")
+    return args
 
 
 def run(args: argparse.Namespace) -> int:
     """Evaluate the model and print one metric per line."""
-    on_spark = is_spark_requested(args.master) or has_url([args.model, args.json])
-    spark = start_session("sparkdl evaluate", args.master) if on_spark else None
+    on_spark = is_spark_requested(args.master) or has_url([args.registry or args.model, args.json])
+    spark = start_session("sparkdl evaluate", args.master) if on_spark or args.as_of is not None else None
     if args.json is not None:
         identify(args.json).require_outside_tables("--json")
     import_allowed_modules(args.allow_code)
-    model = sparkdl.load(args.model)
-    model = model if args.label is None else model._with_label(args.label)
-    data: Any = DataFiles(args.data, args.format, args.option)
-    if on_spark or needs_spark_to_read(args.data, args.format, args.option) or not open_for_model(model.data, data):
-        from sparkdl.cli.predicting import read_with_training_schema
+    if args.registry is None:
+        model = _load_model(args.model, args.label)
+        _report(args, model, _open_data(args, model, spark))
+        return 0
+    from sparkdl.lake import Registry
 
-        spark = spark or start_session("sparkdl evaluate", args.master)
-        data = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
+    registry = Registry.at(args.registry, args.name)
+    version = registry.require_production_version() if args.version is None else registry.version(args.version)
+    model = _load_model(version.model_path, args.label)
+    if args.as_of is None:
+        _report(args, model, _open_data(args, model, spark), version.name)
+        return 0
+    from sparkdl.lake.serving import open_labeled_partition
+
+    assert spark is not None
+    lake = {"lake": args.lake, "lake_options": args.lake_option, "lake_sql": args.lake_sql}
+    with open_labeled_partition(spark, registry, version, model, args.as_of, **lake) as rows:
+        _report(args, model, rows, version.name)
+    return 0
+
+
+def _load_model(path: str, label: str | None) -> sparkdl.TrainedModel:
+    model = sparkdl.load(path)
+    return model if label is None else model._with_label(label)
+
+
+def _open_data(args: argparse.Namespace, model: sparkdl.TrainedModel, spark: SparkSession | None) -> Any:
+    files = DataFiles(args.data, args.format, args.option)
+    is_local = spark is None and not needs_spark_to_read(args.data, args.format, args.option)
+    if is_local and open_for_model(model.data, files):
+        return files
+    from sparkdl.cli.predicting import read_with_training_schema
+
+    spark = spark or start_session("sparkdl evaluate", args.master)
+    return read_with_training_schema(model.data, spark, args.data, args.format, args.option)
+
+
+def _report(args: argparse.Namespace, model: sparkdl.TrainedModel, data: Any, version: str | None = None) -> None:
     metrics = model.evaluate(data)
+    if version is not None:
+        print(f"version {version}")
     for name, value in metrics.items():
         print(f"{name} {value:.6g}" if isinstance(value, float) else f"{name} {json.dumps(value)}")
     for name in ("importance", "calibration"):
@@ -66,5 +122,4 @@ def run(args: argparse.Namespace) -> int:
             print(f"\n{analysis}")
             metrics[name] = analysis.to_json()
     if args.json is not None:
-        write_json(resolve_filesystem(args.json), args.json, metrics)
-    return 0
+        write_json(resolve_filesystem(args.json), args.json, metrics | ({"version": version} if version else {}))

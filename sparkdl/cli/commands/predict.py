@@ -31,6 +31,7 @@ from sparkdl.cli._output import FILES, PredictionOutputOptions
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_key_value_option,
+    add_lake_options,
     add_master_option,
     add_reader_options,
     create_parser,
@@ -121,9 +122,7 @@ def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--registry", required=True, help="registry folder (registry.path in the configuration)")
     parser.add_argument("--name", required=True, help="model name (registry.name in the configuration)")
     parser.add_argument("--as-of", required=True, metavar="PARTITION", help="partition to score")
-    parser.add_argument("--lake", metavar="PATH", help="lake to read (default: the one used in training)")
-    parser.add_argument("--lake-sql", metavar="QUERY", help="query to run instead of the stored lake.sql")
-    add_key_value_option(parser, "--lake-option", "lake reader option, such as a storage credential")
+    add_lake_options(parser)
     parser.add_argument("out", help="partitioned output folder, or a table")
     parser.add_argument(
         "--output-format",

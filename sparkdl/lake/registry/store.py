@@ -180,6 +180,16 @@ class Registry:
             )
         return None
 
+    def require_production_version(self) -> Version:
+        """Return the production version, or raise ConfigError if there is none.
+
+        :meta private:
+        """
+        version = self.get_production_version()
+        if version is None:
+            raise ConfigError(f"The registry {self.root} has no production version. Run retraining first.")
+        return version
+
     def promotions(self, *, update_index: bool = False) -> list[Promotion]:
         """Read the log of promotions and rollbacks.
 

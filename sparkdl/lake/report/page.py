@@ -1,4 +1,4 @@
-"""A self-contained HTML page with a model's retraining runs and promotions."""
+"""A self-contained HTML page with a model's monitoring, retraining runs and promotions."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import posixpath
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from sparkdl.lake._monitoring.store import read_monitoring_results
 from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
 from sparkdl.lake.registry.store import Promotion, Registry
+from sparkdl.lake.report._monitoring import render_monitoring
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
 from sparkdl.train.callbacks.monitor import get_metric_direction
@@ -26,8 +28,14 @@ DECISIONS = {
 }
 
 
-def render_page(name: str, records: Sequence[RunRecord], promotions: Sequence[Promotion]) -> str:
-    """Render the HTML report of a model's retraining runs and promotions to production. Pass both oldest first."""
+def render_page(
+    name: str,
+    records: Sequence[RunRecord],
+    promotions: Sequence[Promotion],
+    *,
+    monitoring: Sequence[Mapping[str, Any]] = (),
+) -> str:
+    """Render the HTML report of a model's retraining runs and promotions, both oldest first, and of its monitoring."""
     shown = list(records[-MAX_RUNS:])
     dates = [str(record["as_of"]) for record in shown]
     metric = next((r["evaluation"]["metric"] for r in reversed(shown) if "evaluation" in r), "")
@@ -48,15 +56,16 @@ def render_page(name: str, records: Sequence[RunRecord], promotions: Sequence[Pr
         promotions=promotions[-MAX_RUNS:],
         charts=charts,
         decisions=DECISIONS,
+        monitoring=[render_monitoring(result) for result in monitoring],
     )
 
 
-def write_retraining_report(registry: Registry) -> str:
-    """Write the retraining report to the registry's `index.html` and return its path. Hold the registry's lock."""
+def write_retraining_report(registry: Registry, *, update_caches: bool = True) -> str:
+    """Write the report to the registry's `index.html` and return its path. Updating caches needs its lock."""
     path = posixpath.join(registry.root, PAGE)
-    text = render_page(
-        registry.name, read_all_run_records(registry, update_cache=True), registry.promotions(update_index=True)
-    )
+    records = read_all_run_records(registry, update_cache=update_caches)
+    promotions = registry.promotions(update_index=update_caches)
+    text = render_page(registry.name, records, promotions, monitoring=read_monitoring_results(registry))
     registry.files.write_bytes(path, text.encode())
     return path
 

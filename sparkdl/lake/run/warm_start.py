@@ -29,7 +29,7 @@ __all__ = ["CandidateModel", "delete_checkpoints", "train_candidate"]
 WORK = "work"  # registry subfolder for the checkpoints of an unfinished run
 OPTIMIZER = "optimizer.safetensors"  # in a version's folder
 SHAPE_KEYS = (("data", "features"), ("data", "columns"))  # keys outside [model] that determine weight shapes
-IGNORED_SECTIONS = ("evaluation", "checks", "registry")  # sections that do not invalidate checkpoints
+IGNORED_SECTIONS = ("monitor", "evaluation", "checks", "registry")  # sections that do not invalidate checkpoints
 
 
 class CandidateModel(NamedTuple):

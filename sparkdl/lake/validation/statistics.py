@@ -273,20 +273,7 @@ def profile_rows(
     df: DataFrame, partition: str, kinds: ColumnNamesByType, missing: Iterable[str], *, label: str | None = None
 ) -> DataProfile:
     """Compute a DataFrame's column statistics in one pass. `missing` lists the strings to treat as null."""
-    texts = {name for name, kind in df.dtypes if kind == "string"}
-    empty = list(missing)
-
-    def trim_and_nullify_missing(name: str) -> Column:
-        text = F.trim(quote_column(name))
-        return F.when(~text.isin(empty), text) if name in texts else quote_column(name)
-
-    columns = [
-        quote_column(partition).cast("string"),
-        row_hash(df),
-        *(try_cast(trim_and_nullify_missing(name), "double") for name in kinds.numbers),
-        *(trim_and_nullify_missing(name).cast("string") for name in kinds.categories),
-        *(trim_and_nullify_missing(name).isNull() for name in kinds.others),
-    ]
+    columns = [quote_column(partition).cast("string"), row_hash(df), *select_checked_values(df, kinds, missing)]
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
     slots = get_default_parallelism(df.sparkSession)
     try:
@@ -296,6 +283,22 @@ def profile_rows(
     except SPARK_ERRORS as e:
         raise convert_ingest_error(e) from e
     return merge_profiles(kinds, profiles)
+
+
+def select_checked_values(df: DataFrame, kinds: ColumnNamesByType, missing: Iterable[str]) -> list[Column]:
+    """Select the numbers as doubles, the categories as strings, and a null flag for each other column."""
+    texts = {name for name, kind in df.dtypes if kind == "string"}
+    empty = list(missing)
+
+    def trim_and_nullify_missing(name: str) -> Column:
+        text = F.trim(quote_column(name))
+        return F.when(~text.isin(empty), text) if name in texts else quote_column(name)
+
+    return [
+        *(try_cast(trim_and_nullify_missing(name), "double") for name in kinds.numbers),
+        *(trim_and_nullify_missing(name).cast("string") for name in kinds.categories),
+        *(trim_and_nullify_missing(name).isNull() for name in kinds.others),
+    ]
 
 
 def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataProfile:

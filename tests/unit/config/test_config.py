@@ -161,6 +161,11 @@ slices = ["b"]
 [registry]
 path = "registry"
 name = "model"
+
+[monitor]
+path = "scored"
+key = ["id"]
+label_window = 2
 """
 
 

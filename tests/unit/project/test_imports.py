@@ -104,6 +104,7 @@ LIBRARIES = {
         "lake",
         "tracking",
         "planner",
+        "serve",
     },
     "safetensors": {"pretrained", "storage"},
     "threadpoolctl": {"compiled", "doctor"},
@@ -348,5 +349,5 @@ def is_private(name: str) -> bool:
 def test_private_names_cross_packages_no_more_often_than_before() -> None:
     """An underscore means private to the package. Lower these limits when the counts fall, and never raise them."""
     imported, accessed = count_private_uses_across_packages()
-    assert imported <= 334
+    assert imported <= 333
     assert accessed <= 320

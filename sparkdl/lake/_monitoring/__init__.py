@@ -1,0 +1,1 @@
+"""Monitoring of stored predictions: drift, the realized metric, and its estimate before labels arrive."""

@@ -1,0 +1,147 @@
+"""Reading stored predictions, and joining their labels from the lake."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import ArrayType, BooleanType, IntegralType, NumericType, StructType, UserDefinedType
+
+from sparkdl.config import LakeConfig
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.errors import DataError
+from sparkdl.lake._monitoring.measuring import AMBIGUOUS, LABEL, VALUES
+from sparkdl.lake.partitions._rows import PARTITION, add_partition_values
+from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.sources.base import LakeSource
+from sparkdl.versions import try_cast
+
+SCORED = "__scored"  # the partition of the predictions that a label is for
+DISTANCE = "__distance"
+KEY = "__key_"
+ITEMS = "__items"
+FOUND = "__found"
+
+
+class ListedSource(NamedTuple):
+    """The lake or the stored predictions, with the listing of their partitions."""
+
+    config: LakeConfig
+    source: LakeSource
+    listing: Manifest
+
+    def read(self, values: Collection[str], columns: Collection[str]) -> DataFrame:
+        """Read those of `columns` that exist, and PARTITION."""
+        rows = self.source.read(self.listing, values, columns={*columns, self.config.partition})
+        rows = add_partition_values(rows, self.config)
+        return rows.select(*(quote_column(name) for name in rows.columns if name in {*columns, PARTITION}))
+
+
+def add_prediction_values(rows: DataFrame, name: str) -> DataFrame:
+    """Add VALUES from the column `name`, unless that holds something else than numbers or a list of scored items."""
+    column = quote_column(name)
+    kind = rows.schema[name].dataType
+    if isinstance(kind, NumericType):
+        return rows.withColumn(VALUES, F.when(column.isNotNull(), F.array(column.cast("double"))))
+    if isinstance(kind, ArrayType) and isinstance(kind.elementType, StructType):
+        best = F.array_max(column.getField("score")).cast("double")
+        return rows.withColumn(VALUES, F.when(column.isNotNull(), F.array(best)))
+    is_stored_vector = isinstance(kind, StructType) and kind.names == ["type", "size", "indices", "values"]
+    if isinstance(kind, ArrayType | UserDefinedType) or is_stored_vector:
+        values = column.getField("values") if is_stored_vector else _unwrap_vector(rows, name)
+        return rows.withColumn(VALUES, values.cast("array<double>"))
+    return rows
+
+
+def use_own_labels(rows: DataFrame, columns: Sequence[str]) -> DataFrame:
+    """Take the labels from the scored rows themselves."""
+    return rows.select("*", *(_unwrap_vector(rows, name).alias(LABEL + name) for name in columns))
+
+
+def join_labels(
+    rows: DataFrame,
+    lake: ListedSource,
+    sources: Mapping[str, Sequence[str]],
+    keys: Sequence[str],
+    columns: Sequence[str],
+    *,
+    has_own_labels: bool,
+) -> DataFrame:
+    """Add the label `columns` from the first of a partition's `sources` that has a label for the row's key.
+
+    A key with several different labels is AMBIGUOUS. Its rows get none, unless they have their own.
+    """
+    later = _read_outcomes(lake, sources, keys, columns)
+    labels = F.struct(*(_unwrap_vector(later, name).alias(f"v{i}") for i, name in enumerate(columns)))
+    names = [SCORED, *(f"{KEY}{i}" for i in range(len(keys)))]
+    is_labeled = quote_column(columns[0]).isNotNull()
+    # Structs compare field by field, so both are from the nearest partition, with its lowest and its highest label.
+    low = F.min(F.struct(F.col(DISTANCE).alias("distance"), labels.alias("labels"))).getField("labels")
+    high = F.max(F.struct((-F.col(DISTANCE)).alias("distance"), labels.alias("labels"))).getField("labels")
+    found = later.where(is_labeled).groupBy(*names).agg(low.alias(FOUND), (low != high).alias(AMBIGUOUS))
+    joined = _join_by_key(rows, found, keys)
+    is_ambiguous = F.coalesce(F.col(AMBIGUOUS), F.lit(False))
+    added = []
+    for name, field in zip(columns, found.schema[FOUND].dataType, strict=True):  # type: ignore[call-overload]
+        own = try_cast(_unwrap_vector(rows, name), field.dataType) if has_own_labels else None
+        added.append(F.when(~is_ambiguous, F.col(FOUND).getField(field.name)).otherwise(own).alias(LABEL + name))
+    return joined.select("*", *added).withColumn(AMBIGUOUS, is_ambiguous & F.lit(not has_own_labels))
+
+
+def join_hits(
+    rows: DataFrame,
+    lake: ListedSource,
+    sources: Mapping[str, Sequence[str]],
+    keys: Sequence[str],
+    item: str,
+    lists: str,
+) -> DataFrame:
+    """Label each list with whether its user chose any of its items later. Users without later events get no label."""
+    later = _read_outcomes(lake, sources, keys, [item])
+    names = [SCORED, *(f"{KEY}{i}" for i in range(len(keys)))]
+    chosen = later.groupBy(*names).agg(F.collect_set(quote_column(item).cast("string")).alias(ITEMS))
+    listed = quote_column(lists).getField("item").cast("array<string>")
+    return _join_by_key(rows, chosen, keys).withColumn(LABEL + item, F.arrays_overlap(listed, ITEMS).cast("double"))
+
+
+def require_columns(rows: DataFrame, names: Sequence[str], where: str, fix: str) -> None:
+    """Raise DataError if a column is missing."""
+    for name in names:
+        if name not in rows.columns:
+            raise DataError(f"Monitoring needs the column {name!r}, which is not in {where}. {fix}")
+
+
+def _read_outcomes(
+    lake: ListedSource, sources: Mapping[str, Sequence[str]], keys: Sequence[str], columns: Sequence[str]
+) -> DataFrame:
+    """Read the lake's rows once for each partition of predictions that they may label."""
+    later = lake.read(sorted({value for values in sources.values() for value in values}), [*keys, *columns])
+    require_columns(later, [*keys, *columns], "the lake", "Correct monitor.key, or select the column in lake.sql.")
+    pairs = [(value, scored, i) for scored, values in sources.items() for i, value in enumerate(values)]
+    table = later.sparkSession.createDataFrame(pairs, f"{PARTITION} string, {SCORED} string, {DISTANCE} int")
+    renamed = (quote_column(name).alias(f"{KEY}{i}") for i, name in enumerate(keys))
+    return later.join(F.broadcast(table), PARTITION).select(SCORED, DISTANCE, *renamed, *map(quote_column, columns))
+
+
+def _join_by_key(rows: DataFrame, found: DataFrame, keys: Sequence[str]) -> DataFrame:
+    """Join with the keys in the lake's types, because a request log holds text."""
+    condition = F.col(PARTITION) == F.col(SCORED)
+    for i, name in enumerate(keys):
+        kind = found.schema[f"{KEY}{i}"].dataType
+        own = quote_column(name)
+        if isinstance(kind, IntegralType) and not isinstance(rows.schema[name].dataType, NumericType | BooleanType):
+            own = F.regexp_replace(own.cast("string"), r"\.0$", "")
+        condition &= try_cast(own, kind) == F.col(f"{KEY}{i}")
+    return rows.join(found, condition, "left")
+
+
+def _unwrap_vector(rows: DataFrame, name: str) -> Column:
+    """Select a column, with a Spark ML vector as an array."""
+    column = quote_column(name)
+    if not isinstance(rows.schema[name].dataType, UserDefinedType):
+        return column
+    from pyspark.ml.functions import vector_to_array
+
+    return F.when(column.isNotNull(), vector_to_array(column))

@@ -1,0 +1,258 @@
+"""One monitoring run: find the partitions that changed, measure them, and assess all of them."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from typing import Any
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from sparkdl.api import TrainedModel
+from sparkdl.api.inference.scoring import Scorer
+from sparkdl.config import Config
+from sparkdl.errors import DataError
+from sparkdl.lake._monitoring.alerts import HISTORY, LABEL_KINDS, VersionFacts, assess
+from sparkdl.lake._monitoring.measuring import Measurement, measure_rows
+from sparkdl.lake._monitoring.reference import VersionReference, load_references
+from sparkdl.lake._monitoring.result import Alert, MonitorResult, Observation
+from sparkdl.lake._monitoring.rows import (
+    ListedSource,
+    add_prediction_values,
+    join_hits,
+    join_labels,
+    require_columns,
+    use_own_labels,
+)
+from sparkdl.lake.partitions._rows import PARTITION
+from sparkdl.lake.partitions.window import select_labeled
+from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.serving import VERSION
+from sparkdl.lake.validation._quarantine import Quarantine
+from sparkdl.tasks.groups import collect
+from sparkdl.tasks.registry import get_task
+
+MAX_PARTITIONS = 400  # the latest ones are monitored
+PREDICTIONS = "the stored predictions"
+SCORING_ADVICE = "Set monitor.path to the output of `sparkdl predict --registry` or `sparkdl serve --log`."
+
+
+@dataclass
+class MonitorState:
+    """What earlier runs have measured.
+
+    Attributes:
+        settings: The settings that the measurements depend on.
+        digests: For each partition, the digest of its predictions, and those of the lake's partitions with its labels.
+        measurements: The measurements of those partitions.
+        before: Measurements of the lake's inputs before the first prediction, which show how much they usually vary.
+        versions: What the rules need to know about each version.
+    """
+
+    settings: str = ""
+    digests: dict[str, list[Any]] = field(default_factory=dict)
+    measurements: list[Measurement] = field(default_factory=list)
+    before: list[Measurement] = field(default_factory=list)
+    versions: dict[str, VersionFacts] = field(default_factory=dict)
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> MonitorState:
+        """Restore the result of `to_json`."""
+        measurements, before = ([*map(Measurement.from_json, data[name])] for name in ("measurements", "before"))
+        versions = {name: VersionFacts(*facts) for name, facts in data["versions"].items()}
+        return cls(data["settings"], data["digests"], measurements, before, versions)
+
+    def to_json(self) -> dict[str, Any]:
+        """Convert the state to a JSON-compatible dict."""
+        return vars(self) | {name: [*map(vars, getattr(self, name))] for name in ("measurements", "before")}
+
+    def is_current(self, value: str, digest: str, labels: Mapping[str, str]) -> bool:
+        """Return whether a partition was measured with these digests. Labels that the lake has dropped still count."""
+        old_digest, old_labels = self.digests.get(value, (None, {}))
+        return digest == old_digest and labels.items() <= old_labels.items()
+
+
+class MonitorRun:
+    """Monitors the predictions in `scored`. `model` is that of the `production` version, and defines the task."""
+
+    def __init__(
+        self,
+        config: Config,
+        registry: Registry,
+        production: Version,
+        model: TrainedModel,
+        scored: ListedSource,
+        lake: ListedSource,
+    ) -> None:
+        assert config.monitor is not None
+        self._config = config
+        self._registry = registry
+        self._scored = scored
+        self._lake = lake
+        self._as_of = str(scored.listing.until)
+        self._to_key = cache(scored.listing.to_sort_key)
+        task = get_task(model.data, model.model.loss)
+        self._outcome = task.describe_outcome()
+        has_probabilities = Scorer(model.model, model.params, model.data).predicts_probabilities
+        self._column = "probability" if has_probabilities else task.result_column
+        spec = config.data.spec
+        self._labels = (*spec.label_columns, *filter(None, [spec.weight])) if task.needs_label_column else ()
+        self._keys = (config.monitor.key or spec.key) if self._labels else ()
+        self._window = config.monitor.label_window or 0
+        if self._outcome is not None:
+            self._labels = (self._outcome.column,)
+            self._keys = self._outcome.keys
+            self._window = self._window or self._outcome.partitions
+        self._quarantine = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ()))
+        labeled = select_labeled(lake.listing, lake.listing.partition_values, self._as_of, lake.config.label_delay)
+        self._labeled = [value for value in labeled if value not in self._quarantine.excluded]
+
+    def update(self, state: MonitorState | None) -> tuple[MonitorState, list[str]]:
+        """Measure the partitions that are new or have changed. Return the new state and those partitions."""
+        config = self._config
+        rules = config.evaluation
+        settings = (self._keys, self._window, self._labels, self._lake.config.label_delay, config.checks.exclude)
+        text = repr((*settings, rules.slices, rules.metric, config.checks.ranges))
+        state = state if state is not None and state.settings == text else MonitorState(text)
+        lake_digests = {p.value: p.digest for p in self._lake.listing.partitions}
+        digests: dict[str, list[Any]] = {}
+        for value, digest, *_ in self._scored.listing.partitions[-MAX_PARTITIONS:]:
+            labels = {source: lake_digests[source] for source in self._list_label_sources(value)}
+            if not state.is_current(value, digest, labels):
+                digests[value] = [digest, labels]
+        if not digests:
+            return state, []
+        references = load_references(self._registry, self._list_versions(digests), config)
+        measured = self._measure_predictions(list(digests), references)
+        before, measured = self._measure_lake(measured, references, needs_history=not state.measurements)
+        every = state.digests | digests
+        kept = {value: every[value] for value in sorted(every, key=self._to_key)[-MAX_PARTITIONS:]}
+        measured += [m for m in state.measurements if m.partition in kept and m.partition not in digests]
+        versions = state.versions | {name: _list_facts(reference) for name, reference in references.items()}
+        versions = {m.version: versions[m.version] for m in measured}
+        return MonitorState(text, kept, measured, before or state.before, versions), list(digests)
+
+    def conclude(self, state: MonitorState, source: str, read: Sequence[str]) -> MonitorResult:
+        """Assess the measurements up to the run's partition."""
+        measurements = [m for m in state.measurements if self._to_key(m.partition) <= self._to_key(self._as_of)]
+        observations = assess(state.before, measurements, state.versions, self._config, self._to_key)
+        if not observations:
+            raise DataError(f"{source} has no rows up to {self._as_of}. Score a partition first.")
+        latest = [m for m in measurements if m.partition == observations[-1].partition and not m.slice]
+        notes = dict.fromkeys(self._list_notes(measurements, latest, state.versions))
+        alerts = self._select_current_alerts(observations)
+        return MonitorResult(self._as_of, source, tuple(observations), alerts, tuple(notes), tuple(read))
+
+    def _list_later_partitions(self, value: str) -> list[str]:
+        start = bisect_right(self._labeled, self._to_key(value), key=self._to_key)
+        return self._labeled[start : start + self._window]
+
+    def _list_label_sources(self, value: str) -> list[str]:
+        """List the lake's partitions that may hold the labels of a partition, nearest first."""
+        if not self._keys:
+            return []
+        later = self._list_later_partitions(value)
+        if self._outcome is None:
+            return [value, *later] if value in self._labeled else later
+        return [] if self._outcome.is_list and len(later) < self._window else later  # fewer would give fewer hits
+
+    def _list_versions(self, values: Collection[str]) -> list[str]:
+        rows = self._scored.read(values, [VERSION])
+        require_columns(rows, [VERSION], PREDICTIONS, SCORING_ADVICE)
+        return list(collect(rows.select(_select_version()).distinct())[0].to_pylist())
+
+    def _measure_predictions(self, values: list[str], references: Mapping[str, VersionReference]) -> list[Measurement]:
+        slices = self._config.evaluation.slices
+        wanted = {VERSION, self._column, *self._keys, *slices}
+        if self._outcome is None:
+            wanted |= {*self._labels, *(name for reference in references.values() for name in reference.columns)}
+        rows = self._scored.read(values, wanted).withColumn(VERSION, _select_version())
+        require_columns(rows, [self._column], PREDICTIONS, SCORING_ADVICE)
+        require_columns(rows, self._keys, PREDICTIONS, "Correct monitor.key, or keep the column when scoring.")
+        rows = self._add_labels(add_prediction_values(rows, self._column), values)
+        return measure_rows(rows, references, slices, self._config.data.spec.missing)
+
+    def _add_labels(self, rows: DataFrame, values: Sequence[str]) -> DataFrame:
+        # With a delay, the labels that the rows had when they were scored may be incomplete.
+        has_own = self._outcome is None and {*self._labels} <= {*rows.columns} and not self._lake.config.label_delay
+        sources = {value: own for value in values if (own := self._list_label_sources(value))}
+        if not sources:
+            return use_own_labels(rows, self._labels) if has_own and not self._keys else rows
+        if self._outcome is not None and self._outcome.is_list:
+            return join_hits(rows, self._lake, sources, self._keys, self._outcome.column, self._column)
+        return join_labels(rows, self._lake, sources, self._keys, self._labels, has_own_labels=has_own)
+
+    def _measure_lake(
+        self, measured: list[Measurement], references: Mapping[str, VersionReference], *, needs_history: bool
+    ) -> tuple[list[Measurement], list[Measurement]]:
+        """Measure inputs in the lake: those before the first prediction, and those that histories were scored on.
+
+        Return the measurements of the former, and `measured` with the latter added.
+        """
+        inputs = {name for reference in references.values() for name in reference.columns}
+        if not measured or not inputs:
+            return [], measured
+        first = min(measured, key=lambda m: self._to_key(m.partition))
+        listed = self._lake.listing.partition_values
+        sound = (value for value in listed if value not in self._quarantine.skipped)
+        earlier = [value for value in sound if needs_history and self._to_key(value) < self._to_key(first.partition)]
+        versions = dict.fromkeys(earlier[-HISTORY:], first.version)
+        if self._outcome is not None:
+            versions |= {m.partition: m.version for m in measured if m.partition in listed}
+        if not versions:
+            return [], measured
+        slices = self._config.evaluation.slices
+        by_partition = F.create_map(*(F.lit(text) for pair in versions.items() for text in pair))
+        rows = self._lake.read(versions, {*inputs, *slices}).withColumn(VERSION, by_partition[F.col(PARTITION)])
+        found = measure_rows(rows, references, slices, self._config.data.spec.missing)
+        own = {(m.partition, m.version, m.slice): m.columns for m in found}
+        measured = [replace(m, columns=own.get((m.partition, m.version, m.slice), m.columns)) for m in measured]
+        return [m for m in found if m.partition in earlier], measured
+
+    def _select_current_alerts(self, observations: Sequence[Observation]) -> tuple[Alert, ...]:
+        """Select the alerts about the latest partition, and about labels from the latest complete ones on."""
+        labeled = [each.partition for each in observations if each.labeled]
+        complete = [value for value in labeled if len(self._list_later_partitions(value)) == self._window]
+        first_labels = self._to_key(complete[-1] if complete else observations[0].partition)
+        return tuple(
+            alert
+            for each in observations
+            for alert in each.alerts
+            if each.partition == observations[-1].partition
+            or (alert.kind in LABEL_KINDS and self._to_key(each.partition) >= first_labels)
+        )
+
+    def _list_notes(
+        self, measurements: Sequence[Measurement], latest: Sequence[Measurement], versions: Mapping[str, VersionFacts]
+    ) -> Iterator[str]:
+        if latest[0].partition != self._as_of:
+            yield f"There are no predictions for {self._as_of}. The latest are for {latest[0].partition}."
+        for m in latest:
+            if absent := [name for name in versions[m.version].expected_shares if name not in m.columns]:
+                yield f"The stored predictions lack the inputs {', '.join(absent)}, so their drift is unknown."
+        sliced = {m.slice for m in measurements}
+        for name in self._config.evaluation.slices:
+            if not any(each.startswith(f"{name} = ") for each in sliced):
+                yield f"The stored predictions lack the column {name}, so they are not sliced by it."
+        if not self._labels:
+            return
+        if any(m.is_ambiguous for m in measurements):
+            key = ", ".join(self._keys)
+            yield f"Many values of {key} have several labels, so the metric is unknown. Set a unique monitor.key."
+        elif not any(m.labeled for m in measurements):
+            advice = "" if self._keys else " Set monitor.key to join them from the lake."
+            estimate = " Estimates assume that the probabilities are calibrated." if latest[0].estimates else ""
+            yield f"No prediction has a label yet.{advice}{estimate}"
+
+
+def _select_version() -> Column:
+    return F.coalesce(F.col(VERSION).cast("string"), F.lit("unknown"))
+
+
+def _list_facts(reference: VersionReference) -> VersionFacts:
+    shares = {name: column.expected_shares for name, column in reference.columns.items()}
+    categories = [name for name, column in reference.columns.items() if column.kind == "categories"]
+    return VersionFacts(reference.trained_until, reference.held_out, shares, categories)

@@ -1,0 +1,86 @@
+"""The part of the report that shows a result of monitoring."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
+from sparkdl.lake.report.rendering import render_template
+
+SLICED_PARTITIONS = 14  # of older partitions, only slices with an alert are shown
+INPUT_KINDS = ("missing", "scale", "unknown", "drift")
+INTERVAL = 1.96  # standard errors
+
+Observation = Mapping[str, Any]
+
+
+def render_monitoring(result: Mapping[str, Any]) -> str:
+    """Render the JSON form of a `MonitorResult` as HTML."""
+    observations = result["observations"]
+    overall = [each for each in observations if not each["slice"]]
+    dates = [each["partition"] for each in overall]
+    recent = list(dict.fromkeys(dates))[-SLICED_PARTITIONS:]
+    slices: dict[tuple[str, str], list[Observation]] = {}
+    for each in observations:
+        if each["slice"] and (each["alerts"] or each["partition"] in recent):
+            slices.setdefault((each["partition"], each["version"]), []).append(each)
+    metric = overall[-1]["metric"] or "metric"
+    charts = [
+        (
+            f"The {metric} in production",
+            "Blue: from the labels, with a 95% interval. Gray: estimated without labels, where that is valid.",
+            draw_line_chart(dates, _list_metric_series(overall, metric), f"The {metric} in production"),
+        ),
+        (
+            "Input drift",
+            "Highest population stability index of any column. Orange: an input has an alert.",
+            draw_bar_chart(dates, _list_input_bars(overall), "Input drift"),
+        ),
+        (
+            "Prediction drift",
+            "Population stability index against earlier predictions.",
+            draw_bar_chart(dates, _list_prediction_bars(overall), "Prediction drift"),
+        ),
+    ]
+    return render_template(
+        "monitoring.html.jinja", result=result, overall=overall, slices=slices, metric=metric, charts=charts
+    )
+
+
+def _list_metric_series(observations: Sequence[Observation], metric: str) -> list[list[ChartPoint]]:
+    estimated = []
+    realized = []
+    for i, each in enumerate(observations):
+        if each["metric"] != metric:
+            continue
+        if (value := each["estimated"]) is not None and each["estimate_problem"] is None:
+            estimated.append(ChartPoint(i, value, "old", f"{each['partition']}: {value:.4g}, estimated"))
+        if (value := each["realized"]) is not None:
+            margin = INTERVAL * (each["error"] or 0.0)
+            text = f"{each['partition']}: {value:.4g}, {each['version']}"
+            realized.append(ChartPoint(i, value, "new", text, (value - margin, value + margin)))
+    return [estimated, realized]
+
+
+def _list_input_bars(observations: Sequence[Observation]) -> list[ChartPoint]:
+    bars = []
+    for i, each in enumerate(observations):
+        if each["drift"]:
+            name, value = max(each["drift"].items(), key=lambda item: item[1])
+            bars.append(
+                ChartPoint(i, value, _choose_style(each, INPUT_KINDS), f"{each['partition']}: {name} {value:.2f}")
+            )
+    return bars
+
+
+def _list_prediction_bars(observations: Sequence[Observation]) -> list[ChartPoint]:
+    return [
+        ChartPoint(i, value, _choose_style(each, ("prediction",)), f"{each['partition']}: {value:.2f}")
+        for i, each in enumerate(observations)
+        if (value := each["prediction_drift"]) is not None
+    ]
+
+
+def _choose_style(observation: Observation, kinds: Sequence[str]) -> str:
+    return "high" if any(alert["kind"] in kinds for alert in observation["alerts"]) else "bar"
