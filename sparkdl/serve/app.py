@@ -21,6 +21,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.serve.metrics import ServerMetrics
 from sparkdl.serve.models import ModelFollower
 from sparkdl.serve.protocol import CSV, JSON, encode_reply, parse_query
+from sparkdl.serve.request_log import RequestLog
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +47,15 @@ class _Refusal(Exception):
 class ScoringApp:
     """The handlers of the routes. `executor` scores the requests, so that the event loop keeps answering probes."""
 
-    def __init__(self, models: ModelFollower, executor: Executor, limits: Limits, token: str | None) -> None:
+    def __init__(
+        self,
+        models: ModelFollower,
+        executor: Executor,
+        limits: Limits,
+        token: str | None,
+        request_log: RequestLog | None,
+    ) -> None:
+        self._request_log = request_log
         self._models = models
         self._executor = executor
         self._limits = limits
@@ -71,6 +80,7 @@ class ScoringApp:
         metrics = self._metrics
         metrics.pending.set(self._pending)
         metrics.failures.set(self._models.failures)
+        metrics.unlogged.set(0 if self._request_log is None else self._request_log.dropped)
         metrics.model.info({"version": self._models.current.version})
         return Response(generate_latest(metrics.registry), media_type=CONTENT_TYPE_LATEST)
 
@@ -125,7 +135,12 @@ class ScoringApp:
     def _score(self, body: bytes, media_type: str) -> Response:
         model = self._models.current  # a promotion must not change the version within a request
         query = parse_query(body, media_type, model.columns)
-        reply = encode_reply(model.predict(query), model.version)
+        if self._request_log is None or not query.rows:
+            predictions = model.predict(query)
+        else:
+            predictions, outputs = model.predict_for_log(query)
+            self._request_log.add(model, query.rows, outputs, len(body) + getattr(outputs, "nbytes", 0))
+        reply = encode_reply(predictions, model.version)
         self._models.remember(query)
         self._metrics.rows.inc(len(query.rows))
         return Response(reply, media_type=JSON, headers={VERSION_HEADER: model.version})

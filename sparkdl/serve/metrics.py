@@ -17,4 +17,5 @@ class ServerMetrics:
         self.seconds = Histogram("sparkdl_request_seconds", "Time to reply", buckets=SECONDS, registry=registry)
         self.pending = Gauge("sparkdl_pending_requests", "Requests that wait or are being scored", registry=registry)
         self.failures = Gauge("sparkdl_load_failures", "Failed attempts to load a version", registry=registry)
+        self.unlogged = Gauge("sparkdl_unlogged_rows", "Rows that the request log has dropped", registry=registry)
         self.model = Info("sparkdl_model", "The version that answers requests", registry=registry)

@@ -14,6 +14,7 @@ import pandas as pd
 
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.image_requests import decode_base64_images
+from sparkdl.api.inference.scoring import Scorer
 from sparkdl.credentials import redact_text
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.errors import DataError, SparkdlError
@@ -35,20 +36,33 @@ class LoadedModel:
         self.version = version
         self.model = model
         self._adapter = MlflowModel(model)
+        self._scorer = Scorer(model.model, model.params, model.data)
         self.columns = self._adapter.input_columns
         self._params = self._adapter.default_params
-        self._images = self._adapter.image_columns
+        self.image_columns = self._adapter.image_columns
 
     def predict(self, query: Query) -> Any:
         """Return an array or a DataFrame. Raise DataError or ConfigError if the query is invalid."""
         self._check_params(query.params)
         if not query.rows:
             return []
-        is_plain = not self._images and "probability" in self._params and not query.params.get("named")
+        is_plain = not self.image_columns and "probability" in self._params and not query.params.get("named")
         if is_plain:  # a single dict has the lowest latency
             return self._adapter.predict(query.rows, query.params)
         rows = unify_time_columns(pd.DataFrame(query.rows, dtype=object), keeps_offsets=True)
         return self._adapter.predict(self._decode_images(rows), query.params)
+
+    def predict_for_log(self, query: Query) -> tuple[Any, Any]:
+        """Return the result of `predict`, and that of `TrainedModel.predict` or a frame of forecasts or lists."""
+        if "probability" not in self._params:
+            frame = self.predict(query)
+            return frame, frame
+        self._check_params(query.params)
+        values = self.predict(Query(query.rows, {"probability": True}))
+        if query.params.get("named"):
+            return self.predict(query), values
+        is_plain = not self.model.classes or query.params.get("probability")
+        return values if is_plain else self._scorer.decode_labels(values), values
 
     def _check_params(self, params: Mapping[str, Any]) -> None:
         for name, value in params.items():
@@ -64,7 +78,7 @@ class LoadedModel:
     def _decode_images(self, rows: pd.DataFrame) -> pd.DataFrame:
         """Refuse everything but the content of files, also if the model was trained on paths."""
         rows = decode_base64_images(rows, self.model.data)
-        for name in self._images:
+        for name in self.image_columns:
             if name in rows.columns and not all(isinstance(value, bytes) for value in rows[name].dropna()):
                 raise DataError(f"Column {name!r} must hold image files in base64. The server opens no path or URL.")
         return rows

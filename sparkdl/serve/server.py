@@ -6,12 +6,14 @@ import signal
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, nullcontext
 
 import uvicorn
 
 from sparkdl.errors import ConfigError
 from sparkdl.serve.app import Limits, ScoringApp
 from sparkdl.serve.models import ModelFollower
+from sparkdl.serve.request_log import RequestLog
 
 DRAIN_S = 25  # schedulers usually kill a process 30 seconds after SIGTERM
 KEEP_ALIVE_S = 75  # longer than the idle timeout of common load balancers
@@ -29,12 +31,19 @@ def open_listener(host: str, port: int) -> socket.socket:
 
 
 def run_server(
-    listener: socket.socket, models: ModelFollower, limits: Limits, *, token: str | None, poll_s: float | None
+    listener: socket.socket,
+    models: ModelFollower,
+    limits: Limits,
+    *,
+    token: str | None,
+    poll_s: float | None,
+    request_log: RequestLog | None,
 ) -> None:
     """Answer requests until SIGTERM or Ctrl-C, and then finish those that have begun. Call it on the main thread."""
     stop = threading.Event()
-    with ThreadPoolExecutor(1, "sparkdl-score") as executor:
-        app = ScoringApp(models, executor, limits, token).build()
+    logging_requests = nullcontext() if request_log is None else request_log.run()
+    with ExitStack() as stack, logging_requests, ThreadPoolExecutor(1, "sparkdl-score") as executor:
+        app = ScoringApp(models, executor, limits, token, request_log).build()
         config = uvicorn.Config(
             app,
             lifespan="off",
@@ -49,10 +58,8 @@ def run_server(
         server = uvicorn.Server(config)
         # uvicorn raises the signal again after draining, and the default handler would then kill the process.
         previous = signal.signal(signal.SIGTERM, server.handle_exit)
+        stack.callback(signal.signal, signal.SIGTERM, previous)  # only after the last requests are logged
+        stack.callback(stop.set)
         if poll_s is not None:
             threading.Thread(target=models.follow, args=(poll_s, stop), name="sparkdl-follow", daemon=True).start()
-        try:
-            server.run([listener])
-        finally:
-            stop.set()
-            signal.signal(signal.SIGTERM, previous)
+        server.run([listener])

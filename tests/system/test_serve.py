@@ -30,6 +30,8 @@ from sparkdl.errors import DataError  # noqa: E402
 from sparkdl.lake import Registry  # noqa: E402
 from sparkdl.serve.models import ModelFollower  # noqa: E402
 from sparkdl.serve.protocol import JSON, Query, encode_reply, parse_query  # noqa: E402
+from sparkdl.serve.request_log import MAX_BYTES, LogLayout, RequestLog  # noqa: E402
+from sparkdl.storage.files import LocalFiles  # noqa: E402
 from tests.support.commands import require_success, run_command  # noqa: E402
 from tests.support.pretrained import make_images  # noqa: E402
 from tests.support.task_cases import CASES, compute_numbers, list_numbers  # noqa: E402
@@ -232,7 +234,7 @@ def test_no_request_fails_during_promotions_rollbacks_and_a_damaged_version(mode
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_every_task_is_served(name):
+def test_every_task_is_served_and_logged(name, tmp_path):
     case = CASES[name]
     model = train(case)
     rows = case.make_rows(80, 1).select(case.columns)
@@ -241,6 +243,13 @@ def test_every_task_is_served(name):
     query = parse_query(json.dumps({"inputs": rows.to_pydict(), "params": params}).encode(), JSON, served.columns)
     reply = json.loads(encode_reply(served.predict(query), served.version))
     np.testing.assert_allclose(list_numbers(reply["predictions"]), compute_numbers(model, rows), rtol=1e-4, atol=1e-6)
+    query = query._replace(params={})
+    predictions, outputs = served.predict_for_log(query)
+    assert encode_reply(predictions, "1") == encode_reply(served.predict(query), "1")
+    log = RequestLog(LocalFiles(), str(tmp_path), LogLayout())
+    log.add(served, query.rows, outputs, 1)
+    log.flush()
+    assert len(pq.read_table(tmp_path)[model._task.result_column].drop_null()) == len(predictions)
 
 
 def test_a_skipped_row_is_null():
@@ -284,3 +293,44 @@ def test_any_json_value_in_any_column_is_scored_or_refused(name):
         except Exception as e:
             crashes.append(f"{column}={value!r} in {count}: {type(e).__name__} {str(e)[:60]}")
     assert not crashes, "\n".join(crashes)
+
+
+def test_requests_are_logged_with_the_keys_and_slices_of_the_configuration(models, tmp_path):
+    settings = {
+        "lake": {"partition": "hour", "type": "timestamp"},
+        "monitor": {"key": ["id"]},
+        "evaluation": {"slices": ["shop"]},
+    }
+    registry = Registry.at(tmp_path, "m")
+    registry.promote(
+        registry.publish(lambda path: models[0].save(f"{path}/model"), {"config": settings}).name, None, ""
+    )
+    extra = {"id": 7, "shop": "\ud800", "hour": "../..", "note": [1], "secret": "not logged"}
+    options = ("--registry", tmp_path, "--name", "m", "--log", tmp_path / "log", "--log-columns", "note,hour")
+    with serve(*options) as (process, port):
+        labels = call(port, {"instances": [row | extra for row in ROWS.to_pylist()]})[1]["predictions"]
+        assert call(port, ROWS.to_pandas().to_csv(index=False), **{"Content-Type": "text/csv"})[0] == 200
+        assert call(port, {"instances": [{"x": "many"}]})[0] == 400
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(PATIENCE_S) == 0
+    files = sorted((tmp_path / "log").glob("*/*"))
+    assert all(re.fullmatch(r"hour=\d{4}-\d\d-\d\d \d\d%3A00%3A00", path.parent.name) for path in files)
+    logged = pa.concat_tables(pq.ParquetFile(path).read() for path in files)
+    assert logged.column_names == [*CASE.columns, "id", "shop", "note", "prediction", "probability", "model_version"]
+    assert logged["prediction"].to_pylist() == 2 * labels == 2 * models[0].predict_labels(ROWS).tolist()
+    assert logged["x"].cast("double").to_pylist() == 2 * ROWS["x"].to_pylist()
+    assert logged["id"].to_pylist() == ["7"] * len(ROWS) + [None] * len(ROWS)
+    np.testing.assert_allclose(logged["probability"][: len(ROWS)].to_pylist(), models[0].predict(ROWS), atol=1e-6)
+
+
+def test_a_log_that_cannot_be_written_keeps_its_rows_up_to_a_limit(models, tmp_path):
+    served = ModelFollower(lambda: ("1", models[0])).current
+    query = Query(ROWS.to_pylist(), {})
+    (tmp_path / "log").touch()
+    log = RequestLog(LocalFiles(), str(tmp_path / "log"), LogLayout())
+    for _ in range(3):
+        log.add(served, query.rows, served.predict_for_log(query)[1], MAX_BYTES // 2)
+        log.flush()
+    (tmp_path / "log").unlink()
+    log.flush()
+    assert (len(pq.read_table(tmp_path / "log")), log.dropped) == (2 * len(ROWS), len(ROWS))
