@@ -305,7 +305,9 @@ class TrainedModel:
         outputs = replace(outputs, top_k=top_k, attributions=attributions, explainer=explainer, flag=flag)
         return transform(df, replace(self._scorer, outputs=outputs._avoid_flag_clash(df.columns)))
 
-    def forecast(self, data: Dataset, *, quantiles: Sequence[float] = (), future: Dataset | None = None) -> Any:
+    def forecast(
+        self, data: Dataset, *, quantiles: Sequence[float] = (), future: Dataset | None = None, mean: bool = False
+    ) -> Any:
         """Forecast the steps that follow the last value of each series. The series need not have been trained on.
 
         Args:
@@ -314,6 +316,7 @@ class TrainedModel:
             quantiles: Levels from 0.001 to 0.999. Each adds a column, such as "p10" for 0.1 and "p97_5" for 0.975.
             future: The series, the time and the `future` columns for the steps to forecast, on Spark if `data` is.
                 Alternatively, append those rows to `data` with a null target.
+            mean: Whether to add the column "mean". Unlike medians, means can be summed, also for rarely sold items.
 
         Returns:
             A row per series and step, with the median in "prediction". It is the same kind of frame as `data`, or a
@@ -326,7 +329,7 @@ class TrainedModel:
         """
         if future is not None and is_spark_frame(future) != is_spark_frame(data):
             raise ConfigError("data and future must both be Spark DataFrames, or neither. Convert one of them.")
-        return self._apply_task(Forecasting, "forecast", data, quantiles=quantiles, future=future)
+        return self._apply_task(Forecasting, "forecast", data, quantiles=quantiles, future=future, mean=mean)
 
     def recommend(
         self, data: Dataset, k: int = 10, *, users: Any = None, items: Any = None, exclude_seen: bool | None = None

@@ -74,7 +74,8 @@ def predict_histories(
         from sparkdl.cli.predicting import read_with_training_schema, write_predictions
 
         data, *future = (read_with_training_schema(model.data, spark, p, args.format, args.option) for p in paths)
-    options = {name: value for name, value in (("k", args.top_k), ("quantiles", args.quantiles)) if value}
+    given = {"k": args.top_k, "quantiles": args.quantiles, "mean": args.mean}
+    options = {name: value for name, value in given.items() if value}
     if future:
         options["future"] = future[0]
     result = task.score_frame(model, data, **options)

@@ -57,6 +57,7 @@ class ServedModel:
             `TrainedModel.with_invalid_rows_allowed` does.
         top_k: Length of a recommender's lists, or the number of most probable labels to add for a classifier.
         quantiles: Levels that a forecaster adds to its forecasts.
+        mean: Whether a forecaster adds the mean.
     """
 
     def __init__(
@@ -67,11 +68,13 @@ class ServedModel:
         *,
         top_k: int = 0,
         quantiles: Sequence[float] = (),
+        mean: bool = False,
     ) -> None:
         self.registry = registry
         self.int8 = int8
         self.tolerant = tolerant
-        self._options = {name: value for name, value in (("k", top_k), ("quantiles", tuple(quantiles))) if value}
+        options = {"k": top_k, "quantiles": tuple(quantiles), "mean": mean}
+        self._options = {name: value for name, value in options.items() if value}
         self._loaded: tuple[str, TrainedModel] | None = None
         self._about: Mapping[str, Any] = {}  # a recreated registry reuses version names
 

@@ -22,10 +22,11 @@ from sparkdl.tasks._forecasting.spec import TimeSeries
 @add_param_setters
 class _SharedParams(HasPredictionCol, StagePersistenceMixin):
     quantiles = declare_param("quantiles", "levels that each add a column, such as p90", TypeConverters.toListFloat)
+    withMean = declare_param("withMean", 'whether to add the column "mean"', TypeConverters.toBoolean)
 
     def __init__(self) -> None:
         super().__init__()
-        self._setDefault(quantiles=[])
+        self._setDefault(quantiles=[], withMean=False)
 
 
 @add_param_getters
@@ -97,7 +98,8 @@ class NeuralNetworkForecastingModel(Model, _SharedParams):
     summary: TrainingSummary
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        forecasts: DataFrame = self.trained.forecast(dataset, quantiles=self.getOrDefault("quantiles"))
+        values = get_param_values(self)
+        forecasts: DataFrame = self.trained.forecast(dataset, quantiles=values["quantiles"], mean=values["withMean"])
         output = self.getPredictionCol()
         if not output:
             return forecasts.drop("prediction")

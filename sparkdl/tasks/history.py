@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -54,6 +55,32 @@ class HistorySpec(ABC):
     def goal(self) -> object:
         """The prediction target. The promotion gate compares only models for which this is equal."""
         return self.group
+
+
+class GainSpread(Metric):
+    """The standard deviation of an example's gain in the primary metric over the best of several `baselines`."""
+
+    target = "values"
+    baselines: ClassVar[int] = 1
+
+    @property
+    def name(self) -> str:
+        return "gain_spread"
+
+    @abstractmethod
+    def compute_gains(self, z: Array, y: Array) -> Array:
+        """Return the gains (baselines, N) of the examples for which the metric is defined."""
+
+    def accumulator_size(self, out_shape: Shape) -> int:
+        return 3 * self.baselines
+
+    def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
+        gains = self.compute_gains(z, y).astype(np.float64)
+        acc += np.concatenate([(gains**power).sum(axis=1) for power in range(3)])
+
+    def result(self, acc: Array) -> float:
+        _, means, squares = acc.reshape(3, -1) / max(acc[0], 1)
+        return math.sqrt(max(0, (squares - means**2)[means.argmin()]))
 
 
 SpecT = TypeVar("SpecT", bound=HistorySpec)
@@ -129,6 +156,10 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         fields = {name: tuple(value) if isinstance(value, list) else value for name, value in saved["source"].items()}
         return cls(cls.spec_type(**fields), saved["state"])
 
+    def limit_state(self, saved: Mapping[str, Any]) -> Self:
+        state = {name: value for name, value in self.state.items() if name in saved["state"]}
+        return type(self)(self.source, state, self.arrays)
+
     @abstractmethod
     def fit_state(self, data: Frame, previous: Self | None) -> Self:
         """Return the task with what it learns from the table. `previous` is the task of a model to fine-tune.
@@ -159,6 +190,19 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         Return a row per history, with `source.group` and the doubles "total" and "weight". The metric is the ratio of
         their sums.
         """
+
+    @abstractmethod
+    def create_gain_spread(self, loss: Loss) -> GainSpread:
+        """Create the metric from which the noise of the comparison with the baseline follows."""
+
+    def count_independent_examples(self, examples: int) -> float:
+        """Return how many independent observations this many validation examples are worth."""
+        return self.count_units(examples)
+
+    def measure_chance_gain(self, loss: Loss, examples: int, measure: Callable[[Metric], Any]) -> float:
+        count = self.count_independent_examples(examples)
+        critical = 2 + 4 / count  # about Student's t for a one-sided test at 2.5 %
+        return float(critical * measure(self.create_gain_spread(loss)) / math.sqrt(count))
 
     def count_parameters(self) -> int:
         """Return a lower bound on the network's parameters, given the fitted state."""

@@ -116,6 +116,10 @@ class TaskLifecycle:
         """Return how many of `evaluation_unit` this many validation examples stand for."""
         return examples
 
+    def measure_chance_gain(self, loss: Loss, examples: int, measure: Callable[[Metric], Any]) -> float:
+        """Return the gain over a measured baseline that chance can explain. `measure` evaluates on the examples."""
+        return 0.0
+
     def describe_sizes(self) -> str:
         """Name the task's own settings that size the network and the examples, if any."""
         return ""
@@ -136,6 +140,10 @@ class TaskLifecycle:
 
     def from_json(self, saved: Any) -> Self:
         """Restore the task from the result of `to_json`."""
+        return self
+
+    def limit_state(self, saved: Mapping[str, Any]) -> Self:
+        """Drop what the release that wrote `saved`, a result of `to_json`, did not learn, so that its fit resumes."""
         return self
 
     def to_tensors(self) -> dict[str, Array]:

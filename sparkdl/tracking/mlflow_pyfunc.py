@@ -71,7 +71,8 @@ class MlflowModel:
         Args:
             rows: Raw feature columns, or an array of samples. Images are bytes or base64 text.
             params: `{"probability": True}` returns class probabilities (N, K) instead of labels. `{"named": True}`
-                returns a DataFrame with a column per output. A forecaster takes "quantiles", and a recommender "k".
+                returns a DataFrame with a column per output. A forecaster takes "quantiles" and "mean", and a
+                recommender "k".
 
         Returns:
             One prediction per row. Skipped rows get None, or NaN in a numeric result. A forecaster or a recommender

@@ -11,7 +11,7 @@ from sparkdl.api._histories import convert_like
 from sparkdl.api.training.fit import fit
 from sparkdl.errors import ConfigError
 from sparkdl.tasks._forecasting.spec import TimeSeries
-from sparkdl.tasks._forecasting.task import Forecasting, name_quantiles
+from sparkdl.tasks._forecasting.task import Forecasting, name_levels
 
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
@@ -24,10 +24,11 @@ def backtest(
     *,
     step: int | None = None,
     quantiles: Sequence[float] = (),
+    mean: bool = False,
     per_series: bool = False,
     **arguments: Any,
 ) -> Any:
-    """Forecast from several past cutoffs, beside the actual values and the seasonal naive forecast.
+    """Forecast from several past cutoffs, beside the actual values and the simple forecasts.
 
     One forecaster is trained on the rows up to the first cutoff, so no value after a cutoff influences its forecast.
 
@@ -37,13 +38,15 @@ def backtest(
         cutoffs: Number of cutoffs. The last lies one horizon before the latest value in `data`.
         step: Steps between cutoffs. Defaults to the horizon.
         quantiles: Levels of further columns, as in `TrainedModel.forecast`.
+        mean: Whether to add the column "mean".
         per_series: Count back from each series' own last value, for series that cover unrelated periods. The
             network may then learn from other series' values that are later than a series' cutoff.
         **arguments: Further arguments of `fit`, such as training and workers.
 
     Returns:
         A row per series, cutoff and step that has a value, in the same kind of frame as `data`. The further columns are
-            "cutoff", "actual", "prediction", "seasonal_naive" and "scale", the denominator of MASE.
+            "cutoff", "actual", "prediction", the simple forecasts "seasonal_naive", "last_value" and "trend", and
+            "scale", the denominator of MASE.
 
     Raises:
         ConfigError: If an argument is invalid.
@@ -55,7 +58,7 @@ def backtest(
     for name, value in (("cutoffs", cutoffs), ("step", step)):
         if not isinstance(value, int | np.integer) or value < 1:
             raise ConfigError(f"backtest({name}=...) must be a whole number of at least 1; got {value!r}.")
-    levels = name_quantiles(quantiles)
+    levels = name_levels(quantiles, mean)
     rows = Forecasting(spec).open_frame(data)
     whole = Forecasting(spec).fit_state(rows, None)  # only places the cutoffs
     latest = whole.find_end(rows, int(cutoffs), int(step))

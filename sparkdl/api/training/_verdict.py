@@ -21,7 +21,7 @@ from sparkdl.api.training.quantiles import _evaluate_on_split
 from sparkdl.backends import Backend, Shards
 from sparkdl.tasks import Task
 from sparkdl.tasks.network_task import split_baseline
-from sparkdl.train import INTERRUPTED, Callback, FitSpec
+from sparkdl.train import INTERRUPTED, Callback, FitSpec, Metric
 from sparkdl.train.callbacks.monitor import LOWER_IS_BETTER, get_metric_direction
 
 log = logging.getLogger(__name__)
@@ -87,7 +87,12 @@ def _compute_verdict(
         if own.corrupts_rows or not recorded:
             wanted = own._list_evaluation_metrics(trained.metrics, info)
             recorded = _evaluate_on_split(trained, wanted, task, shards, backend, split)
-        return _compare_with_measured_baseline(own, recorded, split, rows)
+
+        def measure(metric: Metric) -> Any:
+            return _evaluate_on_split(trained, (metric,), task, shards, backend, split)[metric.name]
+
+        chance = own.measure_chance_gain(trained.model.loss, rows, measure)
+        return _compare_with_measured_baseline(own, recorded, split, rows, chance)
     columns = 0 if trained._task._copies_features else len(list_leak_candidates(info))
     metric_set = replace(task.metrics, loss=trained.model.loss, out_shape=trained.model.out_shape)
     if recorded and not columns and split == "train" and info.class_counts and info.spec.weight is None:
@@ -111,19 +116,22 @@ def _compute_verdict(
     return replace(verdict, warnings=tuple(_list_warnings(verdict, info.spec.label_name)))
 
 
-def _compare_with_measured_baseline(task: Task, results: Mapping[str, Any], split: str, rows: int) -> Verdict:
-    """Build the verdict of a task whose own metrics measure the baseline."""
+def _compare_with_measured_baseline(
+    task: Task, results: Mapping[str, Any], split: str, rows: int, chance: float
+) -> Verdict:
+    """Build the verdict of a task whose own metrics measure the baseline. A gain must exceed `chance`."""
     metrics, baseline = split_baseline(results)
     metrics = {name: value for name, value in metrics.items() if not math.isnan(value)}
     name = task.primary_metric.name
     beats = None
     warnings = []
     if name in baseline and (metrics[name] or baseline[name]):  # an undefined ratio is reported as 0
-        beats = get_metric_direction(name) * (metrics[name] - baseline[name]) > 0
+        beats = get_metric_direction(name) * (metrics[name] - baseline[name]) > chance
     if beats is False:
+        noise = f", and chance explains a gain of {chance:.2g}" if chance else ""
         warnings.append(
-            f"the model is no better than the {task.baseline_name} baseline: its {name} is {metrics[name]:.4g} "
-            f"against {baseline[name]:.4g}. Add more or longer histories, or change training.epochs or optimizer.lr"
+            f"the model is no better than the {task.baseline_name} baseline: its {name} is {metrics[name]:.4g} against "
+            f"{baseline[name]:.4g}{noise}. Add more or longer histories, or change training.epochs or optimizer.lr"
         )
     verdict = Verdict(split, rows, rows, metrics, baseline, beats, (), tuple(warnings))
     return replace(verdict, baseline_name=task.baseline_name, unit=task.evaluation_unit, units=task.count_units(rows))

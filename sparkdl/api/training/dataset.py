@@ -167,7 +167,7 @@ def open_examples(
     task = choose_task(prepared, None)
     rows = task.open_frame(data)
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
-    start.check_task_state(described)
+    described = start.match_task_state(described)
     spec = replace(load_encoders(start.apply_saved_scaling(described)), defaults_version=prepared.defaults_version)
     fitted = choose_task(spec, None)
     source = _open_source(

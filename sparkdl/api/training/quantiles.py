@@ -32,8 +32,13 @@ def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, ba
     def measure(metric: Metric) -> Any:
         return _evaluate_on_split(trained, (metric,), task, shards, backend, split).get(metric.name)
 
-    loss = trained._task.calibrate(trained.model.loss, rows, measure)
-    return trained if loss is trained.model.loss else replace(trained, model=replace(trained.model, loss=loss))
+    own = trained._task
+    loss = own.calibrate(trained.model.loss, rows, measure)
+    if loss is trained.model.loss:
+        return trained
+    has_own_metrics = not own.stores_metrics and tuple(trained.metrics) == own.choose_metrics(trained.model.loss)
+    metrics = own.choose_metrics(loss) if has_own_metrics else trained.metrics
+    return replace(trained, model=replace(trained.model, loss=loss), metrics=metrics)
 
 
 def _evaluate_on_validation_rows(

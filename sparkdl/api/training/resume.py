@@ -155,14 +155,19 @@ class StartingPoint:
             return None
         return get_task(parse_data_info(self.weights.data, self.weights.path)).with_arrays(self.weights.encoders or {})
 
-    def check_task_state(self, spec: DataSpec) -> None:
-        """Raise ConfigError if the task has learned another state from the rows than in the checkpoint's run."""
+    def match_task_state(self, spec: DataSpec) -> DataSpec:
+        """Return the spec with the task's state as in the checkpoint's run. Raise ConfigError if the rows differ."""
         saved = None if self.checkpoint is None or self.known is None else self.known.spec._task_state
-        if saved is not None and saved != spec._task_state:
+        if saved is None:
+            return spec
+        if spec._task_state is not None:
+            spec = replace(spec, task=cast("Task", spec.task).limit_state(saved))
+        if saved != spec._task_state:
             raise ConfigError(
                 "The checkpoint belongs to another run: the data or the description of the table changed. Choose "
                 'another checkpoint folder, or set the checkpoint option resume="never" to train from scratch.'
             )
+        return spec
 
     def release_tensors(self) -> None:
         """Drop the stored weights and optimizer state, in place, once they have been copied."""

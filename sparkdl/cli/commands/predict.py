@@ -65,6 +65,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         _add_file_scoring_arguments(parser)
     parser.add_argument("--top-k", type=int, default=0, metavar="K", help="add the K most probable labels or items")
     parser.add_argument("--quantiles", type=_parse_levels, metavar="A,B", help="quantiles to forecast, such as 0.1,0.9")
+    parser.add_argument("--mean", action="store_true", help="also forecast the mean, which suits totals")
     parser.add_argument("--future", metavar="PATH", help="a forecaster's future columns, for the steps to forecast")
     add_key_value_option(parser, "--output-option", "writer option, such as compression=zstd")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
@@ -235,8 +236,8 @@ def _create_scorer(
     args: argparse.Namespace, model: sparkdl.TrainedModel, inputs: Sequence[str], *, is_table: bool
 ) -> Scorer:
     """Return the model's scorer with the output columns that the options select."""
-    if args.quantiles or args.future:
-        raise ConfigError("--quantiles and --future apply only to a forecaster. Remove them.")
+    if args.quantiles or args.mean or args.future:
+        raise ConfigError("--quantiles, --mean and --future apply only to a forecaster. Remove them.")
     if args.embeddings:
         if args.attributions or args.top_k or args.class_probabilities:
             raise ConfigError("--embeddings replaces the predictions. Remove the options that add to them.")
@@ -287,7 +288,9 @@ def _score_lake_partition(args: argparse.Namespace) -> str:
 
     spark = start_session("sparkdl predict", args.master)
     registry = Registry.at(args.registry, args.name)
-    model = ServedModel(registry, args.int8, args.skip_invalid, top_k=args.top_k, quantiles=args.quantiles or ())
+    model = ServedModel(
+        registry, args.int8, args.skip_invalid, top_k=args.top_k, quantiles=args.quantiles or (), mean=args.mean
+    )
     future = None
     if args.future:
         from sparkdl.cli.predicting import read_with_training_schema

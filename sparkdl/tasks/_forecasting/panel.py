@@ -93,7 +93,8 @@ class Panel:
         first = self.frequency.count_units(self.clock[self._starts])
         return np.asarray((self.frequency.count_units(clock) - first[series]) // self.frequency.count)
 
-    def _to_clock(self, series: Array, positions: Array) -> Array:
+    def to_clock(self, series: Array, positions: Array) -> Array:
+        """Return what the grid's clock shows at these positions."""
         return self.frequency.shift(self.clock[self._starts][series], positions, self._day[series])
 
     def _check_grid(self) -> None:
@@ -104,7 +105,7 @@ class Panel:
                 f"A series must have one row per time; series {name} has several for {time}. Aggregate or drop them. "
                 "If the cause is daylight saving time, use timestamps with a time zone."
             )
-        is_off = self._to_clock(self.owner, self.position) != self.clock
+        is_off = self.to_clock(self.owner, self.position) != self.clock
         if is_off.any():
             raise self.build_spacing_error(int(is_off.argmax()))
         if self.spec.frequency is None:
@@ -147,7 +148,7 @@ class Panel:
 
     def get_times(self, series: Array, positions: Array) -> pa.Array:
         """Return the times at these positions, in the type of the time column."""
-        times = self.frequency.from_clock(self._to_clock(series, positions), self._times)
+        times = self.frequency.from_clock(self.to_clock(series, positions), self._times)
         return write_times(times, self.rows[self.spec.time].type)
 
     def find_rows(self, series: Array, positions: Array) -> Array:

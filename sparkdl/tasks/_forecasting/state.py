@@ -23,6 +23,7 @@ from sparkdl.tasks.groups import Frame, GroupFunction, collect, count_values, ge
 SUMMARY = pa.schema({"summary": pa.string()})  # one row of JSON per chunk of series
 MAX_STATIC_VALUES = 64
 MAX_FUTURE_VALUES = 12
+MAX_NEGATIVE_SHARE = 0.05  # of the values, such as returns, in data that otherwise cannot be negative
 MIN_WINDOW = 16
 MAX_WEEK = 336  # steps; up to this many, the window covers a week
 
@@ -70,12 +71,15 @@ def fit_state(data: Frame, spec: TimeSeries) -> dict[str, Any]:
     for name in categories:
         limit = MAX_STATIC_VALUES if name in spec.static else MAX_FUTURE_VALUES
         encodings[name] = {"values": count_values(data, name, limit)["value"].to_pylist()}
+    negatives = sum(part["negatives"] for part in parts)
     return {
         "frequency": asdict(frequency),
         "season": season,
         "window": _choose_window(spec, frequency, season),
         "encodings": encodings,
-        "is_nonnegative": not any(part["is_negative"] for part in parts),
+        "is_nonnegative": not negatives,
+        "is_rarely_negative": negatives <= MAX_NEGATIVE_SHARE * values,
+        "is_robust": True,
         "series": sum(part["series"] for part in parts),
     }
 
@@ -91,7 +95,7 @@ def _summarize_chunk(spec: TimeSeries, numbers: list[str], rows: pa.Table, start
     return {
         "series": len(starts) - 1,
         "values": int((~np.isnan(values)).sum()),
-        "is_negative": bool((values < 0).any()),
+        "negatives": int((values < 0).sum()),
         "zone": times.zone,
         "distances": [[*key, n] for key, n in grids.count_distances(times, starts).items()],
         "spells_dates": times.is_integer and grids.spells_dates(times.values),

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import numpy as np
 import pyarrow as pa
@@ -22,14 +22,23 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import measure_free_memory
 from sparkdl.optim import AdamW, Clip, Cosine, WarmUp
+from sparkdl.tasks._forecasting.combination import CombinationWeights, MaseSpread
 from sparkdl.tasks._forecasting.frequency import Frequency
-from sparkdl.tasks._forecasting.loss import MASE, CalibrationFactors, ForecastLoss, IntervalCoverage, build_targets
+from sparkdl.tasks._forecasting.loss import (
+    MASE,
+    TAIL,
+    CalibrationFactors,
+    ForecastLoss,
+    IntervalCoverage,
+    build_targets,
+)
 from sparkdl.tasks._forecasting.panel import Panel, take
 from sparkdl.tasks._forecasting.spec import TimeSeries
 from sparkdl.tasks._forecasting.state import fit_state, map_series, summarize
-from sparkdl.tasks._forecasting.windows import MASK_STRIDE, Windows, cut_windows
+from sparkdl.tasks._forecasting.trend import TrendForecast
+from sparkdl.tasks._forecasting.windows import MASK_STRIDE, Windows, cut_windows, is_robust
 from sparkdl.tasks.groups import Frame, concat_marked, count_values, get_schema, select_columns, select_groups
-from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.history import GainSpread, HistoryTask
 from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import Defaults
 from sparkdl.train import BestModel, Metric, Training
@@ -53,9 +62,11 @@ MAX_EPOCHS = 40
 GOLDEN_RATIO = (1 + 5**0.5) / 2
 PLOTTED_SERIES = 6
 
+Levels = Mapping[str, float | None]  # the quantile of each further column, or None for the mean
+
 
 class Forecasting(HistoryTask[TimeSeries]):
-    """Forecasts all steps of the horizon at once, as a correction of the seasonal naive forecast."""
+    """Forecasts all steps of the horizon at once, as a combination of a network and simple forecasts."""
 
     name = "forecasting"
     network = "forecaster"
@@ -69,8 +80,8 @@ class Forecasting(HistoryTask[TimeSeries]):
     searchable_keys = ("timeseries.window",)  # the others change the targets or the scale of the errors
     estimator = "NeuralNetworkForecaster"
     method = "forecast"
-    score_options: ClassVar[Mapping[str, Any]] = {"quantiles": (), "future": None}
-    baseline_name = "seasonal naive"
+    score_options: ClassVar[Mapping[str, Any]] = {"quantiles": (), "future": None, "mean": False}
+    baseline_name = "best simple forecast"
     default_loss = ForecastLoss()
     primary_metric = MASE()
 
@@ -110,7 +121,8 @@ class Forecasting(HistoryTask[TimeSeries]):
         return nn.Sequential([nn.Residual(body, outputs), nn.Reshape((3, self.source.horizon))])
 
     def choose_metrics(self, loss: nn.Loss) -> tuple[Metric, ...]:
-        return MASE(), MASE(of_baseline=True), IntervalCoverage()
+        assert isinstance(loss, ForecastLoss)
+        return MASE(weights=loss.weights), MASE(of_baseline=True), IntervalCoverage(weights=loss.weights)
 
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         rows = info.train_rows
@@ -124,17 +136,25 @@ class Forecasting(HistoryTask[TimeSeries]):
             [BestModel("val_loss")] if info.valid_rows and rows < ENOUGH_WINDOWS else [],
         )
 
+    def count_independent_examples(self, examples: int) -> float:
+        """Count the horizons that do not overlap. The further windows of a series start about one step apart."""
+        series = self.count_units(examples)
+        return series + (examples - series) / self.source.horizon
+
+    def create_gain_spread(self, loss: nn.Loss) -> GainSpread:
+        assert isinstance(loss, ForecastLoss)
+        return MaseSpread(loss.weights)
+
     def calibrate(self, loss: nn.Loss, valid_rows: int, measure: Callable[[Metric], Any]) -> nn.Loss:
-        # The further validation windows of a series start about one step apart.
-        series = self.count_units(valid_rows)
-        horizons = series + (valid_rows - series) / self.source.horizon
+        horizons = self.count_independent_examples(valid_rows)
         if horizons < FEW_HORIZONS:
             log.warning(
                 "the quantiles are rough, because the held-out values span only %.1f horizons. Add more or longer "
                 "series, or check their coverage with sparkdl.backtest",
                 horizons,
             )
-        return ForecastLoss(*map(tuple, measure(CalibrationFactors(horizons))))
+        weights = tuple(measure(CombinationWeights(horizons))) if is_robust(self.state) else ForecastLoss().weights
+        return ForecastLoss(*map(tuple, measure(CalibrationFactors(horizons, weights))), weights=weights)
 
     def _build_panel(self, rows: pa.Table, starts: Array) -> Panel:
         return Panel(rows, starts, self.source, Frequency(**self.state["frequency"]))
@@ -218,24 +238,29 @@ class Forecasting(HistoryTask[TimeSeries]):
         self, panel: Panel, series: Array, origins: Array, naive_errors: Array | None
     ) -> Iterator[pa.RecordBatch]:
         """Cut the windows that have targets. They are for validation if the denominators of MASE are given."""
-        for windows in self._cut_windows_with_targets(panel, series, origins):
-            targets = build_targets(windows, None if naive_errors is None else naive_errors[windows.series])
+        for windows in self._cut_windows_with_targets(panel, series, origins, is_training=naive_errors is None):
+            errors = None if naive_errors is None else naive_errors[windows.series]
+            targets = build_targets(windows, errors, has_simple=is_robust(self.state))
             marks = np.full(len(targets), naive_errors is not None)
             yield pa.record_batch([_to_lists(windows.x), _to_lists(targets), pa.array(marks)], schema=EXAMPLES)
 
-    def _cut_windows_with_targets(self, panel: Panel, series: Array, origins: Array) -> Iterator[Windows]:
-        for windows in cut_windows(panel, self.state, series, origins):
+    def _cut_windows_with_targets(
+        self, panel: Panel, series: Array, origins: Array, *, is_training: bool = False
+    ) -> Iterator[Windows]:
+        for windows in cut_windows(panel, self.state, series, origins, is_training=is_training):
             has_targets = ~np.isnan(windows.actual).all(axis=1)
             if has_targets.any():
-                yield windows if has_targets.all() else Windows(*(part[has_targets] for part in windows))
+                yield windows if has_targets.all() else windows.select(has_targets)
 
     def predict(self, net: Network, data: Frame, **options: Any) -> Frame:
         return self.forecast(net, data, **options)
 
-    def forecast(self, net: Network, data: Frame, quantiles: Sequence[float] = (), future: Frame = None) -> Frame:
+    def forecast(
+        self, net: Network, data: Frame, quantiles: Sequence[float] = (), future: Frame = None, mean: bool = False
+    ) -> Frame:
         """Forecast the steps after each series' last value. See `TrainedModel.forecast`."""
         spec = self.source
-        levels = name_quantiles(quantiles)
+        levels = name_levels(quantiles, mean)
         schema = self._build_schema(data, [], ["prediction", *levels])
         if future is None:
             return map_series(data, spec, partial(self._forecast_chunk, net, levels), schema)
@@ -255,9 +280,7 @@ class Forecasting(HistoryTask[TimeSeries]):
             raise DataError(f"The result has its own column {taken[0]!r}. Rename that column of the data.")
         return schema
 
-    def _forecast_chunk(
-        self, net: Network, levels: Mapping[str, float], rows: pa.Table, starts: Array
-    ) -> Iterator[pa.Table]:
+    def _forecast_chunk(self, net: Network, levels: Levels, rows: pa.Table, starts: Array) -> Iterator[pa.Table]:
         panel = self._build_panel(rows, starts)
         if not panel.ends.all():
             raise DataError(
@@ -285,19 +308,34 @@ class Forecasting(HistoryTask[TimeSeries]):
                     f"or append them with a null in {self.source.target!r}."
                 )
 
-    def _compute_forecasts(self, net: Network, levels: Mapping[str, float], windows: Windows) -> dict[str, Array]:
+    def _is_nonnegative(self, windows: Windows) -> Array:
+        """Return whether the series of each window (N, 1) cannot be negative."""
+        is_usual = self.state.get("is_rarely_negative", self.state["is_nonnegative"])
+        return np.asarray((windows.lowest[:, None] >= 0) & is_usual)
+
+    def _compute_forecasts(self, net: Network, levels: Levels, windows: Windows) -> dict[str, Array]:
         """Return the median as "prediction" and the named quantiles, each (N, H), in the units of the data."""
         loss = net.model.loss
         assert isinstance(loss, ForecastLoss)
         z = net.model.predict_raw(net.params, windows.x.astype(net.params.dtype, copy=False))
-        floor = np.where(self.state["is_nonnegative"] & (windows.lowest >= 0), 0, -np.inf)[:, None]
+        floor = np.where(self._is_nonnegative(windows), 0, -np.inf)
+        trend = windows.trend
+        assert trend is not None
+        scale = windows.scale[:, None]
+        simple = loss.weights[1] * (trend.median - windows.base) + loss.weights[3] * (windows.last - windows.base)
+        median = windows.base + loss.weights[0] * scale * z[:, 0] + (scale > 0) * simple
         forecasts = {}
         for name, level in {"prediction": 0.5, **levels}.items():
-            scaled = z[:, 0] + windows.change[:, None] * loss.compute_offsets(z, level)
-            forecasts[name] = np.maximum(windows.base + windows.scale[:, None] * scaled, floor)
+            if level is None:
+                values = trend.mean + (1 - trend.idle) * (median - trend.median)
+            else:
+                values = median + scale * windows.change[:, None] * loss.compute_offsets(z, level)
+            if level is not None and level > 1 - TAIL and is_robust(self.state):
+                values = np.maximum(values, trend.compute_floor(level))
+            forecasts[name] = np.maximum(values, floor)
         return forecasts
 
-    def _tabulate(self, net: Network, levels: Mapping[str, float], panel: Panel, windows: Windows) -> dict[str, Any]:
+    def _tabulate(self, net: Network, levels: Levels, panel: Panel, windows: Windows) -> dict[str, Any]:
         """Return the columns of the forecasts, with one row per window and step."""
         series = windows.series.repeat(self.source.horizon)
         positions = (windows.origins[:, None] + np.arange(self.source.horizon)).ravel()
@@ -339,18 +377,16 @@ class Forecasting(HistoryTask[TimeSeries]):
         panel = self._build_panel(rows, starts)
         return panel.rows.filter(panel.position < self._locate_ends(panel, end)[panel.owner] - steps)
 
-    def backtest(
-        self, net: Network, data: Frame, distances: Sequence[int], end: int | None, levels: Mapping[str, float]
-    ) -> Frame:
+    def backtest(self, net: Network, data: Frame, distances: Sequence[int], end: int | None, levels: Levels) -> Frame:
         """Forecast from the cutoffs that lie `distances` steps before `end`. See `sparkdl.backtest`."""
-        numbers = ["actual", "prediction", *levels, "seasonal_naive", "scale"]
+        numbers = ["actual", "prediction", *levels, "seasonal_naive", "scale", "last_value", "trend"]
         schema = self._build_schema(data, ["cutoff"], numbers)
         return map_series(data, self.source, partial(self._backtest_chunk, net, levels, distances, end), schema)
 
     def _backtest_chunk(
         self,
         net: Network,
-        levels: Mapping[str, float],
+        levels: Levels,
         distances: Sequence[int],
         end: int | None,
         rows: pa.Table,
@@ -367,6 +403,8 @@ class Forecasting(HistoryTask[TimeSeries]):
                     "cutoff": panel.get_times(series, origins[series] - 1),
                     "actual": windows.actual.ravel(),
                     "seasonal_naive": windows.naive.ravel(),
+                    "last_value": windows.last.ravel(),
+                    "trend": cast(TrendForecast, windows.trend).median.ravel(),
                     "scale": pa.array(errors[series], mask=errors[series] == 0),
                 }
                 yield pa.table(columns).filter(~np.isnan(columns["actual"]))
@@ -413,7 +451,7 @@ class Forecasting(HistoryTask[TimeSeries]):
                 lines = [
                     {"name": "actual", "x": (steps + 1).tolist(), "y": pa.array(actual[i], from_pandas=True).tolist()},
                     {"name": "forecast, 80 % interval", "x": ahead, "y": forecasts["prediction"][i].tolist(), **band},
-                    {"name": self.baseline_name, "x": ahead, "y": windows.naive[i].tolist()},
+                    {"name": "seasonal naive", "x": ahead, "y": windows.naive[i].tolist()},
                 ]
                 title = f"{self.source.target} of {panel.ids[series].as_py()}"
                 plots.append({"title": title, "x_title": f"Steps after {cutoffs[i]}", "lines": lines})
@@ -439,9 +477,12 @@ def _to_lists(values: Array) -> pa.Array:
     return pa.ListArray.from_arrays(np.arange(0, values.size + 1, values.shape[1], dtype=np.int32), values.ravel())
 
 
-def name_quantiles(quantiles: Sequence[float]) -> dict[str, float]:
-    """Map column names such as "p10" and "p97_5" to their levels."""
+def name_levels(quantiles: Sequence[float], mean: bool) -> Levels:
+    """Map column names such as "mean", "p10" and "p97_5" to their levels."""
     levels = np.atleast_1d(quantiles)
     if levels.dtype.kind not in "fi" or not ((levels >= 0.001) & (levels <= 0.999)).all():
         raise ConfigError(f"quantiles must be numbers from 0.001 to 0.999, such as [0.1, 0.9]; got {quantiles!r}.")
-    return {f"p{100 * level:g}".replace(".", "_"): float(level) for level in levels}
+    if not isinstance(mean, bool | np.bool_):
+        raise ConfigError(f"mean must be True or False; got {mean!r}.")
+    named: dict[str, float | None] = {"mean": None} if mean else {}
+    return named | {f"p{100 * level:g}".replace(".", "_"): float(level) for level in levels}

@@ -8,7 +8,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.tasks._forecasting.calendar_effects import CalendarEffects, list_cycles
+from sparkdl.tasks._forecasting.outliers import remove_spikes
 from sparkdl.tasks._forecasting.panel import Panel, take
+from sparkdl.tasks._forecasting.trend import TrendForecast, choose_history_length, forecast_trend
 
 BLOCK_VALUES = 1 << 18  # per array of a block of windows, which then stays in the CPU cache
 MASK_STRIDE = 4  # steps per input that reports the share of gaps
@@ -26,11 +29,13 @@ class Windows(NamedTuple):
         origins: Position (N,) of its first forecast step.
         x: Network inputs (N, D).
         naive: The seasonal naive forecast (N, H).
-        base: The same, adjusted for the covariates.
+        base: The same, without spikes and adjusted for the calendar and the covariates.
+        last: The last value (N, H), adjusted likewise.
         scale: Standard deviation (N,) of the past values, or 0 if they are constant.
         change: Their mean absolute seasonal difference (N,), divided by `scale`.
         lowest: The least past value (N,).
         actual: The values (N, H) that followed, or NaN.
+        trend: The seasonal trend forecast, if it was asked for.
     """
 
     series: Array
@@ -38,16 +43,43 @@ class Windows(NamedTuple):
     x: Array
     naive: Array
     base: Array
+    last: Array
     scale: Array
     change: Array
     lowest: Array
     actual: Array
+    trend: TrendForecast | None
+
+    def select(self, chosen: Array) -> Windows:
+        """Keep the windows of a mask."""
+        trend = None if self.trend is None else TrendForecast(*(part[chosen] for part in self.trend))
+        return Windows._make([*(part[chosen] for part in self[:-1]), trend])
 
 
-def cut_windows(panel: Panel, state: Mapping[str, Any], series: Array, origins: Array) -> Iterator[Windows]:
-    """Cut the windows at these origins in blocks, except for those without any past value."""
+def is_robust(state: Mapping[str, Any]) -> bool:
+    """Return whether a model uses the calendar, spike removal and the simple forecasts, which 0.3.0 lacked."""
+    return bool(state.get("is_robust"))
+
+
+def cut_windows(
+    panel: Panel, state: Mapping[str, Any], series: Array, origins: Array, *, is_training: bool = False
+) -> Iterator[Windows]:
+    """Cut the windows at these origins in blocks, except for those without any past value.
+
+    Training windows have no trend, and take the calendar's effects from all values. Other windows take them from the
+    values before their series' first origin.
+    """
     length = state["window"]
-    steps = np.arange(-length, panel.spec.horizon)
+    season = state["season"]
+    horizon = panel.spec.horizon
+    limits = panel.ends.copy()
+    if not is_training:
+        np.minimum.at(limits, series, origins)
+    calendar = CalendarEffects(panel, list_cycles(panel.frequency, season) if is_robust(state) else [], season, limits)
+    history = length
+    if not is_training:
+        history = max(length, min(choose_history_length(season, horizon), origins.max(initial=0)))
+    steps = np.arange(-history, horizon)
     known = panel.encode(panel.spec.future, state["encodings"])
     static = panel.find_latest_values(panel.encode(panel.spec.static, state["encodings"]), series, origins)
     size = max(1, BLOCK_VALUES // (len(steps) * max(1, known.shape[1])))
@@ -55,26 +87,46 @@ def cut_windows(panel: Panel, state: Mapping[str, Any], series: Array, origins: 
         block = np.arange(start, min(start + size, len(series)))
         rows = panel.find_rows(series[block], origins[block, None] + steps)
         values = take(panel.values, rows)
-        has_past = ~np.isnan(values[:, :length]).all(axis=1)
-        if has_past.any():
-            block = block[has_past]
-            past, actual = np.split(values[has_past], [length], axis=1)
-            parts = _scale(past, take(known, rows[has_past]), static[block], state["season"])
-            yield Windows(series[block], origins[block], *parts, np.nanmin(past, axis=1), actual)
+        has_past = ~np.isnan(values[:, history - length : history]).all(axis=1)
+        if not has_past.any():
+            continue
+        block = block[has_past]
+        rows = rows[has_past]
+        raw, actual = np.split(values[has_past], [history], axis=1)
+        past = raw - calendar.of_rows[rows[:, :history]]
+        ahead = calendar.look_up(series[block], origins[block, None] + steps[history:])
+        covariates = take(known, rows)
+        trend = None if is_training else _forecast_trend(past, covariates, ahead, season)
+        past = remove_spikes(past[:, -length:], season) if is_robust(state) else past[:, -length:]
+        x, base, last, scale, change = _scale(past, covariates[:, history - length :], static[block], season)
+        naive = _fill_last_season(raw[:, -length:], season)[:, np.arange(horizon) % season]
+        lowest = np.nanmin(raw if is_robust(state) else raw[:, -length:], axis=1)
+        yield Windows(
+            series[block], origins[block], x, naive, base + ahead, last + ahead, scale, change, lowest, actual, trend
+        )
 
 
-def _scale(past: Array, known: Array, static: Array, season: int) -> tuple[Array, Array, Array, Array, Array]:
-    """Compute `x`, `naive`, `base`, `scale` and `change` from past (N, L), known (N, L + H, C) and static (N, S)."""
-    count, length = past.shape
-    ahead = np.arange(known.shape[1] - length) % season
-    last_season = _fill_last_season(past, season)
-    naive = last_season[:, ahead]
-    base = naive
+def _forecast_trend(past: Array, known: Array, ahead: Array, season: int) -> TrendForecast:
+    """Forecast past (N, T) without the effect of known (N, T + H, C), and add that and the effects `ahead` (N, H)."""
+    length = past.shape[1]
     if known.shape[2]:
         effect = _estimate_effect(past, known, season)
         past = past - effect[:, :length]
-        last_season = _fill_last_season(past, season)
-        base = last_season[:, ahead] + effect[:, length:]
+        ahead = ahead + effect[:, length:]
+    trend = forecast_trend(remove_spikes(past, season), season, ahead.shape[1])
+    return trend._replace(mean=trend.mean + ahead, median=trend.median + ahead)
+
+
+def _scale(past: Array, known: Array, static: Array, season: int) -> tuple[Array, Array, Array, Array, Array]:
+    """Compute `x`, `base`, `last`, `scale` and `change` from past (N, L), known (N, L + H, C) and static (N, S)."""
+    count, length = past.shape
+    ahead = np.arange(known.shape[1] - length) % season
+    shift = np.zeros(len(ahead))
+    if known.shape[2]:
+        effect = _estimate_effect(past, known, season)
+        past = past - effect[:, :length]
+        shift = effect[:, length:]
+    last_season = _fill_last_season(past, season)
     is_gap = np.isnan(past)
     center = last_season.mean(axis=1)
     centered = past - center[:, None]
@@ -91,13 +143,8 @@ def _scale(past: Array, known: Array, static: Array, season: int) -> tuple[Array
     scaled[:, -season:] = (last_season - center[:, None]) / divisor
     gaps = np.add.reduceat(is_gap, np.arange(0, length, MASK_STRIDE), axis=1, dtype=np.float32) / MASK_STRIDE
     recent = np.nan_to_num(known[:, length - min(season, len(ahead)) :]).reshape(count, -1)
-    return (
-        np.concatenate([scaled, gaps, volatility, recent, static], axis=1, dtype=np.float32),
-        naive,
-        base,
-        scale,
-        change,
-    )
+    x = np.concatenate([scaled, gaps, volatility, recent, static], axis=1, dtype=np.float32)
+    return x, last_season[:, ahead] + shift, _find_latest(past)[:, None] + shift, scale, change
 
 
 def _average(values: Array, empty: float = 0.0) -> Array:

@@ -12,6 +12,7 @@ from sparkdl.nn.layers._next_item import RANK
 from sparkdl.ops._histories import concat_ranges
 from sparkdl.ops.matmul import matmul
 from sparkdl.tasks._recommendation.histories import Histories, pair_keys
+from sparkdl.tasks.history import GainSpread
 from sparkdl.tasks.network_task import BASELINE_PREFIX
 from sparkdl.train.metrics.base import Metric, divide_or_zero
 
@@ -126,9 +127,22 @@ class RankMetric(Metric):
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        ranks = (y if self.is_baseline else z[:, RANK]).astype(np.float64)
-        gains = 1 / np.log2(ranks + 2) if self.kind == "ndcg" else 1.0
-        acc += w @ (gains * (ranks < (self.k or np.inf))), w.sum()
+        acc += w @ self.score_ranks(y if self.is_baseline else z[:, RANK]), w.sum()
+
+    def score_ranks(self, ranks: Array) -> Array:
+        """Return the metric (N,) of each example, given the 0-based rank of its item."""
+        gains = 1 / np.log2(ranks.astype(np.float64) + 2) if self.kind == "ndcg" else 1.0
+        return np.asarray(gains * (ranks < (self.k or np.inf)))
 
     def result(self, acc: Array) -> float:
         return divide_or_zero(acc[0], acc[1])
+
+
+@dataclass(frozen=True)
+class RankSpread(GainSpread):
+    """The spread of the gain in `metric` over popularity."""
+
+    metric: RankMetric
+
+    def compute_gains(self, z: Array, y: Array) -> Array:
+        return np.asarray(self.metric.score_ranks(z[:, RANK]) - self.metric.score_ranks(y))[None]

@@ -21,7 +21,7 @@ from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.optim import AdamW, ConstantRate
 from sparkdl.tasks._recommendation import histories
 from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids, choose_id_type
-from sparkdl.tasks._recommendation.ranking import LIST_METRICS, RankMetric
+from sparkdl.tasks._recommendation.ranking import LIST_METRICS, RankMetric, RankSpread
 from sparkdl.tasks._recommendation.recommender import LATER, Recommender
 from sparkdl.tasks._recommendation.spec import Interactions, check_count
 from sparkdl.tasks.groups import (
@@ -173,6 +173,9 @@ class Recommendation(HistoryTask[Interactions]):
     def choose_metrics(self, loss: nn.Loss) -> tuple[Metric, ...]:
         own = (self.primary_metric, RankMetric("hit_rate", K))
         return (*own, RankMetric("ndcg", None), *(replace(metric, is_baseline=True) for metric in own))
+
+    def create_gain_spread(self, loss: nn.Loss) -> RankSpread:
+        return RankSpread(self.primary_metric)
 
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         events = self.state["events"]

@@ -1,0 +1,42 @@
+"""Removing isolated spikes from the past values of a window."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from sparkdl._typing import Array
+
+DISTANCE = 2  # to the neighbors, which is the widest spike that is found
+USUAL_QUANTILE = 0.8  # of the absolute changes between consecutive values
+MARGIN = 5.0  # in usual changes, which for normal noise is 9 standard deviations
+MIN_CHANGES = 8
+
+
+def remove_spikes(values: Array, season: int) -> Array:
+    """Turn values (N, T) into gaps if they lie far outside their neighbors and the same phase of adjacent seasons.
+
+    A step and a peak that recurs are kept. So are rare sales, since their usual change is 0.
+    """
+    changes = np.sort(np.abs(np.diff(values, axis=1)), axis=1)
+    counts = (~np.isnan(changes)).sum(axis=1, keepdims=True)
+    usual = np.take_along_axis(changes, (USUAL_QUANTILE * counts).astype(np.intp), axis=1)
+    is_idle = (changes == 0).sum(axis=1, keepdims=True) > counts / 4
+    margin = np.where((counts >= MIN_CHANGES) & ~is_idle, MARGIN * usual, np.inf)
+    rows = np.flatnonzero(np.fmax.reduce(changes, axis=1, keepdims=True) > margin)
+    if not len(rows):
+        return values
+    own = values[rows]
+    after = _shift(own, -DISTANCE)
+    after[:, -DISTANCE:-1] = own[:, -1:]  # so that two values at the end count as a step
+    near = np.array([_shift(own, DISTANCE), after])
+    neighbors = np.concatenate([near, [_shift(own, season), _shift(own, -season)]]) if season > DISTANCE else near
+    is_spike = (own > np.fmax.reduce(neighbors) + margin[rows]) | (own < np.fmin.reduce(neighbors) - margin[rows])
+    cleaned = values.copy()
+    cleaned[rows] = np.where(is_spike, np.nan, own)
+    return cleaned
+
+
+def _shift(values: Array, steps: int) -> Array:
+    """Move the columns to the right, or with negative `steps` to the left, and fill with NaN."""
+    padded = np.pad(values, ((0, 0), (max(steps, 0), max(-steps, 0))), constant_values=np.nan)
+    return np.asarray(padded[:, : values.shape[1]] if steps > 0 else padded[:, -values.shape[1] :])

@@ -1,0 +1,133 @@
+"""Seasonal profiles: the part of a series that repeats in every cycle, shrunk to what the cycles agree on."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array
+
+HALF_LIFE = 4.0  # in cycles, of a cycle's weight
+FIRST_BAND = 6  # the widest moving average spans this fraction of a cycle
+BAND_RATIO = 3
+CLEAR_SIGNAL = 6.0  # a squared mean of this many variances is kept in part, even if most phases are noise
+MAX_SIGNAL = 20.0  # in variances; bounds what one phase adds to the signal of its band
+AMPLITUDES = (0.2, 4.0)
+TINY = 1e-100
+
+
+class Profile(NamedTuple):
+    """The seasons of N series with P phases. The amplitude changes by `growth` per unit of the level.
+
+    Attributes:
+        values: The effect (N, P) of each phase at the level `center` (N, 1).
+        growth: (N, 1). It is 0 for an additive season, and the inverse of `center` for a multiplicative one.
+        levels: The trend (N, C * P) around which the series varies.
+    """
+
+    values: Array
+    center: Array
+    growth: Array
+    levels: Array
+
+    def scale(self, levels: Array) -> Array:
+        """Return the amplitudes (N, T) at these levels."""
+        return np.asarray((1 + self.growth * (levels - self.center)).clip(*AMPLITUDES))
+
+
+def estimate_profile(cells: Array, *, is_smooth: bool = True) -> Profile:
+    """Estimate the season of values (N, cycles, P), in which NaN is a gap. The last cycle is the latest.
+
+    If `is_smooth`, neighboring phases are similar. The values are then split into bands by moving averages, so that a
+    broad wave is found in few noisy cycles, and a sharp peak is still kept if it recurs.
+    """
+    count, cycles, period = cells.shape
+    flat = cells.reshape(count, -1)
+    levels = _estimate_levels(flat, period)
+    weights = np.where(np.isnan(cells), 0, 0.5 ** (np.arange(cycles)[::-1, None] / HALF_LIFE))
+    profile = Profile(np.zeros((count, period)), *_estimate_growth(flat - levels, levels, weights), levels)
+    rest = (flat - levels) / profile.scale(levels)
+    width = period / FIRST_BAND if is_smooth else 0
+    while width >= 2:
+        band = np.where(np.isnan(rest), np.nan, average_around(rest, int(width) | 1))
+        profile.values[:] += _shrink_means(band.reshape(cells.shape), weights)
+        rest = rest - band
+        width /= BAND_RATIO
+    profile.values[:] += _shrink_means(rest.reshape(cells.shape), weights)
+    return profile
+
+
+def average_around(values: Array, width: int, centers: Array | None = None) -> Array:
+    """Average the `width` values (N, T) around each position, or around `centers` (N, T). NaN is a gap."""
+    length = values.shape[1]
+    first = (np.arange(length)[None] if centers is None else centers) - width // 2
+    totals = []
+    for terms in (np.nan_to_num(values), ~np.isnan(values)):
+        sums = np.pad(terms.cumsum(axis=1), ((0, 0), (1, 0)))
+        ends = [np.take_along_axis(sums, at.clip(0, length), axis=1) for at in (first, first + width)]
+        totals.append(ends[1] - ends[0])
+    return np.asarray(totals[0] / np.where(totals[1] > 0, totals[1], np.nan))
+
+
+def _estimate_levels(values: Array, period: int) -> Array:
+    """Average over one cycle. At both ends, continue with the slope of the whole series."""
+    is_known = ~np.isnan(values)
+    steps = np.arange(values.shape[1])
+    low = is_known.argmax(axis=1, keepdims=True) + period // 2
+    high = np.maximum(len(steps) - is_known[:, ::-1].argmax(axis=1, keepdims=True) - period + period // 2, low)
+    centers = steps.clip(low, high)
+    levels = np.nan_to_num(average_around(values, period, centers))
+    slope = (levels[:, -1:] - levels[:, :1]) / np.maximum(high - low, period)
+    return np.asarray(levels + slope * (steps - centers + 0.5 * (1 - period % 2)))
+
+
+def _estimate_growth(rest: Array, levels: Array, weights: Array) -> tuple[Array, Array]:
+    """Regress the amplitude on the level. Return the mean level and the slope, each (N, 1)."""
+    levels = levels.reshape(weights.shape)
+    rest = np.nan_to_num(rest).reshape(weights.shape)
+
+    def add_up(values: Array) -> Array:
+        return np.asarray((weights * values).sum(axis=(1, 2), keepdims=True))
+
+    total = add_up(np.ones(1)) + TINY
+    center = add_up(levels) / total
+    means = _average_cycles(rest, weights)[:, None]
+    x = means * (levels - center)
+    x -= _average_cycles(x, weights)[:, None]
+    squares = add_up(x**2) + TINY
+    slope = add_up(x * (rest - means)) / squares
+    noise = add_up((rest - means - slope * x) ** 2) / total
+    explained = slope**2 * squares
+    return center[:, 0], (slope * (1 - 4 * noise / (explained + TINY)).clip(0))[:, 0].clip(0)
+
+
+def _average_cycles(cells: Array, weights: Array) -> Array:
+    return np.asarray((weights * cells).sum(axis=1) / (weights.sum(axis=1) + TINY))
+
+
+def _shrink_means(cells: Array, weights: Array) -> Array:
+    """Average each phase (N, P) over the cycles, and shrink the mean by its share of noise.
+
+    A value that occurs in only one cycle raises its phase's variance as much as its mean, so it leaves no trace.
+    """
+    cells = np.nan_to_num(cells)
+    means = _average_cycles(cells, weights)
+    effective = weights.sum(axis=1) ** 2 / ((weights**2).sum(axis=1) + TINY)
+    is_repeated = effective > 1.01
+    spread = _average_cycles((cells - means[:, None]) ** 2, weights)
+    local = spread / np.where(is_repeated, effective - 1, np.inf)
+    typical = _estimate_typical_variance(local * effective, effective, is_repeated) / effective.clip(1)
+    noise = np.maximum(typical, local - 2 * typical) + TINY
+    excess = np.minimum(means**2 - np.where(is_repeated, local, typical), MAX_SIGNAL * typical)
+    signal = (np.maximum(excess, -MAX_SIGNAL * typical).sum(axis=1) / (effective > 0).sum(axis=1).clip(1)).clip(0)
+    kept = np.maximum(signal[:, None] / (signal[:, None] + noise), 1 - CLEAR_SIGNAL * noise / (means**2 + TINY))
+    return np.asarray(means * kept * is_repeated.any(axis=1, keepdims=True))
+
+
+def _estimate_typical_variance(variances: Array, counts: Array, is_used: Array) -> Array:
+    """Estimate the common variance (N, 1) from the median of sample variances (N, P), each of `counts` values."""
+    medians = (1 - 2 / (9 * (counts - 1).clip(1))) ** 3  # of a chi-squared variable over its degrees of freedom
+    ordered = np.sort(np.where(is_used, variances / medians, np.inf), axis=1)
+    middle = np.take_along_axis(ordered, is_used.sum(axis=1, keepdims=True) // 2, axis=1)
+    return np.where(np.isfinite(middle), middle, 0)
