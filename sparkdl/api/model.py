@@ -350,7 +350,7 @@ class TrainedModel:
 
         Raises:
             ConfigError: If the model is not a recommender, or k is below 1.
-            DataError: If a user or a time is null, or the item ids have another type than in training.
+            DataError: If a time is null, or the item ids have another type than in training.
         """
         spec = self._require_task(Recommendation, "recommend").source
         options = {"users": open_ids(users, spec.user), "items": open_ids(items, spec.item)}

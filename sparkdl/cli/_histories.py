@@ -18,11 +18,15 @@ from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.registry import HISTORY_TASKS
 
 OPTIONS: dict[str, dict[str, Any]] = {
-    "series": {"metavar": "COLUMN", "help": "train a forecaster of --label for each series in this column"},
+    "series": {"type": parse_columns, "metavar": "A,B", "help": "columns that identify a series to forecast"},
     "user": {"metavar": "COLUMN", "help": "train a recommender for the users in this column"},
     "item": {"metavar": "COLUMN", "help": "column with the item of each event"},
     "time": {"metavar": "COLUMN", "help": "column with the time of each row"},
     "horizon": {"type": int, "metavar": "N", "help": "number of steps to forecast"},
+    "frequency": {"metavar": "STEP", "help": "length of a step, such as D or 15min (default: inferred)"},
+    "aggregate": {"choices": ("sum", "mean"), "help": "combine the rows of each step, such as transactions"},
+    "rating": {"metavar": "COLUMN", "help": "column with the rating of each event"},
+    "min_rating": {"type": float, "metavar": "X", "help": "lowest rating of an item that a user liked"},
     "static": {"type": parse_columns, "metavar": "A,B", "help": "columns that describe a series"},
     "future": {"type": parse_columns, "metavar": "A,B", "help": "columns that are known in advance"},
 }
@@ -33,7 +37,7 @@ def add_history_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of `sparkdl train` that stand for sections such as [timeseries]."""
     group = parser.add_argument_group("tables of histories")
     for name, settings in OPTIONS.items():
-        group.add_argument(f"--{name}", **settings)
+        group.add_argument("--" + name.replace("_", "-"), **settings)
 
 
 def convert_history_options(parser: argparse.ArgumentParser, args: argparse.Namespace) -> dict[str, Any]:
@@ -46,8 +50,8 @@ def convert_history_options(parser: argparse.ArgumentParser, args: argparse.Name
     task = max(HISTORY_TASKS, key=lambda task: len(given.keys() & task.flags.keys()))
     unsuited = [*(given.keys() - task.flags.keys()), *(n for n in ("features", "exclude", "task") if getattr(args, n))]
     if unsuited:
-        parser.error(f"--{min(unsuited)} does not apply to a {task.network}")
-    required = {field.name for field in fields(task.spec_type) if field.default is MISSING}
+        parser.error(f"--{min(unsuited).replace('_', '-')} does not apply to a {task.network}")
+    required = {field.name for field in fields(task.spec_type) if field.default is MISSING} - task.implied_fields.keys()
     for flag, name in task.flags.items():
         if name in required and flag not in given and args.conf is None:
             parser.error(f"a {task.network} needs --{flag}")

@@ -23,6 +23,8 @@ def add_implied_keys(table: Mapping[str, Any], where: ConfigLocation) -> Mapping
     task, *others = tasks
     if others:
         raise ConfigError(f"[{task.section}] and [{others[0].section}] cannot be combined. Remove one of them.")
+    if isinstance(table[task.section], Mapping):
+        table = {**table, task.section: {**task.implied_fields, **table[task.section]}}
     source = SCHEMA.convert(task.spec_type, table[task.section], where.locate_child(task.section))
     implied: dict[str, dict[str, Any]] = {
         "data": {"features": list(source.columns), "text": list(source.identifiers), "task": task.name},

@@ -35,9 +35,10 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
     """Trains a "forecaster" on a table with one row per series and time.
 
     Args:
-        **params: `seriesCol`, `timeCol`, `labelCol`, `horizon`, `staticCols`, `futureCols`, `frequency`, `season` and
-            `window` as in `sparkdl.TimeSeries`, and `quantiles`, `predictionCol`, `maxIter`, `seed`, `numWorkers` and
-            `initialModel`. `explainParams` describes them. `horizon` is required.
+        **params: `seriesCol` or `seriesCols`, `timeCol`, `labelCol`, `horizon`, `staticCols`, `futureCols`,
+            `frequency`, `aggregate`, `season` and `window` as in `sparkdl.TimeSeries`, and `quantiles`, `withMean`,
+            `predictionCol`, `maxIter`, `seed`, `numWorkers` and `initialModel`. `explainParams` describes them.
+            `horizon` is required.
 
     Raises:
         TypeError: If a param is unknown.
@@ -50,12 +51,16 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
         ['series', 'time', 'prediction', 'p90']
     """
 
-    seriesCol = declare_param("seriesCol", "column that identifies the series", TypeConverters.toString)
+    seriesCol = declare_param(
+        "seriesCol", 'column that identifies the series, or "" for one series', TypeConverters.toString
+    )
+    seriesCols = declare_param("seriesCols", "several such columns, instead of seriesCol", TypeConverters.toListString)
     timeCol = declare_param("timeCol", "column of timestamps, dates or integers", TypeConverters.toString)
     horizon = declare_param("horizon", "number of steps to forecast", TypeConverters.toInt)
     staticCols = declare_param("staticCols", "columns that describe a series", TypeConverters.toListString)
     futureCols = declare_param("futureCols", "columns that are known in advance", TypeConverters.toListString)
     frequency = declare_param("frequency", 'length of a step, such as "D"', TypeConverters.toString)
+    aggregate = declare_param("aggregate", '"sum" or "mean" of the rows of each step', TypeConverters.toString)
     season = declare_param("season", "steps per season, or 1 for none", TypeConverters.toInt)
     window = declare_param("window", "number of past steps that the network reads", TypeConverters.toInt)
 
@@ -69,13 +74,13 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
         if "horizon" not in values:
             raise ConfigError("A forecaster needs the number of steps to forecast. Set horizon, as in horizon=28.")
         spec = TimeSeries(
-            values["seriesCol"],
+            values.get("seriesCols") or values["seriesCol"] or None,
             values["timeCol"],
             values["labelCol"],
             values["horizon"],
             static=values["staticCols"],
             future=values["futureCols"],
-            **{name: values.get(name) for name in ("frequency", "season", "window")},
+            **{name: values.get(name) for name in ("frequency", "aggregate", "season", "window")},
         )
         stopwatch = Stopwatch()
         model = NeuralNetworkForecastingModel()

@@ -17,6 +17,7 @@ from pyspark.sql import functions as F
 
 from sparkdl.api import TrainedModel
 from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.snapshots import hold_snapshot, take_snapshot
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml._history_estimator import HistoryEstimator
 from sparkdl.ml.params import (
@@ -125,9 +126,10 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
         spec = Interactions(*columns, repeats=values["repeats"], width=values["rank"])
         stopwatch = Stopwatch()
         model = NeuralNetworkRecommendationModel()
-        model.trained = self._train(dataset, Recommendation.network, spec, stopwatch)
-        model._users = model._encode_users(dataset).cache()
-        model._users.count()  # as in ALS, later changes to the source must not change the model
+        with hold_snapshot(Recommendation(spec).open_frame(dataset)) as events:
+            model.trained = self._train(events, Recommendation.network, spec, stopwatch)
+            model._users = take_snapshot(model._encode_users(events))[0]
+            model._users.count()  # as in ALS, later changes to the source must not change the model
         model.summary = self._summarize(model.trained, stopwatch)
         return self._copyValues(model._resetUid(self.uid))
 

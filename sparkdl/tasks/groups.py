@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 import numpy as np
@@ -14,9 +14,11 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data import DataSpec
+from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_schema, to_arrow, to_arrow_schema
@@ -32,24 +34,76 @@ def is_spark(data: Frame) -> bool:
     return not isinstance(data, pa.Table) and "pyspark.sql" in sys.modules
 
 
-def open_groups(data: Any, table: DataSpec, *, is_complete: bool = True) -> Frame:
-    """Return the features of `table` from a frame or a path. Unless `is_complete`, some may be absent."""
+def open_groups(data: Any, table: DataSpec, *, time: str | None = None, is_complete: bool = True) -> Frame:
+    """Return the features of `table` from a frame or a path, without empty rows.
+
+    Unless `is_complete`, some features may be absent. Columns may be levels of a pandas index, and an unnamed index of
+    times is the column `time`. Text from CSV files loses its leading spaces.
+    """
     names = table.features
     required = names if is_complete else ()
     spark_frame: Any = getattr(sys.modules.get("pyspark.sql"), "DataFrame", ())
     if isinstance(data, spark_frame):
         if data.isStreaming:
-            raise DataError("Histories must be a batch DataFrame; got a stream. Use foreachBatch.")
+            raise DataError("Histories must be a batch DataFrame; got a stream. See docs/streams.md.")
         require_columns_exactly_once(required, data.columns)
-        return select_columns(data, names)
+        return _clean_spark_rows(data, [name for name in names if name in data.columns])
+    is_csv = False
     if isinstance(data, str | os.PathLike):
         files = open_file_dataset(data, spec=table, columns=names)
         files.require_columns(required, data)
+        is_csv = _is_csv(files.choices)
         data = pa.Table.from_batches(files.batches(), files.schema)
-    rows = to_arrow_table(data, names)
+    rows = to_arrow_table(_move_index_to_columns(data, names, time), names)
     require_columns_exactly_once(required, rows.column_names)
     rows = select_columns(rows, names)
-    return pa.table([_decode(column.combine_chunks()) for column in rows.columns], rows.column_names)
+    columns = [_decode(column.combine_chunks()) for column in rows.columns]
+    columns = [pc.utf8_ltrim(column, " ") if is_csv and is_text(column.type) else column for column in columns]
+    rows = pa.table(columns, rows.column_names)
+    if not columns:
+        return rows
+    is_empty = reduce(pc.and_, map(_find_blanks, columns))
+    return rows.filter(pc.invert(is_empty)) if is_empty.true_count else rows
+
+
+def _is_csv(settings: SavedReaderSettings | None) -> bool:
+    return settings is not None and settings.detected.get("format") == "csv"
+
+
+def _find_blanks(column: pa.Array) -> pa.Array:
+    if is_text(column.type):
+        return pc.equal(pc.utf8_ltrim(column, " "), "").fill_null(True)
+    return column.is_null(nan_is_null=True)
+
+
+def _clean_spark_rows(data: Frame, names: Sequence[str]) -> Frame:
+    from pyspark.sql import functions as F
+
+    from sparkdl.data.spark.columns import quote_column
+    from sparkdl.data.spark.files import get_saved_reader_settings
+
+    is_csv = _is_csv(get_saved_reader_settings(data))
+    kinds = dict(data.dtypes)
+    columns = []
+    is_filled = F.lit(not names)
+    for name in names:
+        column = quote_column(name)
+        is_string = kinds[name] == "string"
+        columns.append(F.ltrim(column).alias(name) if is_csv and is_string else column)
+        has_value = F.ltrim(column) != "" if is_string else column.isNotNull()
+        is_filled |= has_value & ~F.isnan(column) if kinds[name] in ("float", "double") else has_value
+    return data.where(is_filled).select(*columns)
+
+
+def _move_index_to_columns(data: Any, names: Sequence[str], time: str | None) -> Any:
+    pandas: Any = sys.modules.get("pandas")
+    if pandas is None or not isinstance(data, pandas.DataFrame):
+        return data
+    absent = [name for name in names if name not in data.columns]
+    if time in absent and data.index.name is None and isinstance(data.index, pandas.DatetimeIndex | pandas.PeriodIndex):
+        data = data.rename_axis(time)
+    levels = [name for name in absent if name in data.index.names]
+    return data.reset_index(levels) if levels else data
 
 
 def _decode(column: pa.Array) -> pa.Array:
@@ -70,33 +124,40 @@ def get_schema(data: Frame) -> pa.Schema:
 
 
 def map_groups(
-    data: Frame, function: GroupFunction, schema: pa.Schema, *, group: str, order: str | None, columns: Sequence[str]
+    data: Frame,
+    function: GroupFunction,
+    schema: pa.Schema,
+    *,
+    group: str | Sequence[str],
+    order: str | None,
+    columns: Sequence[str],
 ) -> Frame:
-    """Apply a function to the groups of rows with equal values in the column `group`. On Spark, this is lazy.
+    """Apply a function to the groups of rows with equal values in `group`. On Spark, this is lazy.
 
     Args:
         data: The rows.
         function: Takes many whole groups, and the offsets (groups + 1,) at which they start. The rows are sorted by
             `group`, then by `order` and then by the other scalar `columns`, so the input order has no effect.
         schema: The columns that `function` returns.
-        group: The column that identifies a group.
+        group: The columns that identify a group. Without any, all rows are one group.
         order: The column that orders a group's rows, or None.
         columns: All columns that `function` reads.
 
     Returns:
         The results, in the same kind of frame as `data`.
     """
-    required = [group] if order is None else [group, order]
+    keys = [group] if isinstance(group, str) else list(group)
+    required = keys if order is None else [*keys, order]
     names = list(dict.fromkeys([*required, *columns]))
-    apply = partial(_apply_to_sorted_batches, function, names, len(required))
+    apply = partial(_apply_to_sorted_batches, function, names, len(keys), len(required))
     if not is_spark(data):
         for field in map(data.schema.field, required if len(data) else ()):
             if pa.types.is_nested(field.type) or pa.types.is_null(field.type):
                 raise DataError(
                     f"column {field.name!r} must have one value in every row; got the type {field.type}. Correct it."
                 )
-        keys = [(name, "ascending") for name in names if not pa.types.is_nested(data.schema.field(name).type)]
-        batches = data.select(names).sort_by(keys).to_batches(CHUNK_ROWS)
+        sorting = [(name, "ascending") for name in names if not pa.types.is_nested(data.schema.field(name).type)]
+        batches = data.select(names).sort_by(sorting).to_batches(CHUNK_ROWS)
         return pa.Table.from_batches(apply(schema, batches), schema)
     from pyspark.sql.types import AtomicType
 
@@ -106,33 +167,39 @@ def map_groups(
     rows = data.select(*(quote_column(name).alias(f"c{i}") for i, name in enumerate(names)))
     scalars = [field.name for field in rows.schema if isinstance(field.dataType, AtomicType)]
     result = from_arrow_schema(schema)
-    ordered = rows.repartition("c0").sortWithinPartitions(*scalars)
+    grouped = rows.repartition(*rows.columns[: len(keys)]) if keys else rows.repartition(1)
+    ordered = grouped.sortWithinPartitions(*scalars)
     return ordered.mapInArrow(partial(apply, to_arrow_schema(result)), result)
 
 
 def _apply_to_sorted_batches(
-    function: GroupFunction, names: list[str], required: int, schema: pa.Schema, batches: Iterable[pa.RecordBatch]
+    function: GroupFunction,
+    names: list[str],
+    keys: int,
+    required: int,
+    schema: pa.Schema,
+    batches: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    for chunk in _cut_between_groups(batches):
+    for chunk in _cut_between_groups(batches, keys):
         rows = chunk.rename_columns(names).combine_chunks()
         for name in names[:required]:
             if (missing := pc.index(rows[name].is_null(nan_is_null=True), True).as_py()) >= 0:
                 where = "" if name == names[0] else f" for {names[0]} {rows[0][missing].as_py()!r}"
                 raise DataError(f"column {name!r} must have a value in every row; got a null{where}. Drop such rows.")
-        result = function(rows, _find_group_starts(rows[0]))
+        result = function(rows, _find_group_starts(rows, keys))
         for part in [result] if isinstance(result, pa.Table | pa.RecordBatch) else result:
             yield from pa.table(part).select(schema.names).cast(schema).to_batches()
 
 
-def _cut_between_groups(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
-    """Regroup batches that are sorted by their first column into tables of whole groups."""
+def _cut_between_groups(batches: Iterable[pa.RecordBatch], keys: int) -> Iterator[pa.Table]:
+    """Regroup batches that are sorted by their first `keys` columns into tables of whole groups."""
     pending: list[pa.RecordBatch] = []
     count = 0
     for batch in batches:
         if not batch.num_rows:
             continue
-        last_start = int(_find_group_starts(batch[0])[-2])
-        starts_group = last_start or (pending and pending[-1][0][-1] != batch[0][0])
+        last_start = int(_find_group_starts(batch, keys)[-2])
+        starts_group = last_start or (pending and any(pending[-1][i][-1] != batch[i][0] for i in range(keys)))
         if starts_group and count + last_start >= CHUNK_ROWS // 2:
             yield pa.Table.from_batches([*pending, batch[:last_start]])
             pending = [batch[last_start:]]
@@ -144,9 +211,11 @@ def _cut_between_groups(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]
         yield pa.Table.from_batches(pending)
 
 
-def _find_group_starts(keys: pa.Array | pa.ChunkedArray) -> Array:
-    changes = pc.not_equal(keys[1:], keys[:-1]).fill_null(False).to_numpy(zero_copy_only=False)
-    return np.concatenate([[0], np.flatnonzero(changes) + 1, [len(keys)]])
+def _find_group_starts(rows: pa.Table | pa.RecordBatch, keys: int) -> Array:
+    changes = np.zeros(len(rows) - 1, bool)
+    for column in rows.columns[:keys]:
+        changes |= pc.not_equal(column[1:], column[:-1]).fill_null(False).to_numpy(zero_copy_only=False)
+    return np.concatenate([[0], np.flatnonzero(changes) + 1, [len(rows)]])
 
 
 def collect(frame: Frame) -> pa.Table:
@@ -221,3 +290,22 @@ def count_values(data: Frame, column: str, limit: int | None = None) -> pa.Table
     else:
         table = pa.table(pc.value_counts(data[column].drop_null()).flatten(), names=["value", "count"])
     return table.sort_by([("count", "descending"), ("value", "ascending")])[:limit]
+
+
+def drop_nulls(data: Frame, column: str) -> Frame:
+    """Keep the rows in which a column is neither null nor NaN."""
+    if not is_spark(data):
+        is_null = data[column].is_null(nan_is_null=True)
+        return data.filter(pc.invert(is_null)) if pc.any(is_null).as_py() else data
+    from pyspark.sql import functions as F
+
+    from sparkdl.data.spark.columns import quote_column
+
+    values = quote_column(column)
+    is_float = dict(data.dtypes)[column] in ("float", "double")
+    return data.where(values.isNotNull() & ~F.isnan(values) if is_float else values.isNotNull())
+
+
+def count_rows(data: Frame) -> int:
+    """Count the rows of a frame."""
+    return int(data.count() if is_spark(data) else len(data))

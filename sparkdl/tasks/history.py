@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, replace
 from typing import Any, ClassVar, Generic, TypeVar
 
@@ -34,7 +35,12 @@ class HistorySpec(ABC):
     @property
     @abstractmethod
     def group(self) -> str:
-        """The column that identifies a history."""
+        """The column that identifies a history in the result of `HistoryTask.score_holdout`."""
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The columns of the table that identify a history."""
+        return (self.group,)
 
     @property
     @abstractmethod
@@ -49,7 +55,7 @@ class HistorySpec(ABC):
     @property
     def identifiers(self) -> tuple[str, ...]:
         """The columns of ids, which are read from text files as strings, so that "07" differs from "7"."""
-        return (self.group,)
+        return self.keys
 
     @property
     def goal(self) -> object:
@@ -101,12 +107,14 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
     Attributes:
         section: The configuration section that holds the fields of `spec_type`.
         spec_type: The class of `source`.
+        implied_fields: Values of the required fields of `spec_type` that a configuration may omit.
         flags: The field of `spec_type` that each option of `sparkdl train` sets.
         method: The method of `TrainedModel` that applies the model.
     """
 
     section: ClassVar[str]
     spec_type: ClassVar[type[Any]]
+    implied_fields: ClassVar[Mapping[str, Any]] = {}
     flags: ClassVar[Mapping[str, str]]
     method: ClassVar[str]
 
@@ -258,7 +266,14 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
 
     def open_frame(self, data: Any, *, is_complete: bool = True) -> Frame:
         """Return the task's columns as a frame. Unless `is_complete`, some may be absent."""
-        return open_groups(data, self.describe_table(), is_complete=is_complete)
+        return open_groups(data, self.describe_table(), time=self.source.order, is_complete=is_complete)
+
+    def hold_rows(self, rows: Frame) -> AbstractContextManager[Frame]:
+        if not is_spark(rows):
+            return nullcontext(rows)
+        from sparkdl.data.spark.snapshots import hold_snapshot
+
+        return hold_snapshot(rows)
 
     def describe_training_examples(self, rows: Frame, spec: DataSpec, previous: TaskLifecycle | None) -> DataSpec:
         if previous is not None and not isinstance(previous, type(self)):
@@ -321,7 +336,7 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
 
     def select_checked_columns(self, spec: DataSpec) -> tuple[DataSpec, tuple[str, ...]]:
         """Leave out the keys and the times, which are new in every partition."""
-        features = tuple(name for name in spec.features if name not in (self.source.group, self.source.order))
+        features = tuple(name for name in spec.features if name not in (*self.source.keys, self.source.order))
         spec = replace(spec, features=features, text=tuple(name for name in spec.text if name in features))
         return spec, tuple(name for name in self.source.identifiers if name in features)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
@@ -159,6 +160,10 @@ class TaskLifecycle:
     def open_frame(self, data: Any) -> Any:
         """Convert a DataFrame or a path to the input of the task's other methods. By default, return it unchanged."""
         return data
+
+    def hold_rows(self, rows: Any) -> AbstractContextManager[Any]:
+        """Keep the rows of `open_frame` unchanged, if a fit reads them several times."""
+        return nullcontext(rows)
 
     def describe_training_examples(self, rows: Any, spec: DataSpec, previous: TaskLifecycle | None) -> DataSpec:
         """Learn the task's state from the rows. `previous` is the task of a model to fine-tune."""

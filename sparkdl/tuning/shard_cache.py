@@ -85,7 +85,9 @@ class ShardCache:
             for key, cached in self._cache:
                 if key == cache_key:
                     return cached
-            source, final = open_examples(self.data, self.valid, spec, self._start, self.classes, self._inference)
+            source, final = open_examples(
+                self.data, self.valid, spec, self._start, self.classes, self._inference, self._stack
+            )
             backend = create_backend(self.data, self.workers, self._master)
             entry = backend, self._stack.enter_context(source.write_shards(final, ranks))
             self._cache.append((cache_key, entry))

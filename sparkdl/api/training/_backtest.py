@@ -59,7 +59,8 @@ def backtest(
         if not isinstance(value, int | np.integer) or value < 1:
             raise ConfigError(f"backtest({name}=...) must be a whole number of at least 1; got {value!r}.")
     levels = name_levels(quantiles, mean)
-    rows = Forecasting(spec).open_frame(data)
+    rows = Forecasting(spec).open_long_rows(data)
+    spec = spec.long
     whole = Forecasting(spec).fit_state(rows, None)  # only places the cutoffs
     latest = whole.find_end(rows, int(cutoffs), int(step))
     distances = range(spec.horizon, spec.horizon + cutoffs * step, step)[::-1]

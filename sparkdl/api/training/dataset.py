@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, cast
 
@@ -75,7 +75,7 @@ class Inference(NamedTuple):
 @contextmanager
 def read_data(request: FitRequest) -> Iterator[Dataset]:
     """Lock the checkpoint folder and write the rows to shards, for the duration of a `with` block."""
-    with warn_once():
+    with warn_once(), ExitStack() as stack:
         request = adapt_to_columns(request)
         prepared = prepare_spec(request)
         backend = create_backend(request.data, request.workers, request.backend)
@@ -89,7 +89,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             versioned = replace(prepared, defaults_version=choose_defaults_version(request, start))
             inference = choose_inference(request)
             source, spec = open_examples(
-                request.data, request.valid, versioned, start, request.classes, inference, request.encoding
+                request.data, request.valid, versioned, start, request.classes, inference, stack, request.encoding
             )
             cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
             count = cluster.most
@@ -161,11 +161,15 @@ def open_examples(
     start: StartingPoint,
     classes: Sequence[Label] | None,
     inference: Inference,
+    stack: ExitStack,
     encoding: DataInfo | None = None,
 ) -> tuple[Source, DataSpec]:
-    """Let the task turn the rows into examples. Return them, not yet read, with their final spec."""
+    """Let the task turn the rows into examples. Return them, not yet read, with their final spec.
+
+    They are valid until `stack` is closed.
+    """
     task = choose_task(prepared, None)
-    rows = task.open_frame(data)
+    rows = stack.enter_context(task.hold_rows(task.open_frame(data)))
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)
     spec = replace(load_encoders(start.apply_saved_scaling(described)), defaults_version=prepared.defaults_version)

@@ -160,8 +160,8 @@ class StartingPoint:
         saved = None if self.checkpoint is None or self.known is None else self.known.spec._task_state
         if saved is None:
             return spec
-        if spec._task_state is not None:
-            spec = replace(spec, task=cast("Task", spec.task).limit_state(saved))
+        if isinstance(spec.task, Task):
+            spec = replace(spec, task=spec.task.limit_state(saved))
         if saved != spec._task_state:
             raise ConfigError(
                 "The checkpoint belongs to another run: the data or the description of the table changed. Choose "

@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_list_view
+from sparkdl.data.io.periods import convert_periods
 from sparkdl.data.io.values import DECIMAL_COMMA, ISO, MISSING_MARKERS, PLACEHOLDERS, normalize_number_or_date_strings
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -103,11 +104,14 @@ def parse_integers(texts: pa.Array) -> pa.Array:
 
 
 def parse_times(texts: pa.Array, zone: str) -> pa.Array:
-    """Parse ISO 8601 strings as naive local timestamps.
+    """Parse ISO 8601 strings, and periods such as "2020Q1", as naive local timestamps.
 
     A time with a UTC offset is converted to `zone`. If there is no offset or no zone, the time is taken as written.
     """
     standard = normalize_number_or_date_strings(texts, ISO)
+    if standard.null_count > texts.null_count:
+        hours = pc.replace_substring_regex(texts, r"^(\d{4}-\d\d-\d\d[T ]\d\d)$", r"\1:00")
+        standard = pc.coalesce(normalize_number_or_date_strings(hours, ISO), convert_periods(texts))
     as_written = _cast_or_null(pc.utf8_slice_codeunits(standard, 0, ISO_LENGTH), pa.timestamp("us"))
     if not zone:
         return as_written

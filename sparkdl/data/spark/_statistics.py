@@ -10,19 +10,17 @@ import itertools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
-from pyspark import StorageLevel, TaskContext
+from pyspark import TaskContext
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from sparkdl.data.spark._jobs import is_connect_session
 from sparkdl.data.spark.columns import repartition_by_id
-from sparkdl.data.spark.errors import SPARK_ENDED
 from sparkdl.data.spark.shuffle import repartition_batches
+from sparkdl.data.spark.snapshots import hold_snapshot
 
 if TYPE_CHECKING:
     from pyspark import RDD
@@ -63,7 +61,7 @@ def collect_statistics(
     rows: DataFrame, tasks: int, compute: Callable[[Iterator[pa.RecordBatch]], str], merge: Merge
 ) -> list[str]:
     """Compute statistics in at most `tasks` tasks. Return them in task order, with the large ones merged at the end."""
-    with _cache(rows.coalesce(tasks).mapInArrow(partial(_compute_leaf, compute), NODES)) as leaves:
+    with hold_snapshot(rows.coalesce(tasks).mapInArrow(partial(_compute_leaf, compute), NODES)) as leaves:
         is_small = F.col("size") <= get_direct_limit(F.col("node"), tasks)
         sent = leaves.where(is_small | (F.col("piece") == 0))
         pieces = sent.select("node", "piece", F.when(is_small, F.col("stats")).otherwise("").alias("stats")).collect()
@@ -84,26 +82,10 @@ def merge_in_tree(nodes: DataFrame | RDD[pa.RecordBatch], count: int, merge: Mer
         else:
             nodes = repartition_batches(nodes, count, "parent").mapPartitions(merge_children)
     if isinstance(nodes, DataFrame):
-        with _cache(nodes) as root:
+        with hold_snapshot(nodes) as root:
             return _fetch_pages(lambda page: [row.asDict() for row in root.where(F.col("page") == page).collect()])
     pages = repartition_batches(nodes, MAX_PAGES, "page")  # later jobs reuse the shuffle files
     return _fetch_pages(lambda page: pages.context.runJob(pages, partial(_select_page, page), [page % MAX_PAGES]))
-
-
-@contextmanager
-def _cache(df: DataFrame) -> Iterator[DataFrame]:
-    """Yield `df` cached row by row. `DataFrame.persist` would join 10,000 pieces in one buffer."""
-    spark = df.sparkSession
-    if is_connect_session(spark):
-        yield df.localCheckpoint() if hasattr(type(spark), "registerProgressHandler") else df  # both since Spark 4.0
-        return
-    frame: Any = df._jdf
-    rows = frame.rdd().persist(spark.sparkContext._getJavaStorageLevel(StorageLevel.DISK_ONLY))
-    try:
-        yield DataFrame(spark._jsparkSession.createDataFrame(rows, frame.schema()), spark)
-    finally:
-        with suppress(*SPARK_ENDED):
-            rows.unpersist(False)
 
 
 def _fetch_pages(fetch: Callable[[int], list[dict[str, Any]]]) -> str:

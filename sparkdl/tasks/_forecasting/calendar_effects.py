@@ -9,11 +9,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.tasks._forecasting.frequency import DAY, WEEK, Frequency
+from sparkdl.tasks._forecasting.outliers import remove_spikes
 from sparkdl.tasks._forecasting.panel import Panel
 from sparkdl.tasks._forecasting.seasons import estimate_profile
 
 MAX_WEEK_STEPS = 2016  # five minutes each
 MIN_ACTIVE_SHARE = 0.25  # of a series' values that exceed its lowest; rarer sales show no calendar
+MAX_DEVIATIONS = 5  # mean absolute deviations; bounds what a spike adds to the short season
 DAYS_BEFORE_MONTH = np.cumsum([0, 31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30])
 
 
@@ -33,8 +35,8 @@ def list_cycles(frequency: Frequency, season: int) -> list[Cycle]:
     if step < DAY and not WEEK % step and season < WEEK // step <= MAX_WEEK_STEPS:
         cycles.append(Cycle(WEEK // step, 16, lambda clock: clock // step))
     if step <= DAY and season * step < 300 * DAY:
-        cycles.append(Cycle(365, 10, _count_days_of_years))
         cycles.append(Cycle(31, 36, _count_days_of_months))
+        cycles.append(Cycle(365, 10, _count_days_of_years))
         cycles.append(Cycle(12 * 35, 10, _count_weekdays_of_months, is_smooth=False))
     return cycles
 
@@ -131,7 +133,9 @@ def _average_by(groups: Array, values: Array) -> Array:
 def _remove_season(panel: Panel, rows: Array, values: Array, season: int) -> Array:
     """Subtract the short season, which the network models, so that it does not count as noise."""
     phases = np.unique(panel.owner[rows] * season + panel.position[rows] % season, return_inverse=True)[1]
-    return np.asarray(values - _average_by(phases, values))
+    rest = values - _average_by(phases, values)
+    limit = MAX_DEVIATIONS * _average_by(phases, np.abs(rest))
+    return np.asarray(rest + _average_by(phases, rest - rest.clip(-limit, limit)))
 
 
 def _fit_effect(cycle: Cycle, count: int, owner: Array, clock: Array, values: Array) -> _Effect | None:
@@ -152,6 +156,7 @@ def _fit_effect(cycle: Cycle, count: int, owner: Array, clock: Array, values: Ar
     size = rows.max() * cycles * period
     counts = np.bincount(at, minlength=size)
     means = np.bincount(at, values[is_used], size) / np.where(counts > 0, counts, np.nan)
-    profile = estimate_profile(means.reshape(-1, cycles, period), is_smooth=cycle.is_smooth)
+    cleaned = remove_spikes(means.reshape(-1, cycles * period), period)
+    profile = estimate_profile(cleaned.reshape(-1, cycles, period), is_smooth=cycle.is_smooth)
     effects = np.tile(profile.values, cycles) * profile.scale(profile.levels)
     return _Effect(cycle, rows, last_cycles + 1 - cycles, np.pad(effects, ((1, 0), (0, 0))))

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+from zoneinfo import ZoneInfo, available_timezones
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_INTEGER, check_limit
+from sparkdl.tasks.time_columns import convert_times, find_placeholder, restore_times
+
+if TYPE_CHECKING:
+    from sparkdl.tasks._forecasting.spec import TimeSeries
 
 SECOND = 10**6
 HOUR = 3600 * SECOND
@@ -34,11 +38,15 @@ ALIASES = {
     "Q": ("month", 3),
     "Y": ("month", 12),
 }
+# Other names that pandas has or had. An anchor, as in "W-SUN", follows from the times.
+SPELLINGS = {"S": "s", "T": "min", "Min": "min", "H": "h", "d": "D", "w": "W", "b": "B", "A": "Y"}
+FREQUENCY = re.compile(r"([1-9]\d*)?(?:([MQYA])[SE]?(?:-[A-Z]{3})?|([Ww])(?:-[A-Z]{3})?|([mM]in|[sSThHDdBb]))?")
 # Units, and whether they follow the local clock.
 CANDIDATES = tuple((unit, is_local) for unit in ("month", "microsecond", "weekday") for is_local in (True, False))
 # Among the counts of distances, the numbers of times that are not midnight in UTC and on the local clock.
 AFTER_UTC_MIDNIGHT = ("", False, 0)
 AFTER_LOCAL_MIDNIGHT = ("", True, 0)
+COMMON_ZONES = ("America/New_York", "America/Chicago", "America/Los_Angeles", "Europe/London", "Europe/Berlin")
 MAX_SEASON = 1440
 MAX_COUNTED_STEPS = 1000  # distinct distances per chunk of rows; regular series have only a few
 MIN_REGULAR_SHARE = 0.1  # of the distances between consecutive rows that must be exactly one step
@@ -52,38 +60,30 @@ class Times(NamedTuple):
     is_integer: bool
 
 
-def read_times(column: pa.Array, name: str) -> Times:
-    """Convert a time column. Raise DataError if it holds something else."""
+def read_times(rows: pa.Table, spec: TimeSeries, time_format: str) -> Times:
+    """Convert the time column. Raise DataError if it holds something else, or a placeholder such as 9999-12-31."""
+    name = spec.time
+    column = convert_times(rows[name].chunk(0), name, time_format)
     if pa.types.is_integer(column.type):
         return Times(column.cast(pa.int64()).to_numpy(), "", True)
-    if is_text(column.type):
-        column = _parse_times(column, name)
     if not (pa.types.is_timestamp(column.type) or pa.types.is_date(column.type)):
         raise DataError(f"column {name!r} must hold timestamps, dates or integers; got {column.type}. Convert it.")
+    if (row := find_placeholder(column)) is not None:
+        owner = "".join(f" for {key} {rows[key][row].as_py()!r}" for key in spec.keys)
+        raise DataError(
+            f"column {name!r} must hold real times; got {column[row : row + 1].cast(pa.string())[0]}{owner}. Correct "
+            "or drop the row."
+        )
     zone = getattr(column.type, "tz", None)
     return Times(column.cast(pa.timestamp("us", zone), safe=False).cast(pa.int64()).to_numpy(), zone or "", False)
 
 
-def _parse_times(strings: pa.Array, name: str) -> pa.Array:
-    completed = pc.replace_substring_regex(strings, r"^(\d{4}-\d\d)$", r"\1-01")
-    has_offset = re.search(r":\d\d(\.\d+)?(Z|[+-][\d:]+)$", strings[0].as_py())
-    try:
-        return completed.cast(pa.timestamp("us", "UTC" if has_offset else None))
-    except pa.ArrowInvalid as e:
-        raise DataError(
-            f"column {name!r} must hold times such as 2024-01-31 or 2024-01-31 08:00: {e}. Convert it to timestamps."
-        ) from None
-
-
-def write_times(times: Times, dtype: pa.DataType) -> pa.Array:
+def write_times(times: Times, like: pa.Array, time_format: str) -> pa.Array:
     """Convert times to the type of the column that they were read from."""
     values = pa.array(times.values)
     if not times.is_integer:
         values = values.cast(pa.timestamp("us", times.zone or None))
-    if is_text(dtype):
-        text = values.cast(pa.string())
-        values = pc.replace_substring_regex(pc.replace_substring(text, ".000000", ""), " 00:00:00$", "")
-    return values.cast(dtype)
+    return restore_times(values, like, time_format)
 
 
 @dataclass(frozen=True)
@@ -163,13 +163,14 @@ def _find_first_days(months: Array) -> Array:
 
 def parse_frequency(text: str) -> tuple[str, int]:
     """Return the unit and the count of a frequency such as "15min". Raise ConfigError if it is unknown."""
-    match = re.fullmatch(r"([1-9]\d*)?(?:([MQY])[SE]?|(s|min|h|D|W|B))?", text)
+    match = FREQUENCY.fullmatch(text)
     if not text or match is None:
         raise ConfigError(
             f"frequency must be a multiple of {', '.join(filter(None, ALIASES))}, such as '15min', or a number for "
             f"integer times; got {text!r}."
         )
-    unit, size = ALIASES[match[2] or match[3] or ""]
+    alias = match[2] or match[3] or match[4] or ""
+    unit, size = ALIASES[SPELLINGS.get(alias, alias)]
     multiple = int(match[1] or 1)
     check_limit("The number in frequency", multiple, MAX_INTEGER // size)
     return unit, size * multiple
@@ -228,12 +229,13 @@ def choose_frequency(
     return best, wanted is not None or regular >= MIN_REGULAR_SHARE * pairs
 
 
-def spells_dates(integers: Array) -> bool:
-    """Return whether all integers read as months or all as days, such as 202401 or 20240131."""
-    is_day = integers.min() >= 10**7
-    months = integers // 100 if is_day else integers
-    is_date = (months // 100 >= 1900) & (months // 100 < 2200) & (months % 100 >= 1) & (months % 100 <= 12)
-    return bool(is_date.all() and ((integers % 100 >= 1) & (integers % 100 <= 31)).all())
+def find_zone_of_midnights(instants: Iterable[int]) -> str | None:
+    """Return a time zone in which all these instants are midnight, if there is one."""
+    times = [dt.datetime.fromtimestamp(0, dt.timezone.utc) + dt.timedelta(microseconds=each) for each in instants]
+    for name in (*COMMON_ZONES, *sorted(available_timezones())):
+        if all(time.astimezone(ZoneInfo(name)).time() == dt.time() for time in times):
+            return name
+    return None
 
 
 def sum_autocorrelations(series: Iterable[Array]) -> Array:

@@ -9,6 +9,7 @@ from sparkdl._typing import Array
 DISTANCE = 2  # to the neighbors, which is the widest spike that is found
 USUAL_QUANTILE = 0.8  # of the absolute changes between consecutive values
 MARGIN = 5.0  # in usual changes, which for normal noise is 9 standard deviations
+RECURRING_SHARE = 0.3  # of a peak that the same phase of an adjacent season must reach
 MIN_CHANGES = 8
 
 
@@ -27,10 +28,14 @@ def remove_spikes(values: Array, season: int) -> Array:
         return values
     own = values[rows]
     after = _shift(own, -DISTANCE)
-    after[:, -DISTANCE:-1] = own[:, -1:]  # so that two values at the end count as a step
+    after[:, -2:] = own[:, :-3:-1]  # so that two values at the end count as a step
     near = np.array([_shift(own, DISTANCE), after])
-    neighbors = np.concatenate([near, [_shift(own, season), _shift(own, -season)]]) if season > DISTANCE else near
-    is_spike = (own > np.fmax.reduce(neighbors) + margin[rows]) | (own < np.fmin.reduce(neighbors) - margin[rows])
+    seasonal = np.array([_shift(own, season), _shift(own, -season)]) if season > DISTANCE else near
+    is_spike = np.zeros(own.shape, bool)
+    for sign in (1, -1):
+        height = sign * own - np.fmax.reduce(sign * near)
+        recurs = sign * own - np.fmax.reduce(sign * seasonal) < (1 - RECURRING_SHARE) * height
+        is_spike |= (height > margin[rows]) & ~recurs
     cleaned = values.copy()
     cleaned[rows] = np.where(is_spike, np.nan, own)
     return cleaned

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -20,7 +21,13 @@ MIN_COARSE_ROWS = 12  # evenly spaced rows that show that a series has a lower f
 MAX_COARSE_RATIO = 1.15  # of the longest to the shortest distance between them, since months differ in length
 
 
-def read_numbers(rows: pa.Table, name: str, series: str) -> Array:
+def name_series(rows: pa.Table, keys: Sequence[str], row: int) -> Any:
+    """Return the id of a row's series: a value, a tuple of values, or 1 for the only series."""
+    values = tuple(rows[key][row].as_py() for key in keys) or (1,)
+    return values if len(values) > 1 else values[0]
+
+
+def read_numbers(rows: pa.Table, name: str, keys: Sequence[str]) -> Array:
     """Convert a column to float64, with NaN for nulls. Raise DataError for other types and for infinite values."""
     try:
         values = np.asarray(rows[name].cast(pa.float64(), safe=False).to_numpy())
@@ -28,8 +35,8 @@ def read_numbers(rows: pa.Table, name: str, series: str) -> Array:
         raise DataError(f"column {name!r} must hold numbers: {e}. Convert it, with nulls for missing values.") from None
     if len(infinite := np.flatnonzero(np.isinf(values))):
         raise DataError(
-            f"column {name!r} must be finite; series {rows[series][infinite[0]].as_py()!r} has {values[infinite[0]]}. "
-            "Replace it with a null."
+            f"column {name!r} must be finite; series {name_series(rows, keys, infinite[0])!r} has "
+            f"{values[infinite[0]]}. Replace it with a null."
         )
     return values
 
@@ -42,8 +49,9 @@ class Panel:
     Args:
         rows: The rows, sorted by series.
         starts: The offsets (series + 1,) at which the series start.
-        spec: The names of the columns.
+        spec: The names of the columns, with one target.
         frequency: The grid.
+        time_format: How the time column is written.
 
     Attributes:
         owner: The index of each row's series.
@@ -56,30 +64,30 @@ class Panel:
         DataError: If a series has two rows for one time, a time off the grid, or a lower frequency than the inferred.
     """
 
-    def __init__(self, rows: pa.Table, starts: Array, spec: TimeSeries, frequency: Frequency) -> None:
+    def __init__(self, rows: pa.Table, starts: Array, spec: TimeSeries, frequency: Frequency, time_format: str) -> None:
         self.spec = spec
+        self._time_format = time_format
         self.frequency = frequency
         self.owner = np.repeat(np.arange(len(starts) - 1), np.diff(starts))
-        times = read_times(rows[spec.time].chunk(0), spec.time)
+        times = read_times(rows, spec, time_format)
         if times.is_integer != (frequency.unit == "integer"):
             raise DataError(
                 f"column {spec.time!r} has the type {rows[spec.time].type}, which does not suit the frequency "
                 f"{str(frequency)!r}. Use integers with a plain number, and dates or timestamps with a unit."
             )
         order = np.lexsort((times.values, self.owner))  # strings with UTC offsets do not sort by time
-        self.rows = rows.take(order)
-        self.ids = rows[spec.series].take(starts[:-1])
+        self.rows = rows.take(order).combine_chunks()
         self._times = times._replace(values=times.values[order])
         self._starts = starts[:-1]
         self.clock = frequency.to_clock(self._times)
-        self._day = np.zeros(len(self.ids), np.int64)
+        self._day = np.zeros(len(self._starts), np.int64)
         if frequency.unit == "month":
             day, is_last = find_days_of_month(self.clock)
             at_ends = np.logical_and.reduceat(is_last, self._starts)
             self._day = np.where(at_ends, 30, np.maximum.reduceat(day, self._starts))
         self.position = self.locate(self.owner, self.clock)
         self._check_grid()
-        self.values = read_numbers(self.rows, spec.target, spec.series)
+        self.values = read_numbers(self.rows, spec.targets[0], spec.keys)
         self.ends = np.maximum.reduceat(np.where(np.isnan(self.values), 0, self.position + 1), self._starts)
         # Keys increase over all rows, so one binary search finds any step of any series without storing the gaps.
         self._lengths = self.position[starts[1:] - 1] + 1
@@ -120,7 +128,7 @@ class Panel:
         if is_coarse.any():
             series = int(is_coarse.argmax())
             raise DataError(
-                f"All series must have the frequency {str(self.frequency)!r}; series {self.ids[series].as_py()!r} has "
+                f"All series must have the frequency {str(self.frequency)!r}; series {self.name(series)!r} has "
                 f"a row only every {shortest[series]:.0f} steps. Train another model for it, or set the frequency to "
                 "treat the other steps as gaps."
             )
@@ -144,12 +152,32 @@ class Panel:
         )
 
     def _describe_row(self, row: int) -> tuple[str, str]:
-        return repr(self.ids[self.owner[row]].as_py()), str(self.rows[self.spec.time][row].as_py())
+        return repr(self.name(self.owner[row])), str(self.rows[self.spec.time][row].as_py())
 
     def get_times(self, series: Array, positions: Array) -> pa.Array:
         """Return the times at these positions, in the type of the time column."""
         times = self.frequency.from_clock(self.to_clock(series, positions), self._times)
-        return write_times(times, self.rows[self.spec.time].type)
+        return write_times(times, self.rows[self.spec.time].chunk(0), self._time_format)
+
+    def to_local_clock(self, series: Array, positions: Array) -> Array:
+        """Return the local time at these positions, also if the grid does not follow it."""
+        clock = self.to_clock(series, positions)
+        if self.frequency.is_local:
+            return clock
+        return replace(self.frequency, is_local=True).to_clock(self._times._replace(values=clock))
+
+    def name(self, series: int) -> Any:
+        """Return the id of a series. See `name_series`."""
+        return name_series(self.rows, self.spec.keys, self._starts[series])
+
+    def list_names(self) -> list[str]:
+        """Return the ids of all series as text."""
+        columns = [column.to_pylist() for column in self.take_keys(np.arange(len(self._starts))).values()]
+        return [", ".join(map(str, values)) for values in zip(*columns, strict=True)] or [""]
+
+    def take_keys(self, series: Array) -> dict[str, pa.ChunkedArray]:
+        """Return the columns that identify these series."""
+        return {name: self.rows[name].take(self._starts[series]) for name in self.spec.keys}
 
     def find_rows(self, series: Array, positions: Array) -> Array:
         """Return the row at each position (N, T) of N series, or -1 if there is none."""
@@ -180,12 +208,14 @@ class Panel:
         for name in names:
             encoding = encodings[name]
             if "values" in encoding:
-                known = pa.array(encoding["values"], pa.string())
-                index = pc.index_in(self.rows[name].cast(pa.string()), known).fill_null(-1).to_numpy()
+                known = pc.utf8_ltrim(pa.array(encoding["values"], pa.string()), " ")
+                index = (
+                    pc.index_in(pc.utf8_ltrim(self.rows[name].cast(pa.string()), " "), known).fill_null(-1).to_numpy()
+                )
                 is_null = self.rows[name].is_null().to_numpy()
                 parts.append(np.where(is_null[:, None], np.nan, index[:, None] == np.arange(len(known))))
             else:
-                scores = (read_numbers(self.rows, name, self.spec.series) - encoding["mean"]) / encoding["std"]
+                scores = (read_numbers(self.rows, name, self.spec.keys) - encoding["mean"]) / encoding["std"]
                 parts.append(scores.clip(-MAX_STANDARD_DEVIATIONS, MAX_STANDARD_DEVIATIONS)[:, None])
         return np.concatenate(parts, axis=1, dtype=np.float32)
 

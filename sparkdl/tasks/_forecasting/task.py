@@ -32,9 +32,11 @@ from sparkdl.tasks._forecasting.loss import (
     IntervalCoverage,
     build_targets,
 )
+from sparkdl.tasks._forecasting.opening_hours import find_closed_steps
 from sparkdl.tasks._forecasting.panel import Panel, take
+from sparkdl.tasks._forecasting.reshaping import reshape
 from sparkdl.tasks._forecasting.spec import TimeSeries
-from sparkdl.tasks._forecasting.state import fit_state, map_series, summarize
+from sparkdl.tasks._forecasting.state import choose_time_format, fit_state, map_series, summarize
 from sparkdl.tasks._forecasting.trend import TrendForecast
 from sparkdl.tasks._forecasting.windows import MASK_STRIDE, Windows, cut_windows, is_robust
 from sparkdl.tasks.groups import Frame, concat_marked, count_values, get_schema, select_columns, select_groups
@@ -75,8 +77,9 @@ class Forecasting(HistoryTask[TimeSeries]):
     spec_type = TimeSeries
     flags: ClassVar[Mapping[str, str]] = {
         "label": "target",
-        **{name: name for name in ("series", "time", "horizon", "static", "future")},
+        **{name: name for name in ("series", "time", "horizon", "static", "future", "frequency", "aggregate")},
     }
+    implied_fields: ClassVar[Mapping[str, Any]] = {"series": []}
     searchable_keys = ("timeseries.window",)  # the others change the targets or the scale of the errors
     estimator = "NeuralNetworkForecaster"
     method = "forecast"
@@ -87,10 +90,25 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     @property
     def result_keys(self) -> tuple[str, ...]:
-        return self.source.series, self.source.time
+        return (*self._long.keys, self.source.time)
+
+    @property
+    def _long(self) -> TimeSeries:
+        return self.source.long
 
     def describe_outcome(self) -> Outcome:
-        return Outcome(self.result_keys, self.source.target, self.source.horizon)
+        """A table that is reshaped has no row per forecast, and so no column of outcomes."""
+        column = self._long.targets[0] if self._long == self.source else ""
+        return Outcome(self.result_keys, column, self.source.horizon)
+
+    def reshape(self, data: Frame, mark: str | None = None) -> Frame:
+        """Return one row per series and step. See `reshaping.reshape`."""
+        return reshape(data, self.source, self.state.get("time_format", ""), mark)
+
+    def open_long_rows(self, data: Any) -> Frame:
+        """Open a table and reshape it, before any state is fitted."""
+        rows = self.open_frame(data)
+        return rows if self._long == self.source else reshape(rows, self.source, choose_time_format(rows, self.source))
 
     def describe_table(self) -> DataSpec:
         """Also read the categories of the training data as text, even if a file has only those like "007"."""
@@ -100,9 +118,10 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     def fit_state(self, data: Frame, previous: Self | None) -> Self:
         if previous is None:
-            task = type(self)(self.source, fit_state(data, self.source))
+            time_format = choose_time_format(data, self.source)
+            task = type(self)(self.source, fit_state(reshape(data, self.source, time_format), self._long, time_format))
         elif previous.source == self.source:
-            series = sum(summarize(data, self.source, _count_series))
+            series = sum(summarize(previous.reshape(data), self._long, _count_series))
             task = type(self)(self.source, previous.state | {"series": max(series, 1)})
         else:
             raise ConfigError(f"The model to start from was trained with {previous.source}; got {self.source}.")
@@ -157,10 +176,10 @@ class Forecasting(HistoryTask[TimeSeries]):
         return ForecastLoss(*map(tuple, measure(CalibrationFactors(horizons, weights))), weights=weights)
 
     def _build_panel(self, rows: pa.Table, starts: Array) -> Panel:
-        return Panel(rows, starts, self.source, Frequency(**self.state["frequency"]))
+        return Panel(rows, starts, self._long, Frequency(**self.state["frequency"]), self.state.get("time_format", ""))
 
     def make_training_examples(self, data: Frame) -> Frame:
-        return map_series(data, self.source, self._cut_training_examples, EXAMPLES)
+        return map_series(self.reshape(data), self._long, self._cut_training_examples, EXAMPLES)
 
     def _cut_training_examples(self, rows: pa.Table, starts: Array) -> Iterator[pa.RecordBatch]:
         """Hold out the end of each series. No value of that part is in a training window."""
@@ -175,7 +194,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         steps, description = panel.describe_longest_gap()
         if steps <= STRAY_WINDOWS * self.state["window"]:
             return
-        if not has_examples and len(panel.ids) == self.state["series"]:
+        if not has_examples and len(panel.ends) == self.state["series"]:
             raise DataError(f"The series leave no window to train on; {description}")
         log.warning("%s Its other values may otherwise be lost to training and forecasts", description)
 
@@ -183,7 +202,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         """Return where the held-out part of each series starts, and the validation and training windows."""
         horizon = self.source.horizon
         series_count = self.state["series"]
-        phases = np.array([zlib.crc32(str(key).encode()) for key in panel.ids.to_pylist()]) / 2**32
+        phases = np.array([zlib.crc32(name.encode()) for name in panel.list_names()]) / 2**32
         repeats, most = self._limit_windows()
         usual = np.minimum(repeats * horizon, VALID_SHARE * panel.ends).astype(np.int64)
         split = panel.ends - np.maximum(usual, np.minimum(horizon, panel.ends // 4))
@@ -205,7 +224,8 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
         spec = self.source
-        return f"forecasts {spec.target!r} {spec.horizon:,} steps ahead for each {spec.series!r}"
+        each = f" for each {' and '.join(map(repr, spec.keys))}" if spec.keys else ""
+        return f"forecasts {', '.join(map(repr, spec.targets))} {spec.horizon:,} steps ahead{each}"
 
     def describe_sizes(self) -> str:
         return f"horizon {self.source.horizon:,}, season {self.state['season']:,} and window {self.state['window']:,}"
@@ -219,14 +239,14 @@ class Forecasting(HistoryTask[TimeSeries]):
         most = int(size * self.state["series"] * sum(self._limit_windows()))
         if most <= measure_free_memory():  # which spares a pass over the rows
             return most
-        return int(size * sum(summarize(data, self.source, self._count_windows)))
+        return int(size * sum(summarize(self.reshape(data), self._long, self._count_windows)))
 
     def _count_windows(self, rows: pa.Table, starts: Array) -> int:
         _, valid, train = self._choose_origins(self._build_panel(rows, starts))
         return len(valid[0]) + len(train[0])
 
     def make_examples(self, data: Frame, spec: DataSpec) -> Frame:
-        return map_series(data, self.source, self._cut_last_examples, EXAMPLES)
+        return map_series(self.reshape(data), self._long, self._cut_last_examples, EXAMPLES)
 
     def _cut_last_examples(self, rows: pa.Table, starts: Array) -> Iterator[pa.RecordBatch]:
         panel = self._build_panel(rows, starts)
@@ -248,7 +268,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         self, panel: Panel, series: Array, origins: Array, *, is_training: bool = False
     ) -> Iterator[Windows]:
         for windows in cut_windows(panel, self.state, series, origins, is_training=is_training):
-            has_targets = ~np.isnan(windows.actual).all(axis=1)
+            has_targets = np.asarray(~np.isnan(windows.actual).all(axis=1))
             if has_targets.any():
                 yield windows if has_targets.all() else windows.select(has_targets)
 
@@ -261,20 +281,20 @@ class Forecasting(HistoryTask[TimeSeries]):
         """Forecast the steps after each series' last value. See `TrainedModel.forecast`."""
         spec = self.source
         levels = name_levels(quantiles, mean)
-        schema = self._build_schema(data, [], ["prediction", *levels])
-        if future is None:
-            return map_series(data, spec, partial(self._forecast_chunk, net, levels), schema)
-        future = self.open_frame(future, is_complete=False)
-        known = (spec.series, spec.time, *spec.future)
-        require_columns_exactly_once(known, get_schema(future).names)
-        both = concat_marked(data, select_columns(future, known), spec.columns, MARK)
-        return map_series(both, spec, partial(self._forecast_chunk, net, levels), schema, MARK)
+        if future is not None:
+            future = self.open_frame(future, is_complete=False)
+            known = (*spec.keys, spec.time, *spec.future)
+            require_columns_exactly_once(known, get_schema(future).names)
+            data = concat_marked(data, select_columns(future, known), spec.columns, MARK)
+        rows = self.reshape(data)
+        schema = self._build_schema(rows, [], ["prediction", *levels])
+        return map_series(rows, self._long, partial(self._forecast_chunk, net, levels), schema)
 
     def _build_schema(self, data: Frame, times: Sequence[str], numbers: Sequence[str]) -> pa.Schema:
         """Describe a result: the series, the time, further columns of times, and columns of doubles."""
         source = get_schema(data)
-        fields = [source.field(self.source.series), source.field(self.source.time)]
-        fields += [fields[1].with_name(name) for name in times]
+        fields = [source.field(name) for name in self.result_keys]
+        fields += [fields[-1].with_name(name) for name in times]
         schema = pa.schema([(field.name, field.type) for field in fields] + [(name, pa.float64()) for name in numbers])
         if taken := [name for name in schema.names if schema.names.count(name) > 1]:
             raise DataError(f"The result has its own column {taken[0]!r}. Rename that column of the data.")
@@ -285,11 +305,16 @@ class Forecasting(HistoryTask[TimeSeries]):
         if not panel.ends.all():
             raise DataError(
                 f"A forecast needs at least one value of {self.source.target!r}; series "
-                f"{panel.ids[int(panel.ends.argmin())].as_py()!r} has none. Remove the series."
+                f"{panel.name(int(panel.ends.argmin()))!r} has none. Remove the series."
             )
         self._require_future_values(panel)
         for windows in cut_windows(panel, self.state, np.arange(len(panel.ends)), panel.ends):
-            yield pa.table(self._tabulate(net, levels, panel, windows))
+            columns = self._tabulate(net, levels, panel, windows)
+            if is_robust(self.state):
+                positions = windows.origins[:, None] + np.arange(self.source.horizon)
+                is_zero = (find_closed_steps(panel, windows.series, positions) & self._is_nonnegative(windows)).ravel()
+                columns |= {name: np.where(is_zero, 0, columns[name]) for name in ("prediction", *levels)}
+            yield pa.table(columns)
 
     def _require_future_values(self, panel: Panel) -> None:
         horizon = self.source.horizon
@@ -303,7 +328,7 @@ class Forecasting(HistoryTask[TimeSeries]):
                 missing = np.setdiff1d(np.arange(horizon), step[is_needed & (panel.owner == series)])[:1]
                 raise DataError(
                     f"column {name!r} must be known for the {horizon} steps to forecast; series "
-                    f"{panel.ids[int(series[0])].as_py()!r} has no value for "
+                    f"{panel.name(series[0])!r} has no value for "
                     f"{panel.get_times(series, panel.ends[series] + missing)[0].as_py()}. Pass these rows as `future`, "
                     f"or append them with a null in {self.source.target!r}."
                 )
@@ -339,7 +364,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         """Return the columns of the forecasts, with one row per window and step."""
         series = windows.series.repeat(self.source.horizon)
         positions = (windows.origins[:, None] + np.arange(self.source.horizon)).ravel()
-        keys = {self.source.series: panel.ids.take(series), self.source.time: panel.get_times(series, positions)}
+        keys = panel.take_keys(series) | {self.source.time: panel.get_times(series, positions)}
         return keys | {name: values.ravel() for name, values in self._compute_forecasts(net, levels, windows).items()}
 
     def find_end(self, data: Frame, cutoffs: int, step: int) -> int:
@@ -411,9 +436,9 @@ class Forecasting(HistoryTask[TimeSeries]):
 
     def score_holdout(self, net: Network, history: Frame, holdout: Frame) -> Frame:
         both = concat_marked(history, holdout, self.source.columns, MARK)
-        key = get_schema(both).field(self.source.series)
-        schema = pa.schema({key.name: key.type, "total": pa.float64(), "weight": pa.float64()})
-        return map_series(both, self.source, partial(self._score_chunk, net), schema, MARK)
+        rows = self.reshape(both, MARK)
+        schema = pa.schema({self.source.group: pa.string(), "total": pa.float64(), "weight": pa.float64()})
+        return map_series(rows, self._long, partial(self._score_chunk, net), schema, MARK)
 
     def _score_chunk(self, net: Network, rows: pa.Table, starts: Array) -> Iterator[pa.Table]:
         """Forecast one horizon from each series' first value in the holdout."""
@@ -422,17 +447,20 @@ class Forecasting(HistoryTask[TimeSeries]):
         origins = np.minimum.reduceat(np.where(is_later, panel.position, panel.ends[panel.owner]), starts[:-1])
         errors = panel.measure_naive_errors(origins, self.state["season"])
         series = np.flatnonzero(errors > 0)
+        names = pa.array(panel.list_names())
         for windows in self._cut_windows_with_targets(panel, series, origins[series]):
             misses = np.abs(self._compute_forecasts(net, {}, windows)["prediction"] - windows.actual)
             total = np.nanmean(misses, axis=1) / errors[windows.series]
-            ids = panel.ids.take(windows.series)
-            yield pa.table({self.source.series: ids, "total": total, "weight": np.ones(len(total))})
+            yield pa.table(
+                {self.source.group: names.take(windows.series), "total": total, "weight": np.ones(len(total))}
+            )
 
     def describe(self, net: Network, data: Frame) -> dict[str, Any]:
-        longest = count_values(data, self.source.series, PLOTTED_SERIES)["value"].to_pylist()
-        rows = select_groups(data, self.source.series, longest)
-        plots = [plot for part in summarize(rows, self.source, partial(self._plot_chunk, net)) for plot in part]
-        return {"plots": sorted(plots, key=lambda plot: plot["title"])}
+        rows = self.reshape(data)
+        for key in self._long.keys:
+            rows = select_groups(rows, key, count_values(rows, key, PLOTTED_SERIES)["value"].to_pylist())
+        plots = [plot for part in summarize(rows, self._long, partial(self._plot_chunk, net)) for plot in part]
+        return {"plots": sorted(plots, key=lambda plot: plot["title"])[:PLOTTED_SERIES]}
 
     def _plot_chunk(self, net: Network, rows: pa.Table, starts: Array) -> list[dict[str, Any]]:
         """Plot the forecast of each series' last horizon, after the values that preceded it."""
@@ -441,6 +469,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         steps = np.arange(-max(2 * horizon, self.state["season"]), horizon)
         origins = (panel.ends - horizon).clip(0)
         plots = []
+        names = panel.list_names()
         for windows in self._cut_windows_with_targets(panel, np.arange(len(origins)), origins):
             forecasts = self._compute_forecasts(net, {"low": 0.1, "high": 0.9}, windows)
             actual = take(panel.values, panel.find_rows(windows.series, windows.origins[:, None] + steps))
@@ -453,7 +482,7 @@ class Forecasting(HistoryTask[TimeSeries]):
                     {"name": "forecast, 80 % interval", "x": ahead, "y": forecasts["prediction"][i].tolist(), **band},
                     {"name": "seasonal naive", "x": ahead, "y": windows.naive[i].tolist()},
                 ]
-                title = f"{self.source.target} of {panel.ids[series].as_py()}"
+                title = " of ".join(filter(None, [self._long.targets[0], names[series]]))
                 plots.append({"title": title, "x_title": f"Steps after {cutoffs[i]}", "lines": lines})
         return plots
 

@@ -21,6 +21,7 @@ ORIGINS = 48
 LEADS = 4  # steps of the horizon that are backtested; the weights of the others are interpolated
 MIN_PAST = 4  # values before a backtested origin
 MIN_IDLE_SHARE = 0.3
+MIN_CHANCE = 0.003  # that a series which has sold before sells again
 SIZES = 21
 SHARPNESS = 1.5  # of the weights, per independent error
 
@@ -74,7 +75,7 @@ def forecast_trend(history: Array, season: int, horizon: int) -> TrendForecast:
     idle[(idle < MIN_IDLE_SHARE) | ((history == 0).sum(axis=1, keepdims=True) < MIN_PAST)] = 0
     mean = np.where(idle > 0, mean.clip(0), mean)
     typical = np.nansum(active, axis=1, keepdims=True) / counts.clip(1) + TINY
-    chance = np.where(idle > 0, np.minimum(mean / typical, 1), 0)
+    chance = np.where(idle > 0, (mean / typical).clip(MIN_CHANCE * (counts > 0), 1), 0)
     sizes = np.take_along_axis(active, (np.linspace(0, 1, SIZES) * (counts - 1).clip(0)).astype(np.intp), axis=1)
     median = np.where((idle > 0) & (chance < 0.5), 0, mean - _estimate_skew(residuals))
     return TrendForecast(lowest + mean, lowest + median, idle, chance, lowest + np.nan_to_num(sizes))

@@ -104,8 +104,28 @@ class Catalog:
 
     def find(self, ids: pa.Array) -> Array:
         """Return the item number of each id, or 0 if it is unknown."""
-        numbers: Array = pc.index_in(ids, self.ids).fill_null(-1).to_numpy().astype(np.int64) + 1
-        return numbers
+        order = self._sorted_positions
+        if self._has_leading_spaces:
+            ids = pc.binary_join_element_wise(" ", pc.utf8_ltrim(ids, " "), "")
+        # A binary search for all ids at once. Arrow's own lookup would hash the whole catalog in every call.
+        low = np.zeros(len(ids), np.intp)
+        size = len(order)
+        while size > 1:
+            half = size // 2
+            low += half * _to_mask(pc.less_equal(self.ids.take(order[low + half]), ids))
+            size -= half
+        if not size:
+            return low
+        return np.where(_to_mask(pc.equal(self.ids.take(order[low]), ids)), order[low].astype(np.int64) + 1, 0)
+
+    @cached_property
+    def _has_leading_spaces(self) -> bool:
+        """Whether all ids start with a space, as when 0.3.0 read a CSV file with one after each separator."""
+        return pa.types.is_string(self.ids.type) and not pc.match_substring_regex(self.ids, "^ [^ ]").false_count
+
+    @cached_property
+    def _sorted_positions(self) -> Array:
+        return np.asarray(pc.sort_indices(self.ids), np.int32)
 
     @cached_property
     def by_popularity(self) -> Array:
@@ -116,3 +136,7 @@ class Catalog:
     def popularity_ranks(self) -> Array:
         """The position in `by_popularity` of each item number. Number 0 comes last."""
         return np.append(len(self.ids), np.argsort(self.by_popularity))
+
+
+def _to_mask(flags: pa.Array) -> Array:
+    return np.asarray(flags.fill_null(False).to_numpy(zero_copy_only=False))

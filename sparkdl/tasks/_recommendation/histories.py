@@ -10,15 +10,19 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data.io.arrow import is_text
 from sparkdl.data.shards.hashing import hash_column, mix64
 from sparkdl.errors import DataError
 from sparkdl.ops._histories import concat_ranges
 from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids, check_ids_exact
 from sparkdl.tasks._recommendation.spec import Interactions
+from sparkdl.tasks.time_columns import convert_times
 
 MAX_EVENTS = 5000  # of one user in training or in a set, so that a bot neither dominates the model nor slows a task
 MAX_HELD_OUT = 4  # events of one validation user
 EVENTS_PER_HELD_OUT = 8
+DISLIKED = -(1 << 30)
+DIGITS = r"^\d{1,18}$"
 # A year and then zero-padded fields, as in ISO 8601, or a long number such as 20240131 or a Unix time.
 SORTABLE_TIME = r"^(\d{4}[-/.W]+\d\d|\d{8,})(\D+\d\d+|:\d\d\.\d)*\D*$"
 EXAMPLE_SCHEMA = pa.schema([("items", pa.list_(pa.int32())), ("popularity_rank", pa.float64()), ("valid", pa.bool_())])
@@ -31,7 +35,8 @@ class Histories:
     Attributes:
         users: The user ids (N,).
         owners: The position (E,) in `users` of each event's user.
-        items: The item numbers (E,). Items outside the catalog have distinct negative numbers.
+        items: The item numbers (E,). Items outside the catalog have distinct negative numbers, and `DISLIKED` is added
+            to the number of an item with a low rating.
     """
 
     users: pa.Array
@@ -62,6 +67,14 @@ class Histories:
         """Keep the events of items in the catalog."""
         return self.select(self.items > 0)
 
+    def keep_liked(self) -> Histories:
+        """Drop the events with a low rating."""
+        return self.select(self.items > DISLIKED // 2)
+
+    def keep_seen(self) -> Histories:
+        """Keep the events of items in the catalog, whatever their rating."""
+        return replace(self, items=np.where(self.items > DISLIKED // 2, self.items, self.items - DISLIKED)).keep_known()
+
     def keep_recent(self, count: int) -> Histories:
         """Keep each user's last events."""
         return self.select(self.ages < count)
@@ -91,15 +104,29 @@ def read_item_ids(rows: pa.Table, spec: Interactions, kind: pa.DataType, allow_e
     return ids
 
 
-def _check_times_sortable(times: pa.ChunkedArray, column: str) -> None:
-    """Raise DataError for strings such as "12/1/2010" or "9", whose alphabetical order is not their order in time."""
-    if not (pa.types.is_string(times.type) or pa.types.is_large_string(times.type)):
-        return
-    if (at := pc.index(pc.match_substring_regex(times, SORTABLE_TIME), False).as_py()) >= 0:
-        raise DataError(
-            f"column {column!r} must hold numbers, dates, timestamps or ISO 8601 strings; got {times[at].as_py()!r}, "
-            "which may not sort in time order. Convert it, for example with to_timestamp or pandas.to_datetime."
-        )
+def find_disliked(rows: pa.Table, spec: Interactions) -> Array:
+    """Return whether each event has a rating below `spec.min_rating`."""
+    if spec.rating is None:
+        return np.zeros(len(rows), bool)
+    try:
+        return np.asarray(rows[spec.rating].cast(pa.float64(), safe=False).to_numpy() < spec.min_rating)
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as e:
+        raise DataError(f"column {spec.rating!r} must hold numbers: {e}. Convert it.") from None
+
+
+def read_times(times: pa.Array, spec: Interactions) -> pa.Array:
+    """Convert strings to times or integers. Other strings stay if their alphabetical order is their order in time."""
+    if not is_text(times.type):
+        return times
+    if not pc.match_substring_regex(times, DIGITS).false_count:
+        return times.cast(pa.int64())
+    try:
+        return convert_times(times, str(spec.time), spec.time_format or "")
+    except DataError:
+        has_twelve_hours = pc.match_substring_regex(times, r"(?i)[ap]\.?m").true_count
+        if has_twelve_hours or pc.match_substring_regex(times, SORTABLE_TIME).false_count:
+            raise
+        return times
 
 
 def read_histories(
@@ -115,20 +142,26 @@ def read_histories(
     is_event = coded.is_valid().to_numpy(zero_copy_only=False)
     events = np.flatnonzero(is_event if where is None else is_event & where)
     owners = np.searchsorted(starts, events, "right") - 1
-    codes = coded.indices.take(events).to_numpy()
     is_later = np.diff(owners, prepend=-1) > 0
     if spec.time is not None and len(events):
-        times = rows[spec.time].take(events)
-        _check_times_sortable(times, spec.time)
-        is_later[1:] |= pc.not_equal(times[1:], times[:-1]).to_numpy()
+        times = read_times(rows[spec.time].take(events).combine_chunks(), spec)
+        if times.type != rows[spec.time].type:  # the rows are sorted by the text
+            order = np.lexsort((times.cast(pa.int64()).to_numpy(), owners))
+            events = events[order]
+            times = times.take(order)
+        is_later[1:] |= pc.not_equal(times[1:], times[:-1]).to_numpy(zero_copy_only=False)
+    codes = coded.indices.take(events).to_numpy()
+    is_disliked = find_disliked(rows, spec)[events]
     if not is_later.all():
         ties = hash_column(users)[owners] + mix64(hash_column(coded.dictionary))[codes]
         if spec.repeats:  # spreads out the copies of an item, which sorting has made adjacent
             at = np.arange(len(codes))
             ties += (at - np.maximum.accumulate(at * (is_later | (np.diff(codes, prepend=-1) != 0)))).astype(np.uint64)
-        codes = codes[np.lexsort((mix64(ties), np.cumsum(is_later)))]
+        order = np.lexsort((mix64(ties), np.cumsum(is_later)))
+        codes = codes[order]
+        is_disliked = is_disliked[order]
     numbers = catalog.find(coded.dictionary)[codes]
-    histories = Histories(users, owners, np.where(numbers > 0, numbers, -1 - codes))
+    histories = Histories(users, owners, np.where(numbers > 0, numbers, -1 - codes) + DISLIKED * is_disliked)
     return histories if spec.repeats else histories.drop_repeats()
 
 

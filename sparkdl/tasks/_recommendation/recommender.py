@@ -95,9 +95,9 @@ class Recommender:
         """List the best items of each user. Those without a known item get the most popular."""
         known = histories.keep_known()
         active = np.flatnonzero(known.lengths)
-        seen = self._find_excluded(known)
+        seen = self._find_excluded(histories.select(known.lengths[histories.owners] > 0))
         lists = self.search(self.encode(known), np.searchsorted(active, seen.owners), seen.items)
-        popular = self.rank_by_popularity(known.select(np.empty(0, np.intp)))
+        popular = self.rank_by_popularity(histories.select(known.lengths[histories.owners] == 0))
         parts = [lists._replace(owners=active[lists.owners]), popular.take(known.lengths[popular.owners] == 0)]
         return merge_lists(parts, self.k)
 
@@ -106,7 +106,7 @@ class Recommender:
         return select_first_k(*self._popular, self.k, self._find_excluded(histories))
 
     def _find_excluded(self, histories: Histories) -> Histories:
-        return histories.select((histories.items > 0) & self.exclude_seen)
+        return histories.keep_seen() if self.exclude_seen else histories.select(np.empty(0, np.intp))
 
     def to_column(self, lists: Lists, count: int) -> pa.Array:
         """Convert the lists of `count` owners to a column of `list_type`."""
@@ -149,6 +149,7 @@ class Recommender:
             whole = read_histories(rows, starts, self.spec, self.catalog)
             past = whole.select(whole.ages > 0)
             future = whole.select((whole.ages == 0) & (past.lengths[whole.owners] > 0))
+        future = future.keep_liked()
         users = np.flatnonzero(future.lengths)
         for known, wanted in zip(
             split_users(past.take_users(users)), split_users(future.take_users(users)), strict=True

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
-from numbers import Integral
+from numbers import Integral, Real
 
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_EMBEDDING_DIM, check_limit
 from sparkdl.tasks.history import HistorySpec
+from sparkdl.tasks.time_columns import check_time_format
 
 
 def check_count(name: str, value: object) -> int:
@@ -22,9 +23,14 @@ class Interactions(HistorySpec):
     """Names the columns of a table of events, such as purchases or views, from which `fit` trains a "recommender".
 
     Args:
-        user: Column of user ids.
+        user: Column of user ids. Events without one are skipped.
         item: Column of item ids, which are strings or integers.
         time: Column that orders a user's events, such as a timestamp. Without it, a history is a set of items.
+        rating: Column of ratings. An item with a rating below `min_rating` is seen, but not liked: nothing is learned
+            from it, and it is not recommended again. An event without a rating counts as liked.
+        min_rating: The lowest rating of a liked item. It is required with `rating`.
+        time_format: "day-first", "month-first" or "year-first", if `time` holds such strings. By default it is
+            detected.
         repeats: Whether to learn and recommend items that a user already has, as for groceries. By default only a
             user's first event with an item counts, and that item is not recommended again.
         width: Size of an item's embedding.
@@ -47,12 +53,26 @@ class Interactions(HistorySpec):
     width: int = 64
     window: int = 50
     negatives: int = 512
+    rating: str | None = None
+    min_rating: float | None = None
+    time_format: str | None = None
 
     def __post_init__(self) -> None:
         if not all(isinstance(name, str) and name for name in self.columns) or len({*self.columns}) < len(self.columns):
-            raise ConfigError(f"interactions.user, item and time must name different columns; got {self.columns}.")
+            raise ConfigError(
+                f"interactions.user, item, time and rating must name different columns; got {self.columns}."
+            )
         if self.user == "recommendations" or self.item in ("similar", "embedding"):
             raise ConfigError(f"The results have a column named like one of {self.columns[:2]}. Rename that column.")
+        lowest: object = self.min_rating
+        if (self.rating is None) != (lowest is None) or not isinstance(lowest, Real | None):
+            raise ConfigError(
+                f"interactions.rating and min_rating must be a column and a number, or both be omitted; got "
+                f"{self.rating!r} and {self.min_rating!r}. For 1 to 5 stars, a usual min_rating is 4."
+            )
+        if self.min_rating is not None:
+            object.__setattr__(self, "min_rating", float(self.min_rating))
+        check_time_format(self.time_format)
         if not isinstance(self.repeats, bool):
             raise ConfigError(f"interactions.repeats must be true or false; got {self.repeats!r}.")
         for name in ("width", "window", "negatives"):
@@ -77,4 +97,4 @@ class Interactions(HistorySpec):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (self.user, self.item) if self.time is None else (self.user, self.item, self.time)
+        return (self.user, self.item, *(name for name in (self.time, self.rating) if name is not None))

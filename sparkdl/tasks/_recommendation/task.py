@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Collection, Iterator
 from dataclasses import replace
@@ -16,6 +17,7 @@ from typing_extensions import Self
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.io.arrow import is_text
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.optim import AdamW, ConstantRate
@@ -29,19 +31,26 @@ from sparkdl.tasks.groups import (
     GroupFunction,
     collect,
     concat_marked,
+    count_rows,
     count_values,
+    drop_nulls,
     get_schema,
     is_spark,
     map_groups,
     select_cast_exactly,
+    select_columns,
 )
 from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import BASELINE_PREFIX, Defaults
+from sparkdl.tasks.time_columns import FORMATS, detect_time_format, find_placeholder
 from sparkdl.train import EarlyStopping, Metric, Training
 from sparkdl.versions import create_dataframe
 
+log = logging.getLogger(__name__)
+
 K = 10
+CHECKED_EVENTS = 10_000
 MAX_K = 1 << 31  # no list is longer, and sums with it do not overflow
 ENTRY_BYTES = 8  # at least, for the id and the score of a listed item
 VALID_USERS = 2000  # at most; their last events are lost to training, and each is scored against the whole catalog
@@ -68,7 +77,7 @@ class Recommendation(HistoryTask[Interactions]):
     evaluation_unit = "users"
     section = "interactions"
     spec_type = Interactions
-    flags = {"user": "user", "item": "item", "time": "time"}  # noqa: RUF012
+    flags = {name: name for name in ("user", "item", "time", "rating", "min_rating")}  # noqa: RUF012
     searchable_keys = ("interactions.width", "interactions.window", "interactions.negatives")
     estimator = "NeuralNetworkRecommender"
     method = "recommend"
@@ -95,8 +104,8 @@ class Recommendation(HistoryTask[Interactions]):
             raise DataError(
                 f"column {nested[0].name!r} must hold one value per event; got {nested[0].type}. Give each event a row."
             )
-        columns = [spec.item, *extra] if spec.time is None else [spec.time, spec.item, *extra]
-        return map_groups(data, function, schema, group=spec.user, order=None, columns=columns)
+        columns = [name for name in (spec.time, spec.item, spec.rating, *extra) if name is not None]
+        return map_groups(drop_nulls(data, spec.user), function, schema, group=spec.user, order=None, columns=columns)
 
     def fit_state(self, data: Frame, previous: Self | None) -> Self:
         spec = self.source
@@ -108,6 +117,9 @@ class Recommendation(HistoryTask[Interactions]):
             _check_same_network(spec, previous.source)
             kind = previous.catalog.ids.type
             window = previous._effective_spec.window
+        spec = replace(spec, time_format=spec.time_format or _detect_time_format(data, spec))
+        if anonymous := count_rows(data) - count_rows(drop_nulls(data, spec.user)):
+            log.warning("skipping %s events without a value in column %r", f"{anonymous:,}", spec.user)
         pairs = self.map_users(data, partial(_list_distinct_items, spec, kind), pa.schema([("item", kind)]))
         counted = count_values(pairs, "item")
         counted = counted.set_column(0, "value", counted["value"].cast(kind))
@@ -123,12 +135,15 @@ class Recommendation(HistoryTask[Interactions]):
         state |= {"items": len(catalog.ids), "checksum": catalog.compute_checksum()}
         if window != spec.window:
             state["window"] = window
-        return type(self)(spec, state, catalog.to_arrays())
+        if spec.time_format != self.source.time_format:
+            state["time_format"] = spec.time_format
+        return type(self)(self.source, state, catalog.to_arrays())
 
     @property
     def _effective_spec(self) -> Interactions:
-        """The user's settings, with the window that the network has."""
-        return replace(self.source, window=self.state.get("window", self.source.window))
+        """The user's settings, with the window that the network has and the detected format of the times."""
+        learned = {name: self.state[name] for name in ("window", "time_format") if name in self.state}
+        return replace(self.source, **learned)
 
     def describe_prediction(self, loss: nn.Loss, data: DataInfo) -> str:
         return f"recommends from {self.state['items']:,} values of {self.source.item!r} to each {self.source.user!r}"
@@ -225,7 +240,21 @@ class Recommendation(HistoryTask[Interactions]):
             data = _select_users(data, users, self.source)
         _check_list_memory(recommender, data, self.source.user)
         fields = [get_schema(data).field(self.source.user), ("recommendations", recommender.list_type)]
-        return self.map_users(data, recommender.recommend, pa.schema(fields))
+        lists = self.map_users(data, recommender.recommend, pa.schema(fields))
+        self._warn_if_no_item_is_known(data)
+        return lists
+
+    def _warn_if_no_item_is_known(self, data: Frame) -> None:
+        item = self.source.item
+        events = drop_nulls(select_columns(data, [item]), item)
+        sample = collect(events.limit(CHECKED_EVENTS) if is_spark(events) else events[:CHECKED_EVENTS])
+        ids = cast_ids(sample[item].combine_chunks(), self.catalog.ids.type, item) if len(sample) else ()
+        if len(ids) and not self.catalog.find(ids).any():
+            log.warning(
+                "the model knows no item in the first %s events, so their users get the most popular items. Column "
+                "%r has ids such as %r, and the training data had ids such as %r",
+                *(f"{len(ids):,}", item, sample[item][0].as_py(), self.catalog.ids[0].as_py()),
+            )
 
     def describe_outcome(self) -> Outcome:
         return Outcome(self.result_keys, self.source.item, 1, is_list=True)
@@ -254,7 +283,7 @@ class Recommendation(HistoryTask[Interactions]):
     def evaluate(self, net: Network, data: Frame, later: Frame | None = None, k: int = K) -> dict[str, Any]:
         """Measure the lists against the events of `later`, or else against each user's last event."""
         names = [prefix + name for prefix in ("", BASELINE_PREFIX) for name in LIST_METRICS]
-        schema = pa.schema([(name, pa.float64()) for name in ("users", *names)])
+        schema = pa.schema([(name, pa.float64()) for name in ("users", "overlap", *names)])
         add_up = partial(_add_up_metrics, self.create_recommender(net, k), names)
         if later is not None and is_spark(later) != is_spark(data):
             raise ConfigError("data and later must both be Spark DataFrames, or neither. Convert one of them.")
@@ -263,6 +292,13 @@ class Recommendation(HistoryTask[Interactions]):
         else:
             sums = collect(
                 self.map_users(concat_marked(data, later, self.source.columns, LATER), add_up, schema, LATER)
+            )
+        self._warn_if_no_item_is_known(data)
+        if overlap := pc.sum(sums["overlap"]).as_py():
+            log.warning(
+                "%s of the later events are also in the history, which distorts the metrics. Pass only the events that "
+                "follow it",
+                f"{overlap:,.0f}",
             )
         if not (users := pc.sum(sums["users"]).as_py()):
             raise DataError("There is no event to predict. Pass users with at least two items, or later events.")
@@ -302,23 +338,48 @@ def _check_same_network(spec: Interactions, previous: Interactions) -> None:
         )
 
 
+def _detect_time_format(data: Frame, spec: Interactions) -> str | None:
+    if spec.time is None or not is_text(get_schema(data).field(spec.time).type):
+        return None
+    found = detect_time_format(data, spec.time)
+    return found if found in FORMATS else None
+
+
 def _list_distinct_items(spec: Interactions, kind: pa.DataType, rows: pa.Table, starts: Array) -> pa.Table:
     """List each item once per user, so that no single user decides what is popular."""
     coded = histories.read_item_ids(rows, spec, kind).dictionary_encode()
     codes = coded.indices.to_numpy()
     owners = np.repeat(np.arange(len(starts) - 1), np.diff(starts))
-    firsts = np.unique(histories.pair_keys(owners, codes), return_index=True)[1]
+    liked = np.flatnonzero(~histories.find_disliked(rows, spec))
+    firsts = liked[np.unique(histories.pair_keys(owners, codes)[liked], return_index=True)[1]]
+    if spec.time is not None:
+        times = histories.read_times(rows[spec.time].chunk(0), spec)
+        if (row := find_placeholder(times)) is not None:
+            time = times[row : row + 1].cast(pa.string())[0]
+            log.warning("%s %r has an event at %s. Correct or drop it", spec.user, rows[spec.user][row].as_py(), time)
     return pa.table({"item": coded.dictionary.take(codes[firsts])})
 
 
 def _count_examples(spec: Interactions, catalog: Catalog, rows: pa.Table, starts: Array) -> pa.Table:
     """Count the users who have a target, their targets, and the training rows that those fill."""
-    targets = np.minimum(histories.read_histories(rows, starts, spec, catalog).lengths, histories.MAX_EVENTS) - 1
+    lengths = histories.read_histories(rows, starts, spec, catalog).keep_known().lengths
+    targets = lengths.clip(1, histories.MAX_EVENTS) - 1
     return pa.table([[(targets > 0).sum()], [targets.sum()], [(-(-targets // spec.window)).sum()]], SIZES_SCHEMA.names)
 
 
+def _count_overlap(spec: Interactions, rows: pa.Table) -> int:
+    """Count the later events that the history also has. Sorting has put each after its copy."""
+    if LATER not in rows.column_names or (spec.repeats and spec.time is None):
+        return 0
+    is_copy = np.diff(rows[LATER].to_numpy().astype(np.int8)) > 0
+    for name in spec.columns:
+        if name != spec.rating:
+            is_copy &= pc.equal(rows[name][1:], rows[name][:-1]).fill_null(False).to_numpy()
+    return int(is_copy.sum())
+
+
 def _add_up_metrics(recommender: Recommender, names: list[str], rows: pa.Table, starts: Array) -> pa.Table:
-    sums = dict.fromkeys(["users", *names], 0.0)
+    sums = dict.fromkeys(["users", *names], 0.0) | {"overlap": float(_count_overlap(recommender.spec, rows))}
     for users, values in recommender.measure(rows, starts):
         sums["users"] += len(users)
         for name in names:

@@ -11,6 +11,7 @@ import pytest
 import sparkdl
 from sparkdl import TimeSeries, nn
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.tasks._forecasting.frequency import parse_frequency
 from sparkdl.tasks._forecasting.loss import MISSING, ForecastLoss
 from sparkdl.tasks._forecasting.task import Forecasting
 from sparkdl.tasks.lifecycle import Network
@@ -114,13 +115,58 @@ def test_short_noise_has_no_season():
     assert {prepare(pd.DataFrame({"id": 1, "t": range(60), "y": y}))[0].state["season"] for y in noise} == {1}
 
 
-@pytest.mark.parametrize(("frequency", "pattern"), [("MS", "%Y%m"), ("D", "%Y%m%d")])
-def test_dates_written_as_integers_are_refused(frequency, pattern):
-    times = pd.date_range("2020-01-01", periods=40, freq=frequency).strftime(pattern).astype(int)
-    rows = pd.DataFrame({"id": 1, "t": times, "y": 1.0})
-    with pytest.raises(DataError, match="Convert it to dates"):
-        prepare(rows)
+@pytest.mark.parametrize(("frequency", "pattern"), [("MS", "%Y%m"), ("D", "%Y%m%d"), ("W-MON", "%G%V")])
+def test_dates_written_as_integers_are_continued(frequency, pattern):
+    times = pd.date_range(end="2021-01-25", periods=67, freq=frequency).strftime(pattern).astype(int)
+    rows = pd.DataFrame({"id": 1, "t": times[:-7], "y": 1.0})
+    assert forecast_untrained(rows)[1].t.tolist() == times[-7:].tolist()
     assert prepare(rows, replace(SPEC, frequency="1"))[0].state["frequency"]["unit"] == "integer"
+
+
+DAYS = pd.date_range("2024-02-10", periods=47)
+MONTHS = pd.date_range("2020-01-01", periods=47, freq="MS")
+HOURS = pd.date_range("2024-02-10", periods=47, freq="h")
+QUARTERS = pd.period_range("2012Q1", periods=47, freq="Q")
+WEEKS = pd.date_range(end="2021-01-25", periods=47, freq="W-MON")
+
+
+@pytest.mark.parametrize(
+    ("written", "expected"),
+    [
+        (DAYS.strftime("%d/%m/%Y"), DAYS.astype(str)),
+        (DAYS.strftime("%m/%d/%y"), DAYS.astype(str)),
+        (DAYS.strftime("%d %b %Y"), DAYS.astype(str)),
+        (DAYS.tz_localize("America/New_York").astype(str), DAYS.astype(str)),
+        (DAYS.tz_localize("Europe/Berlin").shift(30, "D").tz_convert("UTC"),) * 2,
+        (MONTHS.strftime("%d.%m.%Y"), MONTHS.astype(str)),
+        (MONTHS.strftime("%d/%m/%Y"), MONTHS.astype(str)),
+        (MONTHS.strftime("%b %Y"), MONTHS.astype(str)),
+        (HOURS.strftime("%Y-%m-%d %I:%M %p"), HOURS.astype(str)),
+        (QUARTERS.astype(str),) * 2,
+        (QUARTERS.strftime("Q%q %Y"),) * 2,
+        (WEEKS.strftime("%G-W%V"),) * 2,
+    ],
+    ids=lambda times: str(times[0]),
+)
+def test_times_in_other_formats_are_continued(written, expected):
+    rows = pd.DataFrame({"id": 1, "t": written[:-7], "y": np.arange(40.0)})
+    result = forecast_untrained(rows.sample(frac=1, random_state=0), replace(SPEC, season=1))[1]
+    assert result.t.tolist() == list(expected[-7:])
+    assert result.prediction.tolist() == [39] * 7
+
+
+def test_ambiguous_dates_need_a_format():
+    rows = pd.DataFrame({"id": 1, "t": pd.date_range("2024-03-01", periods=12).strftime("%d/%m/%Y"), "y": 1.0})
+    with pytest.raises(DataError, match=r"could be day-first or month-first\. Set time_format"):
+        prepare(rows)
+    assert forecast_untrained(rows, replace(SPEC, time_format="day-first"))[1].t[0] == "2024-03-13"
+
+
+@pytest.mark.parametrize(
+    ("name", "usual"), [("H", "h"), ("15T", "15min"), ("W-SUN", "W"), ("QE-DEC", "Q"), ("A", "Y"), ("YS-JAN", "Y")]
+)
+def test_the_frequency_names_of_pandas(name, usual):
+    assert parse_frequency(name) == parse_frequency(usual)
 
 
 def test_a_series_of_a_lower_frequency_is_named():
@@ -146,7 +192,7 @@ def test_the_intervals_of_single_series_cover_later_values(caplog):
         rows = pd.DataFrame({"id": 1, "t": months, "y": y + 3 * np.sin(months.month * np.pi / 6)})
         result = sparkdl.backtest(rows, spec, 10, quantiles=[0.1, 0.9], workers=1, training={"epochs": 10})
         covered.append(result.actual.between(result.p10, result.p90).mean())
-    assert 0.75 < np.mean(covered) < 0.92
+    assert 0.75 < np.mean(covered) < 0.96
     assert "the quantiles are rough" in caplog.text
 
 
@@ -171,6 +217,8 @@ def test_gaps_take_the_value_of_an_earlier_season():
         (lambda rows: rows.assign(y=rows.y.where(rows.index != 200, np.inf)), "finite; series 's02'"),
         (lambda rows: rows.assign(y="many"), "'y' must hold numbers"),
         (lambda rows: rows.assign(t=0.5), "'t' must hold timestamps"),
+        (lambda rows: rows.assign(t=rows.t.astype(str).where(rows.index != 95, "9999-12-31")), "9999.* for id 's01'"),
+        (lambda rows: rows.assign(t=rows.t.astype(str).where(rows.index != 95, "soon")), "one format.*'soon'"),
         (lambda rows: rows[:0], "must have values"),
     ],
 )
@@ -244,7 +292,10 @@ def test_mase_and_coverage_on_new_series(model):
     scale = scored.id.map(past.groupby("id").y.diff(7).abs().groupby(past.id).mean())
     metrics = model.evaluate(rows, workers=1)
     assert metrics["mase"] == pytest.approx(((scored.y - scored.prediction).abs() / scale).mean(), rel=1e-4)
-    assert metrics["baseline_mase"] == pytest.approx(((scored.y - scored.naive).abs() / scale).mean(), rel=1e-4)
+    simple = model._task.backtest(model._network, pa.table(rows), [7], None, {}).to_pandas()
+    errors = simple[["trend", "seasonal_naive", "last_value"]].sub(simple.actual, axis=0).abs().div(scale, axis=0)
+    assert errors.seasonal_naive.mean() == pytest.approx(((scored.y - scored.naive).abs() / scale).mean())
+    assert metrics["baseline_mase"] == pytest.approx(errors.mean().min(), rel=1e-4)
     assert metrics["coverage_80"] == pytest.approx(scored.y.between(scored.p10, scored.p90).mean())
     assert 0.75 < metrics["coverage_80"] < 0.85
     plots = model.report(rows).fits[0]["evaluation"]["plots"]
@@ -333,4 +384,4 @@ def test_invalid_arguments(model):
 def test_the_example_runs(capsys):
     results = runpy.run_path(str(ROOT / "examples" / "forecast.py"))["errors"].mean()
     assert results["prediction"] < 0.7 * results["seasonal_naive"]
-    assert "beats the baseline" in capsys.readouterr().out
+    assert "best simple forecast" in capsys.readouterr().out

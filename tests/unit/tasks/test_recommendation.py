@@ -104,12 +104,6 @@ def test_item_ids_in_a_csv_file_keep_their_leading_zeros(tmp_path):
     assert {*train(tmp_path / "events.csv", epochs=1).item_embeddings().item} == {"007", "7", "0451524934"}
 
 
-@pytest.mark.parametrize("times", [("9/1/2010", "12/1/2010"), ("9", "10"), ("2010-9-1", "2010-12-1"), ("Jan", "Feb")])
-def test_times_that_do_not_sort_as_strings_are_refused(model, times):
-    with pytest.raises(DataError, match="may not sort in time order"):
-        model.recommend(history("i1", "i2").assign(time=times))
-
-
 @pytest.mark.parametrize("form", ["2010-{:02}", "2010{:02}01", "2010/{:02}/01 08:00", "2010-{:02}-01T08:00:00.5+01:00"])
 def test_times_may_be_strings_that_start_with_the_year(model, form):
     events = history("i2", "i1")

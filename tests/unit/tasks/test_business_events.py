@@ -1,0 +1,111 @@
+"""Recommendations from events as businesses keep them: times as text, ratings, anonymous rows, changing sources."""
+
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.ml import NeuralNetworkRecommender
+from sparkdl.tasks._recommendation.catalog import Catalog
+from sparkdl.tasks._recommendation.task import Recommendation
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+SPEC = sparkdl.Interactions("user", "item", time="time", width=8, window=4, negatives=16)
+EVENTS = pd.DataFrame([(u, (u + day) % 40, day) for u in range(200) for day in range(6)], columns=list(SPEC.columns))
+BRIEFLY = {"workers": 1, "training": {"epochs": 1}}
+
+
+@pytest.fixture(scope="module")
+def model():
+    return sparkdl.fit(EVENTS, "recommender", SPEC, **BRIEFLY)
+
+
+def cut(events, spec=SPEC):
+    task = Recommendation(spec)
+    rows = task.open_frame(events)
+    return task.fit_state(rows, None).make_training_examples(rows)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda times: times.dt.strftime("%Y-%m-%d %I:%M %p"),
+        lambda times: times.dt.strftime("%d/%m/%Y %H:%M"),
+        lambda times: times.dt.strftime("%b %d, %Y %I:%M %p"),
+        lambda times: [t.tz_localize("UTC").tz_convert(f"Etc/GMT{t.hour - 12:+d}").isoformat() for t in times],
+        lambda times: (times - times.min()).dt.total_seconds().astype(int).astype(str),
+    ],
+    ids=["AM and PM", "day-first", "month names", "offsets", "seconds"],
+)
+def test_times_as_text_are_ordered_as_times(write):
+    times = pd.Timestamp("2024-01-31 02:00") + pd.to_timedelta(7 * EVENTS.time, "h")
+    assert cut(EVENTS.assign(time=write(times))).equals(cut(EVENTS))
+
+
+def test_text_that_is_no_time_is_refused():
+    with pytest.raises(DataError, match="'Monday'"):
+        cut(EVENTS.assign(time="Monday"))
+
+
+def test_empty_anonymous_and_disliked_events_teach_nothing(caplog):
+    others = pd.DataFrame({"user": [None, None, 3], "item": [None, 7, 30], "time": [None, 1, 2], "stars": [None, 5, 1]})
+    events = pd.concat([EVENTS.assign(stars=4), others]).astype("Int64")
+    assert cut(events, replace(SPEC, rating="stars", min_rating=4)).equals(cut(EVENTS))
+    assert "skipping 1 events without a value in column 'user'" in caplog.text
+    with pytest.raises(ConfigError, match="min_rating"):
+        replace(SPEC, rating="stars")
+
+
+def test_a_disliked_item_is_not_recommended_again(model):
+    task = Recommendation(replace(SPEC, rating="stars", min_rating=4), model._task.state, model._task.arrays)
+    events = pa.table({"user": [1, 1, 2], "item": [5, 6, 7], "time": [0, 1, 0], "stars": [5, 1, 1]})
+    lists = task.recommend(model._network, events, k=40)["recommendations"].to_pylist()
+    assert [{*range(40)} - {entry["item"] for entry in each} for each in lists] == [{5, 6}, {7}]
+    liked = model.recommend(events[:1], k=40)["recommendations"][0].as_py()
+    assert [entry["item"] for entry in lists[0]] == [entry["item"] for entry in liked if entry["item"] != 6]
+
+
+def test_unknown_items_and_overlap_are_reported(model, caplog):
+    model.evaluate_recommendations(EVENTS[EVENTS.time < 5], EVENTS[EVENTS.time == 5])
+    assert not caplog.text
+    model.evaluate_recommendations(EVENTS[EVENTS.time < 5], EVENTS[EVENTS.time > 3])
+    assert "200 of the later events are also in the history" in caplog.text
+    model.recommend(EVENTS.assign(item=EVENTS.item + 1000))
+    assert "the model knows no item" in caplog.text
+
+
+def test_random_events_do_not_beat_popularity():
+    for seed in range(4):
+        events = EVENTS.assign(item=np.random.default_rng(seed).integers(0, 40, len(EVENTS)))
+        assert sparkdl.fit(events, "recommender", SPEC, **BRIEFLY).verdict.beats_baseline is False
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 7, 64])
+@pytest.mark.parametrize("write", [int, "ü{}".format])
+def test_the_catalog_finds_what_a_dict_finds(count, write):
+    ids = [write(number) for number in np.random.default_rng(0).permutation(100)[:count] - 50]
+    wanted = pa.array([None, *map(write, range(-60, 60))])
+    numbers = {item: number for number, item in enumerate(ids, 1)}
+    found = Catalog(pa.array(ids, wanted.type), np.ones(count)).find(wanted)
+    assert found.tolist() == [numbers.get(item, 0) for item in wanted.to_pylist()]
+
+
+def test_a_catalog_with_leading_spaces_finds_both_spellings():
+    assert Catalog(pa.array([" b", " a"]), np.ones(2)).find(pa.array(["a", " b", "c"])).tolist() == [2, 1, 0]
+
+
+@pytest.mark.long
+def test_a_changing_source_is_read_once_and_a_stage_outlives_it(spark, tmp_path):
+    path = str(tmp_path / "events")
+    spark.range(0, 6000, 1, 2).selectExpr("id div 10 user", "id % 50 item", "id % 10 time").write.parquet(path)
+    events = spark.read.parquet(path).where("pmod(xxhash64(user, current_timestamp()), 5) = 0")
+    stage = NeuralNetworkRecommender(timeCol="time", rank=4, maxIter=1, numWorkers=1).fit(events)
+    users = sorted(row.id for row in stage.userFactors.collect())
+    assert len(users) == stage.trained.data.train_rows == stage.trained._task.state["users"]
+    spark.range(3).selectExpr("id user", "id item", "id time").write.parquet(path, mode="overwrite")
+    assert sorted(row.user for row in stage.recommendForAllUsers(1).collect()) == users

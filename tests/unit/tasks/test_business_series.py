@@ -1,0 +1,193 @@
+"""Forecasts of series as businesses keep them: long seasons, spikes, rare sales, and other shapes of table."""
+
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl import TimeSeries
+from sparkdl.config import from_dict, to_dict
+from sparkdl.errors import ConfigError
+from sparkdl.tasks._forecasting.outliers import remove_spikes
+from sparkdl.tasks._forecasting.task import Forecasting
+from sparkdl.tasks._forecasting.trend import forecast_trend
+from sparkdl.tasks.groups import collect
+from sparkdl.versions import create_dataframe
+from tests.support.commands import require_success
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+SPEC = TimeSeries("id", "t", "y", horizon=7)
+BRIEFLY = {"workers": 1, "training": {"epochs": 1}}
+DAYS = pd.date_range("2024-01-01", periods=100)
+
+
+def tabulate(times, values):
+    return pd.concat(
+        (pd.DataFrame({"id": f"s{i}", "t": times, "y": y}) for i, y in enumerate(values)), ignore_index=True
+    )
+
+
+def draw_noise(count, length, level=100.0):
+    return np.random.default_rng(0).normal(level, 2, (count, length))
+
+
+def fit(rows, spec=SPEC):
+    return sparkdl.fit(rows, "forecaster", spec, **BRIEFLY)
+
+
+@pytest.fixture(scope="module")
+def model():
+    return fit(tabulate(DAYS, draw_noise(30, 100)))
+
+
+@pytest.mark.parametrize(
+    ("end", "is_high"),
+    [
+        ("2023-11-27", lambda days: days.month == 12),
+        ("2023-12-21", lambda days: (days.month == 12) & (days.day == 24)),
+        ("2023-11-19", lambda days: (days.month == 11) & (days.dayofweek == 3) & (days.day > 21) & (days.day < 29)),
+        ("2023-02-24", lambda days: days.is_month_end),
+    ],
+    ids=["December", "December 24", "fourth Thursday", "month end"],
+)
+def test_the_calendar_is_learned_without_columns(model, end, is_high):
+    days = pd.date_range("2019-01-01", end)
+    result = model.forecast(tabulate(days, draw_noise(1, len(days)) + 100 * is_high(days)))
+    expected = 100 + 100 * is_high(pd.DatetimeIndex(result.t))
+    assert expected.max() == 200
+    np.testing.assert_allclose(result.prediction, expected, atol=25)
+
+
+@pytest.mark.parametrize("age", [1, 2, 7, 20, 360])
+def test_one_spike_does_not_move_the_forecasts(model, age):
+    values = draw_noise(1, 1200)
+    values[0, -age] = 1000
+    result = model.forecast(tabulate(pd.date_range("2020-01-01", periods=1200), values), quantiles=[0.1, 0.9])
+    np.testing.assert_allclose(result[["p10", "prediction", "p90"]], 100, atol=10)
+
+
+def test_steps_recurring_peaks_and_rare_sales_are_no_spikes():
+    t = np.arange(70)
+    values = draw_noise(4, 70) + 900 * np.array([t >= 40, t >= 68, t % 7 == 3, t < 0])
+    values[3] = 50 * (t == 30)
+    np.testing.assert_array_equal(remove_spikes(values, 7), values)
+
+
+def test_the_trend_follows_a_growing_season_across_gaps():
+    t = np.arange(132)
+    truth = (50 + 2 * t) * (1 + 0.3 * np.sin(t * np.pi / 6))
+    history = np.where(np.random.default_rng(0).random(120) < 0.05, np.nan, truth[:120] + draw_noise(1, 120, 0))
+    np.testing.assert_allclose(forecast_trend(history, 12, 12).median[0], truth[120:], rtol=0.04)
+
+
+def test_rare_sales_have_sound_means_and_quantiles():
+    rng = np.random.default_rng(0)
+    rates = np.repeat([0.03, 0.3, 100], [200, 60, 40])
+    rows = tabulate(DAYS, rng.poisson(rates[:, None], (300, 100)))
+    rows.loc[3, "y"] = -1
+    result = fit(rows).forecast(rows, quantiles=[0.1, 0.999], mean=True)
+    rate = result.id.str[1:].astype(int).map(dict(enumerate(rates)))
+    assert result.groupby(rate)["mean"].mean().to_dict() == pytest.approx({r: r for r in rates}, rel=0.2)
+    assert result.prediction[rate == 0.03].median() < 0.01
+    assert (result.p99_9[rate == 0.03] >= 1).mean() > 0.9
+    assert 115 < result.p99_9[rate == 100].median() < 160
+    assert result.p10[result.id != "s0"].min() == 0
+
+
+def test_a_random_walk_does_not_beat_its_last_value():
+    rows = tabulate(DAYS, draw_noise(60, 100, 0).cumsum(axis=1))
+    verdict = fit(rows).verdict
+    assert verdict.beats_baseline is False
+    assert "chance explains" in verdict.warnings[0]
+    assert verdict.metrics["mase"] < 1.1 * verdict.baseline["mase"]
+
+
+def test_closed_hours_and_days_are_zero_but_random_gaps_are_not():
+    hours = pd.date_range("2024-03-04", "2024-04-06 12:00", freq="h", tz="Europe/Berlin")
+    rows = tabulate(hours, draw_noise(2, len(hours)))
+
+    def is_open(times):
+        return times.dt.hour.between(9, 17) & (times.dt.dayofweek < 6)
+
+    rows = rows[np.where(rows.id == "s0", is_open(rows.t), np.random.default_rng(1).random(len(rows)) < 0.7)]
+    result = fit(rows, replace(SPEC, horizon=48)).forecast(rows, quantiles=[0.9])
+    assert (result.p90 > 50).tolist() == (is_open(result.t) | (result.id == "s1")).tolist()
+
+
+def test_other_shapes_of_table_give_the_same_forecasts(model, tmp_path):
+    rows = tabulate(DAYS, draw_noise(2, 100))
+    expected = model.forecast(rows)
+
+    def forecast(data, **fields):
+        task = Forecasting(replace(SPEC, **fields), model._task.state)
+        return task.forecast(model._network, task.open_frame(data)).to_pandas(date_as_object=False)
+
+    wide = rows.pivot(index="t", columns="id", values="y")
+    spaced = rows.to_csv(index=False, columns=["t", "id", "y"]).replace(",", ", ") + ", , \n\n"
+    (tmp_path / "spaced.csv").write_text(spaced)
+    results = [
+        forecast(rows.assign(shop=1), series=["shop", "id"]),
+        forecast(wide.rename_axis(None), series=None, target=["s0", "s1"]).rename(columns={"series": "id"}),
+        forecast(rows.set_index(["id", "t"])),
+        forecast(rows.reindex(range(203))),
+        forecast(tmp_path / "spaced.csv"),
+        forecast(rows[:100].drop(columns="id"), series=None).assign(id="s0"),
+    ]
+    for result in results:
+        pd.testing.assert_frame_equal(result[list(expected)], expected[: len(result)], check_dtype=False)
+    assert [len(result) for result in results] == [14] * 5 + [7]
+
+
+@pytest.mark.parametrize(("frequency", "how"), [("D", "sum"), ("W", "sum"), ("M", "sum"), ("6h", "mean")])
+def test_transactions_are_aggregated_as_pandas_does(frequency, how, spark):
+    rng = np.random.default_rng(0)
+    times = pd.Timestamp("2024-01-01") + pd.to_timedelta(rng.integers(0, 200 * 86400, 300), "s")
+    rows = pd.DataFrame({"id": np.where(times < "2024-04-01", "early", "late"), "t": times, "y": rng.random(300)})
+    starts = rows.t.dt.floor("6h") if how == "mean" else rows.t.dt.to_period(frequency).dt.start_time
+    expected = rows.groupby(["id", starts]).y.agg(how)
+    task = Forecasting(replace(SPEC, frequency=frequency, aggregate=how))
+    result = task.open_long_rows(rows).to_pandas().set_index(["id", "t"]).y
+    pd.testing.assert_series_equal(result[result > 0], expected, check_index_type=False)
+    if how == "sum":
+        assert result["early"].index[-1] == starts.max()
+        assert result.notna().all()
+    if frequency == "W":
+        on_spark = collect(task.open_long_rows(create_dataframe(spark, pa.table(rows)))).to_pandas()
+        np.testing.assert_allclose(on_spark.sort_values(["id", "t"]).y, result)
+
+
+@pytest.mark.long
+def test_a_wide_table_of_transactions_in_a_backtest_and_on_the_command_line(tmp_path):
+    times = pd.date_range("2024-01-01", periods=240, freq="6h")
+    rows = pd.DataFrame({"t": times, "tea": draw_noise(1, 240)[0], "rice": 5.0})
+    spec = TimeSeries(None, "t", ["tea", "rice"], 7, frequency="D", aggregate="sum")
+    result = sparkdl.backtest(rows, spec, 1, **BRIEFLY).groupby("series")
+    assert result.prediction.mean().to_dict() == pytest.approx(result.actual.mean().to_dict(), rel=0.02)
+    rows.to_csv(tmp_path / "sales.csv", index=False)
+    options = ("--time", "t", "--label", "tea", "--label", "rice", "--horizon", 7)
+    options += ("--frequency", "D", "--aggregate", "sum")
+    require_success("train", "--data", tmp_path / "sales.csv", *options, "--output", tmp_path / "model")
+    require_success("predict", tmp_path / "model", tmp_path / "sales.csv", tmp_path / "out.csv", "--mean")
+    means = pd.read_csv(tmp_path / "out.csv").groupby("series")["mean"].mean()
+    assert means.to_dict() == pytest.approx({"tea": 400, "rice": 20}, rel=0.02)
+
+
+def test_the_section_may_omit_the_series():
+    config = from_dict({"data": {"train": "a.csv"}, "timeseries": {"time": "t", "target": ["a", "b"], "horizon": 3}})
+    assert config.timeseries == TimeSeries(None, "t", ("a", "b"), 3)
+    assert from_dict(to_dict(config)) == config
+    with pytest.raises(ConfigError, match="aggregate needs a frequency"):
+        replace(SPEC, aggregate="sum")
+
+
+def test_a_fit_of_an_earlier_release_keeps_its_rules(model):
+    saved = model._task.to_json()
+    earlier = {k: v for k, v in saved["state"].items() if k not in ("is_robust", "is_rarely_negative", "time_format")}
+    task = model._task.limit_state(saved | {"state": earlier})
+    assert task.state == earlier
+    examples = task.make_training_examples(pa.table(tabulate(DAYS, draw_noise(1, 100))))
+    assert len(examples["targets"][0]) == SPEC.horizon + 3
