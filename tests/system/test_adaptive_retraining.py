@@ -60,13 +60,16 @@ def write_lake(folder, days):
 def test_updates_learn_alike_on_the_driver_and_on_spark(spark, tmp_path, monkeypatch, on_driver):
     if not on_driver:
         monkeypatch.setattr(adaptive_rows, "MAX_LOCAL_VALUES", 0)
-    config = write_lake(tmp_path, {number: build_day(number, 10 if number < 5 else 12) for number in range(1, 7)})
+    dotted = {"z": "z.1"}  # mapInArrow rejects such a name
+    days = {number: build_day(number, 10 if number < 5 else 12).rename_columns(dotted) for number in range(1, 7)}
+    config = write_lake(tmp_path, days)
+    Path(config).write_text(CONFIG.replace('"z"', '"z.1"'))
     results = [retrain(config, f"2024-01-0{number}", spark=spark) for number in (4, 6)]
     assert [(r.decision, r.record["policy"]) for r in results] == [("promoted", "adaptive")] * 2
     registry = Registry.at(str(tmp_path / "registry"), "m")
     version = registry.get_production_version()
     model = sparkdl.load(version.model_path)
-    later = build_day(6, 12)
+    later = days[6]
     assert model.evaluate(later)["mse"] < 2  # it was 4
     assert model.measure_unseen_categories(later)["shop"] == 0
     counts = read_state(registry.files, version).categories.tables["shop"]["count"].to_numpy()

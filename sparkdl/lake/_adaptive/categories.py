@@ -15,7 +15,7 @@ from pyspark.sql import DataFrame
 
 from sparkdl.data import DataInfo, TableEncoder, resolve_column_storage
 from sparkdl.data.spark._statistics import collect_statistics
-from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.columns import prepare_arrow_transfer
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import get_default_parallelism
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
@@ -121,9 +121,10 @@ def _count_categories(info: DataInfo, rows: Frame) -> dict[str, pa.Table]:
         return {}
     count = partial(_count_batches, replace(info, _target_sample=None), names)
     if isinstance(rows, DataFrame):
-        selected = rows.select(*map(quote_column, info.scoring_spec.required_columns))
+        selected, restore = prepare_arrow_transfer(rows, info.scoring_spec.required_columns)
+        slots = get_default_parallelism(rows.sparkSession)
         try:
-            parts = collect_statistics(selected, get_default_parallelism(rows.sparkSession), count, _merge_json)
+            parts = collect_statistics(selected, slots, lambda batches: count(restore(batches)), _merge_json)
         except SPARK_ERRORS as e:
             raise convert_ingest_error(e) from e
     else:
