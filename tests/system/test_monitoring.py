@@ -21,7 +21,7 @@ from tests.support.task_cases import CASES
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
-FEATURES = ["km", "age", "visits", "shop", "heat"]
+FEATURES = ["km", "age", "visits", "shop", "heat", "price", "place"]
 SHOPS = np.array(["<b>north</b>", "south", "west"])
 TRAINED = 20
 CONFIG = f"""
@@ -66,6 +66,8 @@ def draw(number, rows=400, sign=1):
         "shop": rng.choice(SHOPS, rows, p=[0.5, 0.4, 0.1]),
         "heat": rng.normal(rng.normal(20, 3), 2, rows),
         "y": np.where(rng.random(rows) < 1 / (1 + np.exp(-logit)), "yes", "no"),
+        "price": rng.lognormal(2, 0.5, rows).round(2).astype(str),
+        "place": rng.normal(size=(rows, 2)).tolist(),
     }
 
 
@@ -124,11 +126,12 @@ def test_steady_partitions_are_quiet_and_each_fault_is_named_at_once(project, sp
         (lambda c: {"age": c["km"], "km": c["age"]}, {"age", "km"}),
         (lambda c: {"visits": pa.nulls(400, pa.int64())}, {"visits"}),
         (lambda c: {"heat": c["heat"] * 1.8 + 32}, {"heat"}),
+        (lambda c: {"price": (c["price"].astype(float) * 100).astype(str)}, {"price"}),
         (lambda c: {"shop": np.char.upper(c["shop"])}, {"shop"}),
         (lambda c: {"km": np.where(c["shop"] == "south", 1.45, 1) * c["km"]}, {"km"}),
     ]
     for number, (change, _) in enumerate(faults, steady.stop):
-        columns = draw(number, 400 if number < steady.stop + 5 else 4000)
+        columns = draw(number, 400 if number < steady.stop + len(faults) - 1 else 4000)
         project.score(number, columns | change(columns))
     result = project.monitor(steady.stop + len(faults) - 1, spark)
 
@@ -240,7 +243,7 @@ def test_the_request_log_is_monitored_like_scored_partitions(project, spark):
     now = dt.datetime.fromisoformat(day(TRAINED))
     log = RequestLog(project.registry.files, str(project.folder / "log"), LogLayout(columns=["id"]), lambda: now)
     rows = pa.table(columns).to_pylist()
-    as_text = [{name: None if value is None else str(value) for name, value in row.items()} for row in rows[200:]]
+    as_text = [row | {name: str(row[name]) for name in ("id", "km", "age")} for row in rows[200:]]
     for part in (rows[:200], as_text):
         log.add(loaded, part, loaded.predict_for_log(Query(part, {}))[1], 1)
         log.flush()

@@ -85,8 +85,8 @@ class ColumnReference:
             unknown = histogram.others + sum(count == 1 for count in histogram.counts.values())
         return {"missing": histogram.missing / total, "unknown": unknown / total}
 
-    def encode(self, values: pa.ChunkedArray) -> EncodedColumn:
-        """Encode a column of `select_checked_values`."""
+    def encode(self, values: pa.ChunkedArray, parsed: pa.ChunkedArray | None) -> EncodedColumn:
+        """Encode a column of `select_checked_values`. If that only flags nulls, `parsed` may have its numbers."""
         histogram = self.histogram
         no_logs = np.full(len(values), np.nan)
         if isinstance(histogram, CategoryCounts):
@@ -96,13 +96,13 @@ class ColumnReference:
             buckets = np.where(index < 0, RARE, np.minimum(index, RARE))
             return EncodedColumn(np.where(is_missing, MISSING, buckets), (index < 0) & ~is_missing, no_logs)
         if histogram.low is None or histogram.high is None:
-            return EncodedColumn(np.where(values.to_numpy(), MISSING, 0), np.zeros(len(values), bool), no_logs)
+            logs = no_logs if parsed is None else _compute_log_magnitudes(parsed.to_numpy())
+            return EncodedColumn(np.where(values.to_numpy(), MISSING, 0), np.zeros(len(values), bool), logs)
         x = values.to_numpy()
         is_present = np.isfinite(x)
         low, high = self.limits or (histogram.low, histogram.high)
         buckets = np.where(is_present, np.searchsorted(histogram.edges, x), MISSING)
-        with np.errstate(divide="ignore"):
-            return EncodedColumn(buckets, is_present & ((x < low) | (x > high)), np.log(np.abs(x)))
+        return EncodedColumn(buckets, is_present & ((x < low) | (x > high)), _compute_log_magnitudes(x))
 
     def measure(self, sums: Array) -> ColumnMeasurement:
         """Compare the total of `EncodedColumn.add_up` with the training data."""
@@ -122,6 +122,11 @@ class ColumnReference:
             return result
         variance = max(0.0, squares - total**2 / count) / (count - 1)
         return result._replace(scale=total / count, scale_error=math.sqrt(variance / count))
+
+
+def _compute_log_magnitudes(x: Array) -> Array:
+    with np.errstate(divide="ignore"):
+        return np.asarray(np.log(np.abs(x)))
 
 
 def _unify_spelling(values: pa.Array) -> pa.Array:

@@ -20,6 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
+from pyspark.sql.types import NumericType, StringType
 
 from sparkdl._typing import Array
 from sparkdl.api.sources import create_backend
@@ -33,6 +34,7 @@ from sparkdl.lake.validation.statistics import ColumnNamesByType, select_checked
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks.groups import collect, map_groups
 from sparkdl.tasks.label_reader import Targets
+from sparkdl.versions import try_cast
 
 # Optional columns of the rows. A label column is LABEL followed by its name in the lake.
 VALUES = "__values"  # the prediction, as an array of doubles
@@ -125,7 +127,10 @@ def _select_columns(
     inputs = {(own.kind, name) for each in references.values() for name, own in each.columns.items() if name in present}
     names = {kind: sorted(name for own, name in inputs if own == kind) for kind in ColumnNamesByType._fields}
     values = select_checked_values(rows, ColumnNamesByType(*map(tuple, names.values())), missing)
-    return columns | dict(zip(((kind, name) for kind in names for name in names[kind]), values, strict=True))
+    columns |= dict(zip(((kind, name) for kind in names for name in names[kind]), values, strict=True))
+    # Numbers that training read from text have no histogram, but their unit can still change.
+    scalars = (name for name in names["others"] if isinstance(rows.schema[name].dataType, StringType | NumericType))
+    return columns | {("parsed", name): try_cast(quote_column(name), "double") for name in scalars}
 
 
 def _add_up_batches(shared: BroadcastRef[_Layout], batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -172,7 +177,7 @@ class _ScoredRows:
         self._scorer = reference.scorer
         self._has_classes = reference.has_classes
         self._inputs = {
-            name: own.encode(columns[own.kind, name])
+            name: own.encode(columns[own.kind, name], columns.get(("parsed", name)))
             for name, own in reference.columns.items()
             if (own.kind, name) in columns
         }

@@ -78,7 +78,7 @@ def _describe_version(registry: Registry, version: Version, config: Config) -> V
     columns = {
         name: ColumnReference(histogram, config.checks.ranges.get(name))
         for name, histogram in statistics.columns.items()
-        if name in spec.features
+        if name in spec.features or name in spec.entries
     }
     scorer = _create_scorer(model, config)
     evaluation = version.about.get("evaluation", {})
