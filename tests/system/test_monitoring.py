@@ -212,6 +212,14 @@ def test_keys_labels_and_versions_that_do_not_fit(project, spark):
     result = project.monitor(number + 3, spark, "monitor.label_window=1")
     assert select_overall(result)[day(number)].realized == pytest.approx(loss)
 
+    # A later version has quarantined those labels.
+    (state,) = project.folder.glob("registry/m/monitor/*/measurements.json")
+    ((partition, digest),) = json.loads(state.read_text())["digests"][day(number)][1].items()
+    about = {"quarantine": [{"partition": partition, "digest": digest, "reason": "equal labels"}]}
+    later = project.registry.publish(lambda path: project.model.save(f"{path}/model"), about)
+    project.registry.promote(later.name, "000001", "better")
+    assert not project.monitor(number + 3, spark, "monitor.label_window=1").observations[0].labeled
+
     project.score(number, columns | {"id": columns["id"] // 4})
     result = project.monitor(number + 3, spark)
     assert result.observations[0].realized is None

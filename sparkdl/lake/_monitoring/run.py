@@ -69,10 +69,13 @@ class MonitorState:
         """Convert the state to a JSON-compatible dict."""
         return vars(self) | {name: [*map(vars, getattr(self, name))] for name in ("measurements", "before")}
 
-    def is_current(self, value: str, digest: str, labels: Mapping[str, str]) -> bool:
-        """Return whether a partition was measured with these digests. Labels that the lake has dropped still count."""
+    def is_current(self, value: str, digest: str, labels: Mapping[str, str], skipped: set[str]) -> bool:
+        """Return whether a partition was measured with these digests, and without the labels of `skipped` partitions.
+
+        Labels that the lake has dropped still count.
+        """
         old_digest, old_labels = self.digests.get(value, (None, {}))
-        return digest == old_digest and labels.items() <= old_labels.items()
+        return digest == old_digest and labels.items() <= old_labels.items() and skipped.isdisjoint(old_labels)
 
 
 class MonitorRun:
@@ -106,22 +109,22 @@ class MonitorRun:
             self._labels = (self._outcome.column,)
             self._keys = self._outcome.keys
             self._window = self._window or self._outcome.partitions
-        self._quarantine = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ()))
+        self._skipped = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ())).skipped
         labeled = select_labeled(lake.listing, lake.listing.partition_values, self._as_of, lake.config.label_delay)
-        self._labeled = [value for value in labeled if value not in self._quarantine.excluded]
+        self._labeled = [value for value in labeled if value not in self._skipped]
 
     def update(self, state: MonitorState | None) -> tuple[MonitorState, list[str]]:
         """Measure the partitions that are new or have changed. Return the new state and those partitions."""
         config = self._config
         rules = config.evaluation
-        settings = (self._keys, self._window, self._labels, self._lake.config.label_delay, config.checks.exclude)
+        settings = (self._keys, self._window, self._labels, self._lake.config.label_delay)
         text = repr((*settings, rules.slices, rules.metric, config.checks.ranges))
         state = state if state is not None and state.settings == text else MonitorState(text)
         lake_digests = {p.value: p.digest for p in self._lake.listing.partitions}
         digests: dict[str, list[Any]] = {}
         for value, digest, *_ in self._scored.listing.partitions[-MAX_PARTITIONS:]:
             labels = {source: lake_digests[source] for source in self._list_label_sources(value)}
-            if not state.is_current(value, digest, labels):
+            if not state.is_current(value, digest, labels, self._skipped):
                 digests[value] = [digest, labels]
         if not digests:
             return state, []
@@ -197,7 +200,7 @@ class MonitorRun:
             return [], measured
         first = min(measured, key=lambda m: self._to_key(m.partition))
         listed = self._lake.listing.partition_values
-        sound = (value for value in listed if value not in self._quarantine.skipped)
+        sound = (value for value in listed if value not in self._skipped)
         earlier = [value for value in sound if needs_history and self._to_key(value) < self._to_key(first.partition)]
         versions = dict.fromkeys(earlier[-HISTORY:], first.version)
         if self._outcome is not None:
