@@ -30,6 +30,7 @@ from sparkdl.lake._output.tables import TableOutput, find_table_output
 from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_partition_value
+from sparkdl.lake.partitions.window import select_labeled
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import row_hash
@@ -208,19 +209,30 @@ def open_labeled_partition(
     lake: str | None,
     lake_options: Mapping[str, str],
     lake_sql: str | None,
-) -> Iterator[DataFrame]:
-    """Read a partition of a version's lake for evaluation, with the earlier ones if the model needs histories."""
+) -> Iterator[tuple[str, DataFrame]]:
+    """Yield the latest partition of a version's lake whose labels are complete at `as_of`, and its rows.
+
+    The rows include the earlier partitions if the model needs histories.
+    """
     config = _restore_lake_config(_read_lake_section(version.about, lake_sql), lake, lake_options)
     value = normalize_partition_value(as_of, config.type, "as_of")
     task = get_task(model.data, model.model.loss)
     spec, info = task.describe_input(model.data)
-    if value in Manifest.from_json(registry.read_version_json(version, "manifest.json")).partition_values:
-        log.warning("Version %s was trained on partition %s, so these metrics may be too good", version.name, value)
     with closing(open_source(spark, config, spec=spec, info=info)) as source:
         manifest = source.list_partitions(value)
-        _require_partition(manifest, value, config)
-        needed = task.select_scoring_partitions(_list_sound_partitions(manifest, value, version.about), value)
-        yield source.read(manifest, needed)
+        if not config.label_delay:
+            _require_partition(manifest, value, config)
+        labeled = select_labeled(manifest, manifest.partition_values, value, config.label_delay)
+        if not labeled:
+            raise DataError(
+                f"No partition has complete labels as of {value}, because lake.label_delay is {config.label_delay:g}. "
+                "Set a later --as-of."
+            )
+        value = labeled[-1]
+        if value in Manifest.from_json(registry.read_version_json(version, "manifest.json")).partition_values:
+            log.warning("Version %s was trained on partition %s, so these metrics may be too good", version.name, value)
+        sound = [each for each in _list_sound_partitions(manifest, value, version.about) if each in labeled]
+        yield value, source.read(manifest, task.select_scoring_partitions(sound, value))
 
 
 def _read_lake_section(about: Mapping[str, Any], sql: str | None) -> Mapping[str, Any]:

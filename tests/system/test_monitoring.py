@@ -178,9 +178,17 @@ def test_the_command_follows_late_labels_and_reads_only_what_changed(project, sp
     done, result = run(first + 2)
     assert (done.code, result["read"]) == (0, [day(first)])
     expected = require_success(
-        "evaluate", "--registry", folder / "registry", "--name", "m", "--as-of", day(first), "--lake", folder / "lake"
+        "evaluate",
+        "--registry",
+        folder / "registry",
+        "--name",
+        "m",
+        "--as-of",
+        day(first + 2),
+        "--lake",
+        folder / "lake",
     )
-    assert expected == require_success(
+    assert expected.replace(f"partition {day(first)}\n", "") == require_success(
         "evaluate", "--registry", folder / "registry", "--name", "m", folder / "lake" / f"day={day(first)}"
     )
     metrics = dict(line.split(" ", 1) for line in expected.splitlines())

@@ -4,7 +4,7 @@
   sparkdl evaluate --registry REGISTRY --name NAME test.csv
   sparkdl evaluate --registry REGISTRY --name NAME --as-of PARTITION
 
-The other forms evaluate the production version, on the data or on one partition of its lake.
+The other forms evaluate the production version, on the data or on its lake's latest partition with complete labels.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         parser.add_argument("--name", required=True, help="model name (registry.name in the configuration)")
         parser.add_argument("--version", metavar="N", help="version to evaluate (default: the one in production)")
         parser.add_argument("data", nargs="?", help=data_help)
-        parser.add_argument("--as-of", metavar="PARTITION", help="partition of the lake to evaluate on instead")
+        parser.add_argument(
+            "--as-of", metavar="PARTITION", help="evaluate on the lake instead: on this partition, less its label delay"
+        )
         add_lake_options(parser)
     else:
         parser.set_defaults(registry=None, as_of=None)
@@ -83,14 +85,14 @@ def run(args: argparse.Namespace) -> int:
     version = registry.require_production_version() if args.version is None else registry.version(args.version)
     model = _load_model(version.model_path, args.label)
     if args.as_of is None:
-        _report(args, model, _open_data(args, model, spark), version.name)
+        _report(args, model, _open_data(args, model, spark), version=version.name)
         return 0
     from sparkdl.lake.serving import open_labeled_partition
 
     assert spark is not None
     lake = {"lake": args.lake, "lake_options": args.lake_option, "lake_sql": args.lake_sql}
-    with open_labeled_partition(spark, registry, version, model, args.as_of, **lake) as rows:
-        _report(args, model, rows, version.name)
+    with open_labeled_partition(spark, registry, version, model, args.as_of, **lake) as (partition, rows):
+        _report(args, model, rows, version=version.name, partition=partition)
     return 0
 
 
@@ -110,10 +112,10 @@ def _open_data(args: argparse.Namespace, model: sparkdl.TrainedModel, spark: Spa
     return read_with_training_schema(model.data, spark, args.data, args.format, args.option)
 
 
-def _report(args: argparse.Namespace, model: sparkdl.TrainedModel, data: Any, version: str | None = None) -> None:
+def _report(args: argparse.Namespace, model: sparkdl.TrainedModel, data: Any, **origin: str) -> None:
     metrics = model.evaluate(data)
-    if version is not None:
-        print(f"version {version}")
+    for name, text in origin.items():
+        print(name, text)
     for name, value in metrics.items():
         print(f"{name} {value:.6g}" if isinstance(value, float) else f"{name} {json.dumps(value)}")
     for name in ("importance", "calibration"):
@@ -122,4 +124,4 @@ def _report(args: argparse.Namespace, model: sparkdl.TrainedModel, data: Any, ve
             print(f"\n{analysis}")
             metrics[name] = analysis.to_json()
     if args.json is not None:
-        write_json(resolve_filesystem(args.json), args.json, metrics | ({"version": version} if version else {}))
+        write_json(resolve_filesystem(args.json), args.json, metrics | origin)
