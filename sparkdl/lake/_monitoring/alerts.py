@@ -52,17 +52,25 @@ class VersionFacts(NamedTuple):
     held_out: float | None
     expected_shares: Mapping[str, Mapping[str, float]]
     categories: Sequence[str]
+    is_stand_in: bool = False
+
+    def was_trained_on(self, partition: str, to_sort_key: Callable[[str], Any]) -> bool:
+        """Return whether the version's predictions for a partition were made after it had seen the labels."""
+        until = None if self.is_stand_in else self.trained_until
+        return until is not None and to_sort_key(partition) <= to_sort_key(until)
 
 
 @dataclass
 class _Entry:
     """A measurement, the sort key of its partition, and what its assessment leaves for later ones.
 
+    The labels of a partition that `is_in_sample` say nothing about new rows, so later ones are not compared with them.
     `estimate_miss` is None until labels have tested the estimate, and empty if they confirm it.
     """
 
     measurement: Measurement
     order: Any
+    is_in_sample: bool = False
     alerted: set[Subject] = field(default_factory=set)
     prediction_drift: HistogramComparison | None = None
     estimate_miss: str | None = None
@@ -82,8 +90,8 @@ def assess(
     observations = []
     overall = set[Subject]()
     for m in sorted(measurements, key=lambda m: (to_sort_key(m.partition), m.version, m.slice)):
-        now = _Entry(m, to_sort_key(m.partition))
         facts = versions[m.version]
+        now = _Entry(m, to_sort_key(m.partition), facts.was_trained_on(m.partition, to_sort_key))
         history = histories[m.slice][: bisect_left(histories[m.slice], now.order, key=ORDER)]
         until = facts.trained_until
         learned = 0 if until is None else bisect_right(history, to_sort_key(until), key=ORDER)
@@ -222,7 +230,7 @@ class _Assessment:
         if floor is not None and sign * (floor - m.realized) > STANDARD_ERRORS * m.error:
             return "metric", f"{found}, which misses the floor {floor:g}."
         usual = self._select_usual(subject, lambda other: other.metric == m.metric and other.labeled >= MIN_LABELS)
-        pairs = ((each.measurement.realized, each.measurement.error) for each in usual)
+        pairs = ((each.measurement.realized, each.measurement.error) for each in usual if not each.is_in_sample)
         values = [(value, error) for value, error in pairs if value is not None and error is not None]
         if not values and not m.slice and self.facts.held_out is not None:
             values = [(self.facts.held_out, m.error)]
@@ -246,7 +254,8 @@ class _Assessment:
         """Estimate the metric, with the temperature that suits the latest earlier labels of sound inputs."""
         if not self.now.measurement.estimates:
             return None
-        sound = (e.measurement for e in self._iterate_history() if all(group != "input" for group, _ in e.alerted))
+        unseen = (each for each in self._iterate_history() if not each.is_in_sample)
+        sound = (e.measurement for e in unseen if all(group != "input" for group, _ in e.alerted))
         latest = list(islice((m for m in sound if m.losses), CALIBRATION_PARTITIONS))
         is_enough = sum(m.labeled for m in latest) >= MIN_CALIBRATION_ROWS
         losses = np.sum([m.losses for m in latest], axis=0) if is_enough else None
@@ -257,7 +266,7 @@ class _Assessment:
         m = self.now.measurement
         if broken:
             return f"the model was not trained on such values of {', '.join(broken)}"
-        if m.realized is not None and m.error is not None and m.labeled >= MIN_LABELS:
+        if m.realized is not None and m.error is not None and m.labeled >= MIN_LABELS and not self.now.is_in_sample:
             is_miss = abs(estimated - m.realized) > max(STANDARD_ERRORS * m.error, self._tolerance * abs(m.realized))
             miss = f"the labels of {m.partition} gave {m.realized:.4g} where {estimated:.4g} was estimated"
             self.now.estimate_miss = miss if is_miss else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import posixpath
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -38,6 +38,7 @@ class VersionReference:
         has_classes: Whether a prediction holds one probability per class.
         trained_until: The last partition that it was trained on, if known.
         held_out: The metric that promoted it, if that is the metric of `scorer`.
+        is_stand_in: Whether all this describes another version, because the registry lacks the one that was named.
     """
 
     columns: Mapping[str, ColumnReference]
@@ -45,6 +46,7 @@ class VersionReference:
     has_classes: bool
     trained_until: str | None
     held_out: float | None
+    is_stand_in: bool = False
 
     @property
     def width(self) -> int | None:
@@ -63,7 +65,7 @@ def load_references(registry: Registry, names: Iterable[str], config: Config) ->
         version = next((each for each in versions if each.name >= name), versions[-1])
         if version.name not in loaded:
             loaded[version.name] = _describe_version(registry, version, config)
-        references[name] = loaded[version.name]
+        references[name] = replace(loaded[version.name], is_stand_in=version.name != name)
     return references
 
 

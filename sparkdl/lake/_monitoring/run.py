@@ -234,6 +234,8 @@ class MonitorRun:
         if latest[0].partition != self._as_of:
             yield f"There are no predictions for {self._as_of}. The latest are for {latest[0].partition}."
         for m in latest:
+            if m.labeled and versions[m.version].was_trained_on(m.partition, self._to_key):
+                yield f"Version {m.version} was trained on {m.partition}, so its metric there may be too good."
             if absent := [name for name in versions[m.version].expected_shares if name not in m.columns]:
                 yield f"The stored predictions lack the inputs {', '.join(absent)}, so their drift is unknown."
         sliced = {m.slice for m in measurements}
@@ -258,4 +260,4 @@ def _select_version() -> Column:
 def _list_facts(reference: VersionReference) -> VersionFacts:
     shares = {name: column.expected_shares for name, column in reference.columns.items()}
     categories = [name for name, column in reference.columns.items() if column.kind == "categories"]
-    return VersionFacts(reference.trained_until, reference.held_out, shares, categories)
+    return VersionFacts(reference.trained_until, reference.held_out, shares, categories, reference.is_stand_in)

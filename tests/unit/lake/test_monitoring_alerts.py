@@ -1,0 +1,21 @@
+"""The rules of monitoring, on made-up measurements."""
+
+import pytest
+
+from sparkdl.config import from_dict
+from sparkdl.lake._monitoring.alerts import VersionFacts, assess
+from sparkdl.lake._monitoring.measuring import Measurement
+
+CONFIG = from_dict({"data": {"train": "rows", "features": ["x"], "label": "y"}, "monitor": {"path": "scored"}})
+
+
+@pytest.mark.parametrize(
+    ("loss", "is_stand_in", "kinds"), [(0.5, False, []), (1.0, False, ["metric"]), (0.5, True, ["metric"])]
+)
+def test_the_metric_on_training_rows_is_not_the_usual_one(loss, is_stand_in, kinds):
+    measurements = [
+        Measurement(str(day), "1", "", 1000, metric="log_loss", labeled=1000, realized=value, error=0.01)
+        for day, value in enumerate([0.05] * 5 + [loss])
+    ]
+    versions = {"1": VersionFacts("4", 0.5, {}, [], is_stand_in)}
+    assert [alert.kind for alert in assess([], measurements, versions, CONFIG, int)[-1].alerts] == kinds
