@@ -199,7 +199,9 @@ def test_the_command_follows_late_labels_and_reads_only_what_changed(project, sp
         assert (done.code, result["read"], result["exit_code"]) == (5, read, 5)
     assert [(alert["kind"], alert["partition"]) for alert in result["alerts"]] == [("metric", day(first + 1))]
     assert "The latest estimate is invalid, because the labels of" in done.text
-    assert run(first + 2)[0].code == 0  # and a backdated run changes nothing
+    done, _ = run(first + 2)
+    assert done.code == 0
+    assert f"Nothing is stored, because an earlier run was as of {day(first + 3)}" in done.text
 
     page = opened((folder / "registry/m/index.html").read_text(), folder)
     assert f"Monitoring as of {day(first + 3)}" in page

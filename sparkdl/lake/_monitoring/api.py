@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from contextlib import closing
+from dataclasses import replace
 
 from pyspark.sql import SparkSession
 
@@ -90,6 +91,10 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
             store.write(MEASUREMENTS, {"as_of": as_of, "type": stored.type, **state.to_json()})
             store.write(RESULT, result.to_json())
             _update_report(registry)
+        elif saved is not None:
+            advice = f"If that was a mistake, delete {redact(store.folder)}."
+            note = f"Nothing is stored, because an earlier run was as of {saved['as_of']}. {advice}"
+            result = replace(result, notes=(*result.notes, note))
     return result
 
 

@@ -33,21 +33,21 @@ class MonitorStore:
     def __init__(self, registry: Registry, source: str) -> None:
         self._files = registry.files
         self._source = source
-        self._folder = posixpath.join(registry.root, FOLDER, f"{zlib.crc32(source.encode()):08x}")
+        self.folder = posixpath.join(registry.root, FOLDER, f"{zlib.crc32(source.encode()):08x}")
         self._registry = registry
 
     def lock(self) -> Lock:
         """Return the lock of a monitoring run, which does not block retraining."""
-        return Lock(self._files, posixpath.join(self._folder, "lock"), f"the monitoring of {self._source}")
+        return Lock(self._files, posixpath.join(self.folder, "lock"), f"the monitoring of {self._source}")
 
     def read(self, name: str) -> dict[str, Any] | None:
         """Read a file, or return None if it is missing or corrupt."""
-        return _read(self._registry, posixpath.join(self._folder, name))
+        return _read(self._registry, posixpath.join(self.folder, name))
 
     def write(self, name: str, content: Mapping[str, Any]) -> None:
         """Replace a file atomically."""
         body = json.dumps({"format_version": FORMAT_VERSION, **content}, separators=(",", ":")).encode()[:-1]
-        self._files.write_bytes(posixpath.join(self._folder, name), body + b',"crc32": %d}' % zlib.crc32(body))
+        self._files.write_bytes(posixpath.join(self.folder, name), body + b',"crc32": %d}' % zlib.crc32(body))
 
 
 def read_monitoring_results(registry: Registry) -> list[dict[str, Any]]:
