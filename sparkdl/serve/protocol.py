@@ -50,7 +50,18 @@ def parse_query(body: bytes, media_type: str, columns: Sequence[str]) -> Query:
     params = content.get("params") or {}
     if not isinstance(params, dict):
         raise DataError('params must be an object, such as {"probability": true}.')
-    return Query(_list_rows(layouts[0], content[layouts[0]], columns), params)
+    rows = _list_rows(layouts[0], content[layouts[0]], columns)
+    for name in columns if len(rows) > 1 else ():
+        _unify_with_text(rows, name)
+    return Query(rows, params)
+
+
+def _unify_with_text(rows: list[Row], name: str) -> None:
+    """Write a column's numbers as text if other rows have text, so that each value is judged alone, as in CSV."""
+    if any(isinstance(row.get(name), str) for row in rows):
+        for row in rows:
+            if isinstance(value := row.get(name), int | float):
+                row[name] = None if isinstance(value, float) and math.isnan(value) else json.dumps(value)
 
 
 def _list_rows(layout: str, content: Any, columns: Sequence[str]) -> list[Row]:

@@ -254,9 +254,11 @@ def test_every_task_is_served_and_logged(name, tmp_path):
 
 def test_a_skipped_row_is_null():
     model = train(CASES["regression"]).with_invalid_rows_allowed()
-    rows = [{"x": "many", "z": 1, "side": "left"}, {"x": "1", "z": 1, "side": "left"}]
-    reply = json.loads(encode_reply(ModelFollower(lambda: ("1", model)).current.predict(Query(rows, {})), "1"))
-    assert [value is None for (value,) in reply["predictions"]] == [True, False]
+    rows = [{"x": x, "z": 1, "side": "left"} for x in ("many", "1.5", 1.5)]
+    query = parse_query(json.dumps({"instances": rows}).encode(), JSON, list(rows[0]))
+    reply = json.loads(encode_reply(ModelFollower(lambda: ("1", model)).current.predict(query), "1"))
+    expected = [pytest.approx(model.predict(rows[2:]).item())]
+    assert reply["predictions"] == [[None], expected, expected]
 
 
 def test_a_model_that_was_trained_on_paths_opens_none_from_a_request(tmp_path, monkeypatch):
