@@ -49,7 +49,7 @@ class VersionFacts(NamedTuple):
     """The part of a `VersionReference` that the rules read, which is stored because the version may be pruned."""
 
     trained_until: str | None
-    held_out: float | None
+    held_out: tuple[float, int] | None
     expected_shares: Mapping[str, Mapping[str, float]]
     categories: Sequence[str]
     is_stand_in: bool = False
@@ -233,7 +233,8 @@ class _Assessment:
         pairs = ((each.measurement.realized, each.measurement.error) for each in usual if not each.is_in_sample)
         values = [(value, error) for value, error in pairs if value is not None and error is not None]
         if not values and not m.slice and self.facts.held_out is not None:
-            values = [(self.facts.held_out, m.error)]
+            held_out, rows = self.facts.held_out
+            values = [(held_out, m.error * math.sqrt(m.labeled / max(rows, 1)))]
         if not values:
             return None
         center = median(value for value, _ in values)

@@ -37,7 +37,7 @@ class VersionReference:
         scorer: Its metric, or None if stored predictions and labels do not give one.
         has_classes: Whether a prediction holds one probability per class.
         trained_until: The last partition that it was trained on, if known.
-        held_out: The metric that promoted it, if that is the metric of `scorer`.
+        held_out: The metric that promoted it and its number of rows, if that is the metric of `scorer`.
         is_stand_in: Whether all this describes another version, because the registry lacks the one that was named.
     """
 
@@ -45,7 +45,7 @@ class VersionReference:
     scorer: OutcomeScorer | None
     has_classes: bool
     trained_until: str | None
-    held_out: float | None
+    held_out: tuple[float, int] | None
     is_stand_in: bool = False
 
     @property
@@ -84,13 +84,13 @@ def _describe_version(registry: Registry, version: Version, config: Config) -> V
     }
     scorer = _create_scorer(model, config)
     evaluation = version.about.get("evaluation", {})
-    held_out = evaluation["score"]["challenger"] if scorer and evaluation.get("metric") == scorer.name else None
+    score = evaluation["score"] if scorer and evaluation.get("metric") == scorer.name else {}
     return VersionReference(
         columns,
         scorer,
         has_classes=bool(Scorer(model.model, model.params, model.data).classes),
         trained_until=trained[-1] if trained else None,
-        held_out=held_out if isinstance(held_out, float) else None,
+        held_out=(score["challenger"], score["rows"]) if isinstance(score.get("challenger"), float) else None,
     )
 
 

@@ -17,5 +17,12 @@ def test_the_metric_on_training_rows_is_not_the_usual_one(loss, is_stand_in, kin
         Measurement(str(day), "1", "", 1000, metric="log_loss", labeled=1000, realized=value, error=0.01)
         for day, value in enumerate([0.05] * 5 + [loss])
     ]
-    versions = {"1": VersionFacts("4", 0.5, {}, [], is_stand_in)}
+    versions = {"1": VersionFacts("4", (0.5, 1000), {}, [], is_stand_in)}
     assert [alert.kind for alert in assess([], measurements, versions, CONFIG, int)[-1].alerts] == kinds
+
+
+@pytest.mark.parametrize(("held_out_rows", "kinds"), [(90, []), (20_000, ["metric"])])
+def test_the_first_labels_are_compared_with_the_gate_within_its_own_error(held_out_rows, kinds):
+    first = Measurement("5", "1", "", 20_000, metric="log_loss", labeled=20_000, realized=0.14, error=0.004)
+    versions = {"1": VersionFacts("4", (0.086, held_out_rows), {}, [])}
+    assert [alert.kind for alert in assess([], [first], versions, CONFIG, int)[0].alerts] == kinds
