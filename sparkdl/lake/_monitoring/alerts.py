@@ -116,7 +116,8 @@ class _Assessment:
         """Apply the rules, and record their outcome in `now`. A slice does not repeat the `overall` alerts."""
         m = self.now.measurement
         label = ", ".join(self.config.resolve_spec().label_columns) or "prediction"
-        findings = {("input", name): self._check_input(name) for name in m.columns}
+        names = (name for name in m.columns if name in self.facts.expected_shares)  # a stand-in may lack some
+        findings = {("input", name): self._check_input(name) for name in names}
         findings["prediction", "prediction"] = self._check_predictions(("prediction", "prediction"))
         findings["label", label] = self._check_labels(("label", label))
         findings["metric", label] = self._check_metric(("metric", label))

@@ -4,6 +4,7 @@ import pytest
 
 from sparkdl.config import from_dict
 from sparkdl.lake._monitoring.alerts import VersionFacts, assess
+from sparkdl.lake._monitoring.inputs import ColumnMeasurement
 from sparkdl.lake._monitoring.measuring import Measurement
 
 CONFIG = from_dict({"data": {"train": "rows", "features": ["x"], "label": "y"}, "monitor": {"path": "scored"}})
@@ -26,3 +27,9 @@ def test_the_first_labels_are_compared_with_the_gate_within_its_own_error(held_o
     first = Measurement("5", "1", "", 20_000, metric="log_loss", labeled=20_000, realized=0.14, error=0.004)
     versions = {"1": VersionFacts("4", (0.086, held_out_rows), {}, [])}
     assert [alert.kind for alert in assess([], [first], versions, CONFIG, int)[0].alerts] == kinds
+
+
+def test_the_stand_in_of_a_pruned_version_may_lack_a_measured_input():
+    measured = Measurement("5", "1", "", 100, {"dropped": ColumnMeasurement(100, 0.01, 0.1, 0.0, 0.0)})
+    (observation,) = assess([], [measured], {"1": VersionFacts("9", None, {}, [], True)}, CONFIG, int)
+    assert (observation.drift, observation.alerts) == ({"dropped": 0.01}, ())
