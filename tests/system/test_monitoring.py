@@ -215,7 +215,13 @@ def test_keys_labels_and_versions_that_do_not_fit(project, spark):
     number = TRAINED
     columns = draw(number)
     loss = project.score(number, columns, version="000000")  # a pruned version
-    assert select_overall(project.monitor(number + 2, spark))[day(number)].realized == pytest.approx(loss)
+    result = project.monitor(number + 2, spark)
+    assert select_overall(result)[day(number)].realized == pytest.approx(loss)
+    assert "The registry lacks version 000000" in repr(result)
+
+    write(project.folder / "lake", number, columns | {"id": columns["id"] + 1000})
+    assert "no label for their values of id" in repr(project.monitor(number + 2, spark))
+    write(project.folder / "lake", number, columns)
 
     # The labels arrive under the next day.
     (project.folder / "lake" / f"day={day(number)}").rename(project.folder / "lake" / f"day={day(number + 1)}")

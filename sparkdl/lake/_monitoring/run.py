@@ -174,7 +174,8 @@ class MonitorRun:
             wanted |= {*self._labels, *(name for reference in references.values() for name in reference.columns)}
         rows = self._scored.read(values, wanted).withColumn(VERSION, _select_version())
         require_columns(rows, [self._column], PREDICTIONS, SCORING_ADVICE)
-        require_columns(rows, self._keys, PREDICTIONS, "Correct monitor.key, or keep the column when scoring.")
+        advice = "Correct monitor.key, or store the column. `sparkdl serve` takes it in --log-columns."
+        require_columns(rows, self._keys, PREDICTIONS, advice)
         rows = self._add_labels(add_prediction_values(rows, self._column), values)
         return measure_rows(rows, references, slices, self._config.data.spec.missing)
 
@@ -234,6 +235,8 @@ class MonitorRun:
         if latest[0].partition != self._as_of:
             yield f"There are no predictions for {self._as_of}. The latest are for {latest[0].partition}."
         for m in latest:
+            if versions[m.version].is_stand_in:
+                yield f"The registry lacks version {m.version}, so another version stands in for it."
             if m.labeled and versions[m.version].was_trained_on(m.partition, self._to_key):
                 yield f"Version {m.version} was trained on {m.partition}, so its metric there may be too good."
             if absent := [name for name in versions[m.version].expected_shares if name not in m.columns]:
@@ -249,6 +252,8 @@ class MonitorRun:
             yield f"Many values of {key} have several labels, so the metric is unknown. Set a unique monitor.key."
         elif not any(m.labeled for m in measurements):
             advice = "" if self._keys else " Set monitor.key to join them from the lake."
+            if any(self._list_label_sources(m.partition) for m in measurements):
+                advice = f" The lake has their partitions, but no label for their values of {', '.join(self._keys)}."
             estimate = " Estimates assume that the probabilities are calibrated." if latest[0].estimates else ""
             yield f"No prediction has a label yet.{advice}{estimate}"
 
