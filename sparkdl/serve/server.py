@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import signal
 import socket
 import threading
@@ -17,6 +18,7 @@ from sparkdl.serve.request_log import RequestLog
 
 DRAIN_S = 25  # schedulers usually kill a process 30 seconds after SIGTERM
 KEEP_ALIVE_S = 75  # longer than the idle timeout of common load balancers
+MAX_FIELD_LENGTH = 2**31 - 1  # the largest that the csv module accepts on every platform
 
 
 def open_listener(host: str, port: int) -> socket.socket:
@@ -40,6 +42,7 @@ def run_server(
     request_log: RequestLog | None,
 ) -> None:
     """Answer requests until SIGTERM or Ctrl-C, and then finish those that have begun. Call it on the main thread."""
+    csv.field_size_limit(min(limits.request_bytes, MAX_FIELD_LENGTH))  # a cell may hold a document or an image
     stop = threading.Event()
     logging_requests = nullcontext() if request_log is None else request_log.run()
     with ExitStack() as stack, logging_requests, ThreadPoolExecutor(1, "sparkdl-score") as executor:

@@ -311,7 +311,8 @@ def test_requests_are_logged_with_the_keys_and_slices_of_the_configuration(model
     options = ("--registry", tmp_path, "--name", "m", "--log", tmp_path / "log", "--log-columns", "note,hour")
     with serve(*options) as (process, port):
         labels = call(port, {"instances": [row | extra for row in ROWS.to_pylist()]})[1]["predictions"]
-        assert call(port, ROWS.to_pandas().to_csv(index=False), **{"Content-Type": "text/csv"})[0] == 200
+        with_long_cells = ROWS.to_pandas().assign(document="word " * 30_000).to_csv(index=False)
+        assert call(port, with_long_cells, **{"Content-Type": "text/csv"})[0] == 200
         assert call(port, {"instances": [{"x": "many"}]})[0] == 400
         process.send_signal(signal.SIGTERM)
         assert process.wait(PATIENCE_S) == 0
