@@ -14,7 +14,7 @@ import pytest
 import sparkdl
 from sparkdl.config import from_dict, load
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake import Registry, ServedModel, monitor, retrain, score_partition
+from sparkdl.lake import Alert, MonitorResult, Registry, ServedModel, monitor, retrain, score_partition
 from tests.support.browser import opened
 from tests.support.commands import require_success, run_command
 from tests.support.task_cases import CASES
@@ -171,6 +171,7 @@ def test_the_command_follows_late_labels_and_reads_only_what_changed(project, sp
     }
     assert slices[""]["realized"] is None
     assert {*slices[""]["drift"]} == {*FEATURES}
+    assert {*slices["shop = west"]["drift"]} == {*FEATURES} - {"shop"}
 
     # The second day's labels contradict the model, but are incomplete until two days later.
     write(folder / "lake", first, draw(first))
@@ -332,3 +333,9 @@ def test_other_tasks_and_tables(name, form, spark, tmp_path):
     assert observation.realized == (None if expected is None else pytest.approx(expected, rel=1e-4))
     assert (observation.estimated is not None) == (metrics is not None)
     assert {*observation.drift} == {"forecasting": {"y"}, "recommendation": {"item"}}.get(name, {*case.columns})
+
+
+@pytest.mark.parametrize(("production", "code"), [("000001", 4), ("000002", 5), ("000003", 5)])
+def test_a_version_that_was_rolled_back_causes_no_second_rollback(production, code):
+    alert = Alert("metric", "y", "worse", day(0), "000002", "")
+    assert MonitorResult(day(0), "scored", production, (), (alert,), (), ()).exit_code == code

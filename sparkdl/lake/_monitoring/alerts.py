@@ -133,7 +133,7 @@ class _Assessment:
             m.version,
             m.slice,
             m.rows,
-            drift={name: column.drift for name, column in m.columns.items()},
+            drift={name: column.drift for name, column in m.columns.items() if not self._is_sliced_by(name)},
             missing={name: column.missing for name, column in m.columns.items()},
             prediction_drift=None if self.now.prediction_drift is None else self.now.prediction_drift.stability,
             metric=m.metric,
@@ -160,10 +160,13 @@ class _Assessment:
         later = (each for each in self.later if subject not in each.alerted and has_value(each.measurement))
         return [*(learned if len(learned) - len(quiet) >= 2 else quiet), *islice(later, HISTORY)]
 
+    def _is_sliced_by(self, name: str) -> bool:
+        return self.now.measurement.slice.startswith(f"{name} = ")
+
     def _check_input(self, name: str) -> Finding | None:
         """Return the most specific finding about an input column."""
         m = self.now.measurement
-        if m.slice.startswith(f"{name} = "):
+        if self._is_sliced_by(name):
             return None
         checks = self.config.checks
         own = m.columns[name]

@@ -83,6 +83,7 @@ class MonitorResult:
     Attributes:
         as_of: The last partition that was considered.
         source: The path or table of the predictions.
+        production: The version in production.
         observations: All measurements, oldest first.
         alerts: The alerts about the latest partition, and about the latest labels.
         notes: What could not be measured, and why.
@@ -91,6 +92,7 @@ class MonitorResult:
 
     as_of: str
     source: str
+    production: str
     observations: tuple[Observation, ...]
     alerts: tuple[Alert, ...]
     notes: tuple[str, ...]
@@ -98,8 +100,11 @@ class MonitorResult:
 
     @property
     def exit_code(self) -> int:
-        """The exit code of `sparkdl monitor`: 5 if the realized metric has an alert, 4 for other alerts, or else 0."""
-        if any(alert.kind == "metric" for alert in self.alerts):
+        """The exit code of `sparkdl monitor`: 5 if the realized metric has an alert, 4 for other alerts, or else 0.
+
+        The metric of a version that has been rolled back gives 4, so that it causes no second rollback.
+        """
+        if any(alert.kind == "metric" and alert.version <= self.production for alert in self.alerts):
             return METRIC_CODE
         return DRIFT_CODE if self.alerts else 0
 

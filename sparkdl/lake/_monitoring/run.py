@@ -93,6 +93,7 @@ class MonitorRun:
         assert config.monitor is not None
         self._config = config
         self._registry = registry
+        self._production = production.name
         self._scored = scored
         self._lake = lake
         self._as_of = str(scored.listing.until)
@@ -147,7 +148,9 @@ class MonitorRun:
         latest = [m for m in measurements if m.partition == observations[-1].partition and not m.slice]
         notes = dict.fromkeys(self._list_notes(measurements, latest, state.versions))
         alerts = self._select_current_alerts(observations)
-        return MonitorResult(self._as_of, source, tuple(observations), alerts, tuple(notes), tuple(read))
+        return MonitorResult(
+            self._as_of, source, self._production, tuple(observations), alerts, tuple(notes), tuple(read)
+        )
 
     def _list_later_partitions(self, value: str) -> list[str]:
         start = bisect_right(self._labeled, self._to_key(value), key=self._to_key)
