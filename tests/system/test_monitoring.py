@@ -14,14 +14,14 @@ import pytest
 import sparkdl
 from sparkdl.config import from_dict, load
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake import Registry, ServedModel, monitor, retrain, score_partition
+from sparkdl.lake import Alert, MonitorResult, Registry, ServedModel, monitor, retrain, score_partition
 from tests.support.browser import opened
 from tests.support.commands import require_success, run_command
 from tests.support.task_cases import CASES
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
-FEATURES = ["km", "age", "visits", "shop", "heat"]
+FEATURES = ["km", "age", "visits", "shop", "heat", "price", "place"]
 SHOPS = np.array(["<b>north</b>", "south", "west"])
 TRAINED = 20
 CONFIG = f"""
@@ -66,6 +66,8 @@ def draw(number, rows=400, sign=1):
         "shop": rng.choice(SHOPS, rows, p=[0.5, 0.4, 0.1]),
         "heat": rng.normal(rng.normal(20, 3), 2, rows),
         "y": np.where(rng.random(rows) < 1 / (1 + np.exp(-logit)), "yes", "no"),
+        "price": rng.lognormal(2, 0.5, rows).round(2).astype(str),
+        "place": rng.normal(size=(rows, 2)).tolist(),
     }
 
 
@@ -124,11 +126,12 @@ def test_steady_partitions_are_quiet_and_each_fault_is_named_at_once(project, sp
         (lambda c: {"age": c["km"], "km": c["age"]}, {"age", "km"}),
         (lambda c: {"visits": pa.nulls(400, pa.int64())}, {"visits"}),
         (lambda c: {"heat": c["heat"] * 1.8 + 32}, {"heat"}),
+        (lambda c: {"price": (c["price"].astype(float) * 100).astype(str)}, {"price"}),
         (lambda c: {"shop": np.char.upper(c["shop"])}, {"shop"}),
         (lambda c: {"km": np.where(c["shop"] == "south", 1.45, 1) * c["km"]}, {"km"}),
     ]
     for number, (change, _) in enumerate(faults, steady.stop):
-        columns = draw(number, 400 if number < steady.stop + 5 else 4000)
+        columns = draw(number, 400 if number < steady.stop + len(faults) - 1 else 4000)
         project.score(number, columns | change(columns))
     result = project.monitor(steady.stop + len(faults) - 1, spark)
 
@@ -168,6 +171,7 @@ def test_the_command_follows_late_labels_and_reads_only_what_changed(project, sp
     }
     assert slices[""]["realized"] is None
     assert {*slices[""]["drift"]} == {*FEATURES}
+    assert {*slices["shop = west"]["drift"]} == {*FEATURES} - {"shop"}
 
     # The second day's labels contradict the model, but are incomplete until two days later.
     write(folder / "lake", first, draw(first))
@@ -175,9 +179,17 @@ def test_the_command_follows_late_labels_and_reads_only_what_changed(project, sp
     done, result = run(first + 2)
     assert (done.code, result["read"]) == (0, [day(first)])
     expected = require_success(
-        "evaluate", "--registry", folder / "registry", "--name", "m", "--as-of", day(first), "--lake", folder / "lake"
+        "evaluate",
+        "--registry",
+        folder / "registry",
+        "--name",
+        "m",
+        "--as-of",
+        day(first + 2),
+        "--lake",
+        folder / "lake",
     )
-    assert expected == require_success(
+    assert expected.replace(f"partition {day(first)}\n", "") == require_success(
         "evaluate", "--registry", folder / "registry", "--name", "m", folder / "lake" / f"day={day(first)}"
     )
     metrics = dict(line.split(" ", 1) for line in expected.splitlines())
@@ -188,7 +200,9 @@ def test_the_command_follows_late_labels_and_reads_only_what_changed(project, sp
         assert (done.code, result["read"], result["exit_code"]) == (5, read, 5)
     assert [(alert["kind"], alert["partition"]) for alert in result["alerts"]] == [("metric", day(first + 1))]
     assert "The latest estimate is invalid, because the labels of" in done.text
-    assert run(first + 2)[0].code == 0  # and a backdated run changes nothing
+    done, _ = run(first + 2)
+    assert done.code == 0
+    assert f"Nothing is stored, because an earlier run was as of {day(first + 3)}" in done.text
 
     page = opened((folder / "registry/m/index.html").read_text(), folder)
     assert f"Monitoring as of {day(first + 3)}" in page
@@ -202,12 +216,26 @@ def test_keys_labels_and_versions_that_do_not_fit(project, spark):
     number = TRAINED
     columns = draw(number)
     loss = project.score(number, columns, version="000000")  # a pruned version
-    assert select_overall(project.monitor(number + 2, spark))[day(number)].realized == pytest.approx(loss)
+    result = project.monitor(number + 2, spark)
+    assert select_overall(result)[day(number)].realized == pytest.approx(loss)
+    assert "The registry lacks version 000000" in repr(result)
+
+    write(project.folder / "lake", number, columns | {"id": columns["id"] + 1000})
+    assert "no label for their values of id" in repr(project.monitor(number + 2, spark))
+    write(project.folder / "lake", number, columns)
 
     # The labels arrive under the next day.
     (project.folder / "lake" / f"day={day(number)}").rename(project.folder / "lake" / f"day={day(number + 1)}")
     result = project.monitor(number + 3, spark, "monitor.label_window=1")
     assert select_overall(result)[day(number)].realized == pytest.approx(loss)
+
+    # A later version has quarantined those labels.
+    (state,) = project.folder.glob("registry/m/monitor/*/measurements.json")
+    ((partition, digest),) = json.loads(state.read_text())["digests"][day(number)][1].items()
+    about = {"quarantine": [{"partition": partition, "digest": digest, "reason": "equal labels"}]}
+    later = project.registry.publish(lambda path: project.model.save(f"{path}/model"), about)
+    project.registry.promote(later.name, "000001", "better")
+    assert not project.monitor(number + 3, spark, "monitor.label_window=1").observations[0].labeled
 
     project.score(number, columns | {"id": columns["id"] // 4})
     result = project.monitor(number + 3, spark)
@@ -240,7 +268,7 @@ def test_the_request_log_is_monitored_like_scored_partitions(project, spark):
     now = dt.datetime.fromisoformat(day(TRAINED))
     log = RequestLog(project.registry.files, str(project.folder / "log"), LogLayout(columns=["id"]), lambda: now)
     rows = pa.table(columns).to_pylist()
-    as_text = [{name: None if value is None else str(value) for name, value in row.items()} for row in rows[200:]]
+    as_text = [row | {name: str(row[name]) for name in ("id", "km", "age")} for row in rows[200:]]
     for part in (rows[:200], as_text):
         log.add(loaded, part, loaded.predict_for_log(Query(part, {}))[1], 1)
         log.flush()
@@ -305,3 +333,9 @@ def test_other_tasks_and_tables(name, form, spark, tmp_path):
     assert observation.realized == (None if expected is None else pytest.approx(expected, rel=1e-4))
     assert (observation.estimated is not None) == (metrics is not None)
     assert {*observation.drift} == {"forecasting": {"y"}, "recommendation": {"item"}}.get(name, {*case.columns})
+
+
+@pytest.mark.parametrize(("production", "code"), [("000001", 4), ("000002", 5), ("000003", 5)])
+def test_a_version_that_was_rolled_back_causes_no_second_rollback(production, code):
+    alert = Alert("metric", "y", "worse", day(0), "000002", "")
+    assert MonitorResult(day(0), "scored", production, (), (alert,), (), ()).exit_code == code

@@ -254,9 +254,11 @@ def test_every_task_is_served_and_logged(name, tmp_path):
 
 def test_a_skipped_row_is_null():
     model = train(CASES["regression"]).with_invalid_rows_allowed()
-    rows = [{"x": "many", "z": 1, "side": "left"}, {"x": "1", "z": 1, "side": "left"}]
-    reply = json.loads(encode_reply(ModelFollower(lambda: ("1", model)).current.predict(Query(rows, {})), "1"))
-    assert [value is None for (value,) in reply["predictions"]] == [True, False]
+    rows = [{"x": x, "z": 1, "side": "left"} for x in ("many", "1.5", 1.5)]
+    query = parse_query(json.dumps({"instances": rows}).encode(), JSON, list(rows[0]))
+    reply = json.loads(encode_reply(ModelFollower(lambda: ("1", model)).current.predict(query), "1"))
+    expected = [pytest.approx(model.predict(rows[2:]).item())]
+    assert reply["predictions"] == [[None], expected, expected]
 
 
 def test_a_model_that_was_trained_on_paths_opens_none_from_a_request(tmp_path, monkeypatch):
@@ -309,7 +311,8 @@ def test_requests_are_logged_with_the_keys_and_slices_of_the_configuration(model
     options = ("--registry", tmp_path, "--name", "m", "--log", tmp_path / "log", "--log-columns", "note,hour")
     with serve(*options) as (process, port):
         labels = call(port, {"instances": [row | extra for row in ROWS.to_pylist()]})[1]["predictions"]
-        assert call(port, ROWS.to_pandas().to_csv(index=False), **{"Content-Type": "text/csv"})[0] == 200
+        with_long_cells = ROWS.to_pandas().assign(document="word " * 30_000).to_csv(index=False)
+        assert call(port, with_long_cells, **{"Content-Type": "text/csv"})[0] == 200
         assert call(port, {"instances": [{"x": "many"}]})[0] == 400
         process.send_signal(signal.SIGTERM)
         assert process.wait(PATIENCE_S) == 0

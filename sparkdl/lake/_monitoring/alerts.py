@@ -49,20 +49,28 @@ class VersionFacts(NamedTuple):
     """The part of a `VersionReference` that the rules read, which is stored because the version may be pruned."""
 
     trained_until: str | None
-    held_out: float | None
+    held_out: tuple[float, int] | None
     expected_shares: Mapping[str, Mapping[str, float]]
     categories: Sequence[str]
+    is_stand_in: bool = False
+
+    def was_trained_on(self, partition: str, to_sort_key: Callable[[str], Any]) -> bool:
+        """Return whether the version's predictions for a partition were made after it had seen the labels."""
+        until = None if self.is_stand_in else self.trained_until
+        return until is not None and to_sort_key(partition) <= to_sort_key(until)
 
 
 @dataclass
 class _Entry:
     """A measurement, the sort key of its partition, and what its assessment leaves for later ones.
 
+    The labels of a partition that `is_in_sample` say nothing about new rows, so later ones are not compared with them.
     `estimate_miss` is None until labels have tested the estimate, and empty if they confirm it.
     """
 
     measurement: Measurement
     order: Any
+    is_in_sample: bool = False
     alerted: set[Subject] = field(default_factory=set)
     prediction_drift: HistogramComparison | None = None
     estimate_miss: str | None = None
@@ -82,8 +90,8 @@ def assess(
     observations = []
     overall = set[Subject]()
     for m in sorted(measurements, key=lambda m: (to_sort_key(m.partition), m.version, m.slice)):
-        now = _Entry(m, to_sort_key(m.partition))
         facts = versions[m.version]
+        now = _Entry(m, to_sort_key(m.partition), facts.was_trained_on(m.partition, to_sort_key))
         history = histories[m.slice][: bisect_left(histories[m.slice], now.order, key=ORDER)]
         until = facts.trained_until
         learned = 0 if until is None else bisect_right(history, to_sort_key(until), key=ORDER)
@@ -108,7 +116,8 @@ class _Assessment:
         """Apply the rules, and record their outcome in `now`. A slice does not repeat the `overall` alerts."""
         m = self.now.measurement
         label = ", ".join(self.config.resolve_spec().label_columns) or "prediction"
-        findings = {("input", name): self._check_input(name) for name in m.columns}
+        names = (name for name in m.columns if name in self.facts.expected_shares)  # a stand-in may lack some
+        findings = {("input", name): self._check_input(name) for name in names}
         findings["prediction", "prediction"] = self._check_predictions(("prediction", "prediction"))
         findings["label", label] = self._check_labels(("label", label))
         findings["metric", label] = self._check_metric(("metric", label))
@@ -124,7 +133,7 @@ class _Assessment:
             m.version,
             m.slice,
             m.rows,
-            drift={name: column.drift for name, column in m.columns.items()},
+            drift={name: column.drift for name, column in m.columns.items() if not self._is_sliced_by(name)},
             missing={name: column.missing for name, column in m.columns.items()},
             prediction_drift=None if self.now.prediction_drift is None else self.now.prediction_drift.stability,
             metric=m.metric,
@@ -151,10 +160,13 @@ class _Assessment:
         later = (each for each in self.later if subject not in each.alerted and has_value(each.measurement))
         return [*(learned if len(learned) - len(quiet) >= 2 else quiet), *islice(later, HISTORY)]
 
+    def _is_sliced_by(self, name: str) -> bool:
+        return self.now.measurement.slice.startswith(f"{name} = ")
+
     def _check_input(self, name: str) -> Finding | None:
         """Return the most specific finding about an input column."""
         m = self.now.measurement
-        if m.slice.startswith(f"{name} = "):
+        if self._is_sliced_by(name):
             return None
         checks = self.config.checks
         own = m.columns[name]
@@ -222,10 +234,11 @@ class _Assessment:
         if floor is not None and sign * (floor - m.realized) > STANDARD_ERRORS * m.error:
             return "metric", f"{found}, which misses the floor {floor:g}."
         usual = self._select_usual(subject, lambda other: other.metric == m.metric and other.labeled >= MIN_LABELS)
-        pairs = ((each.measurement.realized, each.measurement.error) for each in usual)
+        pairs = ((each.measurement.realized, each.measurement.error) for each in usual if not each.is_in_sample)
         values = [(value, error) for value, error in pairs if value is not None and error is not None]
         if not values and not m.slice and self.facts.held_out is not None:
-            values = [(self.facts.held_out, m.error)]
+            held_out, rows = self.facts.held_out
+            values = [(held_out, m.error * math.sqrt(m.labeled / max(rows, 1)))]
         if not values:
             return None
         center = median(value for value, _ in values)
@@ -246,7 +259,8 @@ class _Assessment:
         """Estimate the metric, with the temperature that suits the latest earlier labels of sound inputs."""
         if not self.now.measurement.estimates:
             return None
-        sound = (e.measurement for e in self._iterate_history() if all(group != "input" for group, _ in e.alerted))
+        unseen = (each for each in self._iterate_history() if not each.is_in_sample)
+        sound = (e.measurement for e in unseen if all(group != "input" for group, _ in e.alerted))
         latest = list(islice((m for m in sound if m.losses), CALIBRATION_PARTITIONS))
         is_enough = sum(m.labeled for m in latest) >= MIN_CALIBRATION_ROWS
         losses = np.sum([m.losses for m in latest], axis=0) if is_enough else None
@@ -257,7 +271,7 @@ class _Assessment:
         m = self.now.measurement
         if broken:
             return f"the model was not trained on such values of {', '.join(broken)}"
-        if m.realized is not None and m.error is not None and m.labeled >= MIN_LABELS:
+        if m.realized is not None and m.error is not None and m.labeled >= MIN_LABELS and not self.now.is_in_sample:
             is_miss = abs(estimated - m.realized) > max(STANDARD_ERRORS * m.error, self._tolerance * abs(m.realized))
             miss = f"the labels of {m.partition} gave {m.realized:.4g} where {estimated:.4g} was estimated"
             self.now.estimate_miss = miss if is_miss else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import posixpath
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -37,14 +37,16 @@ class VersionReference:
         scorer: Its metric, or None if stored predictions and labels do not give one.
         has_classes: Whether a prediction holds one probability per class.
         trained_until: The last partition that it was trained on, if known.
-        held_out: The metric that promoted it, if that is the metric of `scorer`.
+        held_out: The metric that promoted it and its number of rows, if that is the metric of `scorer`.
+        is_stand_in: Whether all this describes another version, because the registry lacks the one that was named.
     """
 
     columns: Mapping[str, ColumnReference]
     scorer: OutcomeScorer | None
     has_classes: bool
     trained_until: str | None
-    held_out: float | None
+    held_out: tuple[float, int] | None
+    is_stand_in: bool = False
 
     @property
     def width(self) -> int | None:
@@ -63,7 +65,7 @@ def load_references(registry: Registry, names: Iterable[str], config: Config) ->
         version = next((each for each in versions if each.name >= name), versions[-1])
         if version.name not in loaded:
             loaded[version.name] = _describe_version(registry, version, config)
-        references[name] = loaded[version.name]
+        references[name] = replace(loaded[version.name], is_stand_in=version.name != name)
     return references
 
 
@@ -78,17 +80,17 @@ def _describe_version(registry: Registry, version: Version, config: Config) -> V
     columns = {
         name: ColumnReference(histogram, config.checks.ranges.get(name))
         for name, histogram in statistics.columns.items()
-        if name in spec.features
+        if name in spec.features or name in spec.entries
     }
     scorer = _create_scorer(model, config)
     evaluation = version.about.get("evaluation", {})
-    held_out = evaluation["score"]["challenger"] if scorer and evaluation.get("metric") == scorer.name else None
+    score = evaluation["score"] if scorer and evaluation.get("metric") == scorer.name else {}
     return VersionReference(
         columns,
         scorer,
         has_classes=bool(Scorer(model.model, model.params, model.data).classes),
         trained_until=trained[-1] if trained else None,
-        held_out=held_out if isinstance(held_out, float) else None,
+        held_out=(score["challenger"], score["rows"]) if isinstance(score.get("challenger"), float) else None,
     )
 
 

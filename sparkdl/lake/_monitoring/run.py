@@ -69,10 +69,13 @@ class MonitorState:
         """Convert the state to a JSON-compatible dict."""
         return vars(self) | {name: [*map(vars, getattr(self, name))] for name in ("measurements", "before")}
 
-    def is_current(self, value: str, digest: str, labels: Mapping[str, str]) -> bool:
-        """Return whether a partition was measured with these digests. Labels that the lake has dropped still count."""
+    def is_current(self, value: str, digest: str, labels: Mapping[str, str], skipped: set[str]) -> bool:
+        """Return whether a partition was measured with these digests, and without the labels of `skipped` partitions.
+
+        Labels that the lake has dropped still count.
+        """
         old_digest, old_labels = self.digests.get(value, (None, {}))
-        return digest == old_digest and labels.items() <= old_labels.items()
+        return digest == old_digest and labels.items() <= old_labels.items() and skipped.isdisjoint(old_labels)
 
 
 class MonitorRun:
@@ -90,6 +93,7 @@ class MonitorRun:
         assert config.monitor is not None
         self._config = config
         self._registry = registry
+        self._production = production.name
         self._scored = scored
         self._lake = lake
         self._as_of = str(scored.listing.until)
@@ -106,22 +110,22 @@ class MonitorRun:
             self._labels = (self._outcome.column,)
             self._keys = self._outcome.keys
             self._window = self._window or self._outcome.partitions
-        self._quarantine = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ()))
+        self._skipped = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ())).skipped
         labeled = select_labeled(lake.listing, lake.listing.partition_values, self._as_of, lake.config.label_delay)
-        self._labeled = [value for value in labeled if value not in self._quarantine.excluded]
+        self._labeled = [value for value in labeled if value not in self._skipped]
 
     def update(self, state: MonitorState | None) -> tuple[MonitorState, list[str]]:
         """Measure the partitions that are new or have changed. Return the new state and those partitions."""
         config = self._config
         rules = config.evaluation
-        settings = (self._keys, self._window, self._labels, self._lake.config.label_delay, config.checks.exclude)
+        settings = (self._keys, self._window, self._labels, self._lake.config.label_delay)
         text = repr((*settings, rules.slices, rules.metric, config.checks.ranges))
         state = state if state is not None and state.settings == text else MonitorState(text)
         lake_digests = {p.value: p.digest for p in self._lake.listing.partitions}
         digests: dict[str, list[Any]] = {}
         for value, digest, *_ in self._scored.listing.partitions[-MAX_PARTITIONS:]:
             labels = {source: lake_digests[source] for source in self._list_label_sources(value)}
-            if not state.is_current(value, digest, labels):
+            if not state.is_current(value, digest, labels, self._skipped):
                 digests[value] = [digest, labels]
         if not digests:
             return state, []
@@ -144,7 +148,9 @@ class MonitorRun:
         latest = [m for m in measurements if m.partition == observations[-1].partition and not m.slice]
         notes = dict.fromkeys(self._list_notes(measurements, latest, state.versions))
         alerts = self._select_current_alerts(observations)
-        return MonitorResult(self._as_of, source, tuple(observations), alerts, tuple(notes), tuple(read))
+        return MonitorResult(
+            self._as_of, source, self._production, tuple(observations), alerts, tuple(notes), tuple(read)
+        )
 
     def _list_later_partitions(self, value: str) -> list[str]:
         start = bisect_right(self._labeled, self._to_key(value), key=self._to_key)
@@ -171,7 +177,8 @@ class MonitorRun:
             wanted |= {*self._labels, *(name for reference in references.values() for name in reference.columns)}
         rows = self._scored.read(values, wanted).withColumn(VERSION, _select_version())
         require_columns(rows, [self._column], PREDICTIONS, SCORING_ADVICE)
-        require_columns(rows, self._keys, PREDICTIONS, "Correct monitor.key, or keep the column when scoring.")
+        advice = "Correct monitor.key, or store the column. `sparkdl serve` takes it in --log-columns."
+        require_columns(rows, self._keys, PREDICTIONS, advice)
         rows = self._add_labels(add_prediction_values(rows, self._column), values)
         return measure_rows(rows, references, slices, self._config.data.spec.missing)
 
@@ -197,7 +204,7 @@ class MonitorRun:
             return [], measured
         first = min(measured, key=lambda m: self._to_key(m.partition))
         listed = self._lake.listing.partition_values
-        sound = (value for value in listed if value not in self._quarantine.skipped)
+        sound = (value for value in listed if value not in self._skipped)
         earlier = [value for value in sound if needs_history and self._to_key(value) < self._to_key(first.partition)]
         versions = dict.fromkeys(earlier[-HISTORY:], first.version)
         if self._outcome is not None:
@@ -231,6 +238,10 @@ class MonitorRun:
         if latest[0].partition != self._as_of:
             yield f"There are no predictions for {self._as_of}. The latest are for {latest[0].partition}."
         for m in latest:
+            if versions[m.version].is_stand_in:
+                yield f"The registry lacks version {m.version}, so another version stands in for it."
+            if m.labeled and versions[m.version].was_trained_on(m.partition, self._to_key):
+                yield f"Version {m.version} was trained on {m.partition}, so its metric there may be too good."
             if absent := [name for name in versions[m.version].expected_shares if name not in m.columns]:
                 yield f"The stored predictions lack the inputs {', '.join(absent)}, so their drift is unknown."
         sliced = {m.slice for m in measurements}
@@ -244,6 +255,8 @@ class MonitorRun:
             yield f"Many values of {key} have several labels, so the metric is unknown. Set a unique monitor.key."
         elif not any(m.labeled for m in measurements):
             advice = "" if self._keys else " Set monitor.key to join them from the lake."
+            if any(self._list_label_sources(m.partition) for m in measurements):
+                advice = f" The lake has their partitions, but no label for their values of {', '.join(self._keys)}."
             estimate = " Estimates assume that the probabilities are calibrated." if latest[0].estimates else ""
             yield f"No prediction has a label yet.{advice}{estimate}"
 
@@ -255,4 +268,4 @@ def _select_version() -> Column:
 def _list_facts(reference: VersionReference) -> VersionFacts:
     shares = {name: column.expected_shares for name, column in reference.columns.items()}
     categories = [name for name, column in reference.columns.items() if column.kind == "categories"]
-    return VersionFacts(reference.trained_until, reference.held_out, shares, categories)
+    return VersionFacts(reference.trained_until, reference.held_out, shares, categories, reference.is_stand_in)
