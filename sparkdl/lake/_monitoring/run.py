@@ -107,8 +107,8 @@ class MonitorRun:
         self._keys = (config.monitor.key or spec.key) if self._labels else ()
         self._window = config.monitor.label_window or 0
         if self._outcome is not None:
-            self._labels = (self._outcome.column,)
-            self._keys = self._outcome.keys
+            self._labels = (self._outcome.column,) if self._outcome.column else ()
+            self._keys = self._outcome.keys if self._labels else ()
             self._window = self._window or self._outcome.partitions
         self._skipped = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ())).skipped
         labeled = select_labeled(lake.listing, lake.listing.partition_values, self._as_of, lake.config.label_delay)
