@@ -15,15 +15,15 @@ from sparkdl.train import Metric
 # Weights of the network, the trend, the seasonal naive forecast and the last value.
 GRID = np.array([weights for weights in product(range(5), repeat=4) if sum(weights) == 4]) / 4
 # The held-out windows flatter the network, whose epoch they select, so the trend is more likely at first.
-LOG_PRIORS = -3 * GRID[:, 0] - 16 * GRID[:, 2:].sum(axis=1) - (GRID[:, 0] - GRID[:, 1]) ** 2
-MAX_HORIZONS = 30  # the series share their held-out period, so more of them say little about other periods
+LOG_PRIORS = -4 * GRID[:, 0] - 40 * GRID[:, 2:].sum(axis=1) - (GRID[:, 0] - GRID[:, 1]) ** 2
+MAX_HORIZONS = 120  # the series share their held-out period, so more of them say little about other periods
 
 
 @dataclass(frozen=True)
 class CombinationWeights(Metric):
     """Estimates `ForecastLoss.weights`: the mean of a grid of weights, in which those with a lower MASE count more.
 
-    With few horizons, the result stays near a quarter for the network and the rest for the trend.
+    With few horizons, the result stays near a fifth for the network and the rest for the trend.
 
     Args:
         horizons: Number of held-out horizons that do not overlap, in all series.

@@ -24,6 +24,7 @@ MIN_IDLE_SHARE = 0.3
 MIN_CHANCE = 0.003  # that a series which has sold before sells again
 SIZES = 21
 SHARPNESS = 1.5  # of the weights, per independent error
+IDLE_SHARPNESS = 0.15  # a few sales decide the errors, and favor smoothers that lag behind a falling demand
 
 
 class TrendForecast(NamedTuple):
@@ -59,20 +60,18 @@ def forecast_trend(history: Array, season: int, horizon: int) -> TrendForecast:
     """Forecast the steps after each row of `history` (N, T), which has at least one value and NaN in gaps."""
     lowest = np.nanmin(history, axis=1, keepdims=True)
     history = history - lowest
+    idle = _measure_idle_share(history, max(2 * horizon, 12, season))
     adjusted = history
     if season > 1:
         padded = np.pad(history, ((0, 0), (-history.shape[1] % season, 0)), constant_values=np.nan)
         profile = estimate_profile(padded.reshape(len(history), -1, season))
         effects = np.tile(profile.values, padded.shape[1] // season) * profile.scale(profile.levels)
         adjusted = (padded - effects)[:, -history.shape[1] :]
-    mean, residuals = _combine_smoothers(adjusted, horizon)
+    mean, residuals = _combine_smoothers(adjusted, horizon, np.where(idle > 0, IDLE_SHARPNESS, SHARPNESS))
     if season > 1:
         mean += profile.values[:, np.arange(horizon) % season] * profile.scale(mean)
-    recent = history[:, -max(2 * horizon, 12, season) :]
-    idle = (recent == 0).sum(axis=1, keepdims=True) / (~np.isnan(recent)).sum(axis=1, keepdims=True).clip(1)
     active = np.sort(np.where(history > 0, history, np.nan), axis=1)
     counts = (history > 0).sum(axis=1, keepdims=True)
-    idle[(idle < MIN_IDLE_SHARE) | ((history == 0).sum(axis=1, keepdims=True) < MIN_PAST)] = 0
     mean = np.where(idle > 0, mean.clip(0), mean)
     typical = np.nansum(active, axis=1, keepdims=True) / counts.clip(1) + TINY
     chance = np.where(idle > 0, (mean / typical).clip(MIN_CHANCE * (counts > 0), 1), 0)
@@ -81,7 +80,14 @@ def forecast_trend(history: Array, season: int, horizon: int) -> TrendForecast:
     return TrendForecast(lowest + mean, lowest + median, idle, chance, lowest + np.nan_to_num(sizes))
 
 
-def _combine_smoothers(values: Array, horizon: int) -> tuple[Array, Array]:
+def _measure_idle_share(values: Array, steps: int) -> Array:
+    """Return the share (N, 1) of zeros in the last steps, or 0 if they are rare."""
+    recent = values[:, -steps:]
+    share = (recent == 0).sum(axis=1) / (~np.isnan(recent)).sum(axis=1).clip(1)
+    return np.where((share >= MIN_IDLE_SHARE) & ((values == 0).sum(axis=1) >= MIN_PAST), share, 0)[:, None]
+
+
+def _combine_smoothers(values: Array, horizon: int, sharpness: Array) -> tuple[Array, Array]:
     """Return the combined forecast (N, H), and its errors (N, origins) one step ahead, with NaN where unknown."""
     length = values.shape[1]
     stride = max(1, horizon // 6) | 1
@@ -103,7 +109,7 @@ def _combine_smoothers(values: Array, horizon: int) -> tuple[Array, Array]:
     losses = np.sqrt(np.nansum(errors**2, axis=1)) + TINY
     independent = counts * np.minimum(1, np.sqrt(stride / (leads + 1)))
     excess = np.log(losses / losses.min(axis=2, keepdims=True))
-    weights = np.tile(PRIORS, len(HALF_LIVES)) * np.exp(-SHARPNESS * independent[..., None] * excess)
+    weights = np.tile(PRIORS, len(HALF_LIVES)) * np.exp(-(sharpness * independent)[..., None] * excess)
     weights /= weights.sum(axis=2, keepdims=True)
     steps = np.arange(horizon)
     interpolation = np.array([np.interp(steps, leads, row) for row in np.eye(len(leads))]).T
