@@ -10,7 +10,7 @@ sparse vector (see `SparseVectorBatch`). The array then has dtype object, and ca
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -23,6 +23,20 @@ from sparkdl.errors import InvalidValueError
 __all__ = ["Input", "Inputs", "SparseVectorBatch"]
 
 BAG_ENTRY = np.dtype([("index", "<u4"), ("weight", "<f4")])
+LABEL_PADDING = -100  # fills up lists of labels; PyTorch's losses ignore it
+
+
+def concatenate_padded(chunks: Sequence[Array], fill: float = 0.0) -> Array:
+    """Concatenate batches (N, ...). If their axis 1 varies in length, fill the shorter ones up to the longest."""
+    if len({chunk.shape[1:] for chunk in chunks}) == 1:
+        return np.concatenate(chunks)
+    length = max(chunk.shape[1] for chunk in chunks)
+    result = np.full((sum(map(len, chunks)), length, *chunks[0].shape[2:]), fill, chunks[0].dtype)
+    start = 0
+    for chunk in chunks:
+        result[start : start + len(chunk), : chunk.shape[1]] = chunk
+        start += len(chunk)
+    return result
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import numpy as np
 
@@ -780,15 +780,12 @@ class TrainedModel:
                 f"A loaded model holds no PyTorch code, so to_torch needs an instance of the module; got {module!r}. "
                 "Write model.to_torch(MyModule())."
             )
-        from sparkdl.nn._torch.modules import copy_module
+        from sparkdl.nn._torch.modules import load_trained_state
 
-        trained = copy_module(module)
-        extra = {name: value for name, value in trained.state_dict().items() if name.endswith("_extra_state")}
-        try:
-            trained.load_state_dict(extra | state)
-        except RuntimeError as e:
-            raise ConfigError(f"The module must have the architecture that was trained. {e}") from e
-        return trained.eval()
+        values = self.model.layout.view_by_name(self.params)
+        variables = cast(OperatorGraph, self.model.net).variables
+        unsaved = {v.name: values[v.name] for v in variables if v.role == "buffer" and not v.keys and v.name in values}
+        return load_trained_state(module, state, unsaved)
 
     def __getstate__(self) -> dict[str, Any]:
         return _drop_caches(vars(self))

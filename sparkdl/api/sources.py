@@ -13,12 +13,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from sparkdl._stopping import StopRequest, use_stop_request
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
 from sparkdl.data._label_formats import get_label_format
+from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings
@@ -47,6 +49,8 @@ __all__ = [
     "read_rows",
     "to_arrow_table",
 ]
+
+LENGTH_ROWS = 1000  # from which a fit decides whether lists vary in length
 
 Master = Literal["threads", "processes"]
 Detect = Callable[[Sequence[str], Sequence[str]], dict[str, Kind]]  # (columns, missing markers) -> detected kinds
@@ -204,6 +208,12 @@ class _SparkSource:
 
         return _read_first_row(self._data, names)
 
+    def sample_lengths(self, names: Sequence[str]) -> list[list[int]]:
+        """Return the lengths of the named list columns in the first rows in which none of them is null."""
+        from sparkdl.data.spark.sampling import sample_lengths
+
+        return sample_lengths(self._data, names, LENGTH_ROWS)
+
     def count_slots(self) -> int:
         """Return how many tasks can read or train at once."""
         from sparkdl.data.spark.session import get_default_parallelism
@@ -248,8 +258,12 @@ class _SparkSource:
         from sparkdl.backends.spark.broadcast import broadcast_cached
         from sparkdl.data.spark.files import get_saved_reader_settings
         from sparkdl.data.spark.materialize import write_shards
+        from sparkdl.data.spark.sampling import measure_longest_list
         from sparkdl.data.spark.vector_metadata import check_ml_attributes, record_ml_attributes
 
+        if spec.pads_labels:
+            frames = [df for df in (self._data, self._valid) if is_spark_frame(df)]
+            spec = spec.pad_labels(max(1, *(measure_longest_list(df, spec.label_name) for df in frames)))
         has_encoder = bool(select_pretrained(spec.columns))
         share = partial(broadcast_cached, self._data.sparkSession) if has_encoder else None
         write = partial(write_shards, self._data, shards=placement, valid_df=self._valid, share=share, **self._fitted)
@@ -294,6 +308,15 @@ class _LocalSource:
                 break
         return row
 
+    def sample_lengths(self, names: Sequence[str]) -> list[list[int]]:
+        rows: list[list[int]] = []
+        for batch in _iterate_batches(self._train):
+            columns = [_measure_lists(batch.slice(0, LENGTH_ROWS), name).to_pylist() for name in names]
+            rows += [list(row) for row in zip(*columns, strict=True) if None not in row]
+            if len(rows) >= LENGTH_ROWS:
+                break
+        return rows[:LENGTH_ROWS]
+
     def count_slots(self) -> int:
         return available_cpus()
 
@@ -332,6 +355,12 @@ class _LocalSource:
     def write_shards(self, spec: DataSpec, placement: Placement) -> Iterator[Shards]:
         files = self._train if isinstance(self._train, FileDataset) else None
         held_out = None if self._valid is None else _open_local_data(self._valid, spec, self._info, files)
+        if spec.pads_labels:
+            batches = (
+                batch for data in (self._train, held_out) if data is not None for batch in _iterate_batches(data)
+            )
+            lengths = (pc.max(_measure_lists(batch, spec.label_name)).as_py() or 1 for batch in batches)
+            spec = spec.pad_labels(max(lengths, default=1))
         disk = _list_local_dirs()[0] if _is_cluster_driver() else None  # a node's /tmp is small
         with tempfile.TemporaryDirectory(prefix="sparkdl-", dir=disk) as folder:
 
@@ -349,6 +378,12 @@ class _LocalSource:
 
 
 Source = _SparkSource | _LocalSource
+
+
+def _measure_lists(batch: pa.RecordBatch, name: str) -> pa.Array:
+    """Return the length of each list in a column. It is null for a missing list, and for any other value."""
+    values = decode_arrow_encodings(batch[name]) if batch.schema.names.count(name) == 1 else pa.nulls(0)
+    return pc.list_value_length(values) if is_list(values.type) else pa.nulls(len(values), pa.int64())
 
 
 def _find_label_format(spec: DataSpec, files: SavedReaderSettings | None, info: DataInfo | None) -> str:

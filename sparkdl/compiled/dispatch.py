@@ -11,6 +11,7 @@ import functools
 import importlib
 import logging
 import os
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import ParamSpec, TypeVar
@@ -35,6 +36,7 @@ R = TypeVar("R")
 
 log = logging.getLogger(__name__)
 _override: bool | None = None  # set by `use_compiled_kernels`
+_numpy_threads: set[int] = set()  # set by `use_numpy_in_thread`
 
 
 def are_kernels_enabled(dtype: DTypeLike = "float32") -> bool:
@@ -89,6 +91,16 @@ def use_compiled_kernels(on: bool) -> Iterator[None]:
         _override = previous
 
 
+@contextmanager
+def use_numpy_in_thread() -> Iterator[None]:
+    """Use NumPy in the calling thread inside a `with` block, for work that is too small to pay for compiling."""
+    _numpy_threads.add(threading.get_ident())
+    try:
+        yield
+    finally:
+        _numpy_threads.discard(threading.get_ident())
+
+
 def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Decorate a NumPy function so that its compiled version runs when compiled kernels are enabled.
 
@@ -105,6 +117,8 @@ def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
 
         @functools.wraps(fallback)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            if _numpy_threads and threading.get_ident() in _numpy_threads:
+                return fallback(*args, **kwargs)
             if _are_kernels_active_by_default() if _override is None else _override:  # inlined: this runs very often
                 result: R = get_compiled()(*args, **kwargs)
                 if result is not NotImplemented:
@@ -143,6 +157,8 @@ def diagnose_numba() -> str:
 
 
 def _are_kernels_active() -> bool:
+    if threading.get_ident() in _numpy_threads:
+        return False
     return _are_kernels_active_by_default() if _override is None else _override
 
 

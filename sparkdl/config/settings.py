@@ -36,6 +36,7 @@ IGNORED_ON_RESUME = {
     "training.on_nonfinite",
     "training.profile",
     "training.validate_every",
+    "training.verify_import",
     *(
         f"strategy.{name}"
         for name in (

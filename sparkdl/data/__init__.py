@@ -14,7 +14,7 @@ from sparkdl.data.shards.reader import ShardReader
 from sparkdl.data.shards.shard import Shard, ShardFileInfo, ShardHandle, ShardMissing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import synthetic
-from sparkdl.data.tabular._kinds.tensors import Tensor
+from sparkdl.data.tabular._kinds.tensors import PaddedTensor, Tensor
 from sparkdl.data.tabular.column_types import (
     KINDS,
     Categories,
@@ -48,6 +48,7 @@ __all__ = [
     "LabelMap",
     "LocalShards",
     "Number",
+    "PaddedTensor",
     "Placement",
     "Preparation",
     "Preprocess",

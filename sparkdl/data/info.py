@@ -234,9 +234,9 @@ def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     columns = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     numbers = None if spec.numbers is None else kind_to_json(spec.numbers)
     fields = asdict(replace(spec, columns={}, numbers=None, _loss=None, _category_counts=None))
-    del fields["_loss"], fields["_possible_codes"], fields["_category_counts"]
+    del fields["_loss"], fields["_possible_codes"], fields["_category_counts"], fields["_label_length"]
     fields["task"] = spec._task_name
-    for name in ("task", "target_center", "target_width", "ambiguous"):
+    for name in ("task", "target_center", "target_width", "ambiguous", "arguments"):
         if not fields[name]:
             del fields[name]  # which keeps the model readable by releases without these keys
     return fields | {"columns": columns, "numbers": numbers}

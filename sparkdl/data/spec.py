@@ -75,7 +75,8 @@ class DataSpec:
     Wherever several values are expected, any iterable or a single value is accepted.
 
     Args:
-        features: One column of arrays, vectors, bytes or images, or several tabular columns.
+        features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
+            dict is short for these `arguments` and all their columns.
         label: Target column, or several numeric or boolean columns. Required for training and evaluation,
             unless the task needs none.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
@@ -91,6 +92,8 @@ class DataSpec:
             if its values repeat, and a category also becomes a number if many of its values are rare. `fit` adds the
             columns whose kind it has guessed from their values.
         entries: Names for the elements of vector or array columns, to be used in `features` and `columns`.
+        arguments: The column or the group of columns for an argument of a PyTorch module's `forward`, by its name. The
+            columns of a group must follow each other in `features`.
         missing: Strings that mean a missing value in tabular features and labels. Surrounding whitespace is ignored.
         weight: Sample weight column.
         key: Columns that identify a row or group. Rows with equal keys share a shard and a validation split.
@@ -146,6 +149,7 @@ class DataSpec:
     numbers: Number | None = field(default=None, kw_only=True)
     ambiguous: tuple[str, ...] = field(default=(), kw_only=True)
     entries: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False, kw_only=True)
+    arguments: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False, kw_only=True)
     missing: tuple[str, ...] = field(default=("", "?", "NA", "N/A", "NaN", "null"), kw_only=True)
     weight: str | None = None
     key: tuple[str, ...] = ()
@@ -177,6 +181,10 @@ class DataSpec:
     _loss: _RestrictedLoss | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
+    # The least length to which lists of labels are padded, or None if they have one length. It is not saved.
+    _label_length: int | None = field(
+        default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
     # A file's numeric columns that look like codes. They join `ambiguous` where a fit may guess, and are not saved.
     _possible_codes: tuple[str, ...] = field(
         default=(), kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
@@ -187,6 +195,7 @@ class DataSpec:
     )
 
     def __post_init__(self) -> None:
+        self._normalize_module_arguments()
         self._coerce_arguments()
         self._normalize_label_and_tags()
         for name, value, allowed in (
@@ -238,8 +247,45 @@ class DataSpec:
 
     def _restrict_labels(self, loss: _RestrictedLoss) -> DataSpec:
         """Return a spec for which a row is invalid if its label is outside the domain of `loss`."""
+        if getattr(loss, "pads_targets", False) and not self.pads_labels:
+            return self.pad_labels(1)._restrict_labels(loss)
         restricted = loss if loss._has_domain else None
         return self if restricted is self._loss else replace(self, _loss=restricted)
+
+    @property
+    def pads_labels(self) -> bool:
+        """Whether the label column holds lists of varying length, which are padded with -100."""
+        return self._label_length is not None
+
+    def pad_labels(self, length: int) -> DataSpec:
+        """Return a copy whose lists of labels may vary in length.
+
+        Args:
+            length: The least length to which the lists are padded.
+
+        Returns:
+            The new spec.
+        """
+        return replace(self, _label_length=length)
+
+    def _normalize_module_arguments(self) -> None:
+        """Convert the values of `arguments` to tuples, and expand a dict in `features`."""
+        features: object = self.features
+        given: object = features if isinstance(features, Mapping) else self.arguments or {}
+        if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
+            raise ConfigError(f'data.arguments must map names to columns, as in {{"x": ["a", "b"]}}; got {given!r}.')
+        groups = {name: _to_tuple(columns) for name, columns in given.items()}
+        grouped = [column for columns in groups.values() for column in columns]
+        names = tuple(grouped) if given is features else _to_tuple(features)
+        for name, columns in groups.items():
+            start = names.index(columns[0]) if columns and columns[0] in names else None
+            if start is None or names[start : start + len(columns)] != columns or max(map(grouped.count, columns)) > 1:
+                raise ConfigError(
+                    f"The columns of data.arguments.{name} must follow each other in data.features, and belong to no "
+                    f"other argument; got {list(columns)}. Correct one of them."
+                )
+        object.__setattr__(self, "features", names)
+        object.__setattr__(self, "arguments", groups)
 
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""

@@ -313,6 +313,7 @@ class Layer(ABC):
 
     is_imported: ClassVar[bool] = False  # whether the fields describe a program, and are no settings
     reads_raw_inputs: ClassVar[bool] = False  # whether a fit must not embed the columns for it
+    has_varying_outputs: ClassVar[bool] = False  # whether axis 1 of the output is as long as the batch's longest row
 
     def list_constant_names(self) -> list[str]:
         """Name the entries of the parameter vector that never change, which a fit should freeze.

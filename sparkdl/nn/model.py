@@ -17,7 +17,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Inputs
+from sparkdl.inputs import Inputs, concatenate_padded
 from sparkdl.limits import MIN_CHECKED_BYTES
 from sparkdl.nn._imported import drop_imported_values
 from sparkdl.nn._memory import require_memory
@@ -181,8 +181,10 @@ class Model:
         """
         self._check_input(x)
         p, ctx = self.layout.view_by_layer(params), Ctx(keep=False)
-        z = np.empty((len(x), *self.out_shape), params.dtype)
         step = self.choose_inference_batch_size(params.dtype)
+        if self.net.has_varying_outputs and len(x):
+            return concatenate_padded([self.net.forward(p, x[i : i + step], ctx)[0] for i in range(0, len(x), step)])
+        z = np.empty((len(x), *self.out_shape), params.dtype)
         for start in range(0, len(x), step):
             rows = slice(start, start + step)
             z[rows] = self.net.forward(p, self.cast_input(x[rows], params.dtype), ctx)[0]

@@ -67,6 +67,8 @@ class Training:
             the choice to the defaults, which average the weights of bagged and some large-batch "tabular" models.
         microbatch_size: Most rows that a worker passes through the network at once, which bounds its memory for any
             batch size. Batch normalization uses the statistics of each microbatch. The large-batch defaults set it.
+        verify_import: Whether to compare an imported PyTorch module with the original on a few training rows, and to
+            stop if they differ.
 
     Raises:
         ValueError: If a value is out of range.
@@ -93,6 +95,7 @@ class Training:
     embedding_updates: Literal["auto", "sparse", "dense"] = field(default="auto", kw_only=True)
     ema_decay: float | None = field(default=None, kw_only=True, metadata=FRACTION)
     microbatch_size: int | None = field(default=None, kw_only=True, metadata=COUNT)
+    verify_import: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)

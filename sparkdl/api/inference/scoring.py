@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 import numpy as np
 import pyarrow as pa
@@ -18,11 +18,11 @@ from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, features_to_a
 from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.inputs import Inputs
-from sparkdl.nn import Model, unwrap_loss
+from sparkdl.inputs import Inputs, concatenate_padded
+from sparkdl.nn import Model, OperatorGraph, unwrap_loss
 from sparkdl.tasks import Decoder, OutputColumns, Task
 from sparkdl.tasks._classification import expand_binary_probabilities
-from sparkdl.tasks._decoders import LABEL_TYPES
+from sparkdl.tasks._decoders import DOUBLE_LIST, LABEL_TYPES
 from sparkdl.tasks._multilabel import list_tags
 from sparkdl.tasks.registry import get_task
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory
@@ -198,7 +198,16 @@ class Scorer:
     def predict_preprocessed(self, x: Array) -> Array:
         """Predict probabilities or regression values for inputs that are already preprocessed."""
         z = self._run_network(x)
-        return self._decoder._convert_predictions(z, self.model.loss.to_predictions(z))
+        y = self._decoder._convert_predictions(z, self.model.loss.to_predictions(z))
+        if (is_filled := self._find_filled_positions(x, y)) is not None:
+            y[~is_filled] = np.nan
+        return y
+
+    def _find_filled_positions(self, x: Array, y: Array) -> Array | None:
+        """Return a mask (N, T) of the predictions y that are not for padding, or None if their length is fixed."""
+        if not self.model.net.has_varying_outputs:
+            return None
+        return np.arange(y.shape[1]) < cast(OperatorGraph, self.model.net).measure_outputs(x)[:, None]
 
     def apply_to_preprocessed_rows(
         self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array
@@ -216,7 +225,7 @@ class Scorer:
             y = function(x)
             chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
             chunks[-1][valid] = y
-        return np.concatenate(chunks) if chunks else function(np.empty((0, *self.data.shape), self.params.dtype))
+        return concatenate_padded(chunks or [function(np.empty((0, *self.data.shape), self.params.dtype))], np.nan)
 
     @property
     def _has_numeric_columns_only(self) -> bool:
@@ -325,9 +334,12 @@ class Scorer:
         return _get_thread_pool().compute_model_outputs(self.model, self.params, x)
 
     def _compute_output_columns(self, x: Array, valid_mask: Array, schema: pa.Schema) -> dict[str, pa.Array]:
+        was_valid = valid_mask
         z, valid_mask = _drop_nan_rows(self._run_network(x), valid_mask)
         y = self.model.loss.to_predictions(z)
         values = dict(self._decoder.decode(z, y, self.outputs))
+        if (is_filled := self._find_filled_positions(x, y)) is not None:
+            values["prediction"] = _to_lists_without_padding(y, is_filled[valid_mask[was_valid]])
         if self.outputs.top_k:
             values["top_labels"], values["top_probabilities"] = self.select_top_k(y, self.outputs.top_k)
         if "prediction_probability" in schema.names or self.outputs.class_probabilities:
@@ -426,6 +438,12 @@ def _to_arrow(values: Array, dtype: pa.DataType) -> pa.Array:
         offsets = np.arange(len(values) + 1, dtype=np.int32) * math.prod(values.shape[1:])
         return pa.ListArray.from_arrays(offsets, _to_arrow(values.ravel(), dtype.value_type), type=dtype)
     return pa.array(values.ravel().astype(np.float64) if dtype == pa.float64() else values, dtype)
+
+
+def _to_lists_without_padding(y: Array, is_filled: Array) -> pa.Array:
+    """Convert predictions (N, T, ...) to flat lists of the positions in a mask (N, T)."""
+    offsets = np.append(0, is_filled.sum(axis=1).cumsum() * math.prod(y.shape[2:])).astype(np.int32)
+    return pa.ListArray.from_arrays(offsets, _to_arrow(y[is_filled], pa.float64()), type=DOUBLE_LIST)
 
 
 def _insert_nulls_for_invalid_rows(column: pa.Array, valid_mask: Array) -> pa.Array:

@@ -35,8 +35,11 @@ def convert_loss(
     classes: Sequence[Label] | None,
     graph: OperatorGraph | None = None,
     outputs: Any = None,
+    are_padded: bool = False,
 ) -> Loss:
     """Convert a loss. `graph` is the network if it was imported, and `outputs` is what its module returned.
+
+    `are_padded` says that the labels are lists with one value per position of outputs of varying length.
 
     Raises:
         ConfigError: If the loss does not suit the network or the labels.
@@ -57,10 +60,11 @@ def convert_loss(
     shape: Shape | None = (len(labels),) if len(labels) != 1 else labels[0].shape
     if len(labels) == 1 and labels[0].element == "string":
         shape = None  # a class, or tags for all outputs
-    converted = _convert_for_outputs(loss, [y.shape for y in graph.outputs], outputs, shape, are_classes, are_binary)
-    if spec.weight is not None and getattr(converted, "is_batch_mean", False):
-        raise ConfigError('With data.weight, the loss must return one value per row; got one. Use reduction="none".')
-    return converted
+    if are_padded:
+        shape = graph.out_shape(graph.in_shape)[:1]
+    axes = [y.varying_axis for y in graph.outputs]
+    shapes = [y.shape for y in graph.outputs]
+    return _convert_for_outputs(loss, shapes, outputs, shape, are_classes, are_binary, are_padded, axes)
 
 
 def _are_classes(spec: DataSpec, labels: Sequence[Column], classes: Sequence[Label] | None) -> bool | None:
@@ -104,21 +108,24 @@ def _convert_for_outputs(
     target_shape: Shape | None,
     are_classes: bool | None = None,
     are_binary: bool = False,
+    are_padded: bool = False,
+    varying_axes: Sequence[int | None] = (),
 ) -> Loss:
     """Export a loss if it works on PyTorch's tensors, so that it can be saved. Otherwise wrap it as a function."""
     function = FunctionLoss.from_function(loss, output_shapes=shapes if len(shapes) > 1 else ())
-    z = draw_outputs(shapes[0] or (1,) if len(shapes) == 1 else (sum(int(np.prod(s)) for s in shapes),))
-    has_scores = len(shapes) == 1 and z.ndim == 2 and z.shape[1] > 1 and not target_shape
+    shape = shapes[0] or (1,) if len(shapes) == 1 else (sum(int(np.prod(s)) for s in shapes),)
+    has_scores = len(shapes) == 1 and len(shape) == 1 and shape[0] > 1 and not target_shape
+    z = draw_outputs(shape) if has_scores else np.broadcast_to(np.float32(0.5), (ROWS, *shape))  # it takes no memory
     has_classes = has_scores and (are_classes or (are_classes is None and takes_class_indices(partial(loss, z))))
     if (torch := sys.modules.get("torch")) is not None:
         from sparkdl.nn._torch.losses import Targets, import_loss
 
         if outputs is None:
-            tensors = tuple(torch.zeros(ROWS, *shape) for shape in shapes)
+            tensors = tuple(torch.zeros(()).expand(ROWS, *shape) for shape in shapes)
             outputs = tensors if len(tensors) > 1 else tensors[0]
         y = np.zeros(ROWS, int) if has_classes else np.zeros((ROWS, *(target_shape or ())))
         try:
-            return import_loss(loss, outputs, Targets(target_shape, are_classes, are_binary))
+            return import_loss(loss, outputs, Targets(target_shape, are_classes, are_binary, are_padded, varying_axes))
         except ValueError as error:
             # A NumPy function reports its own errors, which PyTorch's refusal to become an array would hide.
             uses_numpy = "numpy" in str(error.__cause__).lower()

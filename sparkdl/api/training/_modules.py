@@ -12,14 +12,14 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._typing import Label, Shape
-from sparkdl.api.training._columns import Column, describe_columns
+from sparkdl.api.training._columns import Column, describe_columns, has_positions, scales_arrays
 from sparkdl.api.training._function_losses import convert_loss, is_foreign_loss
 from sparkdl.api.training.settings import FitSettings, resolve_loss
 from sparkdl.config import ModelConfig
 from sparkdl.config.choices import INFERRED_ARGUMENTS, _allow_model_function_import, _find_model_builder
-from sparkdl.data import DataSpec, Number, Tensor
+from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import Layer, Loss, OperatorGraph
+from sparkdl.nn import GraphLoss, Layer, Loss, OperatorGraph
 from sparkdl.nn._imported import ImportRecord, get_import_record
 from sparkdl.nn._operators.program import REFERENCE, Argument, Step
 from sparkdl.nn._torch.importing import is_torch_module
@@ -28,11 +28,9 @@ from sparkdl.train.metrics import AUC, Accuracy
 
 log = logging.getLogger(__name__)
 
-PIXELS = "input:pixels"
-
 
 class Adapted(NamedTuple):
-    """The arguments of a fit after the import, and a copy of the PyTorch module if there is one."""
+    """The arguments of a fit after the import, and the `ImportedModule` if the network is a PyTorch module."""
 
     spec: DataSpec
     settings: FitSettings
@@ -60,6 +58,8 @@ def import_network_and_loss(
     elif record is not None:
         graph = None
         spec = spec if spec.target_mean is not None else replace(spec, standardize_target=False)
+    if module is None and spec.arguments:
+        raise ConfigError("data.arguments binds columns to a PyTorch module, but the network is none. Remove it.")
     if module is None and graph is None:
         if is_foreign_loss(settings.loss):
             labels = [] if data is None else describe_columns(data, spec, spec.label_columns, {})
@@ -71,16 +71,24 @@ def import_network_and_loss(
     columns = describe_columns(data, spec, [*spec.features, *spec.label_columns], _list_declared_shapes(spec))
     features = [_check_feature(column, spec) for column in columns[: len(spec.features)]]
     labels = features if choose_task(spec, None)._copies_features else columns[len(spec.features) :]
-    outputs = None
-    if graph is None:
-        from sparkdl.nn._torch.modules import copy_module
-
-        graph, outputs = _import_module(module, spec, features)
-        module = copy_module(module)
+    imported = None
     loss = settings.loss
+    if graph is None:
+        from sparkdl.api.training._arguments import import_module
+
+        imported, loss = import_module(module, spec, features, labels, loss)
+        graph = imported.graph
+    given = loss
     if is_foreign_loss(loss):
-        loss = convert_loss(loss, spec, labels, classes, graph, outputs)
+        are_padded = graph.has_varying_outputs and len(labels) == 1 and has_positions(labels[0], features)
+        loss = convert_loss(loss, spec, labels, classes, graph, imported and imported.outputs, are_padded)
     loss = resolve_loss(spec, loss)
+    _check_loss(loss, spec, graph)
+    if imported is not None:
+        imported.attach_loss(given, loss)
+        graph = (
+            _take_channels_last(imported.graph, features[0].shape) if imported.takes_channels_first else imported.graph
+        )
     width = math.prod(graph.out_shape(graph.in_shape))
     if loss is None and (width == 1 or len(graph.outputs) > 1):
         raise ConfigError(
@@ -93,8 +101,18 @@ def import_network_and_loss(
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
     spec = _declare_inputs(replace(spec, standardize_target=False), features, graph, settings.training.dtype)
     return Adapted(
-        spec, replace(settings, net=settings.net if record else graph, loss=loss, metrics=metrics), classes, module
+        spec, replace(settings, net=settings.net if record else graph, loss=loss, metrics=metrics), classes, imported
     )
+
+
+def _check_loss(loss: Loss | None, spec: DataSpec, graph: OperatorGraph) -> None:
+    if spec.weight is not None and getattr(loss, "is_batch_mean", False):
+        raise ConfigError('With data.weight, the loss must return one value per row; got one. Use reduction="none".')
+    if graph.has_varying_outputs and not isinstance(loss, GraphLoss):
+        raise ConfigError(
+            "Outputs that vary in length need one PyTorch loss or function, such as torch.nn.CrossEntropyLoss(); got "
+            f"{'none' if loss is None else type(loss).__name__}. Pass one, or pool the outputs."
+        )
 
 
 def _describe_onnx_network(record: ImportRecord, spec: DataSpec) -> tuple[DataSpec, OperatorGraph]:
@@ -186,11 +204,13 @@ def _check_preprocessing(spec: DataSpec) -> None:
     if spec.image != "none" and spec.shape is None:
         raise ConfigError("A PyTorch module needs the size of its images. Set data.shape to (height, width, channels).")
     for name, kind in [*spec.columns.items(), ("data.numbers", spec.numbers or Number())]:
-        if not (isinstance(kind, Tensor) or (isinstance(kind, Number) and kind.scale not in ("bins", "asinh"))):
+        if not (
+            isinstance(kind, Tensor | PaddedTensor)
+            or (isinstance(kind, Number) and kind.scale not in ("bins", "asinh"))
+        ):
             raise ConfigError(
-                f'A PyTorch module takes the column kinds "tensor" and "number" without bins or asinh; '
-                f"{name!r} has {kind}. "
-                "Encode the column first, for example with StringIndexer."
+                'A PyTorch module takes the column kinds "tensor", "padded_tensor" and "number" without bins or '
+                f"asinh; {name!r} has {kind}. Encode the column first, for example with StringIndexer."
             )
 
 
@@ -202,7 +222,11 @@ def _list_declared_shapes(spec: DataSpec) -> dict[str, Shape]:
 def _check_feature(column: Column, spec: DataSpec) -> Column:
     """Return a feature column with the type that its declaration gives it. Raise DataError if it is not numeric."""
     kind = spec.columns.get(column.name)
-    if isinstance(kind, Tensor):
+    if isinstance(kind, PaddedTensor):
+        if not column.lengths:
+            raise DataError(f"column {column.name!r} has type {column.arrow_type}, but must hold lists of numbers.")
+        column = column._replace(shape=(column.shape[0], *kind.shape))
+    if isinstance(kind, Tensor | PaddedTensor):
         return column._replace(element=kind.dtype if kind.dtype in ("int64", "bool") else "float")
     if kind is not None or spec.image != "none":
         return column._replace(element="float")
@@ -211,38 +235,7 @@ def _check_feature(column: Column, spec: DataSpec) -> Column:
             f"column {column.name!r} has type {column.arrow_type}, but a PyTorch module takes numbers or arrays of "
             "numbers. Convert it first, for example with StringIndexer or a tokenizer."
         )
-    return column._replace(element="float") if _scales_arrays(spec) and len(spec.features) == 1 else column
-
-
-def _scales_arrays(spec: DataSpec) -> bool:
-    return spec.standardize or spec.mean is not None or spec.scale != 1.0
-
-
-def _import_module(module: Any, spec: DataSpec, features: Sequence[Column]) -> tuple[OperatorGraph, Any]:
-    """Import a module with one argument per column, or else with all scalar columns stacked as one argument."""
-    from sparkdl.nn._torch.modules import count_arguments, import_for_inputs
-
-    least, most = count_arguments(module)
-    arrangements = []
-    if spec.image != "none":
-        height, width, channels = features[0].shape
-        arrangements.append([Argument(PIXELS, (channels, height, width))])
-    if least <= len(features) <= most:
-        arrangements.append([Argument(column.name, column.shape, column.element) for column in features])
-    if least <= 1 < len(features) and not any(column.shape for column in features):
-        elements = {column.element for column in features}
-        dtype = "float" if "float" in elements or _scales_arrays(spec) else "int64" if "int64" in elements else "bool"
-        arrangements.append([Argument("", spec.shape or (len(features),), dtype)])
-    if not arrangements:
-        raise ConfigError(
-            f"data.features must name one column per argument of {type(module).__name__}"
-            f".forward{inspect.signature(module.forward)}; got {', '.join(spec.features)}. Several scalar columns can "
-            "stand for a single argument; otherwise, combine the columns of each argument into an array column."
-        )
-    fixed = [PIXELS, *(name for name, kind in spec.columns.items() if isinstance(kind, Tensor))]
-    graph, outputs = import_for_inputs(module, arrangements, fixed)
-    is_channels_first = spec.image != "none" and graph.inputs[0].shape == arrangements[0][0].shape
-    return _take_channels_last(graph, features[0].shape) if is_channels_first else graph, outputs
+    return column._replace(element="float") if scales_arrays(spec) and len(spec.features) == 1 else column
 
 
 def _take_channels_last(graph: OperatorGraph, shape: Shape) -> OperatorGraph:
@@ -256,29 +249,43 @@ def _take_channels_last(graph: OperatorGraph, shape: Shape) -> OperatorGraph:
 
 def _declare_inputs(spec: DataSpec, features: Sequence[Column], graph: OperatorGraph, float_dtype: Any) -> DataSpec:
     """Return a spec whose features are the graph's inputs: one array of floats, or else one `Tensor` per column."""
-    is_stacked = len(graph.inputs) == 1 and not any(column.shape for column in features)
-    widths = [math.prod(column.shape) for column in features]
-    if [math.prod(x.shape) for x in graph.inputs] != ([sum(widths)] if is_stacked else widths):
+    owners = _match_columns_to_inputs(features, graph.inputs)
+    if owners is None:
         raise ConfigError(
             f"The network takes inputs of the shapes {[x.shape for x in graph.inputs]} per row; the columns "
             f"{', '.join(spec.features)} have {[column.shape for column in features]}. Correct data.features."
         )
-    if len(graph.inputs) == 1 and graph.inputs[0].dtype == "float" and not spec.columns and spec.numbers is None:
+    is_one_array = len(graph.inputs) == 1 and not graph.pads_inputs and not (features[1:] and features[0].shape)
+    if is_one_array and graph.inputs[0].dtype == "float" and not spec.columns and spec.numbers is None:
         return replace(spec, shape=spec.shape or features[0].shape or None)
-    if _scales_arrays(spec) or (spec.shape and len(graph.inputs) > 1):
+    if scales_arrays(spec) or (spec.shape and len(graph.inputs) > 1):
         raise ConfigError(
             "data.standardize, data.mean, data.scale and data.shape apply to a single input of floats, without "
             'data.columns. Remove them. In data.columns, the kind "number" standardizes a scalar column, and "tensor" '
             "gives an array its shape."
         )
-    kinds = {}
-    for column, x in zip(features, list(graph.inputs) * len(features) if is_stacked else graph.inputs, strict=True):
+    kinds: dict[str, Any] = {}
+    for column, x in zip(features, owners, strict=True):
         dtype: Any = float_dtype if x.dtype == "float" else "bool" if x.dtype == "bool" else "int64"
         is_number = x.dtype == "float" and not column.shape
         kinds[column.name] = spec.numbers if spec.numbers and is_number else Tensor(column.shape, dtype)
+        if x.varying_axis is not None:
+            kinds[column.name] = PaddedTensor(x.shape[1:], dtype, x.padding)
     if spec.numbers is not None and spec.numbers not in kinds.values():
         raise ConfigError("data.numbers applies to scalar inputs of floats, but the module has none. Remove it.")
     return replace(spec, columns=kinds | dict(spec.columns), numbers=None, shape=None)
+
+
+def _match_columns_to_inputs(features: Sequence[Column], inputs: Sequence[Argument]) -> list[Argument] | None:
+    """Return the input of each column, or None unless each input is one column or several of the same shape."""
+    owners: list[Argument] = []
+    for x in inputs:
+        shape = features[len(owners)].shape if len(owners) < len(features) else ()
+        count, rest = divmod(math.prod(x.shape), math.prod(shape)) if x.varying_axis is None else (1, 0)
+        if rest or [column.shape for column in features[len(owners) :][:count]] != [shape] * count:
+            return None
+        owners += [x] * count
+    return owners if len(owners) == len(features) else None
 
 
 def _list_class_indices(label: Column, loss: Loss | None, graph: OperatorGraph) -> Sequence[Label] | None:

@@ -104,6 +104,25 @@ def collect_samples(
     return {split: _merge([part for part in parts if part.split == split], info) for split in splits}
 
 
+def read_first_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array]:
+    """Return the network inputs and the targets of the first training rows, of which there may be fewer."""
+    info = shards.info
+    read = partial(_read_first_rows, info.train_counts, count)
+    parts = sorted(
+        backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S)), key=lambda p: p[0]
+    )
+    x = np.concatenate([info.preprocess(rows.x) for _, rows in parts])
+    return x, np.concatenate([info._encode_stored_labels(rows.y) for _, rows in parts])
+
+
+def _read_first_rows(counts: Sequence[int], count: int, handle: ShardHandle) -> list[tuple[int, RawRowArrays]]:
+    index = np.arange(min(count - sum(counts[: handle.part]), counts[handle.part]))
+    if not len(index):
+        return []
+    with Shard.open(handle.train) as shard:
+        return [(handle.part, shard.gather(index))]
+
+
 def _choose_stride(counts: Sequence[int], most_rows: float) -> int:
     return math.ceil(sum(counts) / max(most_rows, MIN_ROWS))
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from numbers import Integral
 from typing import Any
 
+from sparkdl.api.training._sample import read_first_rows
 from sparkdl.api.training._workers import Cluster, choose_task_count, choose_workers, format_workers, warn_of_waste
 from sparkdl.api.training._workload import measure_workload
 from sparkdl.api.training.dataset import Dataset
@@ -84,10 +86,17 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     """Plan a fit on data that has been read.
 
     Raises:
-        ConfigError: If the network, the loss or the strategy does not suit the data.
+        ConfigError: If the network, the loss or the strategy does not suit the data, or a PyTorch module differs from
+            its import.
     """
     request = replace(request, settings=replace(request.settings, loss=dataset.loss))
-    return plan_for_data(request, dataset.shards.info, dataset.cluster, dataset.count_bytes(), dataset.start)
+    plan = plan_for_data(request, dataset.shards.info, dataset.cluster, dataset.count_bytes(), dataset.start)
+    training = plan.fit_spec.training
+    if request.module is not None and training.verify_import:
+        splits = plan.workers > 1 or training.microbatch_size is not None or (training.virtual_workers or 1) > 1
+        read_rows = partial(read_first_rows, dataset.shards, dataset.backend)
+        request.module.verify(plan.fit_spec.model.loss, read_rows, splits)
+    return plan
 
 
 def plan_for_data(
@@ -116,7 +125,7 @@ def plan_for_data(
         rotates_folds=rotates_folds,
         bagged_ancestor=start.known if derives_from_bags else None,
         freeze=request.freeze,
-        module=request.module,
+        module=request.module and request.module.copy,
     )
 
 

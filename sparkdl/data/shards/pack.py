@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data._padding import pad_lists
 from sparkdl.data._text_labels import find_rows_with, parse_numeric_labels
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.columns import (
@@ -43,6 +44,7 @@ from sparkdl.data.tabular.records import EncodedCategories, columns_to_structure
 from sparkdl.data.tags import encode_multi_hot_labels
 from sparkdl.data.text.values import max_batch_rows, serialize_variable_length_columns
 from sparkdl.errors import DataError
+from sparkdl.inputs import LABEL_PADDING
 
 __all__ = [
     "FLUSH_BYTES",
@@ -266,6 +268,9 @@ class _ShardFormatConverter:
             batch = task.make_targets(batch, self.spec)
         if self.label.kind == "tags":
             return _to_fixed_binary(encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing))
+        if self.label.kind == "list" and self.spec._label_length is not None:
+            padded = pad_lists(get_decoded_column(batch, name), self.spec._label_length, LABEL_PADDING)
+            batch = pa.record_batch({name: padded})
         if self.label.kind in ("list", "vector", "scalars"):
             y, self.label = read_columns_as_matrix(self.label, batch, problems)
             self._check_domain(y, problems)

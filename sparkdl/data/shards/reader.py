@@ -21,6 +21,7 @@ KEPT_BYTES = 64 << 20  # shards up to this size are preprocessed once for all ep
 CHUNK_ROWS = 8192
 PRELOAD_CHUNK_ROWS = 2048  # preprocessed together; their columns stay in the CPU cache
 BAG_EXPANSION = 24  # approximate bytes of n-grams per byte of stored text
+LIST_EXPANSION = 2  # other values of varying length become float64
 
 
 class ShardReader:
@@ -161,7 +162,8 @@ class ShardReader:
         info = self.info
         width = 8 * (math.prod(info.shape) + math.prod(info.target_shape) + 1)
         has_bags = any(part.sparse for part in getattr(info.shape, "parts", ()))
-        if not 0 < shard.rows * width + has_bags * BAG_EXPANSION * file_bytes <= KEPT_BYTES:
+        expansion = BAG_EXPANSION if has_bags else 0 if info.max_batch_rows is None else LIST_EXPANSION
+        if not 0 < shard.rows * width + expansion * file_bytes <= KEPT_BYTES:
             return None
         x, y, w = zip(*map(self._preprocess, shard.iter_row_batches(CHUNK_ROWS)), strict=True)
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)

@@ -81,6 +81,22 @@ def _read_first_row(df: DataFrame, names: Sequence[str]) -> dict[str, object]:
     return dict(zip(names, rows[0], strict=True)) if rows else {}
 
 
+def sample_lengths(df: DataFrame, names: Sequence[str], rows: int) -> list[list[int]]:
+    """Return the lengths of the named list columns in the first rows in which none of them is null."""
+    columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))
+    with _reading(df, names) as source, watch_jobs(df.sparkSession, "sample the data"):
+        lengths = source.select(*columns).dropna().select(*(F.size(f"c{i}") for i in range(len(names))))
+        return [list(row) for row in lengths.take(rows)]
+
+
+def measure_longest_list(df: DataFrame, name: str) -> int:
+    """Return the greatest length in a column of lists, or 0 if it holds no lists."""
+    if not any(column == name and dtype.startswith("array") for column, dtype in df.dtypes):
+        return 0
+    with _reading(df, [name]) as source, watch_jobs(df.sparkSession, "measure the labels"):
+        return int(source.select(F.max(F.size(quote_column(name)))).collect()[0][0] or 0)
+
+
 def _examine_strings(df: DataFrame, names: Sequence[str], missing: Sequence[str]) -> dict[str, Findings]:
     """Find out in one job which number and time formats fit all rows of the named string columns."""
     columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))

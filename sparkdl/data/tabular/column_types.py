@@ -14,7 +14,7 @@ from sparkdl.data.tabular._kinds.categories import Categories, Category
 from sparkdl.data.tabular._kinds.numeric import Number, Sequence
 from sparkdl.data.tabular._kinds.pretrained import Image, PretrainedKind, Text
 from sparkdl.data.tabular._kinds.sparse_vectors import SparseVector
-from sparkdl.data.tabular._kinds.tensors import Tensor
+from sparkdl.data.tabular._kinds.tensors import PaddedTensor, Tensor
 from sparkdl.data.tabular._kinds.times import TIME_PARTS, Time
 from sparkdl.errors import ConfigError, DataError
 
@@ -49,6 +49,7 @@ KINDS: dict[str, type[Kind]] = {
     "image": Image,
     "sparse_vector": SparseVector,
     "tensor": Tensor,
+    "padded_tensor": PaddedTensor,
 }
 
 

@@ -273,6 +273,18 @@ def _to(x: Any, dtype: str | None, *, run: Run) -> Any:
 
 
 @register()
+def _round_to(x: Any, dtype: str) -> Any:
+    """Round to the nearest "float16" or "bfloat16", and keep the type."""
+    value = np.asarray(stop_gradient(x))
+    if dtype == "float16":
+        rounded = value.astype(np.float16)
+    else:  # the upper half of a float32, with ties to even
+        bits = value.astype(np.float32).view(np.uint32)
+        rounded = np.asarray((bits + 0x7FFF + (bits >> 16 & 1)) & 0xFFFF0000, np.uint32).view(np.float32)
+    return record(rounded.astype(value.dtype), (x, pass_through))
+
+
+@register()
 def _detach(x: Any) -> Any:
     return stop_gradient(x)
 

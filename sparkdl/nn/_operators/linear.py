@@ -138,13 +138,15 @@ def _scaled_dot_product_attention(
         if attn_mask is None or keep is not None:
             return _attend(query, key, value, keep, is_causal)
     scores = query @ key.swapaxes(-1, -2)
+    factor = query.shape[-1] ** -0.5
     if is_causal:
         attn_mask = np.tri(*scores.shape[-2:], dtype=bool)
     if attn_mask is not None and attn_mask.dtype == bool:
         scores = scores + np.where(attn_mask, run.dtype.type(0), run.dtype.type(-np.inf))
-    elif attn_mask is not None:
-        scores = scores + attn_mask * math.sqrt(query.shape[-1])
-    return OPERATORS["dropout"](_softmax_scores(scores, query.shape[-1] ** -0.5), dropout_p, True, run=run) @ value
+    elif attn_mask is not None:  # a mask of the smallest float would overflow if it were scaled instead
+        scores = scores * factor + attn_mask
+        factor = 1.0
+    return OPERATORS["dropout"](_softmax_scores(scores, factor), dropout_p, True, run=run) @ value
 
 
 def _to_key_mask(mask: Any, shape: Sequence[int]) -> Array | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 import numpy as np
@@ -27,6 +27,7 @@ from sparkdl.nn._operators.registry import OPERATORS, Run
 
 REFERENCE = "%"  # starts a string that names an earlier value
 NONFINITE = ("inf", "-inf", "nan")  # JSON has no such numbers, so they are strings
+DOUBLE = "double"  # the type of a value that the source model keeps in float64, unlike its parameters
 
 
 @dataclass(frozen=True)
@@ -36,12 +37,23 @@ class Argument:
     Args:
         name: Name of the value.
         shape: Shape of one sample.
-        dtype: "float" for the precision of the parameters, or the name of an integer or boolean type.
+        dtype: "float" for the precision of the parameters, "double", or the name of an integer or boolean type.
+        varying_axis: The axis of `shape` whose length differs among batches, if any. `shape` holds a typical length.
+        length_of: Name of the first input that has the same length as this argument.
+        padding: The value that fills up the shorter rows of an input.
+        min_length: The least length to which an input is padded.
+        max_length: The greatest length of an input, if it has a limit.
     """
 
     name: str
     shape: Shape
     dtype: str = "float"
+    _: KW_ONLY
+    varying_axis: int | None = None
+    length_of: str = ""
+    padding: float = 0.0
+    min_length: int = 1
+    max_length: int | None = None
 
 
 @dataclass(frozen=True)
@@ -136,11 +148,19 @@ class Interpreter:
                 if isinstance(y, np.generic):
                     y = np.asarray(y)
                 # NumPy promotes integers to float64, where PyTorch keeps the precision of the parameters.
-                if (found := getattr(y, "dtype", dtype)) != dtype and found.kind == "f":
+                if (found := getattr(y, "dtype", dtype)) != dtype and found.kind == "f" and not _is_double(args):
                     y = y.astype(dtype)
+                elif type(y) is list and dtype != np.float64 and _is_double(y) and not _is_double(args):
+                    y = [part.astype(dtype) if part.dtype.kind == "f" else part for part in y]
                 values[name] = y
                 for dead in released:
                     del values[dead]
+
+
+def _is_double(args: Sequence[Any]) -> bool:
+    """Return whether a step asks for double precision or computes with it."""
+    flat = (item for arg in args for item in (arg if isinstance(arg, tuple | list) else (arg,)))
+    return any(x == DOUBLE if isinstance(x, str) else hasattr(x, "dtype") and x.dtype == np.float64 for x in flat)
 
 
 def _takes_run(function: Callable[..., Any]) -> bool:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -15,156 +14,161 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._operators.creation import encode_array
 from sparkdl.nn._operators.fusion import fuse_steps
-from sparkdl.nn._operators.program import REFERENCE, Argument, Step, Variable, iter_references, remove_unused_steps
-from sparkdl.nn._torch.capture import BATCH_SIZE, UnsupportedModuleError, capture
-from sparkdl.nn._torch.converter import UNSUPPORTED, Converter, Value, name_dtype
-from sparkdl.nn._torch.cost import estimate_cost
+from sparkdl.nn._operators.program import DOUBLE, Argument, Variable, iter_references, remove_unused_steps
+from sparkdl.nn._torch.calling import Arrangement, Call
+from sparkdl.nn._torch.capture import Capture, Source, UnsupportedModuleError, capture
+from sparkdl.nn._torch.converter import name_dtype
+from sparkdl.nn._torch.isolation import NARROW, Snapshot, isolate, start_training
+from sparkdl.nn._torch.own_loss import split_off_loss
+from sparkdl.nn._torch.programs import Program, State, convert_capture, list_own_tensors
 from sparkdl.nn._torch.python_state import describe_inactive_dropout
-from sparkdl.nn.containers._operator_graph import UPDATE, OperatorGraph
+from sparkdl.nn.containers._operator_graph import OperatorGraph
 
 log = logging.getLogger(__name__)
 
 
-class _Program(NamedTuple):
-    steps: tuple[Step, ...]
-    outputs: list[Argument]
-    updated: set[str]
-    cost: tuple[int, int, int]
+class Imported(NamedTuple):
+    """An imported module.
+
+    Attributes:
+        graph: The network.
+        source: What was captured.
+        programs: The steps of the network in evaluation and in training mode, with their source lines.
+        loss: The graph of the loss, if the module computes it.
+        returns_predictions: Whether the module returns the network's first output together with such a loss.
+    """
+
+    graph: OperatorGraph
+    source: Source
+    programs: tuple[Program, Program]
+    loss: OperatorGraph | None = None
+    returns_predictions: bool = True
 
 
-class _State:
-    """A module's tensors under one name each, which is the first of their keys in the `state_dict`."""
-
-    def __init__(self, module: Any) -> None:
-        self.tensors: dict[str, Any] = {}
-        self.keys: dict[str, list[str]] = {}
-        self._names: dict[Any, str] = {}
-        for key, tensor in module.state_dict(keep_vars=True).items():
-            if isinstance(tensor, torch.Tensor):
-                self.keys[self.find_name(tensor, key)].append(key)
-
-    def find_name(self, tensor: Any, proposal: str) -> str:
-        """Return the name of a tensor, after adding the tensor if it is new."""
-        if id(tensor) not in self._names:
-            name = proposal.replace("/", ".").replace(":", ".")
-            while name in self.tensors and not torch.equal(self.tensors[name], tensor):
-                name += "_"  # the two modes number their constants separately
-            self._names[id(tensor)] = name
-            self.tensors.setdefault(name, tensor)
-            self.keys.setdefault(name, [])
-        return self._names[id(tensor)]
-
-
-def import_module(module: Any, examples: Sequence[Any]) -> OperatorGraph:
+def import_for_examples(module: Any, examples: Sequence[Any]) -> OperatorGraph:
     """Implement `from_torch`."""
-    state = _State(module)
-    if any(torch.nn.parameter.is_lazy(tensor) for tensor in state.tensors.values()):
+    tensors = [x if isinstance(x, torch.Tensor) else torch.tensor(np.asarray(x)) for x in examples]
+    for x, tensor in zip(examples, tensors, strict=True):
+        if tensor.ndim == 0:
+            raise InvalidValueError(
+                f"An example input must have a batch axis; got the scalar {x!r}. Pass a batch (N, ...)."
+            )
+    inputs = [Argument(str(i), tuple(x.shape[1:]), name_dtype(x.dtype)) for i, x in enumerate(tensors)]
+    return import_module(module, Arrangement(inputs, Call(tuple(range(len(inputs)))))).graph
+
+
+def describe_source(module: Any, arrangement: Arrangement) -> Source:
+    """Name the inputs after the arguments of `forward`, and find the precision. Raise ValueError for lazy layers."""
+    if any(map(torch.nn.parameter.is_lazy, list_own_tensors(module).values())):
         raise UnsupportedModuleError(
             f"{type(module).__name__} must have its parameters, but it has lazy layers. Call the module on one batch."
         )
-    like = next((t for t in state.tensors.values() if t.is_floating_point()), torch.zeros(()))
-    tensors = [_to_example(x, like) for x in examples]
-    names = _name_inputs(module, len(tensors))
-    inputs = [Argument(n, tuple(x.shape[1:]), name_dtype(x.dtype)) for n, x in zip(names, tensors, strict=True)]
-    # Both stay alive, because their constants are identified by `id`.
-    exported = [capture(module, tensors, train) for train in (True, False)]
-    training, evaluation = (_convert(module, program, inputs, state) for program, _ in exported)
-    if [y.shape for y in training.outputs] != [y.shape for y in evaluation.outputs]:
-        raise UnsupportedModuleError(
-            f"{type(module).__name__} must return the same shapes in training and evaluation; got "
-            f"{[y.shape for y in training.outputs]} and {[y.shape for y in evaluation.outputs]} per row. Turn off "
-            "auxiliary outputs, or return them in both modes."
-        )
-    if lost := dict.fromkeys([*(text for _, texts in exported for text in texts), *describe_inactive_dropout(module)]):
-        log.warning("%s may not train as it does in PyTorch: %s.", type(module).__name__, "; ".join(lost))
-    steps = remove_unused_steps(evaluation.steps, [y.name for y in evaluation.outputs])
-    trained = {name for step in training.steps for name in iter_references(step.args)}
-    variables = []
-    values = {}
-    for name, tensor in state.tensors.items():
-        is_trained = isinstance(tensor, torch.nn.Parameter) and tensor.requires_grad and name in trained
-        role = "buffer" if name in training.updated else "parameter" if is_trained else "constant"
-        array = _to_array(tensor)
-        variable = Variable(name, array.shape, role, array.dtype.name, tuple(state.keys[name]))
-        # The parameter vector holds finite floating-point numbers, and only those of the state.
-        if role == "constant" and not (array.dtype.kind == "f" and variable.keys and np.isfinite(array).all()):
-            variable = replace(variable, data=encode_array(array))
-        else:
-            values[name] = array
-        variables.append(variable)
-    training_steps = () if training.steps == steps else training.steps
+    floats = [t for t in list_own_tensors(module).values() if t.is_floating_point()]
+    first = floats[0] if floats else torch.zeros(())
+    like = torch.zeros((), dtype=torch.float32 if first.dtype in NARROW else first.dtype, device=first.device)
+    names = arrangement.call.name_inputs(module, len(arrangement.inputs))
+    renamed = {x.name: name for x, name in zip(arrangement.inputs, names, strict=True)}
+    inputs = [
+        replace(x, name=name, length_of=x.length_of and renamed[x.length_of])
+        for x, name in zip(arrangement.inputs, names, strict=True)
+    ]
+    return Source(module, arrangement.call, inputs, like, any(t.dtype in NARROW for t in floats))
+
+
+def import_module(module: Any, arrangement: Arrangement, loss: Any = None, dtype: Any = None) -> Imported:
+    """Import a module, and leave it unchanged. If it only wraps `loss`, it has one mode and the type `dtype`.
+
+    Raises:
+        ValueError: If the module cannot be imported with these inputs.
+    """
+    title = type(module if loss is None else loss).__name__
+    source = describe_source(module, arrangement)
+    with isolate(module, loss):
+        if loss is not None:
+            source = source._replace(watched=Snapshot(loss).owners, like=torch.zeros((), dtype=dtype))
+        start_training(module)
+        state = State(module)
+        inactive = describe_inactive_dropout(module)
+        # Both stay alive, because their constants are identified by `id`.
+        captures = [capture(source, train=True)]
+        training = convert_capture(source, captures[0], state, train=True)
+        # eval() may change the tensors, so they are read before.
+        arrays = {name: (to_array(tensor), tensor.requires_grad) for name, tensor in state.tensors.items()}
+        evaluation = training
+        if loss is None:
+            captures.append(capture(source, train=False))
+            evaluation = convert_capture(source, captures[1], state, train=False)
+        arrays |= {name: (to_array(tensor), False) for name, tensor in state.tensors.items() if name not in arrays}
+    if lost := dict.fromkeys([*(text for each in captures for text in each.lost), *inactive]):
+        log.warning("%s may not train as it does in PyTorch: %s.", title, "; ".join(lost))
+    inputs = [_limit_length(x, captures) for x in source.inputs]
+    variables = _describe_variables(state, arrays, training, source.like.dtype, has_loss=bool(source.call.labels))
+    own_loss = None
+    returns_predictions = True
+    if source.call.labels:
+        cut = split_off_loss(source, (evaluation, training), [each.sizes for each in captures[::-1]], variables)
+        (evaluation, training), own_loss, returns_predictions = cut
+        inputs.pop()
+    _check_outputs(title, training.outputs, evaluation.outputs)
+    steps = fuse_steps(remove_unused_steps(evaluation.steps, [y.name for y in evaluation.outputs]))
+    training_steps = () if (fused := fuse_steps(training.steps)) == steps else fused
     graph = OperatorGraph(
         inputs, evaluation.outputs, variables, steps, training_steps=training_steps, cost=evaluation.cost
     )
-    return graph._with_initial_values(values)
+    graph = graph._with_initial_values({v.name: arrays[v.name][0] for v in variables if not v.data})
+    return Imported(graph, source, (evaluation, training), own_loss, returns_predictions)
 
 
-def _to_example(x: Any, like: Any) -> Any:
-    tensor = x if isinstance(x, torch.Tensor) else torch.tensor(np.asarray(x))
-    if tensor.ndim == 0:
-        raise InvalidValueError(
-            f"An example input must have a batch axis; got the scalar {x!r}. Pass a batch (N, ...)."
-        )
-    return tensor.to(like.device, like.dtype if tensor.is_floating_point() else tensor.dtype)
+def train_only_outputs(imported: Imported, positions: Collection[int]) -> Imported:
+    """Turn the parameters that only affect the other outputs into constants, since PyTorch gives them no gradient."""
+    graph = imported.graph
+    reached = set[str]().union(*(imported.programs[True].trained[i] for i in positions))
+    variables = [
+        replace(v, role="constant") if v.role == "parameter" and v.name not in reached else v for v in graph.variables
+    ]
+    changed = replace(graph, variables=variables)._with_initial_values(vars(graph)["_initial_values"])
+    return imported._replace(graph=changed)
 
 
-def _to_array(tensor: Any) -> Array:
-    is_narrow = tensor.is_floating_point() and tensor.dtype != torch.float64
-    return np.array((tensor.float() if is_narrow else tensor).detach().cpu().numpy(), order="C")
+def to_array(tensor: Any) -> Array:
+    """Copy a tensor to a NumPy array."""
+    return np.array((tensor.float() if tensor.dtype in NARROW else tensor).detach().cpu().numpy(), order="C")
 
 
-def _name_inputs(module: Any, count: int) -> list[str]:
-    parameters = inspect.signature(module.forward).parameters.values()
-    names = [p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
-    return [f"input:{names[i] if i < len(names) else i}" for i in range(count)]
+def _limit_length(x: Argument, captures: Sequence[Capture]) -> Argument:
+    if x.varying_axis is None:
+        return x
+    leasts, mosts = zip(*(each.sizes.find_bounds(x.length_of) for each in captures), strict=True)
+    return replace(x, min_length=max(leasts), max_length=min(filter(None, mosts), default=None))
 
 
-def _convert(module: Any, program: Any, inputs: Sequence[Argument], state: _State) -> _Program:
-    converter = Converter(inputs[0].name)
-    names = _name_placeholders(module, program, inputs, state)
-    values = {name: Value(REFERENCE + name) for name in names}
-    results = converter.convert_graph(program.graph_module, [values[name] for name in names])
-    outputs = []
-    for i, (node, result) in enumerate(zip(program.graph.output_node().args[0], results, strict=True)):
-        shape = [
-            n if isinstance(n, int) else "N" if n.node.hint == BATCH_SIZE else str(n) for n in node.meta["val"].shape
-        ]
-        if shape and (shape[0] != "N" or not all(isinstance(n, int) for n in shape[1:])):
-            raise InvalidValueError(
-                f"{type(module).__name__} must return scalars, or tensors with the batch as their first axis and fixed "
-                f"other axes; output {i} has the shape {tuple(shape)} for N rows. Transpose or drop that output."
-            )
-        reference = result.read() if shape else converter.broadcast_to_rows(result.read())
-        outputs.append(Argument(f"output:{i}", tuple(shape[1:]), name_dtype(node.meta["val"].dtype)))  # type: ignore[arg-type]
-        converter.steps.append(Step(outputs[-1].name, "to", (reference, None)))
-    if not outputs:
-        raise UnsupportedModuleError(f"{type(module).__name__} must return a tensor; got none. Return the outputs.")
-    updated = {name for name, value in values.items() if name in state.tensors and value.read() != REFERENCE + name}
-    for name in sorted(updated):
-        if state.tensors[name].requires_grad:
-            raise UnsupportedModuleError(
-                f"{type(module).__name__} must leave its parameters to the optimizer, but forward modifies {name}. "
-                "Compute a new tensor instead; for an Embedding with max_norm, normalize its output."
-            )
-        converter.steps.append(Step(UPDATE + name, "detach", (values[name].read(),)))
-    kept = [y.name for y in outputs] + [UPDATE + name for name in updated]
-    steps = remove_unused_steps(converter.steps, kept)
-    if problems := dict.fromkeys(f"{s.args[0]}{s.args[1]}" for s in steps if s.operator == UNSUPPORTED):
+def _describe_variables(
+    state: State, arrays: dict[str, tuple[Array, bool]], training: Program, own_dtype: Any, has_loss: bool
+) -> list[Variable]:
+    used = {name for step in training.steps for name in iter_references(step.args)}
+    trained = used & set[str]().union(*training.trained[: 1 if has_loss else None])
+    variables = []
+    for name, (array, requires_grad) in arrays.items():
+        is_trained = isinstance(state.tensors[name], torch.nn.Parameter) and requires_grad and name in trained
+        role = "buffer" if name in training.updated else "parameter" if is_trained else "constant"
+        is_double = role != "parameter" and array.dtype == np.float64 and own_dtype != torch.float64
+        variable = Variable(name, array.shape, role, DOUBLE if is_double else array.dtype.name, tuple(state.keys[name]))
+        # The parameter vector holds finite floating-point numbers of one precision, and only those of the state.
+        is_plain = array.dtype.kind == "f" and not is_double and variable.keys
+        if role == "constant" and not (is_plain and np.isfinite(array).all()):
+            variable = replace(variable, data=encode_array(array))
+        variables.append(variable)
+    return variables
+
+
+def _check_outputs(title: str, training: Sequence[Argument], evaluation: Sequence[Argument]) -> None:
+    if [y.shape for y in training] != [y.shape for y in evaluation]:
         raise UnsupportedModuleError(
-            f"{type(module).__name__} uses operators that sparkdl cannot run. Replace them with other operators:\n"
-            + "\n".join(problems)
+            f"{title} must return the same shapes in training and evaluation; got {[y.shape for y in training]} and "
+            f"{[y.shape for y in evaluation]} per row. Turn off auxiliary outputs, or return them in both modes."
         )
-    return _Program(fuse_steps(steps), outputs, updated, estimate_cost(converter.nodes))
-
-
-def _name_placeholders(module: Any, program: Any, inputs: Sequence[Argument], state: _State) -> list[str]:
-    own = dict(module.named_parameters(remove_duplicate=False)) | dict(module.named_buffers(remove_duplicate=False))
-    arguments = iter(inputs)
-    names = []
-    for spec in program.graph_signature.input_specs:
-        if spec.target is None:
-            names.append(next(arguments).name)
-        else:
-            key = spec.target.removeprefix("module.")
-            names.append(state.find_name(own[key] if key in own else program.constants[spec.target], key))
-    return names
+    if len(sources := {y.length_of for y in evaluation if y.varying_axis is not None}) > 1:
+        raise UnsupportedModuleError(
+            f"The outputs of {title} may follow the length of one input; they follow {' and '.join(sorted(sources))}. "
+            "Drop or pool the other outputs."
+        )

@@ -7,6 +7,7 @@ they are next read.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import keyword
@@ -23,14 +24,17 @@ from torch.fx import Node
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.fx.node import map_arg
 
-from sparkdl.nn._operators.program import REFERENCE, Step
+from sparkdl.nn._operators.program import DOUBLE, REFERENCE, Step
 from sparkdl.nn._operators.registry import OPERATORS
-from sparkdl.nn._torch.capture import locate
+from sparkdl.nn._torch.capture import Source, locate
+from sparkdl.nn._torch.isolation import NARROW
+from sparkdl.nn._torch.sizes import ROWS, Sizes
 
 RESHAPES = frozenset({
     "flatten", "ravel", "reshape", "reshape_as", "squeeze", "unflatten", "unsafe_view", "unsqueeze", "view", "view_as",
 })  # fmt: skip
 IDENTITIES = frozenset({"alias", "clone", "contiguous", "lift_fresh", "lift_fresh_copy", "positive", "requires_grad"})
+COMPARISONS = frozenset({"eq", "ge", "gt", "le", "lt", "ne"})
 CASTS = frozenset({"to", "to_copy", "type_as"})
 SHAPE_ASSERTIONS = ("assert_scalar", "assert_tensor_metadata", "sym_constrain_range")
 # Arguments that do not change values. The operators have no such parameters.
@@ -38,6 +42,10 @@ IGNORED = frozenset({
     "cudnn_enable", "cudnn_enabled", "device", "half_to_float", "implicit", "layout", "memory_format", "non_blocking",
     "out_int32", "pin_memory", "sorted", "sparse", "sparse_grad", "stable",
 })  # fmt: skip
+SIZE_OPERATORS = {
+    "Add": "add", "FloorDiv": "floordiv", "Max": "sym_max", "Min": "sym_min", "Mod": "mod", "Mul": "mul", "Pow": "pow",
+    "PythonMod": "mod",
+}  # fmt: skip
 WITH_STATISTICS = ("batch_norm", "instance_norm")
 FIRST_OUTPUT_ONLY = ("adaptive_max_pool", "embedding_bag")
 UNSUPPORTED = "unsupported"  # the operator of a step that is an error unless its result is unused
@@ -66,8 +74,10 @@ class Value:
         return self.reference
 
 
-def name_dtype(dtype: Any) -> str:
-    """Return the stored name of a PyTorch type."""
+def name_dtype(dtype: Any, own: Any = torch.float64) -> str:
+    """Return the stored name of a PyTorch type, in a module whose parameters have the type `own`."""
+    if dtype == torch.float64 != own:
+        return DOUBLE
     return "float" if dtype.is_floating_point else str(dtype).removeprefix("torch.")
 
 
@@ -77,12 +87,23 @@ class Converter:
     Attributes:
         steps: The steps so far, including unused ones.
         nodes: The nodes that became steps, for the estimate of their cost.
+        examples: A tensor without data for the result of each such node, by reference.
+        locations: The source line of each result that the module itself computes, by reference.
+        roots: The references to the batch size and to the lengths, by their names in `Sizes`.
     """
 
-    def __init__(self, first_input: str) -> None:
+    def __init__(self, source: Source, sizes: Sizes) -> None:
         self.steps: list[Step] = []
         self.nodes: list[Any] = []
-        self._rows = self.emit("sym_size", REFERENCE + first_input, 0)
+        self.examples: dict[str, Any] = {}
+        self.locations: dict[str, str] = {}
+        self.roots = {ROWS: self.emit("sym_size", REFERENCE + source.inputs[0].name, 0)}
+        for x in source.inputs:
+            if x.varying_axis is not None and x.length_of == x.name:
+                self.roots[x.name] = self.emit("sym_size", REFERENCE + x.name, x.varying_axis + 1)
+        self._sizes = sizes
+        self._dtype = source.like.dtype
+        self._has_labels = bool(source.call.labels)
         self._depth = 0
         self._location = ""
 
@@ -102,13 +123,23 @@ class Converter:
                 values[node] = self._convert_attribute(operator.attrgetter(node.target)(module))
             elif node.op == "call_function":
                 values[node] = self._convert_call(node, values)
+                self._describe_result(node, values[node])
             elif node.op == "output":
                 return map_arg(node.args[0], values.__getitem__)
         raise AssertionError("An FX graph ends in an output node.")
 
     def broadcast_to_rows(self, reference: str) -> str:
         """Repeat a scalar for each row of the batch."""
-        return self.emit("expand", reference, (self._rows,))
+        return self.emit("expand", reference, (self.roots[ROWS],))
+
+    def _describe_result(self, node: Any, value: Any) -> None:
+        if isinstance(value, Value) and isinstance(example := node.meta.get("val"), torch.Tensor):
+            self.examples.setdefault(value.read(), example)
+            if not self._depth:
+                self.locations.setdefault(value.read(), self._location)
+
+    def _name_dtype(self, dtype: Any) -> str:
+        return name_dtype(dtype, self._dtype)
 
     def _convert_attribute(self, attribute: Any) -> Any:
         if isinstance(attribute, torch.Tensor):
@@ -134,7 +165,7 @@ class Converter:
         index = node.args[1]
         if not isinstance(source, Value):
             return source[index]
-        if index and _name_operator(node.args[0].target).startswith(FIRST_OUTPUT_ONLY):
+        if index and name_operator(node.args[0].target).startswith(FIRST_OUTPUT_ONLY):
             return Value(self._reject(f"the indices that {node.args[0].target} returns"))
 
         def take(reference: Any) -> str:
@@ -153,9 +184,12 @@ class Converter:
         return Value(take(base.read()), base, take, effect, base.read())
 
     def _convert_operator(self, node: Any, values: dict[Any, Any]) -> Any:
-        name = _name_operator(node.target)
+        name = name_operator(node.target)
         if name.startswith(SHAPE_ASSERTIONS):
             return None
+        if name == "sym_size" and self._has_labels:  # the network must not read a size from the labels
+            with contextlib.suppress(_UnsupportedCallError):
+                return Value(self._encode_size(node.meta["val"].node.expr))
         first, *others = node.target._schema.arguments
         try:
             if any(argument.is_out and argument.name != "out" for argument in others):
@@ -171,7 +205,8 @@ class Converter:
             return Value(result)
         self.nodes.append(node)
         source = node.args[0] if node.args else node.kwargs[first.name]
-        if isinstance(source, Node) and not node.target._schema.is_mutable and _is_view(node, source):
+        is_pure = not node.target._schema.is_mutable or torch.Tag.inplace_view in node.target.tags
+        if isinstance(source, Node) and is_pure and _is_view(node, source):
             effect = "none" if name in {*IDENTITIES, *CASTS, "dropout", "feature_dropout"} else "moves"
             return self._view(values[source], call, "detaches" if name == "detach" else effect)
         result = call(self._encode(source, values))
@@ -180,12 +215,22 @@ class Converter:
                 self._write(values[node.args[3]], self.emit("getitem", result, 1))
                 self._write(values[node.args[4]], self.emit("getitem", result, 2))
             return Value(self.emit("getitem", result, 0))
+        result = self._match_precision(node, result)
         if (target := node.kwargs.get("out", source if first.is_write else None)) is not None:
-            if (dtype := name_dtype(node.meta["val"].dtype)) != "float" or name in ("eq", "ge", "gt", "le", "lt", "ne"):
+            if (dtype := self._name_dtype(node.meta["val"].dtype)) != "float" or name in COMPARISONS:
                 result = self.emit("to", result, dtype)
             self._write(values[target], result)
             return values[target]
         return Value(result)
+
+    def _match_precision(self, node: Any, reference: str) -> str:
+        """Give a result its precision in PyTorch, where that is not the one that the interpreter would choose."""
+        own, *given = (getattr(each.meta.get("val"), "dtype", None) for each in (node, *node.all_input_nodes))
+        if own == torch.float64 != self._dtype:
+            return self.emit("to", reference, DOUBLE)
+        if own is not None and own.is_floating_point and torch.float64 in given and self._dtype != torch.float64:
+            reference = self.emit("to", reference, "float")
+        return self.emit("round_to", reference, str(own).removeprefix("torch.")) if own in NARROW else reference
 
     def _write(self, target: Value, reference: str) -> None:
         """Give a tensor a new value. For a view, put the elements into the tensor that owns the memory."""
@@ -214,13 +259,13 @@ class Converter:
             shape = self._encode_shape(result.shape)
             return lambda x: self.emit("reshape", x, shape)
         if name in CASTS:
-            return lambda x: self.emit("to", x, name_dtype(result.dtype))
+            return lambda x: self.emit("to", x, self._name_dtype(result.dtype))
         if name not in OPERATORS or node.target.namespace != "aten":
             raise _UnsupportedCallError(str(node.target))
         args, dtype = _bind_arguments(node, name)
         encoded = self._encode(args, values)
         if dtype is not None:
-            return lambda x: self.emit(name, self.emit("to", x, name_dtype(dtype)), *encoded)
+            return lambda x: self.emit(name, self.emit("to", x, self._name_dtype(dtype)), *encoded)
         return lambda x: self.emit(name, x, *encoded)
 
     def _encode_shape(self, shape: Sequence[Any]) -> tuple[Any, ...]:
@@ -231,13 +276,12 @@ class Converter:
         return tuple(map(self._encode_size, sizes))
 
     def _encode_size(self, size: Any) -> Any:
-        """Compute a symbolic length from the batch size."""
+        """Compute a symbolic length from the batch size and the lengths of the inputs."""
         if isinstance(size, int) or size.is_Integer:
             return int(size)
         if size.is_Symbol and size.name.startswith("s"):
-            return self._rows
-        name = type(size).__name__.lower()
-        if name not in ("add", "mul", "pow", "floordiv"):
+            return self.roots[self._sizes.names.get(size, ROWS)]
+        if (name := SIZE_OPERATORS.get(type(size).__name__)) is None:
             raise _UnsupportedCallError(f"a reshape to the length {size}")
         return functools.reduce(functools.partial(self.emit, f"size_{name}"), map(self._encode_size, size.args))
 
@@ -247,7 +291,7 @@ class Converter:
         if isinstance(arg, tuple | list):
             return tuple(self._encode(item, values) for item in arg)
         if isinstance(arg, torch.dtype):
-            return name_dtype(arg)
+            return self._name_dtype(arg)
         if isinstance(arg, float) and not math.isfinite(arg):
             return str(arg)
         if not isinstance(arg, bool | int | float | str | None):
@@ -285,7 +329,7 @@ class Converter:
         return result
 
 
-def _name_operator(target: Any) -> str:
+def name_operator(target: Any) -> str:
     """Return the name that all overloads of an operator and its in-place form share, such as "add" for `aten.add_`."""
     name = str(getattr(target, "_opname", ""))
     return name.strip("_").removeprefix("i") if name in ("__iand__", "__ior__", "__ixor__") else name.strip("_")

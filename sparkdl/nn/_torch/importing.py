@@ -38,6 +38,6 @@ def from_torch(module: Any, *examples: Any) -> OperatorGraph:
             f"from_torch takes a torch.nn.Module and example inputs; got a {type(module).__name__} and {len(examples)} "
             "inputs. Write from_torch(module, x), with one batch for each argument of forward."
         )
-    from sparkdl.nn._torch.assembly import import_module
+    from sparkdl.nn._torch.assembly import import_for_examples
 
-    return import_module(module, examples)
+    return import_for_examples(module, examples)

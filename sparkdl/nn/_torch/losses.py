@@ -2,23 +2,37 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
+import logging
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch._subclasses import FakeTensorMode
+from torch.fx.experimental.symbolic_shapes import ShapeEnv
 from torch.nn import functional
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from sparkdl._typing import Array, Shape
+from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.errors import ConfigError
+from sparkdl.inputs import LABEL_PADDING
+from sparkdl.nn._operators.program import Argument
 from sparkdl.nn._torch.assembly import import_module
-from sparkdl.nn.losses._graph import GraphLoss
+from sparkdl.nn._torch.calling import Arrangement, Call, list_tensors
+from sparkdl.nn._torch.converter import name_dtype
+from sparkdl.nn._torch.isolation import isolate
+from sparkdl.nn.containers._operator_graph import OperatorGraph
+from sparkdl.nn.losses._graph import GraphLoss, Link
 from sparkdl.nn.losses._probing import ROWS, draw_outputs, takes_class_indices
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
+
+log = logging.getLogger(__name__)
 
 CLASSES_BY_FUNCTION = {
     functional.binary_cross_entropy: torch.nn.BCELoss,
@@ -34,6 +48,8 @@ CLASSES_BY_FUNCTION = {
 }
 CLASS_LOSSES = (torch.nn.CrossEntropyLoss, torch.nn.NLLLoss)
 BINARY_LOSSES = (torch.nn.BCEWithLogitsLoss, torch.nn.BCELoss)
+MAX_PROBED_VALUES = 1 << 14  # per row; larger outputs, such as a language model's, are probed without data
+MAX_IMBALANCE = 0.01
 
 
 class Targets(NamedTuple):
@@ -43,11 +59,15 @@ class Targets(NamedTuple):
         shape: Shape of one row's targets, or None if it follows from the outputs.
         are_classes: Whether they are class labels, or None if the loss decides.
         are_binary: Whether the user has declared them to be 0 or 1, with one logit each.
+        are_padded: Whether they are lists with one value per position of the outputs.
+        varying_axes: For each output, the axis of a row whose length varies, or None. It may be left empty.
     """
 
     shape: Shape | None = None
     are_classes: bool | None = None
     are_binary: bool = False
+    are_padded: bool = False
+    varying_axes: Sequence[int | None] = ()
 
 
 class NotTorchLossError(ConfigError):
@@ -55,10 +75,7 @@ class NotTorchLossError(ConfigError):
 
 
 class TorchLoss(torch.nn.Module):  # type: ignore[misc]
-    """Computes each row's loss and weight. The loss is no submodule, so its tensors become constants of the graph.
-
-    Errors of the import show the name of this class.
-    """
+    """Computes each row's loss and weight. The loss is no submodule, so its tensors become constants of the graph."""
 
     def __init__(self, compute: Callable[..., tuple[Any, Any]]) -> None:
         super().__init__()
@@ -105,7 +122,7 @@ def import_loss(loss: Any, outputs: Any, targets: Targets) -> Loss:
     Raises:
         ConfigError: If the loss does not suit the outputs and the targets, or is not a mean over the rows.
     """
-    tensors = [leaf for leaf in tree_flatten(outputs)[0] if isinstance(leaf, torch.Tensor)]
+    tensors = list_tensors(outputs)
     if (standard := to_standard_loss(loss)) is None:
         return _import_function(loss, outputs, targets)
     if len(tensors) > 1:
@@ -114,6 +131,9 @@ def import_loss(loss: Any, outputs: Any, targets: Targets) -> Loss:
             "loss per output, or a function of the outputs and the targets."
         )
     shape = tuple(tensors[0].shape[1:])
+    is_per_token = len(shape) == 2 and targets.shape == shape[:1] != shape[1:] and isinstance(standard, CLASS_LOSSES)
+    if is_per_token or any(axis is not None for axis in targets.varying_axes):
+        return _import_token_loss(standard, tensors[0], targets)
     has_indices = isinstance(standard, CLASS_LOSSES) and (
         targets.shape is None or math.prod(targets.shape) != math.prod(shape) or isinstance(standard, torch.nn.NLLLoss)
     )
@@ -131,9 +151,9 @@ def import_loss(loss: Any, outputs: Any, targets: Targets) -> Loss:
     if fits_built_in and given in (expected, expected == (1,) and ()) and (equal := find_equal_loss(standard)):
         return equal
     compute = functools.partial(_compute_standard_terms, standard, tensors[0].dtype, has_indices)
-    y = np.zeros((ROWS, *expected), np.int64 if has_indices else np.float32)
+    y = Argument("", expected, "int64" if has_indices else "float")
     return GraphLoss(
-        import_module(TorchLoss(compute), [draw_outputs(shape), y]),
+        _export(standard, compute, tensors, y, targets),
         expected,
         target="classes" if has_classes else "values",
         link=_choose_link(standard),
@@ -141,6 +161,81 @@ def import_loss(loss: Any, outputs: Any, targets: Targets) -> Loss:
         comparable=has_classes or is_binary or (not has_indices and given in (shape, ())),
         ignore_index=standard.ignore_index if has_classes and has_indices else None,
     )
+
+
+def _export(loss: Any, compute: Callable[..., Any], zs: Sequence[Any], y: Argument, targets: Targets) -> OperatorGraph:
+    """Import a function from the outputs and the targets to each row's loss and weight."""
+    inputs = [Argument(str(i), tuple(z.shape[1:]), name_dtype(z.dtype)) for i, z in enumerate(zs)]
+    inputs.append(replace(y, name="targets"))
+    axes = [*(targets.varying_axes or [None] * len(zs)), 0 if targets.are_padded else None]
+    first = next((x.name for x, axis in zip(inputs, axes, strict=True) if axis is not None), "")
+    inputs = [
+        x if axis is None else replace(x, varying_axis=axis, length_of=first)
+        for x, axis in zip(inputs, axes, strict=True)
+    ]
+    dtype = torch.float64 if zs[0].dtype == torch.float64 else torch.float32
+    return import_module(TorchLoss(compute), Arrangement(inputs, Call(tuple(range(len(inputs))))), loss, dtype).graph
+
+
+def _import_token_loss(loss: Any, z: Any, targets: Targets) -> Loss:
+    """Import a standard loss as the mean over the positions whose label is not padding."""
+    shape = tuple(z.shape[1:])
+    axis = next(iter(targets.varying_axes), None)
+    has_classes = isinstance(loss, CLASS_LOSSES)
+    width = math.prod(shape) // shape[axis or 0]
+    if (axis is not None and not targets.are_padded) or len(shape) > 2 or (width > 1) != has_classes:
+        raise ConfigError(
+            f"{type(loss).__name__} takes one label per position, and one output per position or per position and "
+            f"class; got outputs of shape {shape} per row and labels of shape {targets.shape}. Pool the outputs, or "
+            "pass a function of the outputs and the targets."
+        )
+
+    def compute(zs: Sequence[Any], y: Any) -> tuple[Any, Any]:
+        unreduced = copy.copy(loss)
+        unreduced.reduction = "none"
+        scores = zs[0].movedim(-1, 1) if axis else zs[0]
+        kept = y != LABEL_PADDING
+        if not has_classes:
+            return (unreduced(scores.reshape(y.shape), y * kept) * kept).sum(1), kept.sum(1).to(y.dtype)
+        y = torch.where(kept, y, loss.ignore_index)
+        kept = y != loss.ignore_index
+        weights = kept.to(scores.dtype) if loss.weight is None else loss.weight[y * kept] * kept
+        return unreduced(scores.flatten(0, 1), y.flatten()).reshape(y.shape).sum(1), weights.sum(1)
+
+    y = Argument("", (shape[axis or 0],), "int64" if has_classes else "float")
+    link: Link = "last_softmax" if has_classes else _choose_link(loss)
+    return GraphLoss(_export(loss, compute, [z], y, targets), y.shape, link=link, comparable=False)
+
+
+def wrap_own_loss(graph: OperatorGraph, allows_classes: bool) -> Loss | None:
+    """Describe the loss that a module computes from its labels. Return None if it is the default for classes."""
+    prediction, *others, labels = graph.inputs
+    if labels.varying_axis is not None and all(y.varying_axis is None for y in (prediction, *others)):
+        raise ConfigError(
+            "Lists of labels that vary in length need one output per position; the module returns the shape "
+            f"{prediction.shape} per row. Pad the labels to one length."
+        )
+    are_indices = labels.dtype == "int64" and prediction.shape[-1:] > (1,)
+    has_classes = allows_classes and are_indices and len(prediction.shape) == 1 and math.prod(labels.shape) == 1
+    has_tokens = are_indices and len(prediction.shape) == 2 and labels.shape == prediction.shape[:1]
+    loss = GraphLoss(
+        graph,
+        labels.shape,
+        target="classes" if has_classes else "values",
+        link="softmax" if has_classes else "last_softmax" if has_tokens else "identity",
+        from_logits=has_classes,
+        comparable=has_classes,
+        is_batch_mean=True,
+        predicted=1 if others else None,
+    )
+    if has_classes and not others:
+        z = 4 * draw_outputs(prediction.shape)
+        y = np.arange(ROWS) % prediction.shape[0]
+        with use_numpy_in_thread():
+            own, default = (each(z, y, None) for each in (loss, SoftmaxCrossEntropy()))
+        if np.allclose(own[:2], default[:2]) and np.allclose(own[2], default[2]):
+            return None
+    return loss
 
 
 def _squeeze(shape: Shape) -> Shape:
@@ -176,10 +271,9 @@ def _flatten_rows(x: Any) -> Any:
 
 def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
     leaves, structure = tree_flatten(outputs)
-    tensors = [leaf for leaf in leaves if isinstance(leaf, torch.Tensor)]
+    tensors = list_tensors(outputs)
     dtype = tensors[0].dtype
     shapes = [tuple(t.shape[1:]) for t in tensors]
-    zs = [torch.tensor(draw_outputs(shape)).to(t.dtype) for shape, t in zip(shapes, tensors, strict=True)]
 
     def call(zs: Sequence[Any], y: Any) -> Any:
         # A scalar output of the module has been repeated for each row.
@@ -187,21 +281,28 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
         z = tree_unflatten([next(parts) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves], structure)
         return function(z, y.to(dtype) if y.is_floating_point() else y)
 
-    def evaluate(y: Array) -> Any:
-        return call(zs, torch.tensor(y)).detach()
-
     given = shapes[0] if targets.shape is None else targets.shape
     has_scores = len(shapes) == 1 and len(shapes[0]) == 1 and shapes[0] != (1,) and not targets.shape
-    has_classes = has_scores and (takes_class_indices(evaluate) if targets.are_classes is None else targets.are_classes)
-    y = _choose_example_targets(call, zs, () if has_classes else given, shapes[0], has_classes)
-    value = call(zs, y)
-    if value.requires_grad:
-        raise ConfigError(
-            "The loss must depend only on the outputs and the targets, but it uses trainable parameters. Compute that "
-            "term in the module's forward and return it as another output, or use the optimizer's weight_decay."
-        )
-    if not value.ndim:
-        _check_mean(float(value), float(call([torch.cat([z, z]) for z in zs], torch.cat([y, y]))))
+    has_scores &= all(axis is None for axis in targets.varying_axes)
+    is_large = sum(map(math.prod, shapes)) > MAX_PROBED_VALUES and not has_scores
+    no_data = FakeTensorMode(allow_non_fake_inputs=True, shape_env=ShapeEnv()) if is_large else contextlib.nullcontext()
+    with isolate(function), no_data:
+        values = (torch.empty(ROWS, *shape) if is_large else torch.tensor(draw_outputs(shape)) for shape in shapes)
+        zs = [z.to(t.dtype) for z, t in zip(values, tensors, strict=True)]
+        has_classes = has_scores and bool(targets.are_classes)
+        if has_scores and targets.are_classes is None:
+            has_classes = takes_class_indices(lambda y: call(zs, torch.tensor(y)).detach())
+        y = _choose_example_targets(call, zs, () if has_classes else given, shapes[0], has_classes)
+        value = call(zs, y)
+        if value.requires_grad:
+            raise ConfigError(
+                "The loss must depend only on the outputs and the targets, but it uses trainable parameters. Compute "
+                "that term in forward and return it as another output, or use the optimizer's weight_decay."
+            )
+        if not value.ndim and not is_large:
+            twice = float(call([torch.cat([z, z]) for z in zs], torch.cat([y, y])))
+            if abs(twice) > 1.5 * abs(float(value)) > 0:
+                raise _build_sum_error(float(value), twice)
 
     def compute(zs: Sequence[Any], y: Any) -> tuple[Any, Any]:
         losses = call(zs, y)
@@ -209,13 +310,14 @@ def _import_function(function: Any, outputs: Any, targets: Targets) -> Loss:
         return rows, torch.ones_like(rows)
 
     is_binary = targets.are_binary and not has_classes
+    is_fixed = all(axis is None for axis in targets.varying_axes)
     return GraphLoss(
-        import_module(TorchLoss(compute), [*zs, y]),
+        _export(function, compute, tensors, Argument("", tuple(y.shape[1:]), name_dtype(y.dtype)), targets),
         tuple(y.shape[1:]),
         target="classes" if has_classes else "values",
         link="softmax" if has_classes else "sigmoid" if is_binary else "identity",
         from_logits=has_classes or is_binary,
-        comparable=has_classes or (len(shapes) == 1 and (given or (1,)) == (shapes[0] or (1,))),
+        comparable=has_classes or (is_fixed and len(shapes) == 1 and (given or (1,)) == (shapes[0] or (1,))),
         is_batch_mean=not value.ndim,
     )
 
@@ -256,10 +358,34 @@ class _RejectRowPairs(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
         return func(*args, **(kwargs or {}))
 
 
-def _check_mean(once: float, twice: float) -> None:
-    """Raise ConfigError if a loss doubles, or nearly so, when each row of the batch is repeated."""
-    if abs(twice) > 1.5 * abs(once) > 0:
-        raise ConfigError(
-            f"The loss must be a mean over the rows, because workers average their gradients; it grew from {once:.4g} "
-            f"to {twice:.4g} when the batch was repeated. Divide the sum by the batch size, as in z.shape[0]."
-        )
+def check_reduction(loss: GraphLoss, z: Array, y: Array, splits_batches: bool) -> None:
+    """Check a mean loss on real rows. If batches are split, warn unless the terms with counts add up over the parts.
+
+    Raises:
+        ConfigError: If the loss is a sum over the rows.
+    """
+
+    def compute_mean(*parts: Any) -> float:
+        total, weight = np.sum([loss(z[rows], y[rows], None)[:2] for rows in parts], axis=0)
+        return float(total / (weight or 1))
+
+    half = np.arange(len(z) // 2)
+    once, twice = compute_mean(half), compute_mean(np.tile(half, 2))
+    if once and math.isclose(twice, 2 * once, rel_tol=0.1):
+        raise _build_sum_error(once, twice)
+    if splits_batches and loss._graph is not loss.graph and not loss._graph._is_random_in_evaluation:
+        whole, split = compute_mean(slice(None)), compute_mean(half, slice(len(half), None))
+        if math.isclose(twice, once, rel_tol=MAX_IMBALANCE) and not math.isclose(whole, split, rel_tol=MAX_IMBALANCE):
+            log.warning(
+                "the terms of the loss are means over different elements, so splitting a minibatch among workers or "
+                "microbatches changes it (from %.4g to %.4g on the first rows). Divide all terms by the same count",
+                whole,
+                split,
+            )
+
+
+def _build_sum_error(once: float, twice: float) -> ConfigError:
+    return ConfigError(
+        f"The loss must be a mean over the rows, because workers average their gradients; it grew from {once:.4g} to "
+        f"{twice:.4g} when the batch was repeated. Divide the sum by the batch size, as in z.shape[0]."
+    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -10,10 +11,11 @@ import torch
 
 
 class PythonState:
-    """A snapshot of a module's plain attributes and of the global random generators."""
+    """A snapshot of the plain attributes of modules or other objects, and of the global random generators."""
 
-    def __init__(self, module: Any) -> None:
-        self._parts = [(name, part, dict(vars(part))) for name, part in module.named_modules()]
+    def __init__(self, module: Any, others: Sequence[Any] = ()) -> None:
+        parts = [*module.named_modules(), *((type(other).__name__, other) for other in others)]
+        self._parts = [(name, part, dict(vars(part))) for name, part in parts]
         self._generators = _read_generators()
         self._drawn: list[str] = []
         self._changed: dict[str, Any] = {}
@@ -27,12 +29,6 @@ class PythonState:
                 is_counter = type(old) in (int, float) and type(new) in (int, float) and new != old
                 if is_counter or (isinstance(old, torch.Tensor) and new is not old):
                     self._changed[f"{prefix}.{name}".lstrip(".")] = old
-
-    def remove_new_attributes(self) -> None:
-        """Delete the attributes that `forward` has added, in place. They may hold tensors without data."""
-        for _, part, attributes in self._parts:
-            for name in vars(part).keys() - attributes.keys():
-                del vars(part)[name]
 
     def describe_lost_changes(self, program: Any) -> list[str]:
         """Describe the changes that the exported program will not repeat. A tensor matters only if it was read."""

@@ -18,6 +18,7 @@ from sparkdl.inputs import Input, Inputs
 from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn._operators.lookups import ROWS, Lookup, LookupTracer
+from sparkdl.nn._operators.packing import count_columns, infer_joined_shape, join_outputs, measure_cells, split_inputs
 from sparkdl.nn._operators.program import REFERENCE, Argument, Interpreter, Step, Variable, iter_references
 from sparkdl.nn._operators.registry import Run
 from sparkdl.nn.cost import Cost
@@ -68,9 +69,32 @@ class OperatorGraph(Layer):
     @property
     def in_shape(self) -> Shape:
         """The `in_shape` for `Model`: the shape of the only float input, or all inputs flattened and concatenated."""
-        if len(self.inputs) == 1 and self.inputs[0].dtype == "float":
+        if len(self.inputs) == 1 and self.inputs[0].dtype == "float" and not self.pads_inputs:
             return self.inputs[0].shape
-        return Inputs(Input(x.name.removeprefix("input:"), x.shape) for x in self.inputs)
+        shapes = (x.shape if x.varying_axis is None else (1,) for x in self.inputs)
+        return Inputs(Input(x.name.removeprefix("input:"), shape) for x, shape in zip(self.inputs, shapes, strict=True))
+
+    @cached_property
+    def pads_inputs(self) -> bool:
+        """Whether an input holds lists of varying length, which each batch pads to its longest."""
+        return any(x.varying_axis is not None for x in self.inputs)
+
+    @cached_property
+    def has_varying_outputs(self) -> bool:  # type: ignore[override]
+        return any(y.varying_axis is not None for y in self.outputs)
+
+    def measure_outputs(self, x: Array) -> Array:
+        """Count the positions of outputs of varying length that are not padding.
+
+        Args:
+            x: Inputs of shape (N, *in_shape).
+
+        Returns:
+            The length (N,) of each row's outputs.
+        """
+        source = next(y.length_of for y in self.outputs if y.varying_axis is not None)
+        position = [argument.name for argument in self.inputs].index(source)
+        return measure_cells(self.inputs[position], x[:, sum(map(count_columns, self.inputs[:position]))])
 
     def _with_initial_values(self, values: Mapping[str, Array]) -> Self:
         """Return an equal network whose initializers give these values, by parameter name. They are never saved."""
@@ -156,14 +180,12 @@ class OperatorGraph(Layer):
         return state
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        if math.prod(in_shape) != sum(math.prod(x.shape) for x in self.inputs):
+        if math.prod(in_shape) != sum(map(count_columns, self.inputs)):
             raise InvalidValueError(
                 f"The imported network takes samples of the shapes {[x.shape for x in self.inputs]}, flattened and "
                 f"concatenated; got {tuple(in_shape)}. Import the model again with inputs of the right shape."
             )
-        if len(self.outputs) == 1:
-            return self.outputs[0].shape or (1,)
-        return (sum(math.prod(y.shape) for y in self.outputs),)
+        return infer_joined_shape(self.outputs)
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         values = vars(self).get("_initial_values", {})
@@ -174,23 +196,39 @@ class OperatorGraph(Layer):
         }
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, TracedPass]:
-        dtype = next(iter(p.values())).dtype if p else np.result_type(x.dtype, np.float32)
+        is_double = x.dtype.kind != "O" and np.result_type(x.dtype, np.float32) == np.float64
+        dtype = next(iter(p.values())).dtype if p else np.dtype(np.float64 if is_double else np.float32)
+        self.out_shape(x.shape[1:])
         trace = TracedPass()
-        values = self._constants | (trace.trace_parameters(p) if ctx.keep else dict(p))
-        for variable in self._variables_to_convert:
-            values[variable.name] = _cast(stop_gradient(values[variable.name]), _resolve(variable.dtype, dtype))
-        values |= self._split_inputs(trace.trace_input(x) if ctx.keep else x, dtype)
+        inputs = split_inputs(self.inputs, trace.trace_input(x) if ctx.keep else x)
+        ys = self._compute_outputs(p, inputs, Run(ctx, dtype), trace)
+        return trace.finish(join_outputs(self.outputs, ys)), trace
+
+    def _compute_outputs(self, p: Params, inputs: Sequence[Any], run: Run, trace: TracedPass) -> list[Any]:
+        """Run the steps on separate inputs, and record the new buffers in `trace`."""
+        ctx, dtype = run
+        values = self._bind_values(trace.trace_parameters(p) if ctx.keep else p, inputs, dtype)
         if not ctx.train and ctx.rng is None and self._is_random_in_evaluation:
-            ctx = replace(ctx, rng=np.random.default_rng(0))
-        self._get_interpreter(ctx.train, getattr(p, "constants", frozenset())).run(values, Run(ctx, dtype))
+            run = Run(replace(ctx, rng=np.random.default_rng(0)), dtype)
+        self._get_interpreter(ctx.train, getattr(p, "constants", frozenset())).run(values, run)
         for name in self._buffer_names:
             if UPDATE + name in values:
                 trace.new_buffers[name,] = stop_gradient(values[UPDATE + name]).astype(dtype)
-        ys = [values[y.name].astype(dtype, copy=False) for y in self.outputs]
-        if len(ys) == 1:
-            return trace.finish(ys[0].reshape(len(x), *self.outputs[0].shape or (1,))), trace
-        flat = [y.reshape(len(x), math.prod(y.shape[1:])) for y in ys]
-        return trace.finish(np.concatenate(flat, axis=1)), trace
+        return [values[y.name].astype(dtype, copy=False) for y in self.outputs]
+
+    def _bind_values(self, p: Params, inputs: Sequence[Any], dtype: np.dtype[Any]) -> dict[str, Any]:
+        """Return the variables and the inputs by name, in the types that the steps expect."""
+        values = self._constants | dict(p)
+        for variable in self._variables_to_convert:
+            values[variable.name] = _cast(stop_gradient(values[variable.name]), _resolve(variable.dtype, dtype))
+        for argument, part in zip(self.inputs, inputs, strict=True):
+            value = values[argument.name] = part.astype(_resolve(argument.dtype, dtype), copy=False)
+            if value.dtype.kind != "f" and (is_wrong := value != stop_gradient(part)).any():
+                raise InvalidValueError(
+                    f"The input {argument.name!r} takes values of the type {argument.dtype}; got "
+                    f"{stop_gradient(part)[is_wrong][0]}. Convert the values, or import the model with a float input."
+                )
+        return values
 
     def backward(self, p: Params, cache: TracedPass, dy: Array, g: Grads, ctx: Ctx) -> Array:
         with np.errstate(all="ignore"):
@@ -203,23 +241,6 @@ class OperatorGraph(Layer):
         madds, work, moved = self.cost
         size = sum(math.prod(v.shape) for v in self.variables if not v.data)
         return Cost(madds, work, len(self.steps), moved + size, size)
-
-    def _split_inputs(self, x: Any, dtype: np.dtype[Any]) -> dict[str, Any]:
-        self.out_shape(x.shape[1:])
-        flat = x.reshape(len(x), math.prod(x.shape[1:]))
-        parts = {}
-        start = 0
-        for argument in self.inputs:
-            stop = start + math.prod(argument.shape)
-            part = (flat if len(self.inputs) == 1 else flat[:, start:stop]).reshape(len(x), *argument.shape)
-            parts[argument.name] = part.astype(_resolve(argument.dtype, dtype), copy=False)
-            if argument.dtype != "float" and (is_wrong := parts[argument.name] != stop_gradient(part)).any():
-                raise InvalidValueError(
-                    f"The input {argument.name!r} takes values of the type {argument.dtype}; got "
-                    f"{stop_gradient(part)[is_wrong][0]}. Convert the values, or import the model with a float input."
-                )
-            start = stop
-        return parts
 
     def _get_interpreter(self, train: bool, frozen: frozenset[str]) -> Interpreter:
         interpreters = vars(self).setdefault("_interpreters", {})
@@ -246,24 +267,24 @@ class OperatorGraph(Layer):
 
     @cached_property
     def _is_random_in_evaluation(self) -> bool:
-        return any(map(_is_random, self.steps))
+        return any(map(is_random, self.steps))
 
     @cached_property
     def _is_stochastic(self) -> bool:
         """Whether a training pass draws random numbers or uses the statistics of its batch."""
         steps = self.training_steps or self.steps
-        return any(_is_random(step) or (step.operator == "batch_norm" and step.args[5]) for step in steps)
+        return any(is_random(step) or (step.operator == "batch_norm" and step.args[5]) for step in steps)
 
     @cached_property
     def _lookups(self) -> dict[str, Lookup]:
         """The embedding tables that allow sparse updates, including those whose indices get a constant offset."""
+        steps = self.training_steps or self.steps
+        if self.pads_inputs or not any(step.operator.startswith("embedding") for step in steps):
+            return {}
         width = sum(math.prod(x.shape) for x in self.inputs)
         ends = np.cumsum([math.prod(x.shape) for x in self.inputs])
         parts = np.split(np.tile(np.arange(width), (ROWS, 1)), ends[:-1], axis=1)
         codes = {x.name: part.reshape(ROWS, *x.shape) for x, part in zip(self.inputs, parts, strict=True)}
-        steps = self.training_steps or self.steps
-        if not any(step.operator.startswith("embedding") for step in steps):
-            return {}
         tracer = LookupTracer(dict(self._constants), codes)
         tracer.trace(steps, self._list_results())
         names = {v.name for v in self.variables if not v.data}
@@ -281,7 +302,8 @@ USES_DROPOUT: dict[str, Callable[[Sequence[Any]], Any]] = {
 }
 
 
-def _is_random(step: Step) -> bool:
+def is_random(step: Step) -> bool:
+    """Return whether a step draws random numbers."""
     if step.operator in USES_DROPOUT:
         return bool(USES_DROPOUT[step.operator](step.args))
     return step.operator.startswith(RANDOM_OPERATORS)

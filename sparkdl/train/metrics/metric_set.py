@@ -216,6 +216,8 @@ class MetricSet:
         acc[0] += loss
         acc[1] += weight
         acc[2] += len(z)
+        if not self.metrics:
+            return
         weights = np.ones(len(z)) if w is None else w.astype(np.float64, copy=False)
         ignored = getattr(self.loss, "ignore_index", None)
         if ignored is not None:

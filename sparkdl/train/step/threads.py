@@ -131,7 +131,7 @@ class MinibatchThreadPool:
             self._work = model.net.estimate_cost(model.in_shape).work
         work = cost_in_forward_passes * num_rows * self._work
         min_work = max(LEAST_WORK * self.count, LEAST_REUSE * model.layout.num_trainable)
-        if num_rows < LEAST_ROWS * self.count or work < min_work:
+        if num_rows < LEAST_ROWS * self.count or work < min_work or model.net.has_varying_outputs:
             return False
         make_blas_single_threaded()
         return True

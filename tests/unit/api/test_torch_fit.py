@@ -204,7 +204,7 @@ def test_requested_preprocessing_is_applied():
         ({"columns": {"item": "category"}}, ROWS, "'item' has Category"),
         ({"features": ["history", "item", "a"]}, ROWS, r"one column per argument of Clicks.forward\(history, item\)"),
         ({}, ROWS.assign(item="pen"), "column 'item' has type .*string"),
-        ({}, ROWS.assign(history=[[1, 2]] + [[1]] * (N - 1)), "column 'history': wrong length"),
+        ({"columns": {"history": Tensor((2,), "int64")}}, ROWS.assign(history=[[1, 2], [1]] * 12), "wrong length"),
         ({"columns": {"history": Tensor((4,), "int64")}}, ROWS, "3 elements, expected 4"),
     ],
 )

@@ -1,4 +1,4 @@
-"""The column kind of values that reach the network unchanged."""
+"""The column kinds of values that reach the network unchanged."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular._kinds import base
 from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
+from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 
@@ -112,6 +113,75 @@ class TensorFeatureEncoder(Feature):
 
     def _choose_baseline(self) -> object:
         return np.zeros(self.input_spec.shape).tolist()
+
+
+@dataclass(frozen=True)
+class PaddedTensor(VariableLengthKind):
+    """A list of any length for a PyTorch module. Each minibatch pads its lists at the end, to the longest one.
+
+    `fit` gives this kind to a column whose first rows differ in length. Missing values are invalid.
+
+    Args:
+        shape: Shape of one element of the list.
+        dtype: Type of the values. Integers must be at most 2**53 in magnitude.
+        padding: The value that fills up the shorter lists.
+    """
+
+    shape: tuple[int, ...] = ()
+    dtype: Literal["float32", "float64", "int64", "bool"] = "int64"
+    padding: float = 0.0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        object.__setattr__(self, "shape", self._element.shape)
+        for reason, is_wrong in self._element._find_wrong_values(np.array([self.padding], float)).items():
+            if is_wrong.any():
+                raise InvalidValueError(f"PaddedTensor(padding={self.padding!r}): the padding is {reason}. Change it.")
+
+    @property
+    def _element(self) -> Tensor:
+        return Tensor(self.shape, self.dtype)
+
+    def _infer_source(self, name: str, arrow_type: pa.DataType) -> base.ColumnSource:
+        if not is_list(arrow_type):
+            raise base.build_type_error(name, arrow_type, "lists")
+        return self._element._resolve_column(name, arrow_type.value_type).source
+
+    def _serialize(self, name: str, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Payloads:
+        problems.add(name, "null", np.flatnonzero(null_mask(values)), "null")
+        column = TableColumn(name, self._element, "number")
+        elements, _, _, lengths = base.read_list_elements(self._element._read, column, values, missing, problems)
+        cells = [part.tobytes() for part in np.split(elements.astype(self._element._dtype), lengths.cumsum()[:-1])]
+        return Payloads(cells, cells)
+
+    def _find_missing(self, stored: Array) -> Array:
+        return np.zeros(len(stored), bool)
+
+    def _fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
+        return PaddedTensorFeatureEncoder(column)
+
+    def _restore(self, column: TableColumn, state: base.State) -> Feature:
+        return PaddedTensorFeatureEncoder(column)
+
+
+@dataclass(frozen=True, eq=False)
+class PaddedTensorFeatureEncoder(Feature):
+    """Puts the bytes of each list's float64 values into one cell. The network pads them."""
+
+    @property
+    def input_spec(self) -> Input:
+        return Input(self.column.name, (1,))
+
+    def encode(self, stored: Array) -> Array:
+        dtype = cast(PaddedTensor, self.column.kind)._element._dtype
+        return np.array([np.frombuffer(cell, dtype).astype(np.float64).tobytes() for cell in stored], object)[:, None]
+
+    def describe(self) -> str:
+        kind = cast(PaddedTensor, self.column.kind)
+        return f"lists of {kind.dtype} of shape {kind.shape}, padded with {kind.padding:g}"
+
+    def _choose_baseline(self) -> object:
+        return []
 
 
 def unnest(arrow_type: pa.DataType) -> tuple[int, pa.DataType]:
