@@ -106,6 +106,16 @@ def _eye(n: int, m: int | None, dtype: str | None, *, run: Run) -> Any:
 
 
 @register()
+def _tril_indices(row: int, col: int, offset: int, dtype: str | None, *, run: Run) -> Any:
+    return np.array(np.tril_indices(row, offset, col), run.resolve_dtype(dtype or "int64"))
+
+
+@register()
+def _triu_indices(row: int, col: int, offset: int, dtype: str | None, *, run: Run) -> Any:
+    return np.array(np.triu_indices(row, offset, col), run.resolve_dtype(dtype or "int64"))
+
+
+@register()
 def _bernoulli(x: Any, p: Any, *, run: Run) -> Any:
     return (run.get_rng().random(x.shape) < (x if p is None else p)).astype(x.dtype)
 

@@ -15,7 +15,7 @@ from sparkdl.nn._operators.registry import OPERATORS, Run, find_memory_order, re
 from sparkdl.nn.containers._fusion import _ReLUInPlace
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers import activation
-from sparkdl.ops import elementwise
+from sparkdl.ops import elementwise, gamma
 
 SELU_ALPHA = 1.6732632423543772
 SELU_SCALE = 1.0507009873554805
@@ -36,6 +36,8 @@ BINARY: dict[str, Any] = {
     **{f"logical_{name}": getattr(np, f"logical_{name}") for name in ("and", "or", "xor")},
     **{prefix + n: getattr(np, f"bitwise_{n}") for n in ("and", "or", "xor") for prefix in ("", "bitwise_")},
     **{n: getattr(np, n) for n in ("floor_divide", "fmod", "hypot", "logaddexp", "maximum", "minimum", "remainder")},
+    **dict.fromkeys(("bitwise_left_shift", "lshift", "ilshift"), np.left_shift),
+    **dict.fromkeys(("bitwise_right_shift", "rshift", "irshift"), np.right_shift),
     "atan2": np.arctan2,
     "eq": np.equal,
     "ge": np.greater_equal,
@@ -156,6 +158,12 @@ def _erf(x: Any) -> Any:
     value = stop_gradient(x)
     y = elementwise.erf(value.reshape(-1)).reshape(value.shape)
     return record(y, (x, lambda dy: dy * np.exp(-value * value) * (2 / math.sqrt(math.pi))))
+
+
+@register("special_gammaln")
+def _lgamma(x: Any, *, run: Run) -> Any:
+    value = stop_gradient(x)
+    return record(gamma.lgamma(value).astype(run.dtype), (x, lambda dy: dy * gamma.digamma(value).astype(dy.dtype)))
 
 
 @register("clip")

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn._autodiff.traced import stop_gradient
+from sparkdl.nn._autodiff.traced import record, stop_gradient
 from sparkdl.nn._operators.registry import OPERATORS, register
 
 Dims = int | Sequence[int] | None
@@ -93,6 +93,21 @@ def _cdist(x: Any, x2: Any, p: float, compute_mode: int | None) -> Any:
 @register()
 def _cumsum(x: Any, dim: int) -> Any:
     return np.cumsum(x, dim)
+
+
+@register()
+def _logcumsumexp(x: Any, dim: int) -> Any:
+    if x.ndim == 0:
+        return x
+    value = stop_gradient(x)
+    y = np.logaddexp.accumulate(value, dim)
+
+    def sum_later_terms(dy: Any) -> Any:
+        """Compute the sum of dy[j] exp(x[i] - y[j]) over j >= i for the positive dy, in logarithms."""
+        terms = np.where((dy > 0) & (y > -np.inf), np.log(dy, dtype=np.float64) - y, -np.inf)
+        return np.exp(value + np.flip(np.logaddexp.accumulate(np.flip(terms, dim), dim), dim))
+
+    return record(y, (x, lambda dy: (sum_later_terms(dy) - sum_later_terms(-dy)).astype(y.dtype)))
 
 
 @register()

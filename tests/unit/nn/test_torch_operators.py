@@ -92,6 +92,13 @@ GROUPS = {
         lambda x, w: (torch.lerp(x, w[0], 0.3), torch.addcmul(x, x, w[0]), torch.logit(x.sigmoid()), x.type_as(w)),
         lambda x, w: (torch.nan_to_num(x), torch.atan2(x, w[0]), x.new_ones(6) * x + torch.tensor([1.0] * 6)),
     ]),
+    "special": (SEQUENCE, lambda: [
+        lambda x, w: (torch.lgamma(3 * x), torch.special.gammaln(x.exp() * 50), torch.lgamma(indices(x) + 1).round()),
+        lambda x, w: (x.logcumsumexp(1), (500 * x @ w).logcumsumexp(-1), w[0, 0].logcumsumexp(0)),
+        lambda x, w: [x[:, at[0], at[1]] for at in (torch.triu_indices(4, 6, 1), torch.tril_indices(4, 5, -1))],
+        lambda x, w: (indices(x) << 2, -indices(x) >> 1, 1 << indices(x), indices(x).bitwise_left_shift(indices(-x))),
+        lambda x, w: (torch.bitwise_right_shift(99, indices(x)), indices(x).__ilshift__(3).__irshift__(indices(x))),
+    ]),
     "activations": (SEQUENCE, lambda: [
         *(nn.ReLU(), nn.ReLU6(), nn.LeakyReLU(0.2), nn.ELU(0.5), nn.SELU(), nn.CELU(2.0), nn.GELU(), nn.GELU("tanh")),
         *(nn.SiLU(), nn.Mish(), nn.Softplus(2), nn.Hardtanh(), nn.Hardswish(), nn.Hardsigmoid(), nn.LogSigmoid()),
