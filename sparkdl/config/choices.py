@@ -74,8 +74,8 @@ class ModelConfig:
             with those names. It may also be a PyTorch module class, or a function that returns such a module.
         layers: Layers of a sequential network.
         args: Further keyword arguments for the builder. In TOML they are written directly under [model].
-        weights: Model directory or safetensors file with initial weights. The zoo's ResNet and VGG models also accept a
-            torchvision state dict.
+        weights: Model directory, or safetensors, .pt or .pth file, with initial weights. The zoo's ResNet and VGG
+            models also accept a torchvision state dict.
         freeze: Glob patterns of the parameters or layers that are not trained.
     """
 

@@ -29,7 +29,7 @@ from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import Layout, freeze, has_affine_output
+from sparkdl.nn import Layer, Layout, OperatorGraph, freeze, has_affine_output
 from sparkdl.nn._bags import BAG_PREFIX, count_bags
 from sparkdl.nn._imported import get_import_record
 from sparkdl.nn.codec import decode_layer
@@ -264,6 +264,7 @@ class StartingPoint:
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
             self.weights.copy_into_params(task.model.layout, params, _measure_vocabulary_growth(known, info))
+            _warn_of_ignored_constants(task.model.net, self.weights)
         frozen = [*frozen, *map(glob.escape, task.model.net.list_constant_names())]
         task = replace(task, model=task.model._without_initial_values())  # the workers get `params`
         if frozen:
@@ -334,7 +335,7 @@ def find_starting_point(
 
     Args:
         plan: Checkpoint configuration.
-        weights: Model folder or safetensors file to fine-tune, or its contents.
+        weights: Model folder or file of weights to fine-tune, or its contents.
         settings: Flattened hyperparameters, to compare with the checkpoint's.
         epochs: Planned number of epochs, or None if a preset derives it from the data.
         backend: Backend that provides the file systems.
@@ -392,6 +393,18 @@ def _initialize_output_bias(task: FitSpec, params: Array) -> None:
         for name, view in views.items():
             if BAG_PREFIX.sub("", name) == last and name.endswith("/b") and view.shape[-1:] == bias.shape:
                 view[...] = bias
+
+
+def _warn_of_ignored_constants(net: Layer, weights: SavedWeights) -> None:
+    """Warn if the weights have other values for tensors that are part of an imported graph, such as integer buffers."""
+    variables = net.variables if isinstance(net, OperatorGraph) else ()
+    stored = [v for v in variables if v.data and v.name in weights.tensors]
+    if names := [v.name for v in stored if not np.array_equal(v.decode(), weights.tensors[v.name], equal_nan=True)]:
+        log.warning(
+            "%s has other values for %s, but such constants keep the module's. Call load_state_dict before the fit",
+            weights.path,
+            ", ".join(names),
+        )
 
 
 def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:

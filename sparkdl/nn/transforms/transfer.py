@@ -218,6 +218,8 @@ def copy_matching_weights(
 
 
 def _name_top_layer(parameter: str) -> str:
+    if "/" not in parameter:  # PyTorch's names have dots, and a top-level module may be most of the network
+        return parameter.rpartition(".")[0] or parameter
     return BAG_PREFIX.sub("", parameter).split("/")[0]
 
 

@@ -1,4 +1,4 @@
-"""Loading initial weights from a model folder or a standalone safetensors file."""
+"""Loading initial weights from a model folder or a standalone safetensors or PyTorch file."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
+from sparkdl.nn.transforms.torch_files import TORCH_SUFFIXES, read_state_dict
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
@@ -69,7 +70,7 @@ NO_GROWTH = VocabularyGrowth()
 class SavedWeights(NamedTuple):
     """Named weight tensors read from `path`, with the checksum of their file.
 
-    `data` and `net` are the data and network descriptions from model.json. They are None for a standalone safetensors
+    `data` and `net` are the data and network descriptions from model.json. They are None for a standalone
     file, which records neither feature scaling nor classes. `encoders` holds the tensors of pretrained encoders.
     """
 
@@ -102,12 +103,12 @@ class SavedWeights(NamedTuple):
 
 
 def read_weights(files: Files, path: str) -> SavedWeights:
-    """Read the weights of a model folder or a safetensors file, which may be a torchvision ResNet or VGG.
+    """Read the weights of a model folder, or a safetensors, .pt or .pth file, which may be a torchvision ResNet or VGG.
 
     Raises:
         ModelFormatError: If the weights are missing, corrupt, quantized or in a newer format.
     """
-    standalone = path.endswith(".safetensors")
+    standalone = path.endswith((".safetensors", *TORCH_SUFFIXES))
     folder = path if standalone else find_complete_folder(files, path, (MODEL, WEIGHTS))
     name = path if standalone else posixpath.join(folder, WEIGHTS)
     try:
@@ -122,7 +123,7 @@ def read_weights(files: Files, path: str) -> SavedWeights:
             data = record["data"]
             net = record["net"]
             encoders = read_pretrained_encoders(files, folder, record)
-        tensors = from_safetensors(raw)
+        tensors = read_state_dict(raw) if name.endswith(TORCH_SUFFIXES) else from_safetensors(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
             raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")
         return SavedWeights(name, tensors, compute_checksum(raw)["crc32"], data, net, encoders)
@@ -149,7 +150,7 @@ def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None
 
     Args:
         files: File system that holds the weights.
-        path: Model folder or safetensors file.
+        path: Model folder, or safetensors, .pt or .pth file.
         layout: Names and shapes of the model's parameters.
         params: Vector (layout.size,) to fill.
 
