@@ -20,6 +20,7 @@ from sparkdl.api.inference.spark import is_case_sensitive, match_column_name_cas
 from sparkdl.api.training._function_losses import is_foreign_loss
 from sparkdl.api.training._modules import import_network_and_loss
 from sparkdl.api.training.settings import FitSettings
+from sparkdl.api.training.torch_optimizers import convert_torch_optimization
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.data import DataSpec
 from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
@@ -80,8 +81,10 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         declared = spec if default_loss is None else replace(spec, target="values")
         loss = import_network_and_loss(df, declared, FitSettings(network, loss), None).settings.loss
     loss = _choose_loss(spec, loss, default_loss, "task" in values.get("data", {}) or own is not None)
-    optimizer = values.get("optimizer")
     config = network if isinstance(network, ModelConfig) else ModelConfig()
+    rules = {name: values.get(name) for name in ("optimizer", "schedule")}
+    converted = convert_torch_optimization(network, rules | {"training": training.settings, "freeze": config.freeze})
+    optimizer = converted["optimizer"]
     if "stepSize" in values and not full_batch:
         lr = {"lr": values["stepSize"]}
         optimizer = (
@@ -95,13 +98,13 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         else None,
         "loss": loss,
         "optimizer": optimizer,
-        "schedule": values.get("schedule"),
-        "training": training.settings,
+        "schedule": converted["schedule"],
+        "training": converted["training"],
         "strategy": strategy,
         "metrics": training.metrics,
         "callbacks": [*training.callbacks, *values.get("callbacks", ())],
         "weights": config.weights,
-        "freeze": config.freeze,
+        "freeze": converted["freeze"],
         "workers": values.get("numWorkers", 0),
         "scale_lr": training.scale_lr,
     }

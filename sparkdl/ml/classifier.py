@@ -13,6 +13,7 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from typing_extensions import Self
 
 from sparkdl.api import TrainedModel
+from sparkdl.api.training.torch_optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.data.tabular._kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError
 from sparkdl.ml.params import NameOrDict, NetworkLike, add_param_setters
@@ -94,8 +95,8 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         seed: Random seed.
         numWorkers: Number of training tasks. Defaults to as many task slots as shorten the fit.
         loss: Loss object, name or dict. Defaults to softmax cross-entropy.
-        optimizer: Optimizer object, name or dict.
-        schedule: Learning rate schedule object, name or dict.
+        optimizer: Optimizer object, name or dict, or the `torch.optim` optimizer of a module.
+        schedule: Learning rate schedule object, name or dict, or a PyTorch scheduler.
         training: A `sparkdl.Training` or a dict of training options.
         strategy: Distributed training strategy object, name or dict.
         callbacks: Callbacks such as `EarlyStopping()`.
@@ -140,8 +141,8 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         seed: int = 0,
         numWorkers: int | None = None,
         loss: Loss | NameOrDict | None = None,
-        optimizer: Optimizer | NameOrDict | None = None,
-        schedule: Schedule | NameOrDict | None = None,
+        optimizer: Optimizer | TorchOptimizer | NameOrDict | None = None,
+        schedule: Schedule | TorchScheduler | NameOrDict | None = None,
         training: Training | Mapping[str, Any] | None = None,
         strategy: Strategy | NameOrDict | None = None,
         callbacks: Sequence[Callback | NameOrDict] | None = None,

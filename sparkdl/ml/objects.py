@@ -8,6 +8,7 @@ from typing import Any
 
 from sparkdl.api.training._function_losses import is_foreign_loss
 from sparkdl.api.training.settings import resolve_component
+from sparkdl.api.training.torch_optimizers import is_torch_optimization
 from sparkdl.codec import ConfigLocation, NotSerializableError, list_config_keys
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
 from sparkdl.config.changes import SECTIONS
@@ -67,6 +68,8 @@ def build_param_object(name: str, value: Any) -> Any:
         return SCHEMA.convert(list[Callback], list(value), location)
     if isinstance(value, BASE_CLASSES[name]) or (name == "loss" and is_foreign_loss(value)):
         return value
+    if name in ("optimizer", "schedule") and is_torch_optimization(value):
+        return value
     if name == "loss" and isinstance(value, Mapping) and "kind" in value:
         return decode_loss(value)
     if not isinstance(value, str | Mapping):
@@ -79,6 +82,8 @@ def _serialize_param_value(name: str, value: Any) -> Any:
     is_imported = isinstance(value, Layer) and value.is_imported
     if isinstance(value, str | Mapping) or is_imported or (name == "loss" and is_foreign_loss(value)):
         return value  # an imported network would lose its weights
+    if is_torch_optimization(value):
+        return value
     try:
         if isinstance(value, Layer | Loss) and type(value) not in LOSSES.values():
             return encode(value)

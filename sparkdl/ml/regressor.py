@@ -12,6 +12,7 @@ from typing_extensions import Self
 
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import OutputColumns
+from sparkdl.api.training.torch_optimizers import TorchOptimizer, TorchScheduler
 from sparkdl.ml.params import NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import MSE, Loss
@@ -60,8 +61,8 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         seed: int = 0,
         numWorkers: int | None = None,
         loss: Loss | NameOrDict | None = None,
-        optimizer: Optimizer | NameOrDict | None = None,
-        schedule: Schedule | NameOrDict | None = None,
+        optimizer: Optimizer | TorchOptimizer | NameOrDict | None = None,
+        schedule: Schedule | TorchScheduler | NameOrDict | None = None,
         training: Training | Mapping[str, Any] | None = None,
         strategy: Strategy | NameOrDict | None = None,
         callbacks: Sequence[Callback | NameOrDict] | None = None,

@@ -17,7 +17,7 @@ from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
 from sparkdl.nn import BatchNorm, Dropout, Layer, OperatorGraph, Sequential
 from sparkdl.optim import Muon, Optimizer
-from sparkdl.optim.rule import ElementwiseRule
+from sparkdl.optim.groups import ElementwiseOptimizer
 from sparkdl.strategies.base import Strategy
 from sparkdl.train import FitSpec, Training
 
@@ -93,7 +93,8 @@ DENSE = Option('embedding_updates="dense"', lambda s: s.training.embedding_updat
 CLIP_NORM = Option("gradient clipping by norm", lambda s: s.training.clip.norm is not None)
 SKIP = Option('on_nonfinite="skip"', lambda s: s.training.on_nonfinite == "skip")
 LAYERWISE = Option(
-    "a layer-wise optimizer (LARS, LAMB)", lambda s: s.optimizer and not isinstance(s.optimizer, ElementwiseRule | Muon)
+    "a layer-wise optimizer (LARS, LAMB)",
+    lambda s: s.optimizer and not isinstance(s.optimizer, ElementwiseOptimizer | Muon),
 )
 _MUON = Option("Muon", lambda s: isinstance(s.optimizer, Muon))
 _EMA = Option("ema_decay", lambda s: s.training.ema_decay)

@@ -14,7 +14,7 @@ from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
 from sparkdl.optim import Clip, ConstantRate, Muon, Optimizer, Schedule
-from sparkdl.optim.rule import ElementwiseRule
+from sparkdl.optim.groups import ElementwiseOptimizer
 from sparkdl.train._matrices import bind_to_model
 from sparkdl.train.metrics import MetricSet
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
@@ -161,7 +161,7 @@ class FitSpec:
         if (
             t.embedding_updates == "dense"
             or t.virtual_workers is not None
-            or not isinstance(self.optimizer, ElementwiseRule | Muon)
+            or not isinstance(self.optimizer, ElementwiseOptimizer | Muon)
         ):
             return None
         return SparseEmbeddings.find_in_model(self.model, t.batch_size * t.accumulate)

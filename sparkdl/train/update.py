@@ -15,8 +15,10 @@ from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import ParameterSegment
+from sparkdl.optim import Optimizer
 from sparkdl.optim.blocks import divide_and_compute_norm
 from sparkdl.optim.clip import norm
+from sparkdl.optim.groups import GroupSchedule
 from sparkdl.train._averaging import update_average
 from sparkdl.train.config import FitSpec
 from sparkdl.train.state import TrainState
@@ -61,6 +63,13 @@ def learning_rate_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]
     """Return the scheduled learning rate of optimizer step number `step`, counted from 0."""
     factor: Callable[..., float] = task.schedule.compute_lr_factor
     return task.optimizer.lr * factor(step, task.steps_per_epoch, task.total_steps, schedule_state)
+
+
+def get_optimizer_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> Optimizer:
+    """Return the optimizer of step number `step`, with what the schedule sets besides the base learning rate."""
+    if isinstance(task.schedule, GroupSchedule):
+        return task.schedule.apply_to(task.optimizer, step, task.steps_per_epoch, schedule_state)
+    return task.optimizer
 
 
 @dataclass(frozen=True)
@@ -125,7 +134,8 @@ def apply_update(
         if accepted:
             assert mean is not None
             if own.step is None:
-                task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
+                optimizer = get_optimizer_at(task, run.step, run.schedule_state)
+                optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
             else:
                 own.step(mean, lr)
             if sums.batch_norm_sums.size:

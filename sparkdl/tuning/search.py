@@ -25,6 +25,7 @@ from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
+from sparkdl.api.training.torch_optimizers import convert_torch_optimization
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.compiled.blas import single_threaded_blas
@@ -116,7 +117,7 @@ def search(
         ensemble: Number of best trials whose predictions the returned model averages.
         valid: Separate validation data.
         classes: All labels in index order, if the data may lack some.
-        weights: Model directory or safetensors file with initial weights for every trial.
+        weights: Model directory, or safetensors, .pt or .pth file, with initial weights for every trial.
         freeze: Glob patterns of parameters that are not trained.
         on_trial: Called with a `TrialRecord` whenever a trial ends or pauses. By default, progress is printed.
         **settings: Further arguments of `fit`: loss, optimizer, schedule, training, strategy, metrics, callbacks and
@@ -142,6 +143,8 @@ def search(
         2
     """
     backend = resolve_renamed_argument(search, settings, "backend", backend)
+    settings = convert_torch_optimization(net, settings | {"freeze": freeze})
+    freeze = settings.pop("freeze")
     trial_settings = TrialSettings.from_fit_arguments(resolve_spec(spec), net, **settings)
     algorithm = (
         convert_argument_to_config(Sampler, sampler, "sampler") if isinstance(sampler, str | Mapping) else sampler
@@ -221,7 +224,7 @@ def run_search(
         data: Training data, in any form that `fit` accepts.
         valid: Separate validation data.
         classes: All labels in index order, if the data may lack some.
-        weights: Model directory or safetensors file with initial weights for every trial.
+        weights: Model directory, or safetensors, .pt or .pth file, with initial weights for every trial.
         freeze: Glob patterns of parameters that are not trained.
         master: For data that is not a Spark DataFrame, whether to run on "threads" or on local "processes".
         on_trial: Called with a `TrialRecord` whenever a trial ends or pauses. By default, progress is printed.

@@ -18,6 +18,7 @@ from sparkdl.api.training._networks import drop_input_layer
 from sparkdl.api.training._workers import describe_cluster
 from sparkdl.api.training.dataset import Dataset, choose_defaults_version, prepare_spec
 from sparkdl.api.training.execution import Outcome, finish
+from sparkdl.api.training.patterns import warn_of_unmatched_patterns
 from sparkdl.api.training.plan import FitPlan, plan_training
 from sparkdl.api.training.recipes.selection import choose_recipe
 from sparkdl.api.training.request import FitRequest, resolve_arguments
@@ -99,9 +100,11 @@ class TrialFactory:
         None if the network needs an argument that only the search space supplies.
         """
         try:
-            return self.build_fit_spec({})
+            fit_spec = self.build_fit_spec({})
         except TypeError:
             return None
+        warn_of_unmatched_patterns(self.settings.optimizer, fit_spec.model.layout)
+        return fit_spec
 
     @cached_property
     def baseline_hyperparameters(self) -> dict[str, Any]:
@@ -228,7 +231,8 @@ class TrialFactory:
             tables.setdefault(section, {})[name] = value
         objects = _collect_config_sections(trial_settings, plan.fit_spec)
         for section in tables.keys() & {"optimizer", "schedule", "loss", "strategy"}:
-            tables[section] = _serialize_non_default_options(section, objects[section], tables[section])
+            with suppress(NotSerializableError):  # a class without a configuration name keeps only the searched keys
+                tables[section] = _serialize_non_default_options(section, objects[section], tables[section])
         if isinstance(trial_settings.model, ModelConfig) and "model" in tables and not trial_settings.model.layers:
             dumped = SCHEMA.dump(trial_settings.model, ModelConfig)
             tables["model"] = dumped | {k: v for k, v in tables["model"].items() if k and k not in dumped}

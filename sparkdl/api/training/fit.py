@@ -20,6 +20,7 @@ from sparkdl.api.sources import Master, supervise
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.api.training.execution import Outcome, train, train_on_shards
+from sparkdl.api.training.patterns import warn_of_unmatched_patterns
 from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.request import resolve_arguments, resolve_spec
@@ -31,6 +32,7 @@ from sparkdl.api.training.settings import (
     resolve_callbacks,
     resolve_training_options,
 )
+from sparkdl.api.training.torch_optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
 from sparkdl.backends import Backend
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataSpec
@@ -111,8 +113,8 @@ def fit(
     valid: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str] | None = None,
     classes: Sequence[Label] | None = None,
     loss: LossArgument = None,
-    optimizer: Optimizer | str | Mapping[str, Any] | None = None,
-    schedule: Schedule | str | Mapping[str, Any] | None = None,
+    optimizer: Optimizer | TorchOptimizer | str | Mapping[str, Any] | None = None,
+    schedule: Schedule | TorchScheduler | str | Mapping[str, Any] | None = None,
     training: Training | Mapping[str, Any] | None = None,
     strategy: Strategy | str | Mapping[str, Any] | None = None,
     metrics: Sequence[Metric | str | Mapping[str, Any]] = (),
@@ -145,8 +147,10 @@ def fit(
         classes: Class labels in index order. Use this if some classes may be absent from the data.
         loss: Defaults to softmax cross-entropy, or to mean squared error for regression. It may also be a NumPy
             function of the outputs and the targets, a PyTorch loss, or a list with one loss per output of a module.
-        optimizer: Defaults to Adam. A dict without a name, such as `{"lr": 0.01}`, overrides only those keys.
-        schedule: Learning rate schedule. Defaults to a constant rate.
+        optimizer: Defaults to Adam. A dict without a name, such as `{"lr": 0.01}`, overrides only those keys. A
+            module also takes `torch.optim` SGD, Adam, AdamW or RMSprop, and trains only that optimizer's parameters.
+        schedule: Learning rate schedule. Defaults to a constant rate. A PyTorch scheduler steps after each update,
+            unless it is passed as `{"scheduler": scheduler, "interval": "epoch"}`.
         training: Epochs, batch size and other hyperparameters. Defaults to 10 epochs with batches of 32. Above
             100,000 rows, the default batch size grows with the data, and the default optimizer and schedule follow.
         strategy: How training is distributed. Defaults to `Auto`.
@@ -154,7 +158,7 @@ def fit(
         callbacks: Callbacks, which run on the driver.
         checkpoints: A checkpoint folder or a `CheckpointPlan`. Repeating the call resumes from that folder.
         weights: A saved model to fine-tune. Its classes and feature scaling are kept, and the output layer grows for
-            new labels. A .safetensors file supplies only the weights.
+            new labels. A .safetensors file, or a state dict in a .pt or .pth file, supplies only the weights.
         freeze: Name patterns of parameters that are not trained.
         workers: Number of concurrent training tasks. 0 uses as many of the available task slots as shorten the fit.
         backend: Where workers run without Spark: "threads", "processes" or a `Backend`.
@@ -184,7 +188,10 @@ def fit(
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
-    training = resolve_training_options(training)
+    given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
+    converted = convert_torch_optimization(net, given)
+    rules = converted["optimizer"], converted["schedule"]
+    training = resolve_training_options(converted["training"])
     data_spec = resolve_spec(spec)
     display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
 
@@ -197,13 +204,13 @@ def fit(
         request = resolve_arguments(
             data,
             data_spec,
-            FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr),
+            FitSettings(net, loss, *rules, training, metrics, display.callbacks, scale_lr),
             valid=valid,
             classes=classes,
             strategy=strategy,
             checkpoints=checkpoints,
             weights=weights,
-            freeze=freeze,
+            freeze=converted["freeze"],
             workers=workers,
             backend=backend,
         )
@@ -212,6 +219,7 @@ def fit(
             with read_data(request) as dataset:
                 plan = plan_training(request, dataset)
                 log.info("%s", plan)
+                warn_of_unmatched_patterns(request.settings.optimizer, plan.fit_spec.model.layout)
                 stop.raise_if_aborted()
                 model = train(plan, dataset, outcome, announce)
                 display.show_outcome(model)

@@ -12,10 +12,12 @@ from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
 from sparkdl.api.training._loss_groups import check_groups
 from sparkdl.api.training._networks import build_model
+from sparkdl.api.training._torch_schedulers import record_schedule
 from sparkdl.api.training.defaults._large_batch import scale_to_large_batches
 from sparkdl.api.training.presets import RECIPES, FitComponents, TabularModelPreset, find_hyperparameter_preset
 from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.api.training.recipes.selection import choose_recipe
+from sparkdl.api.training.torch_optimizers import is_torch_optimization
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import NETWORKS
@@ -183,7 +185,8 @@ class FitSettings:
         assert optimizer is not None
         assert schedule is not None
         check_groups(training, model.loss)
-        return FitSpec(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule), callbacks
+        fit_spec = FitSpec(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule)
+        return record_schedule(fit_spec), callbacks
 
     def _scale_learning_rate(self, fit_spec: FitSpec, workers: int) -> FitSpec:
         factor = fit_spec.training.virtual_workers or workers
@@ -235,8 +238,15 @@ def resolve_component(section: str, value: Any, source: str = "fit") -> Any:
     Raises:
         ConfigError: If the value is invalid.
     """
-    if isinstance(value, type) and issubclass(value, SECTIONS[section]):
+    if isinstance(value, type) and (issubclass(value, SECTIONS[section]) or value.__module__.startswith("torch.optim")):
         raise InvalidTypeError(f"{section} must be an instance, not a class. Write {value.__name__}(...).")
+    is_unknown = not (isinstance(value, str | Mapping | None) or hasattr(value, "init"))
+    if section in UNNAMED and (is_unknown or is_torch_optimization(value)):
+        raise InvalidTypeError(
+            f"{section} must be an object from sparkdl.optim, a name or a dict; got a {type(value).__name__}. Only "
+            "fit, search and the estimators also take a torch.optim optimizer as optimizer=, and its LRScheduler "
+            "as schedule=."
+        )
     if not isinstance(value, str | Mapping):
         return value
     if section in UNNAMED and isinstance(value, Mapping) and "name" not in value:

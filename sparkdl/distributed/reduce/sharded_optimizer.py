@@ -15,7 +15,7 @@ from sparkdl.comm import Transport, allgather, allgatherv, reduce_scatter
 from sparkdl.nn.layout import Layout, ParameterSegment
 from sparkdl.optim import Optimizer
 from sparkdl.optim.clip import norm
-from sparkdl.optim.rule import ElementwiseRule
+from sparkdl.optim.groups import ElementwiseOptimizer
 from sparkdl.train import FitSpec, StepStats, StepVector, TrainState, apply_update
 from sparkdl.train.update import ParameterShard
 
@@ -31,7 +31,7 @@ def compute_shard_boundaries(
     """
     n = layout.num_trainable
     even = [n * r // size for r in range(size + 1)]
-    if isinstance(optimizer, ElementwiseRule) and not keep_tensors_whole:
+    if isinstance(optimizer, ElementwiseOptimizer) and not keep_tensors_whole:
         return tuple(even)
     ends = np.array([0, *(s.stop for s in layout.trainable_segments)])
     return tuple(int(ends[np.argmin(abs(ends - at))]) for at in even)

@@ -15,7 +15,7 @@ from sparkdl.strategies.parameter_server.node import _append_trace
 from sparkdl.strategies.parameter_server.weights import Damping, Event, _compute_damping_factor
 from sparkdl.train import Profile, StepResult, StepRunner, StepStats, StepVector, TrainingLoop, TrainState, apply_update
 from sparkdl.train.deterministic.tree_sum import TreeSum
-from sparkdl.train.update import ParameterShard
+from sparkdl.train.update import ParameterShard, get_optimizer_at
 
 APPLIED = "applied_minibatches"  # in the strategy's state within an epoch: 0 or 1 by step and share
 
@@ -141,7 +141,8 @@ class ElasticSteps(_PoolSteps):
         where = slice(0, layout.num_trainable)
 
         def apply_damped_step(mean: Array, lr: float) -> None:
-            task.optimizer.step(run.params[where], mean, run.opt_state, lr * factor, layout.trainable_segments)
+            optimizer = get_optimizer_at(task, run.step, run.schedule_state)
+            optimizer.step(run.params[where], mean, run.opt_state, lr * factor, layout.trainable_segments)
 
         damped = ParameterShard(where, layout.trainable_segments, norm, step=apply_damped_step)
         stats = apply_update(task, run, StepVector.wrap_array(layout, result.part.vec), own=damped)

@@ -22,7 +22,7 @@ from sparkdl.strategies.parameter_server.client import ContiguousShardClient, Se
 from sparkdl.strategies.parameter_server.factors import GradientFactorCollector, align_bounds_to_rows
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.weights import Damping, ShardState, Update, WeightShard
-from sparkdl.train.update import learning_rate_at
+from sparkdl.train.update import get_optimizer_at, learning_rate_at
 
 __all__ = ["WHOLE", "ContiguousSharding", "ServerSettings"]
 
@@ -137,7 +137,8 @@ class ContiguousSharding:
         def apply_optimizer_step(grad: Array, lr_scale: float, step: int) -> None:
             # The schedule state changes only between epochs.
             lr = learning_rate_at(task, base + step, run.schedule_state)
-            task.optimizer.step(params, grad, optimizer_state, lr * lr_scale, segments)
+            optimizer = get_optimizer_at(task, base + step, run.schedule_state)
+            optimizer.step(params, grad, optimizer_state, lr * lr_scale, segments)
 
         return apply_optimizer_step
 

@@ -16,7 +16,7 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn.layout import ParameterSegment
-from sparkdl.optim.rule import ElementwiseRule
+from sparkdl.optim.groups import ElementwiseOptimizer
 from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
 from sparkdl.strategies.parameter_server.client import TAG, Dtypes, Request, RequestKind, ServerClient
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
@@ -56,7 +56,7 @@ class RowWiseSharding(ContiguousSharding):
         """Return whether rows can be sent and updated individually, which compression, replication and Muon prevent."""
         task = context.task
         plain = settings.compressor == Uncompressed() and not settings.replicate
-        return plain and isinstance(task.optimizer, ElementwiseRule) and task.sparse_embeddings is not None
+        return plain and isinstance(task.optimizer, ElementwiseOptimizer) and task.sparse_embeddings is not None
 
     def create_client(self, comm: Transport, first_server_rank: int) -> ServerClient:
         self._client = EmbeddingClient(comm, first_server_rank, self._shards, self.whole)

@@ -26,7 +26,7 @@ from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.state import TrainState
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
-from sparkdl.train.update import ParameterShard, StepStats, apply_update
+from sparkdl.train.update import ParameterShard, StepStats, apply_update, get_optimizer_at
 
 __all__ = ["EmbeddingWorkingSet"]
 
@@ -182,6 +182,7 @@ class EmbeddingWorkingSet:
 
     def _run_optimizer_in_place(self, task: FitSpec, run: TrainState, mean_grad: Array, lr: float) -> None:
         """Run the optimizer on one parameter range at a time, so that only the selected embedding rows are copied."""
+        optimizer = get_optimizer_at(task, run.step, run.schedule_state)
         slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
         for local, full, rows in self._parameter_ranges_to_copy:
             views = [_view_parameter_range(vec, full) for vec in (run.params, *slots.values())]
@@ -191,7 +192,7 @@ class EmbeddingWorkingSet:
             inside = [s for s in self.layout.segments if local.start <= s.start < local.stop]
             segments = [s._replace(start=s.start - local.start, stop=s.stop - local.start) for s in inside]
             with update_average(state, params, run.step, task.training.ema_decay):
-                task.optimizer.step(params, mean_grad[local.start : local.stop], state, lr, segments)
+                optimizer.step(params, mean_grad[local.start : local.stop], state, lr, segments)
             if rows is not None:
                 for view, piece in zip(views, pieces, strict=True):
                     view[rows] = piece
