@@ -154,6 +154,7 @@ def _bind_and_import(
         raise ConfigError(f"{rule} A dict of the columns failed too: {error}") from error
     imported.takes_channels_first = bool(images) and imported.graph.inputs[0].shape == images[0].inputs[0].shape
     _warn_of_swallowed_columns(imported, signature, spec)
+    _warn_of_misplaced_columns(imported, signature, spec)
     return imported
 
 
@@ -167,3 +168,18 @@ def _warn_of_swallowed_columns(imported: ImportedModule, signature: Signature, s
             signature.text,
             ", ".join(names),
         )
+
+
+def _warn_of_misplaced_columns(imported: ImportedModule, signature: Signature, spec: DataSpec) -> None:
+    arguments = [x.name.removeprefix("input:") for x in imported.graph.inputs]
+    if spec.arguments or len(arguments) != len(spec.features):
+        return
+    for column, argument in zip(spec.features, arguments, strict=True):
+        if column != argument and {column, argument} <= signature.named.keys():
+            log.warning(
+                "%s takes the columns in order, because not all have the names of its arguments, so the column %r "
+                "goes to the argument %r. Bind them in data.arguments",
+                signature.text,
+                column,
+                argument,
+            )

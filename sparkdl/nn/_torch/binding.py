@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from inspect import Parameter
+from itertools import takewhile
 from typing import Any
 
 from sparkdl._text import format_suggestion
@@ -23,10 +24,14 @@ class Signature:
     def __init__(self, module: Any, labels: Sequence[str] = ()) -> None:
         self.text = f"{type(module).__name__}.forward{_format_parameters(module)}"
         self._labels = tuple(labels)
-        parameters = [p for p in inspect.signature(module.forward).parameters.values() if p.name not in labels]
+        declared = inspect.signature(module.forward).parameters.values()
+        parameters = [p for p in declared if p.name not in labels]
         self._kinds = {p.kind for p in parameters}
         self.named = {p.name: p for p in parameters if p.kind not in VARIADIC}
         self._positional = [name for name, p in self.named.items() if p.kind in POSITIONAL]
+        self._required = [name for name, p in self.named.items() if p.default is Parameter.empty]
+        # An argument after the labels cannot be passed by position.
+        self._leading = [p.name for p in takewhile(lambda p: p.name in self._positional, declared)]
 
     def arrange_columns(self, columns: Sequence[Argument], groups: Mapping[str, Sequence[str]]) -> list[Arrangement]:
         """Give each column, or each group of columns, its own argument. A group is one tensor or a dict.
@@ -39,11 +44,12 @@ class Signature:
                 hint = format_suggestion(name, self.named, noun="arguments")
                 raise ConfigError(f"data.arguments must name arguments of {self.text}; got {name!r}. {hint}")
         several = [name for name, members in groups.items() if len(members) > 1]
-        found = []
+        found: list[Arrangement] = []
         for as_dicts in dict.fromkeys([(), *((name,) for name in groups), tuple(several)]):
             if (collected := _collect_inputs(columns, groups, as_dicts)) is not None:
                 inputs, slots = collected
-                found += [Arrangement(inputs, call) for call in self._bind(slots, set(groups))]
+                for call in self._bind(slots, set(groups)):
+                    found += [] if (inputs, call) in found else [Arrangement(inputs, call)]
         return found
 
     def arrange_as_one(self, inputs: Sequence[Argument], slot: Slot = 0) -> list[Arrangement]:
@@ -52,10 +58,13 @@ class Signature:
 
     def _bind(self, slots: Mapping[str, Slot], declared: set[str]) -> Iterator[Call]:
         """Bind by name. The other slots fill the free parameters in order, or go to `**kwargs`."""
+        # If a required argument has no column of its name, other names may match by chance: x0, x1 for (x1, x2).
+        if not declared and not set(self._required) <= set(slots) and self._takes_in_order(len(slots)):
+            yield self._build_call(dict(zip(self._positional, slots.values(), strict=False)), [])
         matched = {name: slot for name, slot in slots.items() if name in self.named or name in declared}
         rest = {name: slot for name, slot in slots.items() if name not in matched}
         free = [name for name in self.named if name not in matched]
-        required = [name for name in free if self.named[name].default is Parameter.empty]
+        required = [name for name in free if name in self._required]
         if len(rest) < len(required):
             return
         matched |= zip(required, list(rest.values()), strict=False)
@@ -70,8 +79,11 @@ class Signature:
             calls.insert(is_in_order, self._build_call(matched | rest, []))
         yield from calls
 
+    def _takes_in_order(self, count: int) -> bool:
+        return count <= len(self._positional) and set(self._required) <= set(self._positional[:count])
+
     def _build_call(self, bound: Mapping[str, Slot], overflow: Sequence[Slot]) -> Call:
-        count = next((i for i, name in enumerate(self._positional) if name not in bound), len(self._positional))
+        count = next((i for i, name in enumerate(self._leading) if name not in bound), len(self._leading))
         args = [bound[name] for name in self._positional[:count]]
         kwargs = {name: slot for name, slot in bound.items() if name not in self._positional[:count]}
         return Call((*args, *overflow), kwargs, self._labels)

@@ -54,7 +54,7 @@ class Snapshot:
         self._seen.add(id(value))
         children: list[Any] = []
         if isinstance(value, torch.Tensor):
-            if not torch.nn.parameter.is_lazy(value) and value.is_leaf and not value.is_inference():
+            if _is_writable(value):
                 self.tensors.append(value)
         elif isinstance(value, dict | list | set | deque | tuple):
             children = list(value.values() if isinstance(value, dict) else value)
@@ -76,6 +76,14 @@ class Snapshot:
             children = [vars(value)]
         for child in children:
             self._visit(child, depth)
+
+
+def _is_writable(tensor: Any) -> bool:
+    """Return whether a tensor is a leaf that may change in place. An expanded one cannot, and its copy may be huge."""
+    if torch.nn.parameter.is_lazy(tensor) or not tensor.is_leaf or tensor.is_inference():
+        return False
+    axes = zip(tensor.shape, tensor.stride(), strict=True) if tensor.layout == torch.strided else ()
+    return tensor.requires_grad or all(stride or n < 2 for n, stride in axes)
 
 
 def _has_contents(container: Any, contents: Any) -> bool:

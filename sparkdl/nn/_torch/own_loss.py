@@ -18,6 +18,7 @@ from sparkdl.nn._torch.converter import name_dtype
 from sparkdl.nn._torch.programs import Program
 from sparkdl.nn._torch.sizes import ROWS, Sizes
 from sparkdl.nn.containers._operator_graph import UPDATE, OperatorGraph, is_random
+from sparkdl.nn.losses._counts import FIRST_ROW
 
 MAX_SHARED_VALUES = 1 << 16  # of the values without a batch axis that the loss reads, which each row repeats
 TARGETS = "input:targets"
@@ -59,6 +60,7 @@ class _Cutter:
         self._constants = {REFERENCE + v.name: v for v in variables if v.data}
         labels = source.inputs[-1]
         self._labelled = self._find_dependents(REFERENCE + labels.name)
+        self._from_rows = self._find_dependents(*(REFERENCE + x.name for x in source.inputs))
         self._names = {REFERENCE + labels.name: REFERENCE + TARGETS}  # the references in the loss
         self._loss_steps: list[Step] = []
         self._loss_variables: list[Variable] = []
@@ -74,8 +76,8 @@ class _Cutter:
         self.network = self._build_network()
         self.loss = self._build_loss(losses, labels)
 
-    def _find_dependents(self, reference: str) -> set[str]:
-        found = {reference}
+    def _find_dependents(self, *references: str) -> set[str]:
+        found = set(references)
         for name, step in self._steps.items():
             if any(REFERENCE + used in found for used in iter_references(step.args)):
                 found.add(name)
@@ -132,7 +134,8 @@ class _Cutter:
             output = Argument(name, tuple(map(int, shape)), dtype)
             self._shared_values += math.prod(output.shape)
             self._output_steps.append(Step(name, "expand", (reference, (self._program.roots[ROWS], *shape))))
-            reduction = ("mean", (0,), False) if dtype == "float" else ("select", 0, 0)
+            is_mean = dtype == "float" and reference in self._from_rows
+            reduction = ("mean", (0,), False) if is_mean else ("select", *FIRST_ROW)
             self._names[reference] = self._emit(reduction[0], REFERENCE + name, *reduction[1:])
         else:
             return False

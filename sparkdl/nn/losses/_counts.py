@@ -18,6 +18,7 @@ COMBINING = frozenset({"add", "add_into", "div", "expand", "mul", "nan_to_num", 
 # With a number as their other argument, these only keep a count from being zero.
 GUARDS = frozenset({"add", "add_into", "clamp", "clamp_min", "clip", "detach", "to"})
 SELECTIONS = frozenset({"index", "masked_select"})
+FIRST_ROW = (0, 0)  # selects a value that is the same in any batch, such as a penalty on the weights
 
 
 def add_counts(graph: OperatorGraph) -> OperatorGraph:
@@ -58,7 +59,7 @@ class _CountFinder:
         if step.operator == "where" or (step.operator in COMBINING and self._find_divisor(step) is None):
             for name in iter_references(step.args[step.operator == "where" :]):
                 yield from self.iter_terms(REFERENCE + name)
-        else:
+        elif step.operator != "select" or tuple(step.args[1:]) != FIRST_ROW:
             yield step
 
     def emit_count(self, term: Step) -> str | None:

@@ -1,0 +1,170 @@
+"""How columns reach a PyTorch module: by name, in groups, as padded lists and as labels."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.long
+
+from torch import nn  # noqa: E402
+from torch.nn import functional as F  # noqa: E402
+
+import sparkdl  # noqa: E402
+from sparkdl import DataSpec  # noqa: E402
+from sparkdl.data import PaddedTensor  # noqa: E402
+from sparkdl.errors import ConfigError, DataError  # noqa: E402
+from tests.support.torch_training import assert_trained_alike, fit, list_warnings, pad, to_table  # noqa: E402
+
+GENERATOR = torch.Generator().manual_seed(0)
+U, V, W, Y = torch.randn(4, 8, generator=GENERATOR)
+IDS = [torch.randint(1, 9, (n,), generator=GENERATOR) for n in (2, 7, 1, 3, 6, 2, 5, 4)]
+TAGS = [torch.where(ids > 6, -100, ids % 3) for ids in IDS]
+CLASSES = torch.arange(8) % 3
+
+
+@pytest.fixture(autouse=True)
+def _seed():
+    torch.manual_seed(0)
+
+
+class Difference(nn.Linear):
+    def __init__(self):
+        super().__init__(2, 1)
+
+    def combine(self, first, second):
+        return F.linear(torch.stack([first, 2 * second], 1), self.weight, self.bias)[:, 0]
+
+
+class Named(Difference):
+    def forward(self, u, v):
+        return self.combine(u, v)
+
+
+class KeywordOnly(Difference):
+    def forward(self, u, unused=None, *, v):
+        return self.combine(u, v)
+
+
+class Batch(Difference):
+    def forward(self, batch):
+        return self.combine(batch["u"], batch["v"])
+
+
+class Keywords(Difference):
+    def forward(self, **columns):
+        return self.combine(columns["u"], columns["v"])
+
+
+@pytest.mark.parametrize("cls", [Named, KeywordOnly, Batch, Keywords])
+def test_columns_are_bound_by_name(cls, caplog):
+    module = cls()
+    model = fit(module, {"v": V, "u": U}, Y, F.mse_loss)
+    assert not list_warnings(caplog)
+    assert_trained_alike(model, module, lambda: F.mse_loss(module.combine(U, V), Y))
+
+
+@pytest.mark.parametrize(("names", "warnings"), [(("p", "q"), 0), (("t", "u"), 1)])
+def test_other_columns_are_bound_by_position(names, warnings, caplog):
+    module = Named()
+    model = fit(module, dict(zip(names, (U, V), strict=True)), Y, F.mse_loss)
+    assert ["column 'u' goes to the argument 'v'" in text for text in list_warnings(caplog)] == [True] * warnings
+    assert_trained_alike(model, module, lambda: F.mse_loss(module(U, V), Y))
+
+
+def test_a_group_of_columns_is_one_tensor_or_one_dict():
+    class Groups(Difference):
+        def forward(self, extra, numbers):
+            return self.combine(numbers[:, 0] * numbers[:, 1], extra["w"] - extra["k"])
+
+    module = Groups()
+    spec = DataSpec({"numbers": ["u", "v"], "extra": ["w", "k"]}, "y")
+    model = fit(module, {"u": U, "v": V, "w": W, "k": CLASSES}, Y, F.mse_loss, spec=spec)
+    assert_trained_alike(model, module, lambda: F.mse_loss(module.combine(U * V, W - CLASSES), Y))
+    with pytest.raises(ConfigError, match=r"'number'.*numbers"):
+        fit(module, {"u": U, "v": V}, Y, F.mse_loss, spec=DataSpec({"number": ["u", "v"]}, "y"))
+    with pytest.raises(ConfigError, match=r"data\.arguments\.x must follow each other"):
+        DataSpec(["u", "v", "w"], "y", arguments={"x": ["u", "w"]})
+
+
+class Tagger(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embed = nn.Embedding(9, 4, padding_idx=0)
+        self.head = nn.Linear(4, 3)
+
+    def forward(self, ids):
+        h = self.embed(ids)
+        return self.head(h + h.sum(1, keepdim=True) / (ids != 0).sum(1)[:, None, None])
+
+
+class Pooled(Tagger):
+    def forward(self, ids):
+        return super().forward(ids)[:, 0]
+
+
+class OwnLoss(Tagger):
+    def forward(self, labels=None, ids=None):
+        logits = super().forward(ids)
+        if labels is None:
+            return {"logits": logits}
+        return {"loss": token_loss(logits, labels) + 0.1 * self.head.weight.square().sum(), "logits": logits}
+
+
+def token_loss(logits, labels):
+    return F.cross_entropy(logits.flatten(0, 1), labels.flatten())
+
+
+def test_lists_are_padded_and_may_be_longer_after_loading(tmp_path, caplog):
+    module = Pooled()
+    model = fit(module, IDS, CLASSES, workers=2)
+    assert not list_warnings(caplog)
+    assert_trained_alike(model, module, lambda: F.cross_entropy(module(pad(IDS)), CLASSES))
+    model.save(tmp_path / "model")
+    rows = [torch.randint(1, 9, (40,)), IDS[0]]
+    predicted = sparkdl.load(tmp_path / "model").predict(to_table({"x": rows}))
+    np.testing.assert_allclose(predicted, module(pad(rows)).softmax(1).detach(), atol=1e-5)
+    with pytest.raises(DataError, match="column 'x'"):
+        model.predict([{"x": [1, None]}])
+
+
+def test_the_padding_can_be_chosen_and_its_effect_is_reported(caplog):
+    module = Pooled()
+    spec = DataSpec("x", "y", columns={"x": PaddedTensor(padding=8)})
+    model = fit(module, IDS, CLASSES, spec=spec)
+    assert "depend on the padding" in caplog.text
+    assert_trained_alike(model, module, lambda: F.cross_entropy(module(pad(IDS, 8)), CLASSES))
+
+
+@pytest.mark.parametrize(
+    ("loss", "options"),
+    [
+        (None, {"workers": 3}),
+        (token_loss, {"workers": 3}),
+        (token_loss, {"training": {"microbatch_size": 3}}),
+        (lambda z, y: F.cross_entropy(z[y >= 0], y[y >= 0]), {"workers": 2, "strategy": "tree_aggregate"}),
+    ],
+)
+def test_a_token_loss_is_the_mean_over_all_tokens_however_they_are_split(loss, options):
+    module = Tagger()
+    model = fit(module, IDS, TAGS, loss, **options)
+    assert_trained_alike(model, module, lambda: token_loss(module(pad(IDS)), pad(TAGS, -100)))
+
+
+def test_a_token_loss_on_lists_of_one_length_is_weighted_too():
+    module = Tagger()
+    model = fit(module, pad(IDS), pad(TAGS, -100), token_loss, workers=3)
+    assert_trained_alike(model, module, lambda: token_loss(module(pad(IDS)), pad(TAGS, -100)))
+
+
+def test_a_module_computes_its_own_loss_and_predicts_without_labels(tmp_path):
+    module = OwnLoss()
+    model = fit(module, {"ids": IDS}, TAGS, workers=2)
+    assert_trained_alike(model, module, lambda: module(pad(TAGS, -100), pad(IDS))["loss"])
+    model.save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    result = module(pad(TAGS, -100), pad(IDS))
+    expected = result["logits"].softmax(-1).detach().masked_fill(pad(IDS)[..., None] == 0, torch.nan)
+    np.testing.assert_allclose(loaded.predict(to_table({"ids": IDS})), expected, atol=1e-5)
+    assert loaded.evaluate(to_table({"ids": IDS, "y": TAGS}))["loss"] == pytest.approx(result["loss"].item(), rel=1e-4)
