@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from sparkdl._typing import Label
@@ -16,7 +17,7 @@ class ModuleCache:
     """Imports each distinct module once, with the arguments of the first call. `torch.export` is not thread-safe."""
 
     def __init__(self) -> None:
-        self._arguments: tuple[Any, DataSpec, Sequence[Label] | None] | None = None
+        self._arguments: tuple[Any, DataSpec, Sequence[Label] | None, Any] | None = None
         self._imported: dict[str, Adapted] = {}
         self._lock = threading.Lock()
 
@@ -24,15 +25,15 @@ class ModuleCache:
         self, data: Any, spec: DataSpec, settings: FitSettings, classes: Sequence[Label] | None
     ) -> Adapted:
         """Do the work of `import_network_and_loss`, and remember the arguments."""
-        self._arguments = data, spec, classes
+        self._arguments = data, spec, classes, settings.loss
         return self.get_or_import(settings)
 
     def get_or_import(self, settings: FitSettings) -> Adapted:
         """Import the network of a trial, whose settings name a module or a factory with its arguments."""
         assert self._arguments is not None
-        data, spec, classes = self._arguments
+        data, spec, classes, loss = self._arguments  # the loss of the settings has been converted already
         key = f"{settings.net!r} {settings.training.seed}"
         with self._lock:
             if key not in self._imported:
-                self._imported[key] = import_network_and_loss(data, spec, settings, classes)
+                self._imported[key] = import_network_and_loss(data, spec, replace(settings, loss=loss), classes)
             return self._imported[key]

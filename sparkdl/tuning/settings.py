@@ -209,7 +209,8 @@ class TrialSettings:
         if self._modules is None:
             return Adapted(spec, settings, classes)
         imported = self._modules.get_or_import(settings)
-        return Adapted(spec, replace(settings, net=imported.settings.net), classes, imported.module)
+        loss = settings.loss if imported.module.own_loss is None else imported.settings.loss
+        return Adapted(spec, replace(settings, net=imported.settings.net, loss=loss), classes, imported.module)
 
     def _collect_fit_settings(self) -> FitSettings:
         net = self.model_preset or (self.model.build_network if isinstance(self.model, ModelConfig) else self.model)

@@ -84,6 +84,12 @@ def import_network_and_loss(
         loss = convert_loss(loss, spec, labels, classes, graph, imported and imported.outputs, are_padded)
     loss = resolve_loss(spec, loss)
     _check_loss(loss, spec, graph)
+    if getattr(loss, "pads_targets", False) and all(labels[0].lengths != column.lengths for column in features):
+        log.warning(
+            "the lists in %r differ in length from those of the features, and are padded with -100 at the end. Give "
+            "each position a label, and -100 to those that have none",
+            labels[0].name,
+        )
     if imported is not None:
         imported.attach_loss(given, loss)
         graph = (
@@ -138,7 +144,9 @@ def build_module(net: Any, classes: Sequence[Label] | None, seed: int) -> Any:
         return None
     if (torch := sys.modules.get("torch")) is None:  # the factory may import PyTorch itself
         return build_module(net, classes, seed) if is_torch_module(factory()) else None
-    with torch.random.fork_rng(devices=()):
+    from sparkdl.nn._torch.isolation import LOCK
+
+    with LOCK, torch.random.fork_rng(devices=()):
         torch.default_generator.manual_seed(seed)
         built = factory()
     return built if is_torch_module(built) else None

@@ -7,7 +7,6 @@ import contextlib
 import inspect
 import io
 import logging
-import math
 import os
 import re
 import traceback
@@ -20,6 +19,7 @@ from torch._subclasses import FakeTensor
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._operators.program import Argument
 from sparkdl.nn._torch.calling import Call, find_leaves, list_gradient_functions
+from sparkdl.nn._torch.exportable import EXPORTABLE_FORMS, skip_recurrence
 from sparkdl.nn._torch.isolation import Snapshot
 from sparkdl.nn._torch.python_state import PythonState
 from sparkdl.nn._torch.rewrites import simplify_torch, widen_results
@@ -41,25 +41,6 @@ FRAME = re.compile(r'File "([^"]+)", line (\d+), in [^\n]*\n *([^\n]*)')
 
 class UnsupportedModuleError(InvalidValueError):
     """A module cannot be imported with any inputs."""
-
-
-def _cdist(x1: Any, x2: Any, p: float = 2.0, compute_mode: str | None = None) -> Any:
-    """`torch.cdist`, without its choice of an algorithm by the batch size."""
-    return torch.cdist(x1, x2, p, "donot_use_mm_for_euclid_dist")
-
-
-def _gaussian_nll_loss(input: Any, target: Any, var: Any, full: bool, eps: float, reduction: str) -> Any:
-    """`F.gaussian_nll_loss`, with an assertion in place of its branch on the sign of the variances."""
-    var = torch.full_like(input, var) if isinstance(var, float) else var
-    torch._assert_async((var >= 0).all(), "the variances of gaussian_nll_loss must not be negative")
-    if var.ndim == input.ndim - 1:
-        var = var.unsqueeze(-1)
-    var = var.detach().clamp(min=eps) + (var - var.detach())  # the lower bound does not stop the gradient
-    losses = 0.5 * (var.log() + (input - target) ** 2 / var + (math.log(2 * math.pi) if full else 0.0))
-    return losses if reduction == "none" else losses.sum() if reduction == "sum" else losses.mean()
-
-
-EXPORTABLE_FORMS: dict[Any, Any] = {torch.cdist: _cdist, torch.nn.functional.gaussian_nll_loss: _gaussian_nll_loss}
 
 
 class _ExportableCalls(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
@@ -165,7 +146,7 @@ def _export(source: Source, calls_eval: bool) -> Capture:
     wrapper = _Wrapper(source, calls_eval)
     snapshot = Snapshot(module, *source.watched)
     try:
-        with simplify_torch(), _silence_torch():
+        with simplify_torch(), skip_recurrence(), _silence_torch():
             program = torch.export.export(wrapper, (examples,), dynamic_shapes=(dynamic,), strict=False)
     except UnsupportedModuleError:
         raise

@@ -19,7 +19,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from sparkdl._typing import Array
 from sparkdl.compiled.dispatch import use_numpy_in_thread
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn._operators.packing import split_inputs, split_outputs
 from sparkdl.nn._operators.program import DOUBLE, Argument, Interpreter
@@ -71,7 +71,7 @@ class _DifferenceError(Exception):
 
 
 class _UnusableRowsError(Exception):
-    """Neither side accepts the rows."""
+    """The rows are invalid for both sides, or for a loss that they share."""
 
 
 def verify(subject: Subject, batches: Sequence[Batch], varies_all: bool) -> None:
@@ -103,7 +103,7 @@ def verify(subject: Subject, batches: Sequence[Batch], varies_all: bool) -> None
             f"random numbers with torch, and write gradients with detach(). {OVERRIDE}{where or locate_class(module)}"
         ) from difference.__cause__
     except _UnusableRowsError as error:
-        log.warning("%s could not be compared with its import, because both fail on the first rows: %s", title, error)
+        log.warning("%s could not be compared with its import, because the first rows are invalid: %s", title, error)
 
 
 def _check_separate_memory(module: Any) -> None:
@@ -209,6 +209,8 @@ class _Comparison:
         for side, run in (("the import", run_graph), ("PyTorch", run_module)):
             try:
                 results.append(run())
+            except _UnusableRowsError:
+                raise
             except Exception as error:  # the user's code may raise anything
                 errors[side] = error
         if len(errors) == 2:
@@ -250,16 +252,21 @@ class _Comparison:
     def _loss_graph(self) -> Any:
         return self._graph_loss._graph
 
+    def _compute_loss(self, z: Array, y: Array) -> tuple[float, float, Array]:
+        try:
+            if isinstance(self.loss, GraphLoss):
+                return self.loss._differentiate(z, y, None, self.rng)
+            return self.loss(z, y, None)
+        except InvalidValueError as error:  # the labels are invalid, which training will report
+            raise _UnusableRowsError(error) from error
+
     def _compare_training(self, x: Array, y: Array) -> None:
         call = self.imported.source.call
 
         def run_graph() -> Any:
             ctx = Ctx(train=True, rng=self.rng, dx=False)
             z, trace = self.graph.forward(self.p, x, ctx)
-            is_graph = isinstance(self.loss, GraphLoss)
-            total, weight, dz = (
-                self._graph_loss._differentiate(z, y, None, self.rng) if is_graph else self.loss(z, y, None)
-            )
+            total, weight, dz = self._compute_loss(z, y)
             dz = (dz / (weight or 1)).astype(self.dtype, copy=False)
             g = {name: np.zeros(self.p[name].shape, self.dtype) for name in (*self.trained, *self.p.buffers)}
             self.graph.backward(self.p, trace, dz, g, ctx)

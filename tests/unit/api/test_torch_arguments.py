@@ -15,6 +15,7 @@ import sparkdl  # noqa: E402
 from sparkdl import DataSpec  # noqa: E402
 from sparkdl.data import PaddedTensor  # noqa: E402
 from sparkdl.errors import ConfigError, DataError  # noqa: E402
+from sparkdl.tuning import fit_ensemble  # noqa: E402
 from tests.support.torch_training import assert_trained_alike, fit, list_warnings, pad, to_table  # noqa: E402
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -129,6 +130,24 @@ def test_lists_are_padded_and_may_be_longer_after_loading(tmp_path, caplog):
         model.predict([{"x": [1, None]}])
 
 
+class Recurrent(Tagger):
+    def __init__(self, cls):
+        super().__init__()
+        self.layer = cls(4, 4, 2, batch_first=True)
+
+    def forward(self, ids):
+        return self.head(self.layer(self.embed(ids))[0][torch.arange(len(ids)), (ids != 0).sum(1) - 1])
+
+
+@pytest.mark.parametrize(
+    "build", [lambda: Recurrent(nn.LSTM), lambda: Recurrent(nn.GRU), lambda: nn.EmbeddingBag(9, 3, padding_idx=0)]
+)
+def test_recurrent_layers_and_bags_take_any_length(build):
+    module = build()
+    model = fit(module, IDS, CLASSES)
+    assert_trained_alike(model, module, lambda: F.cross_entropy(module(pad(IDS)), CLASSES))
+
+
 def test_the_padding_can_be_chosen_and_its_effect_is_reported(caplog):
     module = Pooled()
     spec = DataSpec("x", "y", columns={"x": PaddedTensor(padding=8)})
@@ -141,7 +160,7 @@ def test_the_padding_can_be_chosen_and_its_effect_is_reported(caplog):
     ("loss", "options"),
     [
         (None, {"workers": 3}),
-        (token_loss, {"workers": 3}),
+        (token_loss, {"workers": 9}),
         (token_loss, {"training": {"microbatch_size": 3}}),
         (lambda z, y: F.cross_entropy(z[y >= 0], y[y >= 0]), {"workers": 2, "strategy": "tree_aggregate"}),
     ],
@@ -168,3 +187,23 @@ def test_a_module_computes_its_own_loss_and_predicts_without_labels(tmp_path):
     expected = result["logits"].softmax(-1).detach().masked_fill(pad(IDS)[..., None] == 0, torch.nan)
     np.testing.assert_allclose(loaded.predict(to_table({"ids": IDS})), expected, atol=1e-5)
     assert loaded.evaluate(to_table({"ids": IDS, "y": TAGS}))["loss"] == pytest.approx(result["loss"].item(), rel=1e-4)
+
+
+def test_each_member_of_an_ensemble_has_its_own_loss(caplog):
+    rows = to_table({"ids": IDS, "y": TAGS})
+    model = fit_ensemble(rows, OwnLoss, DataSpec("ids", "y"), 2, training={"epochs": 1}, valid=rows)
+    assert not list_warnings(caplog)
+    assert model.predict(rows).shape == (8, 7, 3)
+
+
+def test_lbfgs_takes_padded_lists():
+    module = Tagger()
+    model = fit(module, IDS, TAGS, optimizer=None, strategy="lbfgs")
+    assert model.evaluate(to_table({"x": IDS, "y": TAGS}))["loss"] < token_loss(module(pad(IDS)), pad(TAGS, -100))
+
+
+def test_labels_that_do_not_suit_the_positions_are_reported(caplog):
+    with pytest.raises(ValueError, match="at most one label per position") as error:
+        fit(Tagger(), IDS, [F.pad(tags, (0, 1)) for tags in TAGS])
+    assert "verify_import" not in str(error.value)
+    assert "the lists in 'y' differ in length from those of the features" in caplog.text
