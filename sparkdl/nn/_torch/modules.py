@@ -29,7 +29,7 @@ from sparkdl.nn.losses.basic import Loss
 MAX_SUBSETS = 32  # of the inputs, for each kind of change
 MAX_EXPORTS = 4
 # The verification's steps, and their rows, by the most operations and weights that one row may involve.
-EFFORTS = ((5e7, 3, 8), (2e9, 2, 2), (np.inf, 1, 2))
+EFFORTS = ((2e6, 3, 8), (2e8, 2, 2), (np.inf, 1, 2))
 MIN_NORMALIZED_ROWS = 4  # BatchNorm has no gradient on two rows
 MAX_ROWS = 24
 

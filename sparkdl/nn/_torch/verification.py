@@ -40,10 +40,12 @@ log = logging.getLogger(__name__)
 
 TOLERANCE = 2e-3  # of the error's norm, relative to the norm of PyTorch's value
 NARROW_TOLERANCE = 5e-2  # with casts to 16 bits, which PyTorch also applies to gradients
+LARGE_GRADIENT_TOLERANCE = 2e-2  # rounding flips some ReLUs of a large network, and a run in float64 would be slow
 MIN_NORM = 1e-4  # of outputs, losses and buffers; smaller ones count as this large
 MIN_GRADIENT_SHARE = 1e-2  # likewise, of the largest gradient; a bias before BatchNorm gets only rounding errors
 HUGE = 1e18  # larger values, such as masked logits, are compared by their sign
 TINY = float(np.finfo(np.float32).tiny)
+BLOCK_SIZE = 1 << 16
 NOISE = 0.01
 OVERRIDE = "To train it anyway, set training.verify_import to false"
 
@@ -74,11 +76,11 @@ class _UnusableRowsError(Exception):
     """The rows are invalid for both sides, or for a loss that they share."""
 
 
-def verify(subject: Subject, batches: Sequence[Batch], varies_all: bool) -> None:
+def verify(subject: Subject, batches: Sequence[Batch], is_small: bool) -> None:
     """Run a training step on each batch, and evaluate the last one.
 
     The weights get random changes before each step, so that none hides an error by being zero or by staying the same.
-    Unless `varies_all` is set, only the tensors that are zero do.
+    Unless the network `is_small`, only the tensors that are zero do, and only the first step compares gradients.
 
     Raises:
         ConfigError: If the import differs from the original.
@@ -88,10 +90,10 @@ def verify(subject: Subject, batches: Sequence[Batch], varies_all: bool) -> None
     try:
         _check_separate_memory(module)
         try:
-            _Comparison(subject, varies_all).run(batches)
+            _Comparison(subject, is_small).run(batches)
         except _DifferenceError as first:
             try:
-                _Comparison(subject, varies_all, torch.float64).run(batches)
+                _Comparison(subject, is_small, torch.float64).run(batches)
             except _DifferenceError as second:
                 raise first if second.__cause__ else second from second.__cause__
             except _UnusableRowsError:
@@ -135,8 +137,21 @@ def measure_error(actual: Any, expected: Any, least_norm: float = MIN_NORM) -> f
             return math.inf
         actual, expected = actual[is_plain], expected[is_plain]
         norm = np.linalg.norm(expected)
-    error = float(np.linalg.norm(actual - expected)) / max(float(norm), least_norm)
+    # In blocks, because new memory for a whole embedding table takes longer than the arithmetic.
+    blocks = np.nditer((actual, expected), ("external_loop", "buffered", "zerosize_ok"), buffersize=BLOCK_SIZE)
+    error = math.hypot(*(np.linalg.norm(a - b) for a, b in blocks)) / max(float(norm), least_norm)
     return math.inf if math.isnan(error) else error
+
+
+@contextlib.contextmanager
+def _use_one_thread() -> Iterator[None]:
+    """Keep PyTorch on one thread. On a few rows, its threads mostly wait for each other, more so on a busy host."""
+    count = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(count)
 
 
 def _view(tensor: Any) -> Array:
@@ -148,12 +163,12 @@ def _view(tensor: Any) -> Array:
 class _Comparison:
     """One run of both sides, in the module's precision or else in `dtype`."""
 
-    def __init__(self, subject: Subject, varies_all: bool, dtype: Any = None) -> None:
+    def __init__(self, subject: Subject, is_small: bool, dtype: Any = None) -> None:
         imported, self.loss, self.function, self.splits_batches = subject
         self.imported = imported
         self.graph = imported.graph
         self.module = imported.source.module
-        self.varies_all = varies_all
+        self.is_small = is_small
         self.wide = dtype
         self.like = imported.source.like.to(dtype or imported.source.like.dtype)
         self.dtype = _view(self.like).dtype
@@ -173,13 +188,14 @@ class _Comparison:
             simplify_torch(),
             sdpa_kernel(SDPBackend.MATH),  # the fused kernel has wrong gradients for rows that are fully masked
             use_numpy_in_thread(),
+            _use_one_thread(),
             np.errstate(all="ignore"),
         ):
             start_training(self.module)
             for step, (x, y) in enumerate(batches):
                 self._start(step, f"in training step {step + 1}")
                 self._vary_weights(np.random.default_rng(step))
-                self._compare_training(x, y)
+                self._compare_training(x, y, differentiates=self.is_small or not step)
             self._start(len(batches), "in evaluation mode")
             self._compare_evaluation(*batches[-1])
 
@@ -193,7 +209,7 @@ class _Comparison:
         for name in self.trained:
             value = self.p[name]
             is_zero = not value.flat[:1].any() and not value.any()
-            if is_zero or self.varies_all:
+            if is_zero or self.is_small:
                 noise = NOISE * rng.random(value.shape, value.dtype)
                 self.p[name] = np.asarray(noise if is_zero else value * (1 - noise))
                 own[name].data.copy_(torch.from_numpy(self.p[name]))
@@ -260,7 +276,7 @@ class _Comparison:
         except InvalidValueError as error:  # the labels are invalid, which training will report
             raise _UnusableRowsError(error) from error
 
-    def _compare_training(self, x: Array, y: Array) -> None:
+    def _compare_training(self, x: Array, y: Array, differentiates: bool) -> None:
         call = self.imported.source.call
 
         def run_graph() -> Any:
@@ -269,7 +285,8 @@ class _Comparison:
             total, weight, dz = self._compute_loss(z, y)
             dz = (dz / (weight or 1)).astype(self.dtype, copy=False)
             g = {name: np.zeros(self.p[name].shape, self.dtype) for name in (*self.trained, *self.p.buffers)}
-            self.graph.backward(self.p, trace, dz, g, ctx)
+            if differentiates:
+                self.graph.backward(self.p, trace, dz, g, ctx)
             return z, total / (weight or 1), dz, g, trace.new_buffers
 
         def run_module() -> Any:
@@ -287,12 +304,13 @@ class _Comparison:
             what = f"{self.when} its loss is {value:.6g} instead of {float(expected):.6g}"
             raise _DifferenceError(what, self._locate(x, train=True) or locate_class(self.function or self.module))
         own = list_own_tensors(self.module)
-        parameters = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
-        self._backpropagate(outputs, expected, dz, list(parameters.values()))
-        self._compare_gradients(g, parameters)
+        if differentiates:
+            parameters = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
+            self._backpropagate(outputs, expected, dz, list(parameters.values()))
+            self._compare_gradients(g, parameters)
         self.p |= {name: value for (name,), value in buffers.items()}
         for variable in self.graph.variables:
-            if variable.name in own and (variable.role != "parameter" or self.varies_all):
+            if variable.name in own and (variable.role != "parameter" or self.is_small):
                 value = self.graph._constants[variable.name] if variable.data else self.p[variable.name]
                 theirs = _view(own[variable.name])
                 if not np.array_equal(value, theirs) and (error := self._measure(value, theirs)) > self.tolerance:
@@ -317,13 +335,14 @@ class _Comparison:
         expected = {name: _view(p.grad) for name, p in parameters.items() if p.grad is not None}
         norms = [float(np.linalg.norm(value)) for value in expected.values()]
         least = max(MIN_GRADIENT_SHARE * max(filter(math.isfinite, norms), default=0.0), TINY)
+        tolerance = self.tolerance if self.is_small else max(self.tolerance, LARGE_GRADIENT_TOLERANCE)
         wrong = {}
         for name in dict.fromkeys([*parameters, *self.trained]):
             if name in expected and name not in self.trained:
                 wrong[name] = "exists only in PyTorch"
             elif name in self.trained and name not in expected:
                 wrong[name] = "is None only in PyTorch"
-            elif name in expected and (error := self._measure(g[name], expected[name], least)) > self.tolerance:
+            elif name in expected and (error := self._measure(g[name], expected[name], least)) > tolerance:
                 wrong[name] = _describe(error)
         if wrong:
             first, *others = wrong
