@@ -33,10 +33,11 @@ LIBRARIES = (
     os.path.dirname(__file__) + os.sep,
     contextlib.__file__,
     "<frozen",
+    "<string>",
     "<eval_with_key",
 )
 GRADIENT_REMEDY = "Write the gradient with detach() instead; for example, (2 * x).detach() - x reverses it"
-FRAME = re.compile(r'File "([^"]+)", line (\d+), in [^\n]*\n *([^\n]*)')
+FRAME = re.compile(r'File "([^"]+)", line (\d+), in [^\n]*(?:\n {4,}([^\n]*))?')
 
 
 class UnsupportedModuleError(InvalidValueError):

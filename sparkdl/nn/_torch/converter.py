@@ -356,7 +356,7 @@ def _bind_arguments(node: Any, name: str) -> tuple[list[Any], Any]:
     for key in given.keys() - {*keys, *IGNORED, "dtype", "out", schema[0].name}:
         if given[key] != defaults[key] and (given[key], defaults[key]) != (False, None):
             raise _UnsupportedCallError(f"{node.target}, with {key}={given[key]!r}")
-    return [given.get(key) for key in keys], None if "dtype" in keys else given.get("dtype")
+    return [given.get(key) for key in keys], None if "dtype" in keys or name == "randperm" else given.get("dtype")
 
 
 def _check_arguments(node: Any, name: str, given: dict[str, Any]) -> None:

@@ -331,22 +331,32 @@ def _choose_example_targets(
         shapes = [(1,), ()] if out_shape == (1,) else [(), (1,)]
     errors: list[Exception] = []
     for dtype in (torch.int64,) if has_classes else (torch.float32, torch.int64):
-        for candidate in shapes:
-            y = (torch.arange(ROWS * math.prod(candidate)) % 2).reshape(ROWS, *candidate).to(dtype)
-            try:
-                with _RejectRowPairs() if len(shapes) > 1 and not errors else torch.enable_grad():
-                    value = call([z.clone().requires_grad_(z.is_floating_point()) for z in zs], y)
-                if not (isinstance(value, torch.Tensor) and value.requires_grad and value.shape[:1] in ((), (ROWS,))):
-                    raise TypeError("it must return a differentiable tensor, with one loss per row or their mean")
-            except Exception as error:  # the user's code may raise anything
-                errors.append(error)
-            else:
-                return y
+        for allows_pairs in (False, True) if len(shapes) > 1 else (True,):
+            accepted = {}
+            for candidate in shapes:
+                y = (torch.arange(ROWS * math.prod(candidate)) % 2).reshape(ROWS, *candidate).to(dtype)
+                try:
+                    accepted[y] = _call_on_example(call, zs, y, allows_pairs)
+                except Exception as error:  # the user's code may raise anything
+                    errors.append(error)
+            if accepted:
+                # A function for targets (N,) may accept a column by chance, and then sort or sum along the wrong axis.
+                is_unclear = len(accepted) > 1 and out_shape == (1,) and not torch.allclose(*accepted.values())
+                return list(accepted)[is_unclear]
     raise NotTorchLossError(
         f"The loss must accept outputs of the shapes {[tuple(z.shape) for z in zs]} and targets of shape "
         f"{(ROWS, *shapes[0])}; with tensors, it raised {type(errors[0]).__name__}: {str(errors[0]).rstrip('.')}. "
         "Check the module's outputs and the label columns."
     ) from errors[0]
+
+
+def _call_on_example(call: Callable[..., Any], zs: Sequence[Any], y: Any, allows_pairs: bool) -> Any:
+    """Return the mean loss. Raise TypeError if the result is no loss."""
+    with torch.enable_grad() if allows_pairs else _RejectRowPairs():
+        value = call([z.clone().requires_grad_(z.is_floating_point()) for z in zs], y)
+    if not (isinstance(value, torch.Tensor) and value.requires_grad and value.shape[:1] in ((), (ROWS,))):
+        raise TypeError("it must return a differentiable tensor, with one loss per row or their mean")
+    return value.detach().double().mean()
 
 
 class _RejectRowPairs(torch.overrides.TorchFunctionMode):  # type: ignore[misc]

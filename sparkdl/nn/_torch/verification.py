@@ -42,9 +42,9 @@ TOLERANCE = 2e-3  # of the error's norm, relative to the norm of PyTorch's value
 NARROW_TOLERANCE = 5e-2  # with casts to 16 bits, which PyTorch also applies to gradients
 LARGE_GRADIENT_TOLERANCE = 2e-2  # rounding flips some ReLUs of a large network, and a run in float64 would be slow
 MIN_NORM = 1e-4  # of outputs, losses and buffers; smaller ones count as this large
+MIN_GRADIENT_NORM = 1e-9  # likewise, of gradients
 MIN_GRADIENT_SHARE = 1e-2  # likewise, of the largest gradient; a bias before BatchNorm gets only rounding errors
 HUGE = 1e18  # larger values, such as masked logits, are compared by their sign
-TINY = float(np.finfo(np.float32).tiny)
 BLOCK_SIZE = 1 << 16
 NOISE = 0.01
 OVERRIDE = "To train it anyway, set training.verify_import to false"
@@ -334,7 +334,7 @@ class _Comparison:
     def _compare_gradients(self, g: dict[str, Array], parameters: dict[str, Any]) -> None:
         expected = {name: _view(p.grad) for name, p in parameters.items() if p.grad is not None}
         norms = [float(np.linalg.norm(value)) for value in expected.values()]
-        least = max(MIN_GRADIENT_SHARE * max(filter(math.isfinite, norms), default=0.0), TINY)
+        least = max(MIN_GRADIENT_SHARE * max(filter(math.isfinite, norms), default=0.0), MIN_GRADIENT_NORM)
         tolerance = self.tolerance if self.is_small else max(self.tolerance, LARGE_GRADIENT_TOLERANCE)
         wrong = {}
         for name in dict.fromkeys([*parameters, *self.trained]):

@@ -37,6 +37,15 @@ class Focal(tnn.Module):
         return (self.alpha[y] * (1 - torch.exp(-ce)) ** 2 * ce).mean()
 
 
+def cox(z, y):
+    risks = z[y.argsort(), 0]
+    return (risks.logcumsumexp(0) - risks).mean()
+
+
+def rank_pairs(z, y):
+    return (F.softplus(z[:, :1] - z[:, 0]) * (y[:, None] < y).tril()).mean()
+
+
 CASES = {
     "classes": (tnn.CrossEntropyLoss(WEIGHT, ignore_index=0, label_smoothing=0.1), LOGITS, CLASSES),
     "soft": (tnn.CrossEntropyLoss(WEIGHT, label_smoothing=0.1), LOGITS, SHARES),
@@ -58,6 +67,8 @@ CASES = {
     "multi_margin": (tnn.MultiMarginLoss(), LOGITS, CLASSES),
     "module": (Focal(), LOGITS, CLASSES),
     "column": (lambda z, y: ((z[:, 0] - y) ** 2).mean(), LOGITS[:, :1], SHARES[:, 0]),
+    "sorted": (cox, LOGITS[:, :1], SHARES[:, 0]),
+    "pairs": (rank_pairs, LOGITS, SHARES[:, 0]),
     "gaussian_nll": (lambda z, y: F.gaussian_nll_loss(z[:, 0], y, z[:, 1].exp(), True, 0.9), LOGITS, SHARES[:, 0]),
     "gaussian": (lambda z, y: (z[:, 1] + (z[:, 0] - y) ** 2 / z[:, 1].exp()).mean(), LOGITS, SHARES[:, 0]),
 }

@@ -144,10 +144,14 @@ def test_a_loss_draws_new_random_numbers_in_each_step():
 def test_random_layers_cause_no_false_alarm(caplog):
     def forward(net, x):
         h = net.layer(torch.stack([x, net.a(x)], 1)).mean(1)
-        return net.b(h + torch.randn_like(h)) * (torch.rand(len(x), 1) < 0.8)
+        return net.b(h + torch.randn_like(h)) * (torch.rand(len(x), 1) < 0.8) + h[torch.randperm(len(x))]
 
     fit(Net(forward, layer=nn.TransformerEncoderLayer(4, 2, 8, 0.3, batch_first=True)), X, Y, F.mse_loss)
     assert not list_warnings(caplog)
+
+
+def test_gradients_that_cancel_cause_no_false_alarm():
+    assert fit(nn.Linear(4, 4), X, Y, lambda z, y: (z.softmax(1).sum(1) * y[:, 0]).mean()).updates == 2
 
 
 class CountsSteps(Net):
