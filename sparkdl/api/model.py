@@ -29,8 +29,8 @@ from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
-from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.summary import UnquotedReprString
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks import Task

@@ -19,9 +19,9 @@ from sparkdl.data import AUGMENTATIONS, KINDS, Augmentation, Kind
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
 from sparkdl.nn import Layer, Loss, Sequential
-from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES
 from sparkdl.nn.layer import Initializer
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import OPTIMIZERS, OUTER, SCHEDULES, Optimizer, OuterOptimizer, Schedule, WarmUp
 from sparkdl.samplers import SAMPLERS, Sampler, Space

@@ -268,6 +268,9 @@ class DataSpec:
         """
         return replace(self, _label_length=length)
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"arguments": {}, **state})  # pickles of earlier releases lack that field
+
     def _normalize_module_arguments(self) -> None:
         """Convert the values of `arguments` to tuples, and expand a dict in `features`."""
         features: object = self.features

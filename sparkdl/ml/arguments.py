@@ -29,7 +29,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
 from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
-from sparkdl.nn._torch.importing import is_torch_module
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Optimizer
 from sparkdl.storage._encryption import create_plain_temporary_folder
 from sparkdl.strategies import LBFGS

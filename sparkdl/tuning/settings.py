@@ -29,7 +29,7 @@ from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Sequential, SoftmaxCrossEntropy
-from sparkdl.nn._torch.importing import is_torch_module
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Space, Values
 from sparkdl.strategies import Auto, Strategy

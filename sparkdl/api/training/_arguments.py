@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-import torch
-
 from sparkdl.api.training._columns import Column, has_positions, scales_arrays
 from sparkdl.data import DataSpec, PaddedTensor, Tensor
 from sparkdl.errors import ConfigError
@@ -17,9 +15,9 @@ from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn._operators.program import Argument, iter_references
 from sparkdl.nn._torch.binding import Signature, stack_columns
 from sparkdl.nn._torch.calling import Arrangement, NoOwnLossError
-from sparkdl.nn._torch.losses import wrap_own_loss
+from sparkdl.nn._torch.losses import create_token_loss, wrap_own_loss
 from sparkdl.nn._torch.modules import ImportedModule, import_for_inputs
-from sparkdl.tasks.registry import choose_task, rules_out_classes
+from sparkdl.tasks.registry import rules_out_classes
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +36,7 @@ def import_module(
     """
     declared = {name for name, kind in spec.columns.items() if isinstance(kind, PaddedTensor)}
     varying = {column.name for column in features if len(set(column.lengths)) > 1}
-    if choose_task(spec, None)._copies_features or scales_arrays(spec):
+    if labels == features or scales_arrays(spec):  # an autoencoder's targets and a scaled array have one shape
         varying.clear()
     try:
         return _import_with_loss(
@@ -95,7 +93,7 @@ def _import_with_loss(
     has_tokens = len(labels) == 1 and len(labels[0].shape) == 1 and labels[0].element == "int64"
     has_scores = [len(y.shape) for y in imported.graph.outputs] == [2]
     is_implied = loss is None and has_tokens and has_scores and not rules_out_classes(spec)
-    return imported, torch.nn.CrossEntropyLoss() if is_implied else loss
+    return imported, create_token_loss() if is_implied else loss
 
 
 def _find_label_arguments(module: Any, spec: DataSpec) -> tuple[str, ...]:

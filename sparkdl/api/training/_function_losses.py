@@ -16,8 +16,8 @@ from sparkdl.data import DataSpec
 from sparkdl.data.spec import _InferredTaskName
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import FunctionLoss, Joint, Loss, OperatorGraph
-from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.losses._probing import ROWS, draw_outputs, takes_class_indices
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.tasks.registry import choose_task, rules_out_classes
 
 MAX_PROBED_CLASSES = 100

@@ -22,7 +22,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import GraphLoss, Layer, Loss, OperatorGraph
 from sparkdl.nn._imported import ImportRecord, get_import_record
 from sparkdl.nn._operators.program import REFERENCE, Argument, Step
-from sparkdl.nn._torch.importing import is_torch_module
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.tasks.registry import choose_task, predicts_probabilities, takes_classes
 from sparkdl.train.metrics import AUC, Accuracy
 
@@ -105,7 +105,8 @@ def import_network_and_loss(
         classes = _list_class_indices(labels[0], loss, graph)
     is_binary = predicts_probabilities(loss) and width == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
-    spec = _declare_inputs(replace(spec, standardize_target=False), features, graph, settings.training.dtype)
+    spec = replace(spec, standardize_target=False, arguments={})  # the graph has bound the columns
+    spec = _declare_inputs(spec, features, graph, settings.training.dtype)
     return Adapted(
         spec, replace(settings, net=settings.net if record else graph, loss=loss, metrics=metrics), classes, imported
     )
@@ -230,20 +231,24 @@ def _list_declared_shapes(spec: DataSpec) -> dict[str, Shape]:
 def _check_feature(column: Column, spec: DataSpec) -> Column:
     """Return a feature column with the type that its declaration gives it. Raise DataError if it is not numeric."""
     kind = spec.columns.get(column.name)
+    element = column.element
+    shape = column.shape
     if isinstance(kind, PaddedTensor):
         if not column.lengths:
             raise DataError(f"column {column.name!r} has type {column.arrow_type}, but must hold lists of numbers.")
-        column = column._replace(shape=(column.shape[0], *kind.shape))
+        shape = (shape[0], *kind.shape)
     if isinstance(kind, Tensor | PaddedTensor):
-        return column._replace(element=kind.dtype if kind.dtype in ("int64", "bool") else "float")
-    if kind is not None or spec.image != "none":
-        return column._replace(element="float")
-    if column.element in ("string", "other"):
+        element = kind.dtype if kind.dtype in ("int64", "bool") else "float"
+    elif kind is not None or spec.image != "none":
+        element = "float"
+    elif element in ("string", "other"):
         raise DataError(
             f"column {column.name!r} has type {column.arrow_type}, but a PyTorch module takes numbers or arrays of "
             "numbers. Convert it first, for example with StringIndexer or a tokenizer."
         )
-    return column._replace(element="float") if scales_arrays(spec) and len(spec.features) == 1 else column
+    elif scales_arrays(spec) and len(spec.features) == 1:
+        element = "float"
+    return column._replace(element=element, shape=shape)
 
 
 def _take_channels_last(graph: OperatorGraph, shape: Shape) -> OperatorGraph:

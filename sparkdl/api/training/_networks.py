@@ -13,8 +13,8 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import FunctionLoss, Graph, Layer, Loss, Model, Sequential, TableEmbedding
 from sparkdl.nn._bags import get_first_bag
 from sparkdl.nn._imported import get_import_record
-from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.losses.basic import OutputShapeError
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Metric, MetricSet
 

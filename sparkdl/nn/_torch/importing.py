@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn.containers._operator_graph import OperatorGraph
-
-
-def is_torch_module(value: object) -> bool:
-    """Return whether a value is a `torch.nn.Module`, without importing PyTorch."""
-    torch = sys.modules.get("torch")
-    return torch is not None and isinstance(value, torch.nn.Module)
+from sparkdl.nn.torch_types import is_torch_module
 
 
 def from_torch(module: Any, *examples: Any) -> OperatorGraph:

@@ -207,6 +207,11 @@ def _import_token_loss(loss: Any, z: Any, targets: Targets) -> Loss:
     return GraphLoss(_export(loss, compute, [z], y, targets), y.shape, link=link, comparable=False)
 
 
+def create_token_loss() -> Any:
+    """Return the default loss for scores (N, T, classes) and one class per position."""
+    return torch.nn.CrossEntropyLoss()
+
+
 def wrap_own_loss(graph: OperatorGraph, allows_classes: bool) -> Loss | None:
     """Describe the loss that a module computes from its labels. Return None if it is the default for classes."""
     prediction, *others, labels = graph.inputs

@@ -83,6 +83,8 @@ def test_a_group_of_columns_is_one_tensor_or_one_dict():
     spec = DataSpec({"numbers": ["u", "v"], "extra": ["w", "k"]}, "y")
     model = fit(module, {"u": U, "v": V, "w": W, "k": CLASSES}, Y, F.mse_loss, spec=spec)
     assert_trained_alike(model, module, lambda: F.mse_loss(module.combine(U * V, W - CLASSES), Y))
+    expected = module.combine(torch.tensor([6.0]), torch.tensor([3.0])).item()
+    assert model.predict({"u": 2.0, "v": 3.0, "w": 4.0, "k": 1}) == pytest.approx(expected, abs=1e-4)
     with pytest.raises(ConfigError, match=r"'number'.*numbers"):
         fit(module, {"u": U, "v": V}, Y, F.mse_loss, spec=DataSpec({"number": ["u", "v"]}, "y"))
     with pytest.raises(ConfigError, match=r"data\.arguments\.x must follow each other"):

@@ -348,5 +348,5 @@ def is_private(name: str) -> bool:
 def test_private_names_cross_packages_no_more_often_than_before() -> None:
     """An underscore means private to the package. Lower these limits when the counts fall, and never raise them."""
     imported, accessed = count_private_uses_across_packages()
-    assert imported <= 334
+    assert imported <= 331
     assert accessed <= 320
