@@ -60,6 +60,11 @@ def import_network_and_loss(
         spec = spec if spec.target_mean is not None else replace(spec, standardize_target=False)
     if module is None and spec.arguments:
         raise ConfigError("data.arguments binds columns to a PyTorch module, but the network is none. Remove it.")
+    padded = [name for name, kind in spec.columns.items() if isinstance(kind, PaddedTensor)]
+    if module is None and padded and not (graph and graph.pads_inputs):
+        raise ConfigError(
+            f'The kind "padded_tensor" needs a PyTorch module; {padded[0]!r} has it. Use "sequence" or "categories".'
+        )
     if module is None and graph is None:
         if is_foreign_loss(settings.loss):
             labels = [] if data is None else describe_columns(data, spec, spec.label_columns, {})

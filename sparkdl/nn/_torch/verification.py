@@ -25,7 +25,7 @@ from sparkdl.nn._operators.packing import split_inputs, split_outputs
 from sparkdl.nn._operators.program import DOUBLE, Argument, Interpreter
 from sparkdl.nn._operators.registry import Run
 from sparkdl.nn._torch.assembly import Imported
-from sparkdl.nn._torch.calling import list_tensors
+from sparkdl.nn._torch.calling import find_leaves, list_tensors
 from sparkdl.nn._torch.capture import locate_class, locate_error
 from sparkdl.nn._torch.draws import ControlledDraws, RestartingGenerator
 from sparkdl.nn._torch.isolation import isolate, start_training
@@ -46,6 +46,7 @@ MIN_GRADIENT_NORM = 1e-9  # likewise, of gradients
 MIN_GRADIENT_SHARE = 1e-2  # likewise, of the largest gradient; a bias before BatchNorm gets only rounding errors
 HUGE = 1e18  # larger values, such as masked logits, are compared by their sign
 BLOCK_SIZE = 1 << 16
+MAX_COMPARED_SIZE = 1 << 16  # of a parameter of a large network whose gradient is computed
 NOISE = 0.01
 OVERRIDE = "To train it anyway, set training.verify_import to false"
 
@@ -180,6 +181,11 @@ class _Comparison:
         self.p.constants = frozenset(v.name for v in self.graph.variables if v.role == "constant")
         self.p.buffers = frozenset(v.name for v in self.graph.variables if v.role == "buffer")
         self.trained = [v.name for v in self.graph.variables if v.role == "parameter"]
+        # The gradients of large tensors would take most of the time. Those of the others pass through all layers.
+        limit = math.inf if is_small else max(MAX_COMPARED_SIZE, min((self.p[n].size for n in self.trained), default=0))
+        plain = {name for name, p in self.module.named_parameters() if not p._backward_hooks}
+        self.skipped = {name for name in self.trained if self.p[name].size > limit and name in plain}
+        self.p.constants |= self.skipped
 
     def run(self, batches: Sequence[Batch]) -> None:
         """Raise _DifferenceError at the first difference."""
@@ -306,8 +312,9 @@ class _Comparison:
         own = list_own_tensors(self.module)
         if differentiates:
             parameters = {name: p for name, p in self.module.named_parameters() if p.requires_grad}
-            self._backpropagate(outputs, expected, dz, list(parameters.values()))
-            self._compare_gradients(g, parameters)
+            leaves = find_leaves(outputs if expected is None else [expected])
+            self._backpropagate(outputs, expected, dz, [p for n, p in parameters.items() if n not in self.skipped])
+            self._compare_gradients(g, parameters, {n for n in self.skipped if id(own[n]) in leaves})
         self.p |= {name: value for (name,), value in buffers.items()}
         for variable in self.graph.variables:
             if variable.name in own and (variable.role != "parameter" or self.is_small):
@@ -331,7 +338,7 @@ class _Comparison:
                 reason = str(error).strip().partition("\n")[0].partition(". ")[0].rstrip(".")
                 raise _DifferenceError(f"{self.when} the backward pass of PyTorch raises: {reason}", "") from error
 
-    def _compare_gradients(self, g: dict[str, Array], parameters: dict[str, Any]) -> None:
+    def _compare_gradients(self, g: dict[str, Array], parameters: dict[str, Any], reached: set[str]) -> None:
         expected = {name: _view(p.grad) for name, p in parameters.items() if p.grad is not None}
         norms = [float(np.linalg.norm(value)) for value in expected.values()]
         least = max(MIN_GRADIENT_SHARE * max(filter(math.isfinite, norms), default=0.0), MIN_GRADIENT_NORM)
@@ -340,7 +347,7 @@ class _Comparison:
         for name in dict.fromkeys([*parameters, *self.trained]):
             if name in expected and name not in self.trained:
                 wrong[name] = "exists only in PyTorch"
-            elif name in self.trained and name not in expected:
+            elif name in self.trained and name not in expected and name not in reached:
                 wrong[name] = "is None only in PyTorch"
             elif name in expected and (error := self._measure(g[name], expected[name], least)) > tolerance:
                 wrong[name] = _describe(error)

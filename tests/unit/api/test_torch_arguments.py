@@ -156,6 +156,8 @@ def test_the_padding_can_be_chosen_and_its_effect_is_reported(caplog):
     model = fit(module, IDS, CLASSES, spec=spec)
     assert "depend on the padding" in caplog.text
     assert_trained_alike(model, module, lambda: F.cross_entropy(module(pad(IDS, 8)), CLASSES))
+    with pytest.raises(ConfigError, match="needs a PyTorch module; 'x'"):
+        fit("mlp", IDS, CLASSES, spec=spec)
 
 
 @pytest.mark.parametrize(

@@ -197,6 +197,14 @@ def test_a_difference_stops_the_fit_and_is_named(build, message):
         fit(build(), X, Y, F.mse_loss)
 
 
+def test_a_large_network_is_verified_too():
+    module = nn.Sequential(nn.Linear(4, 1500), nn.ReLU(), nn.Linear(1500, 1500), nn.ReLU(), nn.Linear(1500, 4))
+    assert fit(module, X, Y, F.mse_loss).updates == 2
+    module[2].weight.register_hook(torch.neg)
+    with pytest.raises(ConfigError, match=r"gradient of 2\.weight differs by 200 %"):
+        fit(module, X, Y, F.mse_loss)
+
+
 def test_a_keyword_overrides_the_verification():
     with pytest.raises(ConfigError, match=r"training\.verify_import"):
         fit(scale_a_gradient(), X, Y, F.mse_loss)

@@ -86,7 +86,7 @@ def fit(name, rows=None, **options):
 
 
 def test_every_registered_kind_has_a_case():
-    assert CASES.keys() == KINDS.keys()
+    assert CASES.keys() == KINDS.keys() - {"padded_tensor"}  # only PyTorch modules take it; see test_torch_arguments.py
 
 
 @pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.long] * (n == "image")) for n in CASES])
