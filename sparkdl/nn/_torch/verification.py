@@ -18,6 +18,7 @@ import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from sparkdl._typing import Array
+from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.dispatch import use_numpy_in_thread
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn._autodiff.passes import ParamTree
@@ -146,11 +147,12 @@ def measure_error(actual: Any, expected: Any, least_norm: float = MIN_NORM) -> f
 
 @contextlib.contextmanager
 def _use_one_thread() -> Iterator[None]:
-    """Keep PyTorch on one thread. On a few rows, its threads mostly wait for each other, more so on a busy host."""
+    """Keep PyTorch and BLAS on one thread. On a few rows, threads mostly wait for each other."""
     count = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        yield
+        with single_threaded_blas():
+            yield
     finally:
         torch.set_num_threads(count)
 
