@@ -19,9 +19,9 @@ from sparkdl.data import AUGMENTATIONS, KINDS, Augmentation, Kind
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
 from sparkdl.nn import Layer, Loss, Sequential
-from sparkdl.nn._torch.importing import is_torch_module
 from sparkdl.nn.codec import INITIALIZERS, LAYERS, LOSSES
 from sparkdl.nn.layer import Initializer
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import OPTIMIZERS, OUTER, SCHEDULES, Optimizer, OuterOptimizer, Schedule, WarmUp
 from sparkdl.samplers import SAMPLERS, Sampler, Space
@@ -74,8 +74,8 @@ class ModelConfig:
             with those names. It may also be a PyTorch module class, or a function that returns such a module.
         layers: Layers of a sequential network.
         args: Further keyword arguments for the builder. In TOML they are written directly under [model].
-        weights: Model directory or safetensors file with initial weights. The zoo's ResNet and VGG models also accept a
-            torchvision state dict.
+        weights: Model directory, or safetensors, .pt or .pth file, with initial weights. The zoo's ResNet and VGG
+            models also accept a torchvision state dict.
         freeze: Glob patterns of the parameters or layers that are not trained.
     """
 

@@ -29,7 +29,7 @@ from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, Sequential, SoftmaxCrossEntropy
-from sparkdl.nn._torch.importing import is_torch_module
+from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Space, Values
 from sparkdl.strategies import Auto, Strategy
@@ -209,7 +209,8 @@ class TrialSettings:
         if self._modules is None:
             return Adapted(spec, settings, classes)
         imported = self._modules.get_or_import(settings)
-        return Adapted(spec, replace(settings, net=imported.settings.net), classes, imported.module)
+        loss = settings.loss if imported.module.own_loss is None else imported.settings.loss
+        return Adapted(spec, replace(settings, net=imported.settings.net, loss=loss), classes, imported.module)
 
     def _collect_fit_settings(self) -> FitSettings:
         net = self.model_preset or (self.model.build_network if isinstance(self.model, ModelConfig) else self.model)

@@ -15,7 +15,7 @@ from sparkdl.nn._operators.registry import OPERATORS, Run, find_memory_order, re
 from sparkdl.nn.containers._fusion import _ReLUInPlace
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers import activation
-from sparkdl.ops import elementwise
+from sparkdl.ops import elementwise, gamma
 
 SELU_ALPHA = 1.6732632423543772
 SELU_SCALE = 1.0507009873554805
@@ -36,6 +36,8 @@ BINARY: dict[str, Any] = {
     **{f"logical_{name}": getattr(np, f"logical_{name}") for name in ("and", "or", "xor")},
     **{prefix + n: getattr(np, f"bitwise_{n}") for n in ("and", "or", "xor") for prefix in ("", "bitwise_")},
     **{n: getattr(np, n) for n in ("floor_divide", "fmod", "hypot", "logaddexp", "maximum", "minimum", "remainder")},
+    **dict.fromkeys(("bitwise_left_shift", "lshift", "ilshift"), np.left_shift),
+    **dict.fromkeys(("bitwise_right_shift", "rshift", "irshift"), np.right_shift),
     "atan2": np.arctan2,
     "eq": np.equal,
     "ge": np.greater_equal,
@@ -158,6 +160,12 @@ def _erf(x: Any) -> Any:
     return record(y, (x, lambda dy: dy * np.exp(-value * value) * (2 / math.sqrt(math.pi))))
 
 
+@register("special_gammaln")
+def _lgamma(x: Any, *, run: Run) -> Any:
+    value = stop_gradient(x)
+    return record(gamma.lgamma(value).astype(run.dtype), (x, lambda dy: dy * gamma.digamma(value).astype(dy.dtype)))
+
+
 @register("clip")
 def _clamp(x: Any, min: Any, max: Any) -> Any:
     return np.clip(x, min, max)
@@ -270,6 +278,18 @@ def _normalize_axis(layer: Layer, x: Any, dim: int, run: Run) -> Any:
 def _to(x: Any, dtype: str | None, *, run: Run) -> Any:
     target = run.resolve_dtype(dtype, x.dtype)
     return x if target == x.dtype else x.astype(target)
+
+
+@register()
+def _round_to(x: Any, dtype: str) -> Any:
+    """Round to the nearest "float16" or "bfloat16", and keep the type."""
+    value = np.asarray(stop_gradient(x))
+    if dtype == "float16":
+        rounded = value.astype(np.float16)
+    else:  # the upper half of a float32, with ties to even
+        bits = value.astype(np.float32).view(np.uint32)
+        rounded = np.asarray((bits + 0x7FFF + (bits >> 16 & 1)) & 0xFFFF0000, np.uint32).view(np.float32)
+    return record(rounded.astype(value.dtype), (x, pass_through))
 
 
 @register()

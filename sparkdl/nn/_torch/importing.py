@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn.containers._operator_graph import OperatorGraph
-
-
-def is_torch_module(value: object) -> bool:
-    """Return whether a value is a `torch.nn.Module`, without importing PyTorch."""
-    torch = sys.modules.get("torch")
-    return torch is not None and isinstance(value, torch.nn.Module)
+from sparkdl.nn.torch_types import is_torch_module
 
 
 def from_torch(module: Any, *examples: Any) -> OperatorGraph:
@@ -38,6 +32,6 @@ def from_torch(module: Any, *examples: Any) -> OperatorGraph:
             f"from_torch takes a torch.nn.Module and example inputs; got a {type(module).__name__} and {len(examples)} "
             "inputs. Write from_torch(module, x), with one batch for each argument of forward."
         )
-    from sparkdl.nn._torch.assembly import import_module
+    from sparkdl.nn._torch.assembly import import_for_examples
 
-    return import_module(module, examples)
+    return import_for_examples(module, examples)
