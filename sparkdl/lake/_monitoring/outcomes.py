@@ -53,12 +53,14 @@ class OutcomeScorer:
         labels: The reader of the label columns.
         shape: Shape of one row's prediction.
         class_weights: The weights (K,) by which the loss has distorted the probabilities, if any.
+        has_tags: Whether a prediction holds independent probabilities, instead of those of classes.
     """
 
     metrics: MetricSet
     labels: LabelReader
     shape: Shape
     class_weights: Array | None = None
+    has_tags: bool = False
 
     @property
     def name(self) -> str:
@@ -85,10 +87,10 @@ class OutcomeScorer:
     def add_up_expected(self, predictions: Array, w: Array, rng: np.random.Generator) -> Array:
         """Sum the metric that calibrated probabilities lead to expect, for each temperature."""
         sums = np.zeros((len(LOG_TEMPERATURES), self.metrics.accumulator_size))
-        draws = rng.random(predictions.shape if self._has_tags else (len(predictions), 1))
+        draws = rng.random(predictions.shape if self.has_tags else (len(predictions), 1))
         for acc, log_temperature in zip(sums, LOG_TEMPERATURES, strict=True):
             p = self._calibrate(predictions, log_temperature)
-            if self._has_tags:
+            if self.has_tags:
                 self.metrics.update_from_predictions(acc, predictions, (draws < p).astype(np.float64), w)
             elif p.shape[1] > MAX_ENUMERATED_CLASSES:
                 drawn = (p[:, :-1].cumsum(axis=1) <= draws).sum(axis=1)
@@ -115,15 +117,11 @@ class OutcomeScorer:
             "losses": tuple(sums["losses"].tolist()) if "losses" in sums else (),
         }
 
-    @property
-    def _has_tags(self) -> bool:
-        return self.metrics.loss.target == "values" and self.shape != (1,)
-
     def _calibrate(self, predictions: Array, log_temperature: float) -> Array:
         """Return the probabilities (N, K) of tags or classes, without the class weights and at a temperature."""
         p = predictions.clip(TINY, 1)
         power = math.exp(-log_temperature)
-        if self._has_tags:
+        if self.has_tags:
             return np.asarray(p**power / (p**power + (1 - p) ** power))
         if self.shape == (1,):
             p = np.hstack([1 - p, p])
@@ -133,7 +131,7 @@ class OutcomeScorer:
         return np.asarray(p / p.sum(axis=1, keepdims=True))
 
     def _compute_log_losses(self, p: Array, y: Array) -> Array:
-        if self._has_tags:
+        if self.has_tags:
             return np.asarray(-np.log(np.where(y > 0.5, p, 1 - p).clip(TINY)).sum(axis=1))
         return np.asarray(-np.log(p[np.arange(len(p)), np.rint(y.ravel()).astype(np.intp)].clip(TINY)))
 
