@@ -24,7 +24,8 @@ __all__ = ["calibrate_quantiles"]
 
 def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
     """Return the model as `Task.calibrate` corrects it. Quantiles, forecasts and anomaly flags need it."""
-    split = trained._task._calibration_split
+    own = trained._task
+    split = own._calibration_split
     rows = task.info.valid_rows if split == "valid" else task.info.train_rows
     if not rows or trained.stop_reason == INTERRUPTED:
         return trained
@@ -32,7 +33,6 @@ def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, ba
     def measure(metric: Metric) -> Any:
         return _evaluate_on_split(trained, (metric,), task, shards, backend, split).get(metric.name)
 
-    own = trained._task
     loss = own.calibrate(trained.model.loss, rows, measure)
     if loss is trained.model.loss:
         return trained

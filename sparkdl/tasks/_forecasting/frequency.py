@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
 import numpy as np
@@ -17,10 +17,8 @@ from sparkdl._typing import Array
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_INTEGER, check_limit
+from sparkdl.tasks.history import HistorySpec
 from sparkdl.tasks.time_columns import convert_times, find_placeholder, restore_times
-
-if TYPE_CHECKING:
-    from sparkdl.tasks._forecasting.spec import TimeSeries
 
 SECOND = 10**6
 HOUR = 3600 * SECOND
@@ -60,9 +58,9 @@ class Times(NamedTuple):
     is_integer: bool
 
 
-def read_times(rows: pa.Table, spec: TimeSeries, time_format: str) -> Times:
+def read_times(rows: pa.Table, spec: HistorySpec, time_format: str) -> Times:
     """Convert the time column. Raise DataError if it holds something else, or a placeholder such as 9999-12-31."""
-    name = spec.time
+    name = str(spec.order)
     column = convert_times(rows[name].chunk(0), name, time_format)
     if pa.types.is_integer(column.type):
         return Times(column.cast(pa.int64()).to_numpy(), "", True)

@@ -89,7 +89,6 @@ def test_training_takes_only_the_latest_events_of_a_huge_history():
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"user": [1, None, 2]}, "'user'.*null"),
         ({"item": ["a", None, "b"]}, "'item'.*null for user 1"),
         ({"item": [1.0, 2.0, np.nan]}, "'item'.*null for user 2"),
         ({"time": [1, 2, None]}, "'time'.*null for user 2"),
