@@ -109,5 +109,5 @@ def _create_scorer(model: TrainedModel, config: Config) -> OutcomeScorer | None:
         LabelReader.from_training_data(task, model.data),
         loss.infer_prediction_shape(shape) or (1,),
         None if weights is None else np.maximum(weights, MIN_CLASS_WEIGHT),
-        has_tags=task.is_classification and not model.classes,
+        has_tags=task.is_classification and not Scorer(model.model, model.params, model.data).classes,
     )

@@ -337,7 +337,7 @@ def count_private_uses_across_packages() -> tuple[int, int]:
             if isinstance(node, ast.ImportFrom) and node.module.startswith("sparkdl."):
                 parts = [*node.module.split(".")[2:], *(alias.name for alias in node.names)]
                 imported += package_of(node.module) != own and any(map(is_private, parts))
-            elif isinstance(node, ast.Attribute) and is_private(node.attr):
+            elif isinstance(node, ast.Attribute) and is_private(node.attr) and node.attr != "_replace":  # of NamedTuple
                 accessed += own not in defined.get(node.attr, {own})
     return imported, accessed
 
@@ -350,4 +350,4 @@ def test_private_names_cross_packages_no_more_often_than_before() -> None:
     """An underscore means private to the package. Lower these limits when the counts fall, and never raise them."""
     imported, accessed = count_private_uses_across_packages()
     assert imported <= 330
-    assert accessed <= 320
+    assert accessed <= 200
