@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import random
 import threading
 import types
@@ -19,7 +20,8 @@ import numpy as np
 import torch
 
 NARROW = (torch.float16, torch.bfloat16)
-MAX_OBJECT_DEPTH = 2  # of objects that are not modules; a logger, for example, leads to the whole process
+MAX_OBJECT_DEPTH = 2  # of objects that are not modules, which may lead to the whole process
+SHARED = (type, types.ModuleType, logging.Logger)  # these belong to the process, and are not restored
 LOCK = threading.RLock()  # an import changes global state of PyTorch
 
 
@@ -49,7 +51,7 @@ class Snapshot:
                 (container.extend if isinstance(container, list | deque) else container.update)(contents)
 
     def _visit(self, value: Any, depth: int) -> None:
-        if id(value) in self._seen or isinstance(value, str | int | float | type | types.ModuleType | None):
+        if id(value) in self._seen or isinstance(value, (str | int | float | None, *SHARED)):
             return
         self._seen.add(id(value))
         children: list[Any] = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import random
 import resource
 
@@ -130,6 +131,14 @@ def test_the_module_and_the_global_generators_are_unchanged():
     assert (module.seen, module.parts[0].is_merged, module.b.weight.grad) == ([], False, None)
     assert module.b.bias.grad is gradient
     assert all(part.training for part in module.modules())
+
+
+def test_the_logger_of_a_module_is_no_part_of_its_state():
+    from sparkdl.nn._torch.isolation import isolate
+
+    with isolate(Net(None, log=logging.getLogger("net"))):
+        created = logging.getLogger("net.imported_lazily")
+    assert logging.getLogger(created.name) is created
 
 
 def test_a_loss_draws_new_random_numbers_in_each_step():
