@@ -8,9 +8,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
+from torch.fx.experimental.symbolic_shapes import statically_known_true
 from torch.nn import functional
+from torch.nn.modules.utils import _single
 
 RECURRENT = ("lstm", "gru", "rnn_tanh", "rnn_relu")
+UNIT_WINDOW = {"kernel_size": 1, "stride": 1, "padding": 0, "dilation": 1}  # leaves an axis as it is
 
 
 def _cdist(x1: Any, x2: Any, p: float = 2.0, compute_mode: str | None = None) -> Any:
@@ -40,10 +43,36 @@ def _embedding_bag(input: Any, weight: Any, **options: Any) -> Any:
     return functional.embedding_bag(input, weight, **options)
 
 
+def _covers_varying_length(x: Any, kernel_size: Any, stride: Any = None, padding: Any = 0, *_: Any, **__: Any) -> bool:
+    """Return whether the arguments of a 1-D pooling describe one window over a length that varies."""
+    (size,) = _single(kernel_size)
+    return isinstance(size, torch.SymInt) and not any(_single(padding)) and statically_known_true(size == x.shape[-1])
+
+
+def _avg_pool1d(input: Any, *args: Any, **options: Any) -> Any:
+    """`F.avg_pool1d`, whose window may be the whole of a varying length."""
+    if _covers_varying_length(input, *args, **options):
+        return input.mean(-1, keepdim=True)
+    return functional.avg_pool1d(input, *args, **options)
+
+
+def _max_pool1d(input: Any, *args: Any, **options: Any) -> Any:
+    """`F.max_pool1d`, which would fix a varying length."""
+    if _covers_varying_length(input, *args, **options):
+        return input.max(-1, keepdim=True).values
+    if not isinstance(input.shape[-1], torch.SymInt):
+        return functional.max_pool1d(input, *args, **options)
+    given = dict(zip(UNIT_WINDOW, args, strict=False)) | options
+    given |= {name: (unit, *_single(given[name])) for name, unit in UNIT_WINDOW.items() if given.get(name)}
+    return functional.max_pool2d(input.unsqueeze(-2), **given).squeeze(-2)
+
+
 EXPORTABLE_FORMS: dict[Any, Any] = {
     torch.cdist: _cdist,
+    functional.avg_pool1d: _avg_pool1d,
     functional.embedding_bag: _embedding_bag,
     functional.gaussian_nll_loss: _gaussian_nll_loss,
+    functional.max_pool1d: _max_pool1d,
 }
 
 

@@ -49,6 +49,7 @@ CLASSES_BY_FUNCTION = {
 CLASS_LOSSES = (torch.nn.CrossEntropyLoss, torch.nn.NLLLoss)
 BINARY_LOSSES = (torch.nn.BCEWithLogitsLoss, torch.nn.BCELoss)
 MAX_PROBED_VALUES = 1 << 14  # per row; larger outputs, such as a language model's, are probed without data
+MAX_COMPARED_CLASSES = 1024  # for an own loss that may be the default one; each class takes a row
 MAX_IMBALANCE = 0.01
 
 
@@ -233,9 +234,9 @@ def wrap_own_loss(graph: OperatorGraph, allows_classes: bool) -> Loss | None:
         is_batch_mean=True,
         predicted=1 if others else None,
     )
-    if has_classes and not others:
-        z = 4 * draw_outputs(prediction.shape)
-        y = np.arange(ROWS) % prediction.shape[0]
+    if has_classes and not others and (classes := prediction.shape[0]) <= MAX_COMPARED_CLASSES:
+        y = np.arange(ROWS + classes) % classes
+        z = 4 * np.resize(draw_outputs(prediction.shape), (len(y), classes))
         with use_numpy_in_thread():
             own, default = (each(z, y, None) for each in (loss, SoftmaxCrossEntropy()))
         if np.allclose(own[:2], default[:2]) and np.allclose(own[2], default[2]):
@@ -374,28 +375,31 @@ class _RejectRowPairs(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
 
 def check_reduction(loss: GraphLoss, z: Array, y: Array, splits_batches: bool) -> None:
-    """Check a mean loss on real rows. If batches are split, warn unless the terms with counts add up over the parts.
+    """Check a mean loss on real rows. If batches are split, warn unless its gradients add up over the parts.
 
     Raises:
         ConfigError: If the loss is a sum over the rows.
     """
 
-    def compute_mean(*parts: Any) -> float:
-        total, weight = np.sum([loss(z[rows], y[rows], None)[:2] for rows in parts], axis=0)
-        return float(total / (weight or 1))
+    def compute_mean(*parts: Any) -> tuple[float, Array]:
+        totals, weights, gradients = zip(*(loss(z[rows], y[rows], None) for rows in parts), strict=True)
+        return sum(totals) / (sum(weights) or 1), np.concatenate(gradients) / (sum(weights) or 1)
 
     half = np.arange(len(z) // 2)
-    once, twice = compute_mean(half), compute_mean(np.tile(half, 2))
+    once, twice = compute_mean(half)[0], compute_mean(np.tile(half, 2))[0]
     if once and math.isclose(twice, 2 * once, rel_tol=0.1):
         raise _build_sum_error(once, twice)
-    if splits_batches and loss._graph is not loss.graph and not loss._graph._is_random_in_evaluation:
-        whole, split = compute_mean(slice(None)), compute_mean(half, slice(len(half), None))
-        if math.isclose(twice, once, rel_tol=MAX_IMBALANCE) and not math.isclose(whole, split, rel_tol=MAX_IMBALANCE):
+    relates_rows = not math.isclose(twice, once, rel_tol=MAX_IMBALANCE)
+    if splits_batches and not relates_rows and not loss._graph._is_random_in_evaluation:
+        whole, split = compute_mean(slice(None))[1], compute_mean(half, slice(len(half), None))[1]
+        # Summed over the rows, because a value that all rows share gets its gradient in the first row of each part.
+        change = np.linalg.norm((split - whole).sum(0)) / (np.linalg.norm(whole) or 1)
+        if change > MAX_IMBALANCE:
             log.warning(
-                "the terms of the loss are means over different elements, so splitting a minibatch among workers or "
-                "microbatches changes it (from %.4g to %.4g on the first rows). Divide all terms by the same count",
-                whole,
-                split,
+                "the loss is not one mean over rows or tokens, so splitting a minibatch among workers or microbatches "
+                "changes its gradient (by %.0f %% on the first rows). Write it as one sum divided by one count, as in "
+                "total / mask.sum(), or train on one worker without microbatches",
+                100 * change,
             )
 
 

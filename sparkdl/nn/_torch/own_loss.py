@@ -112,7 +112,8 @@ class _Cutter:
         step = self._steps.get(reference)
         is_own = reference in self._labelled or reference in self._derived
         is_view = step is not None and step.operator in {*REARRANGING, "to"} - {"cat", "stack", "index", "getitem"}
-        if (is_own or is_view or not self._pass_on(reference)) and step is not None:
+        is_inner = reference not in self._program.locations  # such as the log_softmax within cross_entropy
+        if (is_own or is_view or is_inner or not self._pass_on(reference)) and step is not None:
             return self._emit(step.operator, *self._copy(tuple(step.args)))
         return self._names[reference]
 

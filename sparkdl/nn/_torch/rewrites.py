@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 import torch
+from torch.nn.modules import transformer
 from torch.utils import checkpoint
 
 from sparkdl.nn._torch.isolation import NARROW
@@ -54,6 +55,11 @@ def _skip_recomputation(*_: object, **__: object) -> Iterator[None]:
     yield
 
 
+def _trust_causal_hint(mask: Any, is_causal: bool | None = None, size: int | None = None) -> bool:
+    """Apply a mask as it is. PyTorch would read its values, only to choose a faster kernel."""
+    return is_causal is True
+
+
 def _do_nothing(*_: object) -> None:
     pass
 
@@ -65,6 +71,7 @@ REPLACEMENTS = (
     (torch.autocast, "__exit__", _do_nothing),
     (checkpoint.CheckpointFunction, "apply", staticmethod(_call_reentrant)),
     (checkpoint, "_checkpoint_without_reentrant_generator", _skip_recomputation),
+    (transformer, "_detect_is_causal_mask", _trust_causal_hint),
     (torch.distributions.Distribution, "_validate_args", False),
 )
 

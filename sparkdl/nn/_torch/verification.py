@@ -382,8 +382,12 @@ class _Comparison:
         return self.graph.forward(self.p, x, Ctx(rng=self.rng, keep=False))[0]
 
     def _warn_of_visible_padding(self, x: Array, z: Array) -> None:
-        shortest = int(np.argmin(count_list_bytes(x)))
-        alone = self._evaluate(x[shortest : shortest + 1])[0]
+        for shortest in np.argsort(count_list_bytes(x)):
+            with contextlib.suppress(InvalidValueError):  # a list may be shorter than a layer's window
+                alone = self._evaluate(x[shortest : shortest + 1])[0]
+                break
+        else:
+            return
         padded = z[shortest, : len(alone)]
         count = 1 if self.imported.source.call.labels else None  # further outputs serve only the loss
         pairs = zip(*(split_outputs(self.graph.outputs, a[None])[:count] for a in (alone, padded)), strict=True)

@@ -211,3 +211,67 @@ def test_labels_that_do_not_suit_the_positions_are_reported(caplog):
         fit(Tagger(), IDS, [F.pad(tags, (0, 1)) for tags in TAGS])
     assert "verify_import" not in str(error.value)
     assert "the lists in 'y' differ in length from those of the features" in caplog.text
+
+
+class Scores(nn.Linear):
+    """Returns what a function makes of its scores and the labels, or else the scores."""
+
+    def __init__(self, function):
+        super().__init__(1, 20)
+        self.function = function
+
+    def forward(self, x, labels=None):
+        scores = super().forward(x)
+        return scores if labels is None else self.function(scores, labels)
+
+
+@pytest.mark.parametrize("options", [{"ignore_index": 19}, {"weight": 1 + 4 * torch.eye(20)[19]}])
+def test_an_own_loss_that_treats_one_class_differently_is_kept(options):
+    module = Scores(lambda z, y: (F.cross_entropy(z, y, **options), z))
+    x, y = U.repeat(5)[:, None], torch.arange(40) // 2
+    model = fit(module, x, y, training={"verify_import": False})
+    assert_trained_alike(model, module, lambda: module(x, y)[0])
+
+
+def test_a_module_may_return_only_its_loss_if_it_gets_labels():
+    module = Scores(F.cross_entropy)
+    model = fit(module, U[:, None], CLASSES)
+    assert_trained_alike(model, module, lambda: module(U[:, None], CLASSES))
+    np.testing.assert_allclose(model.predict(to_table({"x": U[:, None]})), module(U[:, None]).softmax(1).detach(), 1e-4)
+
+
+def scale_by_reciprocal(z, y):
+    return F.cross_entropy(z.flatten(0, 1) / 1000, y.flatten(), reduction="sum") * (1 / (y >= 0).sum())
+
+
+def test_a_loss_that_changes_when_a_minibatch_is_split_is_reported(caplog):
+    fit(Tagger(), IDS, [torch.where(ids > 4, -100, ids % 3) for ids in IDS], scale_by_reciprocal, workers=2)
+    assert "splitting a minibatch" in caplog.text
+
+
+class Encoder(Tagger):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+        self.layers = nn.TransformerEncoder(nn.TransformerEncoderLayer(4, 2, 4, 0.0, batch_first=True), 1)
+
+    def forward(self, ids):
+        return self.head(self.function(self, self.embed(ids)))
+
+
+def attend_causally(net, h):
+    return net.layers(h, nn.Transformer.generate_square_subsequent_mask(h.shape[1])).mean(1)
+
+
+def pool(net, h):
+    h = F.avg_pool1d(F.max_pool1d(h.mT, 3, 1, padding=1), 2)
+    return (F.max_pool1d(h, h.shape[2]) + F.avg_pool1d(h, kernel_size=h.shape[2]))[..., 0]
+
+
+@pytest.mark.parametrize("function", [attend_causally, pool])
+def test_causal_masks_and_pooling_take_any_length(function):
+    module = Encoder(function)
+    model = fit(module, IDS, CLASSES)
+    assert_trained_alike(model, module, lambda: F.cross_entropy(module(pad(IDS)), CLASSES))
+    ids = torch.randint(1, 9, (1, 12))
+    np.testing.assert_allclose(model.predict(to_table({"x": ids})), module(ids).softmax(1).detach(), 1e-4)
