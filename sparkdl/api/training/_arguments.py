@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
@@ -85,15 +84,43 @@ def _import_with_loss(
     module: Any, spec: DataSpec, inputs: dict[Column, Argument], labels: Sequence[Column], loss: Any
 ) -> tuple[ImportedModule, Any]:
     if loss is None and (names := _find_label_arguments(module, spec)):
-        with contextlib.suppress(NoOwnLossError):
-            imported = _bind_and_import(module, spec, inputs, names, _describe_labels(labels, inputs))
-            assert imported.own_loss is not None
-            return imported, wrap_own_loss(imported.own_loss, allows_classes=not rules_out_classes(spec))
-    imported = _bind_and_import(module, spec, inputs)
+        imported = _import_with_labels(module, spec, inputs, names, _describe_labels(labels, inputs))
+    else:
+        imported = _bind_and_import(module, spec, inputs)
+    if imported.own_loss is not None:
+        return imported, wrap_own_loss(imported.own_loss, allows_classes=not rules_out_classes(spec))
     has_tokens = len(labels) == 1 and len(labels[0].shape) == 1 and labels[0].element == "int64"
     has_scores = [len(y.shape) for y in imported.graph.outputs] == [2]
     is_implied = loss is None and has_tokens and has_scores and not rules_out_classes(spec)
     return imported, create_token_loss() if is_implied else loss
+
+
+def _import_with_labels(
+    module: Any, spec: DataSpec, inputs: dict[Column, Argument], names: Sequence[str], label: Argument
+) -> ImportedModule:
+    """Import a module with its own loss, or without the labels if it computes none from them."""
+    try:
+        return _bind_and_import(module, spec, inputs, names, label)
+    except NoOwnLossError as error:
+        failure = error.__cause__
+    try:
+        imported = _bind_and_import(module, spec, inputs)
+    except ValueError as error:
+        if failure is not None:
+            raise failure from failure.__cause__
+        raise ConfigError(
+            f"{type(module).__name__} must return a scalar loss if it takes the labels as {', '.join(names)}; got "
+            f"none. Return the mean loss and the predictions. A call without the labels failed too: {error}"
+        ) from error
+    if not any(x.name.removeprefix("input:") in names for x in imported.graph.inputs):
+        log.warning(
+            "%s is called without the labels and gets the default loss, because with %s= %s. Return the mean loss and "
+            "the predictions, or pass a loss to fit",
+            type(module).__name__,
+            names[0],
+            "it returns no scalar" if failure is None else f"it fails ({failure})",
+        )
+    return imported
 
 
 def _find_label_arguments(module: Any, spec: DataSpec) -> tuple[str, ...]:

@@ -9,13 +9,14 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils._pytree import tree_leaves, tree_map
 
+from sparkdl.errors import ConfigError
 from sparkdl.nn._operators.program import Argument
 
 Slot = int | dict[str, int]  # the index of an input, or a dict of them
 
 
 class NoOwnLossError(Exception):
-    """A module takes labels, but returns no loss."""
+    """A module returns no loss for the labels. If it fails on them, that error is the cause."""
 
 
 class Call(NamedTuple):
@@ -37,7 +38,12 @@ class Call(NamedTuple):
         return module(*args, **kwargs)
 
     def list_outputs(self, result: Any) -> list[Any]:
-        """Return the tensors of a result. With labels, they are the loss and the predictions, if there are any."""
+        """Return the tensors of a result. With labels, they are the loss and the predictions, if there are any.
+
+        Raises:
+            NoOwnLossError: If there are labels, but no scalar.
+            ConfigError: If several scalars may be the loss.
+        """
         tensors = list_tensors(result)
         if not self.labels:
             return tensors
@@ -46,6 +52,11 @@ class Call(NamedTuple):
         losses = [x for x in tensors if x.is_floating_point() and not x.ndim]
         if not losses:
             raise NoOwnLossError
+        if losses[0] is not named.get("loss") and (count := len(set(map(id, losses)))) > 1:
+            raise ConfigError(
+                f"A module that gets the labels must return one loss; got {count} scalars. Return a dict with the keys "
+                '"loss" and "logits".'
+            )
         return [losses[0], *[x for x in tensors if x.ndim][:1]]
 
     def name_inputs(self, module: Any, count: int) -> list[str]:

@@ -16,7 +16,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn._operators.program import Argument
 from sparkdl.nn._torch.assembly import Imported, describe_source, import_module, train_only_outputs
-from sparkdl.nn._torch.calling import Arrangement
+from sparkdl.nn._torch.calling import Arrangement, NoOwnLossError
 from sparkdl.nn._torch.capture import BATCH_SIZE, UnsupportedModuleError, make_examples
 from sparkdl.nn._torch.isolation import LOCK, Snapshot, isolate, start_training
 from sparkdl.nn._torch.losses import to_standard_loss
@@ -143,7 +143,12 @@ def import_for_inputs(module: Any, arrangements: Sequence[Arrangement], fixed: C
             errors.append(error)
     if errors:
         raise errors[0]
-    imported = import_module(module, arrangements[0])  # its error has the user's source line
+    try:
+        imported = import_module(module, arrangements[0])  # its error has the user's source line
+    except InvalidValueError as error:
+        if arrangements[0].call.labels in ((), ("labels",)):
+            raise
+        raise NoOwnLossError from error  # the argument may have the name of the label column by chance
     tensors = tuple(torch.zeros(()).expand(BATCH_SIZE, *y.shape) for y in imported.graph.outputs)
     return ImportedModule(imported, tensors if len(tensors) > 1 else tensors[0])
 

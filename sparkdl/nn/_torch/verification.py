@@ -409,7 +409,7 @@ class _Comparison:
             if (error := self._measure(part if output.ndim else part[0], _view(output))) > self.tolerance:
                 what = f"{self.when} its output{f' {i}' if len(outputs) > 1 else ''} {_describe(error)}"
                 if not self.imported.returns_predictions:
-                    what += " from what it returns without labels (return the predictions together with the loss)"
+                    what += " from what it returns without labels (return the predictions too, or pass a loss to fit)"
                 raise _DifferenceError(what, self._locate(x, train))
 
     def _locate(self, x: Array, train: bool) -> str:

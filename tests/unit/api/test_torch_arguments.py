@@ -275,3 +275,25 @@ def test_causal_masks_and_pooling_take_any_length(function):
     assert_trained_alike(model, module, lambda: F.cross_entropy(module(pad(IDS)), CLASSES))
     ids = torch.randint(1, 9, (1, 12))
     np.testing.assert_allclose(model.predict(to_table({"x": ids})), module(ids).softmax(1).detach(), 1e-4)
+
+
+def test_an_argument_with_the_name_of_the_label_column_may_take_a_feature(caplog):
+    class Pair(nn.Linear):
+        def forward(self, x, y):
+            return super().forward(x) - 2 * super().forward(y)
+
+    module = Pair(2, 3)
+    left, right = torch.stack([U, V], 1), torch.stack([W, Y], 1)
+    model = fit(module, {"left": left, "right": right}, CLASSES)
+    assert not list_warnings(caplog)
+    assert_trained_alike(model, module, lambda: F.cross_entropy(module(left, right), CLASSES))
+
+
+def test_labels_that_give_no_loss_are_reported(caplog):
+    fit(Scores(lambda z, y: z - F.one_hot(y, 20)), U[:, None], CLASSES)
+    assert "is called without the labels" in caplog.text
+
+
+def test_one_of_several_scalars_must_be_named_as_the_loss():
+    with pytest.raises(ConfigError, match=r'2 scalars.*"loss"'):
+        fit(Scores(lambda z, y: (z, z.mean(), F.cross_entropy(z, y))), U[:, None], CLASSES)
