@@ -42,6 +42,13 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     gc.freeze()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Restore the format of `caplog.text`. A PySpark logger makes every handler that is added to it write JSON."""
+    plugin = item.config.pluginmanager.get_plugin("logging-plugin")
+    plugin.caplog_handler.setFormatter(plugin.formatter)
+
+
 def python_path() -> str:
     """Build the executors' PYTHONPATH, including the test modules whose functions they unpickle."""
     folders = [ROOT, TESTS, *sorted({path.parent for path in TESTS.rglob("test_*.py")})]
