@@ -1,4 +1,3 @@
-# type: ignore  # transformers is optional, and slow to check
 """Fine-tune a causal language model on Spark with low-rank adapters (LoRA), and let it continue a prompt.
 
     spark-submit --master 'local[2]' examples/lora.py [MODEL [TEXTS]]

@@ -1,4 +1,3 @@
-# type: ignore  # transformers is optional, and slow to check
 """Fine-tune an unmodified Hugging Face model on Spark to tag tokens: it learns which words start with a capital.
 
     spark-submit --master 'local[2]' examples/token_classification.py [MODEL [TEXTS]]
