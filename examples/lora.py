@@ -24,7 +24,7 @@ RANK = 8
 LR = 2e-3
 
 
-class LoRA(torch.nn.Module):
+class LoRA(torch.nn.Module):  # type: ignore[misc]
     """Adds a trainable product of two thin matrices to a frozen layer, whose weight is (inputs, outputs)."""
 
     def __init__(self, base: torch.nn.Module) -> None:
@@ -58,7 +58,7 @@ def main(spark: SparkSession, name: str = MODEL, path: str = TEXTS.as_uri()) -> 
     model = sparkdl.fit(
         rows,
         module,
-        sparkdl.DataSpec("input_ids", "labels"),
+        sparkdl.DataSpec(("input_ids",), "labels"),
         optimizer=torch.optim.AdamW(module.parameters(), LR),
         training={"epochs": EPOCHS, "batch_size": BATCH_SIZE},
         workers=2,

@@ -14,6 +14,7 @@ import torch
 import transformers
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as sf
+from torch.optim.lr_scheduler import LRScheduler
 
 import sparkdl
 
@@ -29,7 +30,7 @@ def tokenize(texts: DataFrame, name: str) -> DataFrame:
     tokenizer.no_padding()  # fit pads each minibatch
 
     @sf.udf("input_ids array<int>, attention_mask array<int>, labels array<int>")
-    def encode(text):  # noqa: ANN001, ANN202  # Spark would take annotations for those of a pandas UDF
+    def encode(text):  # type: ignore[no-untyped-def]  # noqa: ANN001, ANN202  # annotations would make a pandas UDF
         tokens = tokenizer.encode(text)
         words = zip(tokens.word_ids, [None, *tokens.word_ids], tokens.offsets, strict=False)
         labels = [-100 if word in (None, last) else int(text[start].isupper()) for word, last, (start, _) in words]
@@ -38,7 +39,7 @@ def tokenize(texts: DataFrame, name: str) -> DataFrame:
     return texts.select(encode("text").alias("row")).select("row.*")
 
 
-def build_optimizer(module: torch.nn.Module, steps: int) -> tuple[torch.optim.Optimizer, object]:
+def build_optimizer(module: torch.nn.Module, steps: int) -> tuple[torch.optim.Optimizer, LRScheduler]:
     """Return AdamW, which does not decay the vectors, and a schedule that warms up and then falls linearly."""
     matrices = [p for p in module.parameters() if p.ndim > 1]
     vectors = [p for p in module.parameters() if p.ndim == 1]
@@ -54,7 +55,7 @@ def main(spark: SparkSession, name: str = MODEL, path: str = TEXTS.as_uri()) -> 
     model = sparkdl.fit(
         rows,
         module,
-        sparkdl.DataSpec(["input_ids", "attention_mask"], "labels"),
+        sparkdl.DataSpec(("input_ids", "attention_mask"), "labels"),
         optimizer=optimizer,
         schedule=scheduler,
         training={"epochs": EPOCHS, "batch_size": BATCH_SIZE},
