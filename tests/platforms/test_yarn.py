@@ -146,6 +146,7 @@ def finish(cluster: HadoopCluster, submission: Process, *, code: int, attempts: 
     return output
 
 
+@pytest.mark.timeout(1800)  # includes the cluster's start and the packing, while two other files share the cores
 def test_documented_commands_survive_a_killed_executor_and_a_killed_driver(
     cluster: HadoopCluster, started: dict[str, Process], tmp_path: Path
 ) -> None:
