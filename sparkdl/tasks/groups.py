@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, reduce
@@ -27,6 +28,7 @@ Frame = Any  # a Spark DataFrame or a pyarrow Table; PySpark is imported only fo
 GroupFunction = Callable[[pa.Table, Array], pa.Table | pa.RecordBatch | Iterable[pa.RecordBatch]]
 
 CHUNK_ROWS = 1 << 16
+MIN_SHARED_BYTES = 1 << 20  # smaller functions would only displace models from the workers' caches
 
 
 def is_spark(data: Frame) -> bool:
@@ -149,7 +151,6 @@ def map_groups(
     keys = [group] if isinstance(group, str) else list(group)
     required = keys if order is None else [*keys, order]
     names = list(dict.fromkeys([*required, *columns]))
-    apply = partial(_apply_to_sorted_batches, function, names, len(keys), len(required))
     if not is_spark(data):
         for field in map(data.schema.field, required if len(data) else ()):
             if pa.types.is_nested(field.type) or pa.types.is_null(field.type):
@@ -158,18 +159,39 @@ def map_groups(
                 )
         sorting = [(name, "ascending") for name in names if not pa.types.is_nested(data.schema.field(name).type)]
         batches = data.select(names).sort_by(sorting).to_batches(CHUNK_ROWS)
-        return pa.Table.from_batches(apply(schema, batches), schema)
+        results = _apply_to_sorted_batches(function, names, len(keys), len(required), schema, batches)
+        return pa.Table.from_batches(results, schema)
     from pyspark.sql.types import AtomicType
 
     from sparkdl.data.spark.columns import quote_column
+    from sparkdl.data.spark.grouping import gather_groups
 
     # mapInArrow rejects some column names, such as those with dots.
     rows = data.select(*(quote_column(name).alias(f"c{i}") for i, name in enumerate(names)))
     scalars = [field.name for field in rows.schema if isinstance(field.dataType, AtomicType)]
     result = from_arrow_schema(schema)
-    grouped = rows.repartition(*rows.columns[: len(keys)]) if keys else rows.repartition(1)
-    ordered = grouped.sortWithinPartitions(*scalars)
-    return ordered.mapInArrow(partial(apply, to_arrow_schema(result)), result)
+    ordered = gather_groups(rows, rows.columns[: len(keys)]).sortWithinPartitions(*scalars)
+    shared = _share_if_large(data.sparkSession, function)
+    apply = partial(_apply_to_sorted_batches, shared, names, len(keys), len(required), to_arrow_schema(result))
+    return ordered.mapInArrow(apply, result)
+
+
+def _share_if_large(spark: Any, function: GroupFunction) -> GroupFunction:
+    """Broadcast a function that holds a large model, so that each worker unpickles it once and keeps its caches."""
+    from pyspark import cloudpickle
+
+    from sparkdl.backends.spark.broadcast import broadcast_cached
+
+    arrays: list[pickle.PickleBuffer] = []
+    dumps: Any = cloudpickle.dumps  # has no annotations
+    size = len(dumps(function, protocol=5, buffer_callback=arrays.append))
+    if size + sum(array.raw().nbytes for array in arrays) < MIN_SHARED_BYTES:
+        return function
+    return partial(_call_shared, broadcast_cached(spark, function))
+
+
+def _call_shared(function: Any, rows: pa.Table, starts: Array) -> Any:
+    return function.value(rows, starts)
 
 
 def _apply_to_sorted_batches(

@@ -23,7 +23,7 @@ def take_snapshot(df: DataFrame) -> tuple[DataFrame, Callable[[], None]]:
     if is_connect_session(spark):
         has_checkpoints = hasattr(type(spark), "registerProgressHandler")  # both since Spark 4.0
         return df.localCheckpoint() if has_checkpoints else df, lambda: None
-    frame: Any = df._jdf
+    frame: Any = df._jdf.toDF()  # that of `spark.range` holds numbers instead of rows
     rows = frame.rdd().persist(spark.sparkContext._getJavaStorageLevel(StorageLevel.DISK_ONLY))
 
     def release() -> None:

@@ -6,6 +6,7 @@ import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -64,6 +65,10 @@ class Catalog:
 
     ids: pa.Array
     counts: Array
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Include the lookup, so that the workers of an executor map one copy instead of each sorting the ids."""
+        return {name: getattr(self, name) for name in ("ids", "counts", "_sorted_positions")}
 
     @classmethod
     def from_counts(cls, counted: pa.Table, previous: Catalog | None) -> Catalog:
@@ -131,6 +136,12 @@ class Catalog:
     def by_popularity(self) -> Array:
         """The item numbers, the most popular first."""
         return np.argsort(-self.counts, kind="stable") + 1
+
+    @cached_property
+    def log_shares(self) -> Array:
+        """The logarithm of each item's smoothed share of the training data, in the order of `by_popularity`."""
+        counts = self.counts[self.by_popularity - 1] + 1
+        return np.asarray(np.log(counts / counts.sum()))
 
     @cached_property
     def popularity_ranks(self) -> Array:

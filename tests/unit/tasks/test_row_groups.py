@@ -1,9 +1,16 @@
 """Functions over groups of rows give the same results on Arrow tables and on Spark."""
 
+import os
+import re
+import uuid
+
 import numpy as np
 import pyarrow as pa
 import pytest
+from pyspark import TaskContext
 
+from sparkdl.data.spark._input_plan import explain
+from sparkdl.data.spark.snapshots import hold_snapshot
 from sparkdl.errors import DataError
 from sparkdl.tasks import groups
 from sparkdl.tasks.groups import collect, concat_marked, count_values, map_groups
@@ -49,3 +56,37 @@ def test_spark_agrees_with_arrow(spark):
     assert marked["new"].to_pylist() == concat_marked(rows, rows[:2], ["the.id"], "new")["new"].to_pylist()
     with pytest.raises(DataError, match=r"^column 'the\.id' must have a value"):
         list_values(create_dataframe(spark, pa.table({"the.id": ["a", None], "t": [1, 2], "v": [1, 2]})))
+
+
+def list_tasks(frame):
+    def name_task(rows, starts):
+        return pa.table({"id": [TaskContext.get().partitionId()] * (len(starts) - 1)})
+
+    return map_groups(frame, name_task, pa.schema({"id": pa.int64()}), group="id", order=None, columns=())
+
+
+def test_a_large_input_gets_more_tasks_than_the_shuffle_setting(spark):
+    assert spark.conf.get("spark.sql.shuffle.partitions") == "3"
+    plan = explain(list_tasks(spark.range(10**9)))
+    assert int(re.search(r"RepartitionByExpression \[.*\], (\d+)", plan)[1]) == 60  # 7.5 GiB in splits of 128 MiB
+    with hold_snapshot(spark.range(100, numPartitions=6)) as rows:
+        assert len(collect(list_tasks(rows))["id"].unique()) == 6
+    assert len(collect(list_tasks(spark.range(100, numPartitions=6)))["id"].unique()) == 1
+
+
+def test_a_worker_unpickles_a_large_function_once(spark):
+    class Large:
+        def __init__(self):
+            self.weights = np.zeros(groups.MIN_SHARED_BYTES, np.uint8)
+
+        def __setstate__(self, state):
+            self.copy = str(uuid.uuid4())
+
+        def __call__(self, rows, starts):
+            return pa.table({"process": [str(os.getpid())], "copy": [self.copy]})
+
+    schema = pa.schema({"process": pa.string(), "copy": pa.string()})
+    with hold_snapshot(spark.range(100, numPartitions=8)) as rows:
+        calls = [collect(map_groups(rows, Large(), schema, group="id", order=None, columns=())) for _ in range(2)]
+    both = pa.concat_tables(calls)
+    assert len(both["copy"].unique()) == len(both["process"].unique()) < len(both)

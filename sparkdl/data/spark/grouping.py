@@ -1,0 +1,48 @@
+"""The shuffle that brings the rows of each group, such as a user or a series, into one task."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from pyspark.sql import DataFrame
+
+from sparkdl.data.spark._input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
+from sparkdl.data.spark._parallelism import _count_slots
+from sparkdl.data.spark.errors import SPARK_ERRORS
+
+SPLIT_WORK = ROW_GROUP_BYTES // TASK_FILE_BYTES  # in one of the splits in which Spark reads large files
+
+
+def gather_groups(df: DataFrame, keys: Sequence[str]) -> DataFrame:
+    """Partition `df` by the columns `keys`, without running a job. Without keys, there is one partition.
+
+    Spark merges the partitions of a small input, but never makes more than `spark.sql.shuffle.partitions`. An input
+    that could keep more tasks busy gets one for each task slot, or more if it is large.
+    """
+    if not keys:
+        return df.repartition(1)
+    limit = _read_shuffle_partitions(df)
+    tasks = _count_useful_tasks(df, limit) if limit else 0
+    return df.repartition(tasks, *keys) if tasks > limit else df.repartition(*keys)
+
+
+def _read_shuffle_partitions(df: DataFrame) -> int:
+    """Return Spark's limit, or 0 if the platform manages it."""
+    try:
+        return int(df.sparkSession.conf.get("spark.sql.shuffle.partitions") or 0)
+    except ValueError:  # such as "auto"
+        return 0
+    except SPARK_ERRORS:
+        return 0
+
+
+def _count_useful_tasks(df: DataFrame, limit: int) -> int:
+    plan = InputPlan(df, df.columns, pruned=False)
+    work = plan.source_work
+    if work < math.inf:
+        return int(max(min(work, _count_slots(df.sparkSession)), work / SPLIT_WORK)) if work > limit else 0
+    # Only the partitions tell the size of an RDD, such as a snapshot.
+    earlier = (int(fixed[1]) for fixed in map(FIXED_PARTITIONS.match, plan.operators) if fixed)
+    partitions = plan.partitions or max(earlier, default=0)
+    return max(partitions, _count_slots(df.sparkSession)) if partitions >= limit else 0
