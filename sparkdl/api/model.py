@@ -332,7 +332,14 @@ class TrainedModel:
         return self._apply_task(Forecasting, "forecast", data, quantiles=quantiles, future=future, mean=mean)
 
     def recommend(
-        self, data: Dataset, k: int = 10, *, users: Any = None, items: Any = None, exclude_seen: bool | None = None
+        self,
+        data: Dataset,
+        k: int = 10,
+        *,
+        users: Any = None,
+        items: Any = None,
+        exclude_seen: bool | None = None,
+        approximate: bool | None = None,
     ) -> Any:
         """List the best items for each user, given their events. The users need not have been trained on.
 
@@ -343,6 +350,8 @@ class TrainedModel:
             users: A list of ids or a frame with the user column, to serve these users instead of those in `data`.
             items: A list of ids or a frame with the item column, to list only these items.
             exclude_seen: Whether to omit the items of a user's events. Defaults to True unless the model has `repeats`.
+            approximate: Whether to search a large catalog with an index, which finds about 95 % of the best items.
+                Defaults to the model's `Interactions.approximate`.
 
         Returns:
             The user column and "recommendations", a list of (item, score) with the best first. It is the same kind of
@@ -351,9 +360,10 @@ class TrainedModel:
         Raises:
             ConfigError: If the model is not a recommender, or k is below 1.
             DataError: If a time is null, or the item ids have another type than in training.
+            MissingDependencyError: If the search is approximate and `faiss-cpu` is not installed.
         """
         spec = self._require_task(Recommendation, "recommend").source
-        options = {"users": open_ids(users, spec.user), "items": open_ids(items, spec.item)}
+        options = {"users": open_ids(users, spec.user), "items": open_ids(items, spec.item), "approximate": approximate}
         return self._apply_task(Recommendation, "recommend", data, k=k, exclude_seen=exclude_seen, **options)
 
     def evaluate_recommendations(self, data: Dataset, later: Dataset, k: int = 10) -> dict[str, Any]:
@@ -375,12 +385,13 @@ class TrainedModel:
         task = self._require_task(Recommendation, "evaluate_recommendations")
         return task.evaluate(self._network, task.open_frame(data), task.open_frame(later), k)
 
-    def similar_items(self, items: Any = None, k: int = 10) -> Any:
+    def similar_items(self, items: Any = None, k: int = 10, *, approximate: bool | None = None) -> Any:
         """List the nearest items by the cosine similarity of their embeddings.
 
         Args:
             items: A list of ids or a frame with the item column. Defaults to the whole catalog.
             k: Length of a list.
+            approximate: Whether to search with an index, as in `recommend`.
 
         Returns:
             The item column and "similar", a list of (item, score) that is empty for an unknown item. It is a Spark
@@ -390,7 +401,7 @@ class TrainedModel:
             ConfigError: If the model is not a recommender, or k is below 1.
         """
         task = self._require_task(Recommendation, "similar_items")
-        result = task.find_similar_items(self._network, open_ids(items, task.source.item), k)
+        result = task.find_similar_items(self._network, open_ids(items, task.source.item), k, approximate)
         return result if is_spark_frame(items) else result.to_pandas()
 
     def item_embeddings(self, items: Any = None) -> Any:

@@ -67,6 +67,7 @@ class _SharedParams(HasPredictionCol, StagePersistenceMixin):
     excludeSeen = declare_param(
         "excludeSeen", "whether lists omit known pairs; by default they do without repeats", TypeConverters.toBoolean
     )
+    approximate = declare_param("approximate", "whether to search items with an index", TypeConverters.toBoolean)
 
     def __init__(self) -> None:
         super().__init__()
@@ -80,8 +81,9 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
 
     Args:
         **params: `userCol`, `itemCol`, `ratingCol`, `predictionCol`, `coldStartStrategy`, `rank`, `maxIter` and `seed`
-            as in ALS, and `timeCol`, `repeats`, `excludeSeen`, `numWorkers` and `initialModel`. `explainParams`
-            describes them. Arguments for ALS's solver, such as `regParam` and `alpha`, are ignored with a warning.
+            as in ALS, and `timeCol`, `repeats`, `excludeSeen`, `approximate`, `numWorkers` and `initialModel`.
+            `explainParams` describes them. Arguments for ALS's solver, such as `regParam` and `alpha`, are ignored with
+            a warning.
 
     Raises:
         TypeError: If a param is unknown.
@@ -123,7 +125,9 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
         elif rating and self.isSet(self.ratingCol):
             raise DataError(f"ratingCol must name a column or be empty; got {rating!r}. Columns: {dataset.columns}.")
         columns = values["userCol"], values["itemCol"], values.get("timeCol")
-        spec = Interactions(*columns, repeats=values["repeats"], width=values["rank"])
+        spec = Interactions(
+            *columns, repeats=values["repeats"], width=values["rank"], approximate=values.get("approximate", False)
+        )
         stopwatch = Stopwatch()
         model = NeuralNetworkRecommendationModel()
         with hold_snapshot(Recommendation(spec).open_frame(dataset)) as events:
@@ -240,7 +244,7 @@ class NeuralNetworkRecommendationModel(Model, _SharedParams):
         return result
 
     def _recommend_items(self, users: DataFrame, k: int) -> DataFrame:
-        recommender = self._create_recommender(k)
+        recommender = self._task.add_index(self._create_recommender(k), get_param_values(self).get("approximate"))
         function = partial(factors.recommend_items, recommender)
         lists = self._map_stored_users(users, function, ("recommendations", recommender.list_type))
         item = self.getOrDefault("itemCol")

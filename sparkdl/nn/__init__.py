@@ -41,7 +41,6 @@ from sparkdl.nn.layer import (
     SpanProfiler,
     config_name_of,
 )
-from sparkdl.nn.layers._next_item import NextItem
 from sparkdl.nn.layers.activation import (
     ELU,
     GELU,
@@ -72,6 +71,7 @@ from sparkdl.nn.layers.embedding_bag import EmbeddingBag
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
 from sparkdl.nn.layers.locally_connected import LocallyConnected2D
+from sparkdl.nn.layers.next_item import NextItem
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.parameter import Expand, Parameter
 from sparkdl.nn.layers.pooling import (

@@ -21,7 +21,6 @@ from sparkdl.nn._operators import program as _program
 from sparkdl.nn.containers import _operator_graph, checkpointed, graph, sequential
 from sparkdl.nn.layer import Layer, config_name_of, to_snake_case
 from sparkdl.nn.layers import (
-    _next_item,
     activation,
     attention,
     batch_ensemble,
@@ -37,6 +36,7 @@ from sparkdl.nn.layers import (
     encoders,
     layer_norm,
     locally_connected,
+    next_item,
     normalization,
     parameter,
     pooling,
@@ -151,7 +151,7 @@ LAYERS: dict[str, type[Layer]] = _map_config_names_to_classes(
     conv3d.AvgPool3D,
     conv3d.Conv3D,
     conv3d.MaxPool3D,
-    _next_item.NextItem,
+    next_item.NextItem,
 )
 LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     joint.Joint,

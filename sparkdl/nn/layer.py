@@ -369,7 +369,7 @@ class Layer(ABC):
         """The embedding table of a whole network that samples its rows in training, and reads all in evaluation."""
         return None
 
-    def _sample_rows(self, rng: np.random.Generator) -> RowSample:
+    def _sample_rows(self, rng: np.random.Generator, groups: int = 1) -> RowSample:
         """Draw a step's rows of `_sampled_table`. All workers draw the same, and pass them in `Ctx._sample`."""
         raise NotImplementedError
 

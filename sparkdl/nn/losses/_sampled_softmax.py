@@ -8,7 +8,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.layers._next_item import LOSS, TARGETS
+from sparkdl.nn.layers.next_item import LOSS, TARGETS
 from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.nn.layers._next_item import RANK
+from sparkdl.nn.layers.next_item import RANK
 from sparkdl.ops._histories import concat_ranges
 from sparkdl.ops.matmul import matmul
 from sparkdl.tasks._recommendation.histories import Histories, pair_keys

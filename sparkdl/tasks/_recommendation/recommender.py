@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -13,6 +14,7 @@ from sparkdl._typing import Array
 from sparkdl.nn import NextItem
 from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids
 from sparkdl.tasks._recommendation.histories import MAX_EVENTS, Histories, read_histories
+from sparkdl.tasks._recommendation.item_index import ItemIndex, build_index
 from sparkdl.tasks._recommendation.ranking import Lists, measure_lists, merge_lists, select_first_k, select_top_k
 from sparkdl.tasks._recommendation.spec import Interactions
 from sparkdl.tasks.lifecycle import Network
@@ -21,6 +23,8 @@ from sparkdl.tasks.network_task import BASELINE_PREFIX
 BATCH_USERS = 1024
 LATER = "__sparkdl_later"  # marks the rows to predict
 MIN_NORM = 1e-12
+CALIBRATION_QUERIES = 512
+CALIBRATION_LENGTHS = (1, 2, 4, 8)
 
 
 @dataclass(frozen=True, eq=False)
@@ -34,6 +38,7 @@ class Recommender:
         k: Length of the lists.
         exclude_seen: Whether a user's list omits the items of their history.
         allowed: The sorted numbers of the items that may be listed, or None for all.
+        index: The index of the candidates for the one kind of search that is used, or None for exact search.
     """
 
     spec: Interactions
@@ -42,6 +47,10 @@ class Recommender:
     k: int = 10
     exclude_seen: bool = True
     allowed: Array | None = None
+    index: ItemIndex | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {field.name: getattr(self, field.name) for field in fields(self)}
 
     @property
     def embeddings(self) -> Array:
@@ -71,9 +80,8 @@ class Recommender:
     def _popular(self) -> tuple[Array, Array]:
         """The candidates by popularity, and the logarithms of their smoothed shares of the training data."""
         items = self.catalog.by_popularity
-        items = items if self.allowed is None else items[np.isin(items, self.allowed)]
-        counts = self.catalog.counts + 1
-        return items, np.log(counts[items - 1] / counts.sum())
+        kept = slice(None) if self.allowed is None else np.isin(items, self.allowed)
+        return items[kept], self.catalog.log_shares[kept]
 
     def encode(self, histories: Histories) -> Array:
         """Encode the users with at least one event, all of whose items are known, as (users, width)."""
@@ -85,11 +93,37 @@ class Recommender:
 
     def search(self, queries: Array, owners: Array, excluded: Array, by_cosine: bool = False) -> Lists:
         """List the best candidates for queries (N, width), without the pairs of sorted `owners` and `excluded`."""
-        rows = np.searchsorted(self.candidates, excluded)
-        is_candidate = np.searchsorted(self.candidates, excluded, "right") > rows
-        table = self._candidate_directions if by_cosine else self._candidate_embeddings
-        lists = select_top_k(queries, table, self.k, (owners[is_candidate], rows[is_candidate]))
+        select = select_top_k if self.index is None else self.index.select_top_k
+        lists = select(queries, self._get_table(by_cosine), self.k, self._locate_pairs(owners, excluded))
         return lists._replace(items=self.candidates[lists.items])
+
+    def _get_table(self, by_cosine: bool) -> Array:
+        return self._candidate_directions if by_cosine else self._candidate_embeddings
+
+    def _locate_pairs(self, owners: Array, items: Array) -> tuple[Array, Array]:
+        """Replace the items of pairs by their positions among the candidates, and drop the other pairs."""
+        rows = np.searchsorted(self.candidates, items)
+        is_candidate = np.searchsorted(self.candidates, items, "right") > rows
+        return owners[is_candidate], rows[is_candidate]
+
+    def build_index(self, by_cosine: bool) -> ItemIndex | None:
+        """Index the candidates, or return None if that does not pay.
+
+        The index is calibrated on short, random histories, because real ones would make it depend on the input.
+        """
+        rng = np.random.default_rng(0)
+        lengths = (
+            np.ones(CALIBRATION_QUERIES, int) if by_cosine else rng.choice(CALIBRATION_LENGTHS, CALIBRATION_QUERIES)
+        )
+        owners = np.repeat(np.arange(len(lengths)), lengths)
+        shares = None if by_cosine else np.exp(self.catalog.log_shares)
+        items = rng.choice(self.catalog.by_popularity, len(owners), p=shares)
+        if by_cosine:
+            queries = _normalize(self.embeddings[items])
+        else:
+            queries = self.encode(Histories(pa.nulls(len(lengths)), owners, items))
+        table = self._get_table(by_cosine)
+        return build_index(table).calibrate(queries, table, self.k, self._locate_pairs(owners, items))
 
     def rank(self, histories: Histories) -> Lists:
         """List the best items of each user. Those without a known item get the most popular."""

@@ -35,7 +35,8 @@ class Interactions(HistorySpec):
             user's first event with an item counts, and that item is not recommended again.
         width: Size of an item's embedding.
         window: Number of recent events from which the next one is predicted.
-        negatives: Number of items that each training step draws for the softmax.
+        negatives: Number of items that the softmax compares an event with.
+        approximate: Whether the model searches a large catalog with an index by default. This needs `faiss-cpu`.
 
     Raises:
         ConfigError: If the columns are not distinct, or a size is not a positive integer.
@@ -56,6 +57,7 @@ class Interactions(HistorySpec):
     rating: str | None = None
     min_rating: float | None = None
     time_format: str | None = None
+    approximate: bool = False
 
     def __post_init__(self) -> None:
         if not all(isinstance(name, str) and name for name in self.columns) or len({*self.columns}) < len(self.columns):
@@ -73,8 +75,9 @@ class Interactions(HistorySpec):
         if self.min_rating is not None:
             object.__setattr__(self, "min_rating", float(self.min_rating))
         check_time_format(self.time_format)
-        if not isinstance(self.repeats, bool):
-            raise ConfigError(f"interactions.repeats must be true or false; got {self.repeats!r}.")
+        for name in ("repeats", "approximate"):
+            if not isinstance(getattr(self, name), bool):
+                raise ConfigError(f"interactions.{name} must be true or false; got {getattr(self, name)!r}.")
         for name in ("width", "window", "negatives"):
             object.__setattr__(self, name, check_count(f"interactions.{name}", getattr(self, name)))
         check_limit("interactions.width", self.width, MAX_EMBEDDING_DIM)

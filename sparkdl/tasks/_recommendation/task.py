@@ -20,8 +20,7 @@ from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import is_text
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
-from sparkdl.optim import AdamW, ConstantRate
-from sparkdl.tasks._recommendation import histories
+from sparkdl.tasks._recommendation import defaults, histories, item_index
 from sparkdl.tasks._recommendation.catalog import Catalog, cast_ids, choose_id_type
 from sparkdl.tasks._recommendation.ranking import LIST_METRICS, RankMetric, RankSpread
 from sparkdl.tasks._recommendation.recommender import LATER, Recommender
@@ -44,7 +43,7 @@ from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import BASELINE_PREFIX, Defaults
 from sparkdl.tasks.time_columns import FORMATS, detect_time_format, find_placeholder
-from sparkdl.train import EarlyStopping, Metric, Training
+from sparkdl.train import Metric, Training
 from sparkdl.versions import create_dataframe
 
 log = logging.getLogger(__name__)
@@ -55,17 +54,6 @@ MAX_K = 1 << 31  # no list is longer, and sums with it do not overflow
 ENTRY_BYTES = 8  # at least, for the id and the score of a listed item
 VALID_USERS = 2000  # at most; their last events are lost to training, and each is scored against the whole catalog
 VALID_SHARE = 0.25
-MIN_STOPPING_ROWS = 100
-BATCH_EVENTS = 1500
-LR = 0.003  # for BATCH_EVENTS
-DECAY_EPOCHS = 16  # in which weight decay alone would shrink the weights by a factor of e
-MAX_WEIGHT_DECAY = 0.3
-MIN_STEPS = 16  # per epoch, below which the batch shrinks
-MAX_STEPS = 2000  # per epoch, above which it grows
-MAX_BATCH_EVENTS = 24_000
-PATIENCE_STEPS = 400
-MAX_PATIENCE = 12
-STEP_BUDGET = 20_000
 SIZES_SCHEMA = pa.schema([(name, pa.int64()) for name in ("users", "events", "rows")])
 
 
@@ -92,8 +80,13 @@ class Recommendation(HistoryTask[Interactions]):
         """The items that the network knows."""
         return Catalog.from_arrays(self.arrays)
 
+    @cached_property
+    def _indexes(self) -> dict[bool, Recommender]:
+        """The last indexed recommender for each value of `by_cosine`, which repeated calls and a server reuse."""
+        return {}
+
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "catalog"}
+        return {name: value for name, value in vars(self).items() if name not in ("catalog", "_indexes")}
 
     def map_users(self, data: Frame, function: GroupFunction, schema: pa.Schema, *extra: str) -> Frame:
         """Apply a group function to the events of whole users, in time order."""
@@ -109,6 +102,8 @@ class Recommendation(HistoryTask[Interactions]):
 
     def fit_state(self, data: Frame, previous: Self | None) -> Self:
         spec = self.source
+        if spec.approximate:
+            item_index.import_faiss()  # fails before the training instead of after it
         # Training reads at most MAX_EVENTS of a user, so a window that stands for "all" needs no more positions.
         is_unbounded = spec.window > MAX_LIST_LENGTH
         window = histories.MAX_EVENTS if is_unbounded else spec.window
@@ -132,7 +127,7 @@ class Recommendation(HistoryTask[Interactions]):
                 f"A recommender learns from users with at least two {'events' if spec.repeats else 'different items'}; "
                 f"no value of column {spec.user!r} has that many. Check that it identifies users and not events."
             )
-        state |= {"items": len(catalog.ids), "checksum": catalog.compute_checksum()}
+        state |= {"items": len(catalog.ids), "checksum": catalog.compute_checksum(), "groups_negatives": True}
         if window != spec.window:
             state["window"] = window
         if spec.time_format != self.source.time_format:
@@ -193,20 +188,7 @@ class Recommendation(HistoryTask[Interactions]):
         return RankSpread(self.primary_metric)
 
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
-        events = self.state["events"]
-        batch_events = min(max(BATCH_EVENTS, events / MAX_STEPS), MAX_BATCH_EVENTS, events / MIN_STEPS)
-        batch_size = math.ceil(batch_events * self.state["rows"] / events)
-        steps = math.ceil(info.train_rows / batch_size)
-        stops_early = info.valid_rows >= MIN_STOPPING_ROWS
-        epochs = min(max(STEP_BUDGET // steps, 3), 100 if stops_early else 30)
-        stopping = EarlyStopping("val_ndcg", patience=min(max(math.ceil(PATIENCE_STEPS / steps), 2), MAX_PATIENCE))
-        lr = LR * math.sqrt(max(1, batch_events / BATCH_EVENTS))
-        return Defaults(
-            AdamW(lr=lr, weight_decay=min(1 / (lr * DECAY_EPOCHS * steps), MAX_WEIGHT_DECAY)),
-            ConstantRate(),
-            Training(epochs=epochs, batch_size=batch_size, ema_decay=0.998),
-            [stopping] if stops_early else [],
-        )
+        return defaults.choose_defaults(self.state, info, given)
 
     def list_grown_tables(self, previous: Self, *, columns: Collection[tuple[int, int]] = ()) -> set[tuple[int, int]]:
         old, new = (task.state["items"] + 1 for task in (previous, self))
@@ -224,18 +206,32 @@ class Recommendation(HistoryTask[Interactions]):
     ) -> Recommender:
         """Check the options of a ranking. `items` is a frame with the item column, whose values may be listed."""
         k = check_count("k, the length of a list,", k)
-        if exclude_seen not in (None, True, False):
-            raise ConfigError(f"exclude_seen must be True, False or None; got {exclude_seen!r}.")
+        exclude_seen = _choose_flag("exclude_seen", exclude_seen, not self.source.repeats)
         allowed = None
         if items is not None:
             ids = count_values(items, self.source.item)["value"].combine_chunks()
             allowed = np.setdiff1d(self.catalog.find(cast_ids(ids, self.catalog.ids.type, self.source.item)), [0])
-        exclude_seen = not self.source.repeats if exclude_seen is None else bool(exclude_seen)
         return Recommender(self._effective_spec, self.catalog, net, min(k, MAX_K), exclude_seen, allowed)
 
-    def recommend(self, net: Network, data: Frame, users: Frame | None = None, **options: Any) -> Frame:
+    def add_index(
+        self, recommender: Recommender, approximate: bool | None = None, by_cosine: bool = False
+    ) -> Recommender:
+        """Return the recommender with an index, if approximate search is wanted and faster."""
+        if not _choose_flag("approximate", approximate, self.source.approximate):
+            return recommender
+        item_index.import_faiss()  # also for a small catalog, so that a job does not start to fail when that grows
+        if len(recommender.candidates) < item_index.MIN_ROWS or recommender.k > item_index.MAX_K:
+            return recommender
+        last = self._indexes.get(by_cosine)
+        if last is None or not _has_same_search(last, recommender):
+            last = self._indexes[by_cosine] = replace(recommender, index=recommender.build_index(by_cosine))
+        return replace(recommender, index=last.index)
+
+    def recommend(
+        self, net: Network, data: Frame, users: Frame | None = None, approximate: bool | None = None, **options: Any
+    ) -> Frame:
         """List the best items of each user in `data`, or else in `users`."""
-        recommender = self.create_recommender(net, **options)
+        recommender = self.add_index(self.create_recommender(net, **options), approximate)
         if users is not None:
             data = _select_users(data, users, self.source)
         _check_list_memory(recommender, data, self.source.user)
@@ -259,9 +255,9 @@ class Recommendation(HistoryTask[Interactions]):
     def describe_outcome(self) -> Outcome:
         return Outcome(self.result_keys, self.source.item, 1, is_list=True)
 
-    def find_similar_items(self, net: Network, data: Frame | None, k: int) -> Frame:
+    def find_similar_items(self, net: Network, data: Frame | None, k: int, approximate: bool | None = None) -> Frame:
         """List the nearest items of each item in `data`, or else in the catalog."""
-        recommender = self.create_recommender(net, k)
+        recommender = self.add_index(self.create_recommender(net, k), approximate, by_cosine=True)
         item = self.source.item
         _check_list_memory(recommender, pa.table({item: self.catalog.ids}) if data is None else data, item)
         return self._map_items(data, recommender.find_similar, pa.field("similar", recommender.list_type))
@@ -284,7 +280,7 @@ class Recommendation(HistoryTask[Interactions]):
         """Measure the lists against the events of `later`, or else against each user's last event."""
         names = [prefix + name for prefix in ("", BASELINE_PREFIX) for name in LIST_METRICS]
         schema = pa.schema([(name, pa.float64()) for name in ("users", "overlap", *names)])
-        add_up = partial(_add_up_metrics, self.create_recommender(net, k), names)
+        add_up = partial(_add_up_metrics, self.add_index(self.create_recommender(net, k)), names)
         if later is not None and is_spark(later) != is_spark(data):
             raise ConfigError("data and later must both be Spark DataFrames, or neither. Convert one of them.")
         if later is None:
@@ -310,7 +306,20 @@ class Recommendation(HistoryTask[Interactions]):
     def score_holdout(self, net: Network, history: Frame, holdout: Frame) -> Frame:
         events = concat_marked(history, holdout, self.source.columns, LATER)
         fields = [get_schema(events).field(self.source.user), ("total", pa.float64()), ("weight", pa.float64())]
-        return self.map_users(events, partial(_score_users, self.create_recommender(net)), pa.schema(fields), LATER)
+        score = partial(_score_users, self.add_index(self.create_recommender(net)))
+        return self.map_users(events, score, pa.schema(fields), LATER)
+
+
+def _choose_flag(name: str, value: bool | None, default: bool) -> bool:
+    if value not in (None, True, False):
+        raise ConfigError(f"{name} must be True, False or None; got {value!r}.")
+    return default if value is None else bool(value)
+
+
+def _has_same_search(indexed: Recommender, other: Recommender) -> bool:
+    """Return whether the index of one recommender suits another. Shorter lists need no more effort."""
+    has_same_items = np.array_equal(indexed.candidates, other.candidates)
+    return indexed.net.params is other.net.params and indexed.k >= other.k and has_same_items
 
 
 def _check_list_memory(recommender: Recommender, data: Frame, column: str) -> None:

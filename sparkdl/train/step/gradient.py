@@ -248,7 +248,10 @@ class ShardWorker:
         net = self.task.model.net
         if net._sampled_table is None:
             return None
-        return net._sample_rows(np.random.default_rng((self.task.training.seed, SAMPLED_ROWS, epoch, step)))
+        training = self.task.training
+        rows = min(training.batch_size, self.task.info.train_rows)
+        groups = math.ceil(rows / (training.microbatch_size or rows))
+        return net._sample_rows(np.random.default_rng((training.seed, SAMPLED_ROWS, epoch, step)), groups)
 
     def gather_used_parameters(self, working_set: EmbeddingWorkingSet, params: Array) -> Array:
         """Copy the embedding rows that a step uses, and all non-embedding parameters, into a reused buffer.

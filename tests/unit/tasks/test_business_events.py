@@ -1,5 +1,6 @@
 """Recommendations from events as businesses keep them: times as text, ratings, anonymous rows, changing sources."""
 
+import pickle
 from dataclasses import replace
 
 import numpy as np
@@ -8,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl.backends.spark.serialization import hash_content
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml import NeuralNetworkRecommender
 from sparkdl.tasks._recommendation.catalog import Catalog
@@ -109,3 +111,14 @@ def test_a_changing_source_is_read_once_and_a_stage_outlives_it(spark, tmp_path)
     assert len(users) == stage.trained.data.train_rows == stage.trained._task.state["users"]
     spark.range(3).selectExpr("id user", "id item", "id time").write.parquet(path, mode="overwrite")
     assert sorted(row.user for row in stage.recommendForAllUsers(1).collect()) == users
+
+
+def test_repeated_calls_share_one_broadcast_with_the_sorted_catalog(model):
+    task = Recommendation(model._task.source, model._task.state, model._task.arrays)
+    digests = set()
+    for _ in range(2):
+        recommender = task.create_recommender(model._network)
+        digests.add(hash_content(recommender))
+        task.recommend(model._network, pa.table(EVENTS))
+    assert len(digests) == 1
+    assert "_sorted_positions" in vars(pickle.loads(pickle.dumps(recommender)).catalog)

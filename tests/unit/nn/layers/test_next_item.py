@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.nn.layers import _next_item
+from sparkdl.nn.layers import next_item
 
 X = np.array([[3, 1, 4, 9, 5, 2, 6], [2, 7, 2, 8, 0, 0, 0], [5, 0, 0, 0, 0, 0, 0], [0] * 7, [6, 3, 0, 0, 0, 0, 0]])
 
@@ -36,7 +36,7 @@ def score_directly(model, params, context, target):
 @pytest.mark.parametrize("repeats", [False, True])
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_small_catalog_gets_the_exact_softmax_of_each_items_context(ordered, repeats, monkeypatch):
-    monkeypatch.setattr(_next_item, "BLOCK_ROWS", 2)
+    monkeypatch.setattr(next_item, "BLOCK_ROWS", 2)
     model, params = build(ordered=ordered, repeats=repeats)
     trained, _ = train_pass(model, params, X)
     evaluated = model.predict_raw(params, X)
@@ -59,12 +59,13 @@ def test_padding_and_other_rows_change_neither_loss_nor_gradient(ordered):
     assert not model.layout.view_by_layer(grad)["items"]["E"][0].any()
 
 
-def test_negatives_are_kept_with_the_probability_that_corrects_them():
+@pytest.mark.parametrize("groups", [1, 3])
+def test_negatives_are_kept_with_the_probability_that_corrects_them(groups):
     net = nn.NextItem(items=300, negatives=100)
     rng = np.random.default_rng(0)
     weights = np.zeros(301)
     for _ in range(1000):
-        rows, probabilities = net._sample_rows(rng)
+        rows, probabilities, _ = net._sample_rows(rng, groups).choose_group(rng)
         weights[rows] += 1 / probabilities / 1000
     np.testing.assert_allclose(weights, 1, atol=0.3)
     np.testing.assert_allclose(weights[1:].reshape(6, -1).mean(axis=1), 1, atol=0.03)

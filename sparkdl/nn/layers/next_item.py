@@ -52,8 +52,9 @@ class NextItem(Layer):
     2018), and a pooled embedding of those items is added to the attention's output. Otherwise each item is predicted
     from the pooled embedding of all others. Padding is not computed.
 
-    Training scores every target against negatives that the whole minibatch shares. Evaluation scores only the last
-    item of each row, against the whole catalog. The softmax needs the item table, so the layer computes it.
+    Training scores every target against negatives that its forward pass shares. A step draws a group of them for each
+    microbatch, because their noise does not fall with the batch size. Evaluation scores only the last item of each
+    row, against the whole catalog. The softmax needs the item table, so the layer computes it.
 
     Shapes: input (N, L), with items from 1 and then zeros. Output (N, 3): the summed cross-entropy, the number of
     targets, and how many items score above the last one, which training estimates from the negatives.
@@ -63,7 +64,7 @@ class NextItem(Layer):
         width: Size of an embedding.
         ordered: Whether the order of a row's items matters.
         repeats: Whether an item of the history may be the target again. If not, it is no negative either.
-        negatives: Number of draws per step. A catalog of at most this size gets the exact softmax.
+        negatives: Number of draws per group. A catalog of at most this size gets the exact softmax.
         dropout: Dropout rate on the embeddings.
         typical_length: Mean number of items in a row, for cost estimates. 0 assumes full rows.
     """
@@ -119,8 +120,8 @@ class NextItem(Layer):
     def _sampled_table(self) -> str:
         return ITEM_TABLE
 
-    def _sample_rows(self, rng: np.random.Generator) -> RowSample:
-        """Draw half of the negatives uniformly and half log-uniformly, and keep each one once.
+    def _sample_rows(self, rng: np.random.Generator, groups: int = 1) -> RowSample:
+        """Draw half of each group's negatives uniformly and half log-uniformly, and keep each one once.
 
         Dividing by the probability of being kept makes their sum an unbiased estimate of the softmax's denominator.
         """
@@ -128,10 +129,14 @@ class NextItem(Layer):
             return _list_all_rows(self.items + 1)
         draws = -(-self.negatives // 2)
         span = math.log1p(self.items / HEAD_ITEMS)
-        popular = (HEAD_ITEMS * np.expm1(span * rng.random(draws))).astype(np.int64)
-        drawn = np.unique([rng.integers(self.items, size=draws), np.minimum(popular, self.items - 1)])
-        log_missed = draws * (math.log1p(-1 / self.items) + np.log1p(-np.log1p(1 / (drawn + HEAD_ITEMS)) / span))
-        return RowSample(np.append(0, drawn + 1), np.append(1.0, -np.expm1(log_missed)))
+        popular = (HEAD_ITEMS * np.expm1(span * rng.random((groups, draws)))).astype(np.int64)
+        uniform = rng.integers(self.items, size=(groups, draws))
+        padding = np.zeros((groups, 1), np.int64)
+        drawn = np.hstack([padding, uniform + 1, np.minimum(popular + 1, self.items)])
+        rows, positions = np.unique(drawn, return_inverse=True)
+        log_missed = math.log1p(-1 / self.items) + np.log1p(-np.log1p(1 / (rows[1:] - 1 + HEAD_ITEMS)) / span)
+        probabilities = np.append(1.0, -np.expm1(draws * log_missed))
+        return RowSample(rows, probabilities, positions.reshape(drawn.shape) if groups > 1 else None)
 
     def encode(self, p: Params, items: Array, lengths: Array) -> Array:
         """Encode histories, so that an item's score is the dot product with its embedding.
@@ -165,6 +170,7 @@ class NextItem(Layer):
         sample = ctx._sample
         if sample is None:
             sample = self._sample_rows(ctx.rng) if ctx.train and ctx.rng else _list_all_rows(len(table))
+        sample = sample.choose_group(ctx.rng)
         softmax = _SampledSoftmax(table, sample, h, targets if scored is None else targets[scored])
         if not self.repeats:
             owner = np.repeat(np.arange(len(x)), lengths)
