@@ -17,7 +17,7 @@ from pyspark.sql import functions as F
 
 from sparkdl.api import TrainedModel
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.snapshots import hold_snapshot, take_snapshot
+from sparkdl.data.spark.snapshots import hold_columns, take_snapshot
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml._history_estimator import HistoryEstimator
 from sparkdl.ml.params import (
@@ -130,7 +130,7 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
         )
         stopwatch = Stopwatch()
         model = NeuralNetworkRecommendationModel()
-        with hold_snapshot(Recommendation(spec).open_frame(dataset)) as events:
+        with hold_columns(Recommendation(spec).open_frame(dataset)) as events:
             model.trained = self._train(events, Recommendation.network, spec, stopwatch)
             model._users = take_snapshot(model._encode_users(events))[0]
             model._users.count()  # as in ALS, later changes to the source must not change the model

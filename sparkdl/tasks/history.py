@@ -271,9 +271,9 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
     def hold_rows(self, rows: Frame) -> AbstractContextManager[Frame]:
         if not is_spark(rows):
             return nullcontext(rows)
-        from sparkdl.data.spark.snapshots import hold_snapshot
+        from sparkdl.data.spark.snapshots import hold_columns
 
-        return hold_snapshot(rows)
+        return hold_columns(rows)
 
     def describe_training_examples(self, rows: Frame, spec: DataSpec, previous: TaskLifecycle | None) -> DataSpec:
         if previous is not None and not isinstance(previous, type(self)):

@@ -41,3 +41,21 @@ def hold_snapshot(df: DataFrame) -> Iterator[DataFrame]:
         yield snapshot
     finally:
         release()
+
+
+@contextmanager
+def hold_columns(df: DataFrame) -> Iterator[DataFrame]:
+    """Like `hold_snapshot`, for many narrow rows. Spark's columnar cache reads those several times as fast."""
+    spark = df.sparkSession
+    if is_connect_session(spark):
+        yield take_snapshot(df)[0]
+        return
+    frame: Any = df._jdf.toDF()
+    # Spark refreshes a cached query after a write to its path, unless an RDD hides the path.
+    hidden = spark._jsparkSession.internalCreateDataFrame(frame.queryExecution().toRdd(), frame.schema(), False)
+    rows = DataFrame(hidden, spark).persist(StorageLevel.DISK_ONLY)
+    try:
+        yield rows
+    finally:
+        with suppress(*SPARK_ENDED):
+            rows.unpersist()
