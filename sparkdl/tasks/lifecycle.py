@@ -15,7 +15,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss, Model
 from sparkdl.train import Metric
 
-SCORE_FLAGS = {"k": "--top-k", "quantiles": "--quantiles", "future": "--future"}
+SCORE_FLAGS = {"k": "--top-k", "quantiles": "--quantiles", "mean": "--mean", "future": "--future"}
 
 
 class Network(NamedTuple):

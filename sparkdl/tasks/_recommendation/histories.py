@@ -75,6 +75,15 @@ class Histories:
         """Keep the events of items in the catalog, whatever their rating."""
         return replace(self, items=np.where(self.items > DISLIKED // 2, self.items, self.items - DISLIKED)).keep_known()
 
+    def keep_rejected(self) -> Histories:
+        """Keep each user's last event with an item of the catalog, if it has a low rating."""
+        is_disliked = self.items <= DISLIKED // 2
+        if not is_disliked.any():
+            return self.select(is_disliked)
+        keys = pair_keys(self.owners, self.items - DISLIKED * is_disliked)
+        last = len(keys) - 1 - np.unique(keys[::-1], return_index=True)[1]
+        return self.select(np.sort(last[is_disliked[last]])).keep_seen()
+
     def keep_recent(self, count: int) -> Histories:
         """Keep each user's last events."""
         return self.select(self.ages < count)

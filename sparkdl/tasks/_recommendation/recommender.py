@@ -140,7 +140,7 @@ class Recommender:
         return select_first_k(*self._popular, self.k, self._find_excluded(histories))
 
     def _find_excluded(self, histories: Histories) -> Histories:
-        return histories.keep_seen() if self.exclude_seen else histories.select(np.empty(0, np.intp))
+        return histories.keep_seen() if self.exclude_seen else histories.keep_rejected()
 
     def to_column(self, lists: Lists, count: int) -> pa.Array:
         """Convert the lists of `count` owners to a column of `list_type`."""

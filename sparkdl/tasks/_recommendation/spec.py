@@ -96,7 +96,8 @@ class Interactions(HistorySpec):
 
     @property
     def goal(self) -> object:
-        return self.user, self.item
+        goal = self.user, self.item
+        return goal if self.rating is None else (*goal, self.rating, self.min_rating)
 
     @property
     def columns(self) -> tuple[str, ...]:

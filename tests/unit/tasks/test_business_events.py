@@ -122,3 +122,23 @@ def test_repeated_calls_share_one_broadcast_with_the_sorted_catalog(model):
         task.recommend(model._network, pa.table(EVENTS))
     assert len(digests) == 1
     assert "_sorted_positions" in vars(pickle.loads(pickle.dumps(recommender)).catalog)
+
+
+def test_with_repeats_the_last_rating_decides(model):
+    spec = replace(SPEC, rating="stars", min_rating=4, repeats=True)
+    task = Recommendation(spec, model._task.state, model._task.arrays)
+    events = pa.table(
+        {"user": [1] * 6 + [2], "item": [5, 6, 6, 7, 7, 99, 8], "time": range(7), "stars": [5, 5, 1, 1, 5, 1, 1]}
+    )
+    lists = task.recommend(model._network, events, k=40)["recommendations"].to_pylist()
+    assert [{*range(40)} - {entry["item"] for entry in each} for each in lists] == [{6}, {8}]
+
+
+def test_versions_that_like_other_events_have_other_goals():
+    specs = [SPEC, *(replace(SPEC, rating="stars", min_rating=lowest) for lowest in (3, 4))]
+    assert len({Recommendation(spec).describe_goal() for spec in specs}) == 3
+
+
+def test_an_option_of_forecasts_is_refused(model):
+    with pytest.raises(ConfigError, match="--mean does not apply"):
+        model._task.score_frame(model, EVENTS, mean=True)
