@@ -145,7 +145,7 @@ def test_other_shapes_of_table_give_the_same_forecasts(model, tmp_path):
 @pytest.mark.parametrize(("frequency", "how"), [("D", "sum"), ("W", "sum"), ("M", "sum"), ("6h", "mean")])
 def test_transactions_are_aggregated_as_pandas_does(frequency, how, spark):
     rng = np.random.default_rng(0)
-    times = pd.Timestamp("2024-01-01") + pd.to_timedelta(rng.integers(0, 200 * 86400, 300), "s")
+    times = pd.Timestamp("2024-01-01") + pd.to_timedelta([*rng.integers(0, 182 * 86400, 299), 182 * 86400 - 1], "s")
     rows = pd.DataFrame({"id": np.where(times < "2024-04-01", "early", "late"), "t": times, "y": rng.random(300)})
     starts = rows.t.dt.floor("6h") if how == "mean" else rows.t.dt.to_period(frequency).dt.start_time
     expected = rows.groupby(["id", starts]).y.agg(how)
@@ -191,3 +191,34 @@ def test_a_fit_of_an_earlier_release_keeps_its_rules(model):
     assert task.state == earlier
     examples = task.make_training_examples(pa.table(tabulate(DAYS, draw_noise(1, 100))))
     assert len(examples["targets"][0]) == SPEC.horizon + 3
+
+
+@pytest.mark.parametrize(
+    ("stamps", "end", "frequency", "last"),
+    [
+        ("D", "2024-06-11", "W", "2024-06-03"),
+        ("D", "2024-06-15", "W", "2024-06-03"),
+        ("D", "2024-06-16", "W", "2024-06-10"),
+        ("B", "2024-06-14", "W", "2024-06-10"),
+        ("D", "2024-02-20", "M", "2024-01-01"),
+        ("D", "2023-02-28", "M", "2023-02-01"),
+        ("MS", "2023-02-01", "Q", "2022-10-01"),
+        ("MS", "2023-03-01", "Q", "2023-01-01"),
+        ("h", "2024-06-11 12:00", "D", "2024-06-10"),
+        ("h", "2024-06-11 21:00", "D", "2024-06-11"),
+        ("bh", "2024-06-14 16:00", "B", "2024-06-14"),
+    ],
+)
+@pytest.mark.parametrize("how", ["sum", "mean"])
+def test_an_incomplete_last_step_has_no_value(stamps, end, frequency, last, how):
+    rows = pd.DataFrame({"id": "s", "t": pd.date_range(end=end, periods=200, freq=stamps), "y": 1.0})
+    result = Forecasting(replace(SPEC, frequency=frequency, aggregate=how)).open_long_rows(rows).to_pandas()
+    assert result.dropna().t.max() == pd.Timestamp(last)
+
+
+def test_a_forecast_starts_with_an_incomplete_week():
+    rows = tabulate(DAYS, draw_noise(3, 100))  # ends on a Tuesday
+    rows.loc[len(rows)] = "new", DAYS[-1], 5.0
+    result = fit(rows, replace(SPEC, horizon=2, frequency="W", aggregate="sum")).forecast(rows)
+    assert result.t.tolist() == [DAYS[-2], DAYS[-2] + pd.Timedelta(weeks=1)] * 3
+    np.testing.assert_allclose(result.prediction, 700, rtol=0.03)
