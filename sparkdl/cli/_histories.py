@@ -16,12 +16,14 @@ from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError
 from sparkdl.tasks.history import HistoryTask
 from sparkdl.tasks.registry import HISTORY_TASKS
+from sparkdl.tasks.time_columns import FORMATS
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "series": {"type": parse_columns, "metavar": "A,B", "help": "columns that identify a series to forecast"},
     "user": {"metavar": "COLUMN", "help": "train a recommender for the users in this column"},
     "item": {"metavar": "COLUMN", "help": "column with the item of each event"},
     "time": {"metavar": "COLUMN", "help": "column with the time of each row"},
+    "time_format": {"choices": FORMATS, "metavar": "FORMAT", "help": "order of ambiguous dates, such as day-first"},
     "horizon": {"type": int, "metavar": "N", "help": "number of steps to forecast"},
     "frequency": {"metavar": "STEP", "help": "length of a step, such as D or 15min (default: inferred)"},
     "aggregate": {"choices": ("sum", "mean"), "help": "combine the rows of each step, such as transactions"},

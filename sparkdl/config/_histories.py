@@ -27,7 +27,7 @@ def add_implied_keys(table: Mapping[str, Any], where: ConfigLocation) -> Mapping
         table = {**table, task.section: {**task.implied_fields, **table[task.section]}}
     source = SCHEMA.convert(task.spec_type, table[task.section], where.locate_child(task.section))
     implied: dict[str, dict[str, Any]] = {
-        "data": {"features": list(source.columns), "text": list(source.identifiers), "task": task.name},
+        "data": {"features": list(source.columns), "text": list(source.text_columns), "task": task.name},
         "window": {"lookback": ALL_PARTITIONS, "replay": 0.0},
         "evaluation": {"holdout_fraction": 0.0},
     }

@@ -230,7 +230,8 @@ class MonitorConfig:
         key: Columns that identify a row within a partition, in both the predictions and the lake. Defaults to
             `data.key`.
         label_window: Number of later partitions of the lake that may hold a prediction's label. Defaults to the horizon
-            for a forecaster, to 1 for a recommender, and otherwise to 0.
+            for a forecaster (with `aggregate`, to the days in one more step than that), to 1 for a recommender, and
+            otherwise to 0.
         tolerance: Relative worsening of the metric that never raises an alert.
 
     Raises:

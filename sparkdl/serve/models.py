@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +16,7 @@ from sparkdl.api.inference.image_requests import decode_base64_images
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.credentials import redact_text
 from sparkdl.data.io.python_times import unify_time_columns
-from sparkdl.errors import DataError, SparkdlError
+from sparkdl.errors import DataError, MissingDependencyError, SparkdlError
 from sparkdl.serve.protocol import Query
 from sparkdl.tasks.registry import get_task
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
@@ -89,8 +88,12 @@ class LoadedModel:
         one_row = replace(model.data, train_counts=(1,))
         x, _ = get_task(model.data, model.model.loss).draw_examples(np.random.default_rng(0), model.model, one_row)
         model.model.predict_raw(model.params, x.astype(model.params.dtype))
-        with suppress(SparkdlError):  # this version may need other columns, or values in all of them
+        try:
             self.predict(example or Query([dict.fromkeys(self.columns)], {}))
+        except MissingDependencyError:  # every request would fail
+            raise
+        except SparkdlError:  # this version may need other columns, or values in all of them
+            pass
 
 
 class ModelFollower:

@@ -14,6 +14,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.io.values import TIME_FORMATS
 from sparkdl.errors import ConfigError
 from sparkdl.limits import check_memory
 from sparkdl.nn import Layer, Loss
@@ -56,6 +57,12 @@ class HistorySpec(ABC):
     def identifiers(self) -> tuple[str, ...]:
         """The columns of ids, which are read from text files as strings, so that "07" differs from "7"."""
         return self.keys
+
+    @property
+    def text_columns(self) -> tuple[str, ...]:
+        """The columns that the readers of text files must not convert: the ids, and times with a given field order."""
+        has_field_order = getattr(self, "time_format", None) in TIME_FORMATS[1:]
+        return (*self.identifiers, self.order) if has_field_order and self.order else self.identifiers
 
     @property
     def goal(self) -> object:
@@ -147,7 +154,7 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
 
     def describe_table(self) -> DataSpec:
         """Describe the table before it is turned into examples, for the readers of files."""
-        return DataSpec(self.source.columns, text=self.source.identifiers, task=self)
+        return DataSpec(self.source.columns, text=self.source.text_columns, task=self)
 
     def with_arrays(self, tensors: Mapping[str, Array]) -> Self:
         own = {name.removeprefix(ARRAYS): array for name, array in tensors.items() if name.startswith(ARRAYS)}

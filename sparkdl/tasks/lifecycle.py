@@ -46,16 +46,20 @@ class Outcome(NamedTuple):
     """Where a lake holds what later happened to a prediction from a history.
 
     Attributes:
-        keys: The columns that the predictions and the lake share.
-        column: The lake's column with the actual value, or with the items that a list should have held.
+        keys: The columns that the predictions share with the result of `tabulate_outcomes`.
+        column: That result's column with the actual value, or with the items that a list should have held.
         partitions: The number of later partitions to look in.
+        inputs: The lake's columns that `tabulate_outcomes` reads.
         is_list: Whether a prediction is a list of structs with an "item" and a "score", instead of a number.
+        needs_history: Whether an outcome combines partitions, so that `tabulate_outcomes` needs the earlier ones too.
     """
 
     keys: tuple[str, ...]
     column: str
     partitions: int
+    inputs: tuple[str, ...]
     is_list: bool = False
+    needs_history: bool = False
 
 
 class TaskLifecycle:
@@ -188,6 +192,10 @@ class TaskLifecycle:
         """Describe the files that a model with this training data reads."""
         return InputDescription(None, data)
 
+    def list_scoring_packages(self) -> tuple[str, ...]:
+        """Name the optional distributions that predictions need."""
+        return ()
+
     def require_single_rows(self) -> None:
         """Raise ConfigError unless a model can be applied to each row alone."""
 
@@ -245,6 +253,10 @@ class TaskLifecycle:
     def describe_outcome(self) -> Outcome | None:
         """Say how to check a stored prediction, or return None if its row has the inputs and gets the label."""
         return None
+
+    def tabulate_outcomes(self, rows: Any, partition: str) -> Any:
+        """Turn the lake's rows into outcomes. They keep the column `partition`, unless they combine partitions."""
+        return rows
 
     def describe_goal(self) -> str:
         """Describe what is predicted, apart from the label. Only models with equal goals can be compared."""

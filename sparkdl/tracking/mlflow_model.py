@@ -225,6 +225,7 @@ def _pin_requirements(model: TrainedModel) -> Iterator[str]:
     extras = {"tokenizers" if encoder.modality == "text" else "pillow" for encoder in model.data.encoders.values()}
     if model.data.spec.image != "none":
         extras.add("pillow")
+    extras.update(get_task(model.data, model.model.loss).list_scoring_packages())
     for name in (*SCORING_REQUIREMENTS, *sorted(extras)):
         try:
             yield f"{name}=={metadata.version(name)}"

@@ -61,21 +61,15 @@ def use_own_labels(rows: DataFrame, columns: Sequence[str]) -> DataFrame:
 
 
 def join_labels(
-    rows: DataFrame,
-    lake: ListedSource,
-    sources: Mapping[str, Sequence[str]],
-    keys: Sequence[str],
-    columns: Sequence[str],
-    *,
-    has_own_labels: bool,
+    rows: DataFrame, later: DataFrame, keys: Sequence[str], columns: Sequence[str], *, has_own_labels: bool
 ) -> DataFrame:
-    """Add the label `columns` from the first of a partition's `sources` that has a label for the row's key.
+    """Add the label `columns` from the nearest partition of `later` that has a label for the row's key.
 
-    A key with several different labels is AMBIGUOUS. Its rows get none, unless they have their own.
+    `later` is a result of `assign_outcomes`. A key with several different labels is AMBIGUOUS. Its rows get none,
+    unless they have their own.
     """
-    later = _read_outcomes(lake, sources, keys, columns)
     labels = F.struct(*(_unwrap_vector(later, name).alias(f"v{i}") for i, name in enumerate(columns)))
-    names = [SCORED, *(f"{KEY}{i}" for i in range(len(keys)))]
+    names = [name for name in later.columns if name == SCORED or name.startswith(KEY)]
     is_labeled = quote_column(columns[0]).isNotNull()
     # Structs compare field by field, so both are from the nearest partition, with its lowest and its highest label.
     low = F.min(F.struct(F.col(DISTANCE).alias("distance"), labels.alias("labels"))).getField("labels")
@@ -90,16 +84,8 @@ def join_labels(
     return joined.select("*", *added).withColumn(AMBIGUOUS, is_ambiguous & F.lit(not has_own_labels))
 
 
-def join_hits(
-    rows: DataFrame,
-    lake: ListedSource,
-    sources: Mapping[str, Sequence[str]],
-    keys: Sequence[str],
-    item: str,
-    lists: str,
-) -> DataFrame:
+def join_hits(rows: DataFrame, later: DataFrame, keys: Sequence[str], item: str, lists: str) -> DataFrame:
     """Label each list with whether its user chose any of its items later. Users without later events get no label."""
-    later = _read_outcomes(lake, sources, keys, [item])
     names = [SCORED, *(f"{KEY}{i}" for i in range(len(keys)))]
     chosen = later.groupBy(*names).agg(F.collect_set(quote_column(item).cast("string")).alias(ITEMS))
     listed = quote_column(lists).getField("item").cast("array<string>")
@@ -113,21 +99,21 @@ def require_columns(rows: DataFrame, names: Sequence[str], where: str, fix: str)
             raise DataError(f"Monitoring needs the column {name!r}, which is not in {where}. {fix}")
 
 
-def _read_outcomes(
-    lake: ListedSource, sources: Mapping[str, Sequence[str]], keys: Sequence[str], columns: Sequence[str]
+def assign_outcomes(
+    later: DataFrame, sources: Mapping[str, Sequence[str]], keys: Sequence[str], columns: Sequence[str]
 ) -> DataFrame:
-    """Read the lake's rows once for each partition of predictions that they may label."""
-    later = lake.read(sorted({value for values in sources.values() for value in values}), [*keys, *columns])
-    require_columns(later, [*keys, *columns], "the lake", "Correct monitor.key, or select the column in lake.sql.")
+    """Repeat the lake's rows for each scored partition that they may label. Rows without PARTITION label all."""
+    selected = [*(quote_column(name).alias(f"{KEY}{i}") for i, name in enumerate(keys)), *map(quote_column, columns)]
+    if PARTITION not in later.columns:
+        return later.select(F.lit(0).alias(DISTANCE), *selected)
     pairs = [(value, scored, i) for scored, values in sources.items() for i, value in enumerate(values)]
     table = later.sparkSession.createDataFrame(pairs, f"{PARTITION} string, {SCORED} string, {DISTANCE} int")
-    renamed = (quote_column(name).alias(f"{KEY}{i}") for i, name in enumerate(keys))
-    return later.join(F.broadcast(table), PARTITION).select(SCORED, DISTANCE, *renamed, *map(quote_column, columns))
+    return later.join(F.broadcast(table), PARTITION).select(SCORED, DISTANCE, *selected)
 
 
 def _join_by_key(rows: DataFrame, found: DataFrame, keys: Sequence[str]) -> DataFrame:
     """Join with the keys in the lake's types, because a request log holds text."""
-    condition = F.col(PARTITION) == F.col(SCORED)
+    condition = F.col(PARTITION) == F.col(SCORED) if SCORED in found.columns else F.lit(True)
     for i, name in enumerate(keys):
         kind = found.schema[f"{KEY}{i}"].dataType
         own = quote_column(name)

@@ -22,6 +22,7 @@ from sparkdl.lake._monitoring.result import Alert, MonitorResult, Observation
 from sparkdl.lake._monitoring.rows import (
     ListedSource,
     add_prediction_values,
+    assign_outcomes,
     join_hits,
     join_labels,
     require_columns,
@@ -99,6 +100,7 @@ class MonitorRun:
         self._as_of = str(scored.listing.until)
         self._to_key = cache(scored.listing.to_sort_key)
         task = get_task(model.data, model.model.loss)
+        self._task = task
         self._outcome = task.describe_outcome()
         has_probabilities = Scorer(model.model, model.params, model.data).predicts_probabilities
         self._column = "probability" if has_probabilities else task.result_column
@@ -107,8 +109,8 @@ class MonitorRun:
         self._keys = (config.monitor.key or spec.key) if self._labels else ()
         self._window = config.monitor.label_window or 0
         if self._outcome is not None:
-            self._labels = (self._outcome.column,) if self._outcome.column else ()
-            self._keys = self._outcome.keys if self._labels else ()
+            self._labels = (self._outcome.column,)
+            self._keys = self._outcome.keys
             self._window = self._window or self._outcome.partitions
         self._skipped = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ())).skipped
         labeled = select_labeled(lake.listing, lake.listing.partition_values, self._as_of, lake.config.label_delay)
@@ -188,9 +190,20 @@ class MonitorRun:
         sources = {value: own for value in values if (own := self._list_label_sources(value))}
         if not sources:
             return use_own_labels(rows, self._labels) if has_own and not self._keys else rows
+        later = assign_outcomes(self._read_outcomes(sources), sources, self._keys, self._labels)
         if self._outcome is not None and self._outcome.is_list:
-            return join_hits(rows, self._lake, sources, self._keys, self._outcome.column, self._column)
-        return join_labels(rows, self._lake, sources, self._keys, self._labels, has_own_labels=has_own)
+            return join_hits(rows, later, self._keys, self._outcome.column, self._column)
+        return join_labels(rows, later, self._keys, self._labels, has_own_labels=has_own)
+
+    def _read_outcomes(self, sources: Mapping[str, Sequence[str]]) -> DataFrame:
+        values = sorted({value for own in sources.values() for value in own}, key=self._to_key)
+        if self._outcome is not None and self._outcome.needs_history:
+            values = self._labeled[: self._labeled.index(values[-1]) + 1]
+        columns = (*self._keys, *self._labels) if self._outcome is None else self._outcome.inputs
+        rows = self._lake.read(values, columns)
+        require_columns(rows, columns, "the lake", "Correct monitor.key, or select the column in lake.sql.")
+        outcomes: DataFrame = self._task.tabulate_outcomes(rows, PARTITION)
+        return outcomes
 
     def _measure_lake(
         self, measured: list[Measurement], references: Mapping[str, VersionReference], *, needs_history: bool

@@ -34,12 +34,20 @@ from sparkdl.tasks._forecasting.loss import (
 )
 from sparkdl.tasks._forecasting.opening_hours import find_closed_steps
 from sparkdl.tasks._forecasting.panel import Panel, take
-from sparkdl.tasks._forecasting.reshaping import reshape
+from sparkdl.tasks._forecasting.reshaping import count_days, reshape, rewrite_times
 from sparkdl.tasks._forecasting.spec import TimeSeries
 from sparkdl.tasks._forecasting.state import choose_time_format, fit_state, map_series, summarize
 from sparkdl.tasks._forecasting.trend import TrendForecast
 from sparkdl.tasks._forecasting.windows import MASK_STRIDE, Windows, cut_windows, is_robust
-from sparkdl.tasks.groups import Frame, concat_marked, count_values, get_schema, select_columns, select_groups
+from sparkdl.tasks.groups import (
+    Frame,
+    concat_marked,
+    count_values,
+    drop_nulls,
+    get_schema,
+    select_columns,
+    select_groups,
+)
 from sparkdl.tasks.history import GainSpread, HistoryTask
 from sparkdl.tasks.lifecycle import Network, Outcome
 from sparkdl.tasks.network_task import Defaults
@@ -78,6 +86,7 @@ class Forecasting(HistoryTask[TimeSeries]):
     flags: ClassVar[Mapping[str, str]] = {
         "label": "target",
         **{name: name for name in ("series", "time", "horizon", "static", "future", "frequency", "aggregate")},
+        "time_format": "time_format",
     }
     implied_fields: ClassVar[Mapping[str, Any]] = {"series": []}
     searchable_keys = ("timeseries.window",)  # the others change the targets or the scale of the errors
@@ -97,9 +106,19 @@ class Forecasting(HistoryTask[TimeSeries]):
         return self.source.long
 
     def describe_outcome(self) -> Outcome:
-        """A table that is reshaped has no row per forecast, and so no column of outcomes."""
-        column = self._long.targets[0] if self._long == self.source else ""
-        return Outcome(self.result_keys, column, self.source.horizon)
+        spec = self.source
+        is_aggregated = spec.aggregate is not None
+        partitions = (spec.horizon + 1) * count_days(spec) if is_aggregated else spec.horizon
+        inputs = (*spec.keys, spec.time, *spec.targets)
+        return Outcome(self.result_keys, self._long.targets[0], partitions, inputs, needs_history=is_aggregated)
+
+    def tabulate_outcomes(self, rows: Frame, partition: str) -> Frame:
+        spec = replace(self.source, static=(), future=())
+        time_format = self.state.get("time_format", "")
+        rows = drop_nulls(rows, spec.time)
+        if spec.aggregate is not None:
+            return reshape(rows, spec, time_format)
+        return reshape(rewrite_times(rows, spec, time_format), spec, time_format, partition)
 
     def reshape(self, data: Frame, mark: str | None = None) -> Frame:
         """Return one row per series and step. See `reshaping.reshape`."""

@@ -65,7 +65,7 @@ class Recommendation(HistoryTask[Interactions]):
     evaluation_unit = "users"
     section = "interactions"
     spec_type = Interactions
-    flags = {name: name for name in ("user", "item", "time", "rating", "min_rating")}  # noqa: RUF012
+    flags = {name: name for name in ("user", "item", "time", "time_format", "rating", "min_rating")}  # noqa: RUF012
     searchable_keys = ("interactions.width", "interactions.window", "interactions.negatives")
     estimator = "NeuralNetworkRecommender"
     method = "recommend"
@@ -252,8 +252,20 @@ class Recommendation(HistoryTask[Interactions]):
                 *(f"{len(ids):,}", item, sample[item][0].as_py(), self.catalog.ids[0].as_py()),
             )
 
+    def list_scoring_packages(self) -> tuple[str, ...]:
+        return ("faiss-cpu",) if self.source.approximate else ()
+
     def describe_outcome(self) -> Outcome:
-        return Outcome(self.result_keys, self.source.item, 1, is_list=True)
+        spec = self.source
+        return Outcome(self.result_keys, spec.item, 1, replace(spec, time=None).columns, is_list=True)
+
+    def tabulate_outcomes(self, rows: Frame, partition: str) -> Frame:
+        spec = self.source
+        if spec.rating is None:
+            return rows
+        schema = get_schema(rows)
+        keep = partial(_keep_liked, spec)
+        return map_groups(drop_nulls(rows, spec.user), keep, schema, group=spec.user, order=None, columns=schema.names)
 
     def find_similar_items(self, net: Network, data: Frame | None, k: int, approximate: bool | None = None) -> Frame:
         """List the nearest items of each item in `data`, or else in the catalog."""
@@ -367,6 +379,10 @@ def _list_distinct_items(spec: Interactions, kind: pa.DataType, rows: pa.Table, 
             time = times[row : row + 1].cast(pa.string())[0]
             log.warning("%s %r has an event at %s. Correct or drop it", spec.user, rows[spec.user][row].as_py(), time)
     return pa.table({"item": coded.dictionary.take(codes[firsts])})
+
+
+def _keep_liked(spec: Interactions, rows: pa.Table, starts: Array) -> pa.Table:
+    return rows.filter(~histories.find_disliked(rows, spec))
 
 
 def _count_examples(spec: Interactions, catalog: Catalog, rows: pa.Table, starts: Array) -> pa.Table:

@@ -122,3 +122,22 @@ def test_errors_come_before_the_training(saved, monkeypatch):
     with pytest.raises(MissingDependencyError, match="pip install faiss-cpu"):
         sparkdl.fit(EVENTS, "recommender", SPEC, workers=1)
     assert len(sparkdl.load(saved).recommend(EVENTS, approximate=False)) == 1500
+
+
+@pytest.mark.filterwarnings("ignore")  # MLflow's own warnings
+def test_an_mlflow_model_requires_faiss(saved, tmp_path):
+    pytest.importorskip("mlflow")
+    from sparkdl.tracking.mlflow_model import package_model
+
+    assert "faiss-cpu==" in (package_model(sparkdl.load(saved), tmp_path) / "requirements.txt").read_text()
+
+
+def test_a_server_builds_the_index_or_fails_before_the_first_request(saved, searches, monkeypatch):
+    pytest.importorskip("starlette")
+    from sparkdl.serve.models import ModelFollower
+
+    ModelFollower(lambda: ("1", sparkdl.load(saved)))
+    assert searches
+    monkeypatch.setitem(sys.modules, "faiss", None)
+    with pytest.raises(MissingDependencyError):
+        ModelFollower(lambda: ("1", sparkdl.load(saved)))

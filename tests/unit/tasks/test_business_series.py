@@ -222,3 +222,13 @@ def test_a_forecast_starts_with_an_incomplete_week():
     result = fit(rows, replace(SPEC, horizon=2, frequency="W", aggregate="sum")).forecast(rows)
     assert result.t.tolist() == [DAYS[-2], DAYS[-2] + pd.Timedelta(weeks=1)] * 3
     np.testing.assert_allclose(result.prediction, 700, rtol=0.03)
+
+
+@pytest.mark.long
+def test_the_command_line_can_say_how_to_read_ambiguous_dates(tmp_path):
+    days = pd.date_range("2024-01-01", periods=12).strftime("%d/%m/%Y")
+    tabulate(days, draw_noise(5, 12)).to_csv(tmp_path / "sales.csv", index=False)
+    options = ("--series", "id", "--time", "t", "--label", "y", "--horizon", 1, "--time-format", "day-first")
+    require_success("train", "--data", tmp_path / "sales.csv", *options, "--output", tmp_path / "model")
+    forecasts = sparkdl.load(tmp_path / "model").forecast(tmp_path / "sales.csv")
+    assert str(forecasts["t"][0]).startswith("2024-01-13")
