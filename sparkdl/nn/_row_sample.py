@@ -23,7 +23,7 @@ class RowSample(NamedTuple):
     groups: Array | None = None
 
     def choose_group(self, rng: np.random.Generator | None) -> RowSample:
-        """Return the rows of a random group, for one forward pass."""
+        """Choose one of the `groups` at random, and return its rows as the sample of one forward pass."""
         if self.groups is None:
             return self
         at = np.unique(self.groups[0 if rng is None else rng.integers(len(self.groups))])

@@ -60,7 +60,10 @@ class HistorySpec(ABC):
 
     @property
     def text_columns(self) -> tuple[str, ...]:
-        """The columns that the readers of text files must not convert: the ids, and times with a given field order."""
+        """The columns to read from text files as strings.
+
+        These are the ids, and the time column if `time_format` sets the order of day, month and year.
+        """
         has_field_order = getattr(self, "time_format", None) in TIME_FORMATS[1:]
         return (*self.identifiers, self.order) if has_field_order and self.order else self.identifiers
 

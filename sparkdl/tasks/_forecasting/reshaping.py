@@ -73,7 +73,7 @@ def _reshape_chunk(
 
 
 def rewrite_times(data: Frame, spec: TimeSeries, time_format: str) -> Frame:
-    """Spell times that are text as forecasts do."""
+    """Rewrite a string time column in the format of the forecasts, so that the two can be joined."""
     schema = get_schema(data)
     if not is_text(schema.field(spec.time).type):
         return data
@@ -105,7 +105,11 @@ def _read_targets(spec: TimeSeries, rows: pa.Table) -> Array:
 
 
 def _list_recent_cells(spec: TimeSeries, time_format: str, mark: str | None, rows: pa.Table, starts: Array) -> pa.Table:
-    """Encode the period, the part of it and the mark of each row with a value, in the last periods of both marks."""
+    """Locate the rows with a target value in the most recent periods, as one integer ("cell") per row.
+
+    Each period is divided into `PARTS` equal parts, and cell = (period * PARTS + part) * 2 + mark. The most recent
+    periods are chosen separately for the marked and the unmarked rows.
+    """
     periods, grid, origin = _locate_periods(spec, time_format, rows)
     start, end = (grid.shift(origin.values, periods + ahead, np.zeros(1, np.int64)) for ahead in (0, 1))
     elapsed = grid.to_clock(read_times(rows, spec, time_format)) - start

@@ -76,7 +76,7 @@ class Histories:
         return replace(self, items=np.where(self.items > DISLIKED // 2, self.items, self.items - DISLIKED)).keep_known()
 
     def keep_rejected(self) -> Histories:
-        """Keep each user's last event with an item of the catalog, if it has a low rating."""
+        """Keep one event for each user and known item whose most recent rating is below `min_rating`."""
         is_disliked = self.items <= DISLIKED // 2
         if not is_disliked.any():
             return self.select(is_disliked)

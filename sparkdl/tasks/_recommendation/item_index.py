@@ -33,7 +33,7 @@ GROWTH = 1.3
 
 
 def import_faiss() -> Any:
-    """Return the module. Raise MissingDependencyError if it is not installed."""
+    """Import and return `faiss`. Raise MissingDependencyError if it is not installed."""
     with _require_package("faiss-cpu", "Approximate search"):
         import faiss
     return faiss
@@ -41,12 +41,12 @@ def import_faiss() -> Any:
 
 @dataclass(frozen=True, eq=False)
 class ItemIndex:
-    """An index of the rows of a table.
+    """An inverted-file index with product quantization, for maximum inner product search over item embeddings.
 
     Attributes:
         serialized: The Faiss index, as bytes.
         probes: Number of clusters that a query scans.
-        spare: Length of a shortlist, without the rows that the query excludes.
+        spare: Minimum number of candidates that Faiss returns for a query, in addition to those that it excludes.
     """
 
     serialized: Array
@@ -66,7 +66,10 @@ class ItemIndex:
         return changed
 
     def calibrate(self, queries: Array, table: Array, k: int, excluded: tuple[Array, Array]) -> ItemIndex | None:
-        """Return the index with enough effort to reach `RECALL` for the queries, or None if no effort does."""
+        """Raise `probes` and `spare` until the recall of the top k for `queries` reaches `RECALL`.
+
+        Return the index with those settings, or None if even the largest settings fall short.
+        """
         exact = select_top_k(queries, table, k, excluded)
         wanted = pair_keys(exact.owners, exact.items)
 
@@ -99,9 +102,8 @@ class ItemIndex:
         parts = [Lists(owners[:0], rows[:0], np.empty(0, table.dtype))]
         for length in np.unique(lengths[lengths <= 2 * MAX_SHORTLIST]).tolist():
             chosen = np.flatnonzero(lengths == length)
-            blocks = np.array_split(
-                chosen, min(len(chosen), -(-len(chosen) * length * table.shape[1] // SHORTLIST_VALUES))
-            )
+            block_count = math.ceil(len(chosen) * length * table.shape[1] / SHORTLIST_VALUES)
+            blocks = np.array_split(chosen, min(len(chosen), block_count))
             parts += [self._rank_shortlists(queries, block, table, k, length, excluded) for block in blocks]
         found = merge_lists(parts, k)
         is_short = np.bincount(found.owners, minlength=len(queries)) < k
@@ -137,6 +139,7 @@ def build_index(table: Array) -> ItemIndex:
     points -= points.mean(axis=0)  # changes all scores of a query equally
     # Long vectors win most searches, so they get most of the clusters and the finest quantization.
     weights = np.einsum("nd,nd->n", points, points).astype(np.float64) ** 2
+    # The smallest of these keys are a weighted sample without replacement.
     arrivals = np.random.default_rng(0).exponential(size=len(points)) / (weights + np.finfo(np.float32).tiny)
     # Rows join the nearest cluster, and queries scan those with the highest product.
     index.quantizer.metric_type = faiss.METRIC_L2
@@ -147,5 +150,5 @@ def build_index(table: Array) -> ItemIndex:
 
 
 def _to_points(vectors: Array) -> Array:
-    """Convert vectors to float32, with a number of values that the quantizer can divide."""
+    """Copy vectors (N, D) to float32, and pad D with zeros to a multiple of 4 for product quantization."""
     return np.pad(vectors.astype(np.float32, copy=False), ((0, 0), (0, -vectors.shape[1] % 4)))

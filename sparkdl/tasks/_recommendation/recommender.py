@@ -38,7 +38,7 @@ class Recommender:
         k: Length of the lists.
         exclude_seen: Whether a user's list omits the items of their history.
         allowed: The sorted numbers of the items that may be listed, or None for all.
-        index: The index of the candidates for the one kind of search that is used, or None for exact search.
+        index: The approximate search index, built for either inner products or cosines. None means exact search.
     """
 
     spec: Interactions
@@ -101,13 +101,13 @@ class Recommender:
         return self._candidate_directions if by_cosine else self._candidate_embeddings
 
     def _locate_pairs(self, owners: Array, items: Array) -> tuple[Array, Array]:
-        """Replace the items of pairs by their positions among the candidates, and drop the other pairs."""
+        """Convert (query, item number) pairs to (query, row in `candidates`). Drop items that are not candidates."""
         rows = np.searchsorted(self.candidates, items)
         is_candidate = np.searchsorted(self.candidates, items, "right") > rows
         return owners[is_candidate], rows[is_candidate]
 
     def build_index(self, by_cosine: bool) -> ItemIndex | None:
-        """Index the candidates, or return None if that does not pay.
+        """Build an approximate search index of the candidate items, or return None if its recall is too low.
 
         The index is calibrated on short, random histories, because real ones would make it depend on the input.
         """

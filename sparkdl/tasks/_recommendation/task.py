@@ -329,8 +329,9 @@ def _choose_flag(name: str, value: bool | None, default: bool) -> bool:
 
 
 def _has_same_search(indexed: Recommender, other: Recommender) -> bool:
-    """Return whether the index of one recommender suits another. Shorter lists need no more effort."""
-    has_same_items = np.array_equal(indexed.candidates, other.candidates)
+    """Return whether `other` can reuse the index of `indexed`: the same weights and items, and no larger k."""
+    are_unrestricted = indexed.allowed is None and other.allowed is None
+    has_same_items = are_unrestricted or np.array_equal(indexed.candidates, other.candidates)
     return indexed.net.params is other.net.params and indexed.k >= other.k and has_same_items
 
 
