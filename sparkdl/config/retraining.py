@@ -229,9 +229,8 @@ class MonitorConfig:
         options: Options for the file reader, deltalake or pyiceberg. Credentials among them are never stored.
         key: Columns that identify a row within a partition, in both the predictions and the lake. Defaults to
             `data.key`.
-        label_window: Number of later partitions of the lake that may hold a prediction's label. Defaults to the horizon
-            for a forecaster (with `aggregate`, to the days in one more step than that), to 1 for a recommender, and
-            otherwise to 0.
+        label_window: Number of later partitions of the lake that may hold a prediction's label. Defaults to those that
+            cover the horizon for a forecaster, to 1 for a recommender, and otherwise to 0.
         tolerance: Relative worsening of the metric that never raises an alert.
 
     Raises:

@@ -339,7 +339,8 @@ class Config:
         :meta private:
         """
         sources = filter(None, (getattr(self, task.section) for task in HISTORY_TASKS))
-        return next(map(describe_histories, sources), self.data.spec)
+        specs = (describe_histories(source.with_skipped_partitions(self.checks.exclude)) for source in sources)
+        return next(specs, self.data.spec)
 
     def resolve_task(self) -> Task:
         """Return the task that the configuration trains.

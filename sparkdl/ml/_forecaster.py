@@ -36,9 +36,9 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
 
     Args:
         **params: `seriesCol` or `seriesCols`, `timeCol`, `labelCol`, `horizon`, `staticCols`, `futureCols`,
-            `frequency`, `aggregate`, `season` and `window` as in `sparkdl.TimeSeries`, and `quantiles`, `withMean`,
-            `predictionCol`, `maxIter`, `seed`, `numWorkers` and `initialModel`. `explainParams` describes them.
-            `horizon` is required.
+            `frequency`, `aggregate`, `lostDays`, `season` and `window` as in `sparkdl.TimeSeries`, and `quantiles`,
+            `withMean`, `predictionCol`, `maxIter`, `seed`, `numWorkers` and `initialModel`. `explainParams` describes
+            them. `horizon` is required.
 
     Raises:
         TypeError: If a param is unknown.
@@ -61,6 +61,7 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
     futureCols = declare_param("futureCols", "columns that are known in advance", TypeConverters.toListString)
     frequency = declare_param("frequency", 'length of a step, such as "D"', TypeConverters.toString)
     aggregate = declare_param("aggregate", '"sum" or "mean" of the rows of each step', TypeConverters.toString)
+    lostDays = declare_param("lostDays", "dates whose rows are missing from the sums", TypeConverters.toListString)
     season = declare_param("season", "steps per season, or 1 for none", TypeConverters.toInt)
     window = declare_param("window", "number of past steps that the network reads", TypeConverters.toInt)
 
@@ -80,6 +81,7 @@ class NeuralNetworkForecaster(Estimator["NeuralNetworkForecastingModel"], _Share
             values["horizon"],
             static=values["staticCols"],
             future=values["futureCols"],
+            lost_days=values.get("lostDays", ()),
             **{name: values.get(name) for name in ("frequency", "aggregate", "season", "window")},
         )
         stopwatch = Stopwatch()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, replace
 from typing import Any, ClassVar, Generic, TypeVar
@@ -32,6 +32,8 @@ LOCAL_COPIES = 4
 
 class HistorySpec(ABC):
     """Base class for the frozen dataclasses that name the columns of a table of histories."""
+
+    lost_days: tuple[str, ...] = ()  # dates whose lack of rows does not mean that nothing happened
 
     @property
     @abstractmethod
@@ -71,6 +73,10 @@ class HistorySpec(ABC):
     def goal(self) -> object:
         """The prediction target. The promotion gate compares only models for which this is equal."""
         return self.group
+
+    def with_skipped_partitions(self, values: Iterable[object]) -> Self:
+        """Describe the same table without these partitions of its lake."""
+        return self
 
 
 class GainSpread(Metric):
@@ -349,6 +355,10 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         features = tuple(name for name in spec.features if name not in (*self.source.keys, self.source.order))
         spec = replace(spec, features=features, text=tuple(name for name in spec.text if name in features))
         return spec, tuple(name for name in self.source.identifiers if name in features)
+
+    def with_skipped_partitions(self, values: Iterable[object]) -> Self:
+        source = self.source.with_skipped_partitions(values)
+        return self if source == self.source else type(self)(source, self.state, self.arrays)
 
     def select_scoring_partitions(self, values: Sequence[str], as_of: str) -> Sequence[str]:
         return values

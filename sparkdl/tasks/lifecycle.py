@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar, NamedTuple, Protocol
 
@@ -48,10 +48,11 @@ class Outcome(NamedTuple):
     Attributes:
         keys: The columns that the predictions share with the result of `tabulate_outcomes`.
         column: That result's column with the actual value, or with the items that a list should have held.
-        partitions: The number of later partitions to look in.
+        partitions: The number of later partitions to look in, unless `days` and the partitions' dates give it.
         inputs: The lake's columns that `tabulate_outcomes` reads.
         is_list: Whether a prediction is a list of structs with an "item" and a "score", instead of a number.
         needs_history: Whether an outcome combines partitions, so that `tabulate_outcomes` needs the earlier ones too.
+        days: The length of the period that a prediction covers, or 0 if it has none.
     """
 
     keys: tuple[str, ...]
@@ -60,6 +61,7 @@ class Outcome(NamedTuple):
     inputs: tuple[str, ...]
     is_list: bool = False
     needs_history: bool = False
+    days: float = 0.0
 
 
 class TaskLifecycle:
@@ -241,6 +243,10 @@ class TaskLifecycle:
     def select_checked_columns(self, spec: DataSpec) -> tuple[DataSpec, tuple[str, ...]]:
         """Return the columns that the data checks read, and those among them whose new values are no drift."""
         return spec, ()
+
+    def with_skipped_partitions(self, values: Iterable[object]) -> Self:
+        """Return the task for a lake that is read without these partitions."""
+        return self
 
     def select_scoring_partitions(self, values: Sequence[str], as_of: str) -> Sequence[str]:
         """Choose the partitions that the predictions for `as_of` need, among the `values` up to `as_of`."""

@@ -21,7 +21,7 @@ SALES = pd.DataFrame(
 )
 
 
-def run_night(spark, folder, rows, section, keys, scored, last):
+def run_night(spark, folder, rows, section, keys, scored, last, **more):
     """Retrain and predict as of the day `scored`. Return the model, its stored predictions and their observation."""
     rows.to_parquet(folder / "lake", partition_cols=["day"], index=False)
     sections = {
@@ -32,7 +32,7 @@ def run_night(spark, folder, rows, section, keys, scored, last):
         "registry": {"path": "registry", "name": "m"},
         "monitor": {"path": "scored"},
     }
-    config = from_dict(sections, folder=str(folder))
+    config = from_dict(sections | more, folder=str(folder))
     as_of = str(DAYS[scored].date())
     assert retrain(config, as_of, spark=spark).decision == "promoted"
     served = ServedModel(Registry.at(folder / "registry", "m"))
@@ -63,6 +63,16 @@ def test_forecasts_are_compared_with_the_reshaped_lake(shape, spark, tmp_path):
     history = rows[rows.day <= str(DAYS[SCORED].date())]
     requested = MlflowModel(model).predict(history.astype(str))
     np.testing.assert_allclose(requested.prediction, forecasts, rtol=1e-5)
+
+
+def test_an_excluded_partition_is_no_day_without_sales(spark, tmp_path):
+    rows = SALES.assign(day=SALES.t.dt.strftime("%Y-%m-%d"), t=SALES.t.dt.date)
+    keys = {"series": "shop", "time": "t", "target": "rice", "horizon": 7, "frequency": "D", "aggregate": "sum"}
+    checks = {"exclude": [str(DAYS[SCORED + i].date()) for i in (-3, -2, 2)]}
+    _, stored, observation = run_night(spark, tmp_path, rows, "timeseries", keys, SCORED, -1, checks=checks)
+    np.testing.assert_allclose(stored.prediction, 100, rtol=0.05)
+    assert observation.labeled == 12
+    assert observation.realized < 3
 
 
 def test_a_low_rating_is_no_hit(spark, tmp_path):

@@ -46,8 +46,9 @@ def score_runs(config: Config, spark: SparkSession, runs: Iterable[FinishedRun],
     baseline = None
     with LakeTable(config, spark) as lake:
         listing = lake.list_partitions(last)
+        excluded = Quarantine(config.checks, listing).excluded
+        listing = replace(listing, partitions=tuple(p for p in listing.partitions if p.value not in excluded))
         labeled = {*select_labeled(listing, listing.partition_values, last, config.lake.label_delay)}
-        labeled -= Quarantine(config.checks, listing).excluded
         for step, production in runs:
             if models and step.partition in labeled:
                 try:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from functools import cache
+from itertools import pairwise
+from statistics import median_high
 from typing import Any
 
 from pyspark.sql import Column, DataFrame
@@ -29,11 +33,13 @@ from sparkdl.lake._monitoring.rows import (
     use_own_labels,
 )
 from sparkdl.lake.partitions._rows import PARTITION
+from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.window import select_labeled
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.validation._quarantine import Quarantine
 from sparkdl.tasks.groups import collect
+from sparkdl.tasks.lifecycle import Outcome
 from sparkdl.tasks.registry import get_task
 
 MAX_PARTITIONS = 400  # the latest ones are monitored
@@ -99,7 +105,8 @@ class MonitorRun:
         self._lake = lake
         self._as_of = str(scored.listing.until)
         self._to_key = cache(scored.listing.to_sort_key)
-        task = get_task(model.data, model.model.loss)
+        self._skipped = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ())).skipped
+        task = get_task(model.data, model.model.loss).with_skipped_partitions(self._skipped)
         self._task = task
         self._outcome = task.describe_outcome()
         has_probabilities = Scorer(model.model, model.params, model.data).predicts_probabilities
@@ -111,8 +118,7 @@ class MonitorRun:
         if self._outcome is not None:
             self._labels = (self._outcome.column,)
             self._keys = self._outcome.keys
-            self._window = self._window or self._outcome.partitions
-        self._skipped = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ())).skipped
+            self._window = self._window or _count_label_partitions(self._outcome, lake.listing)
         labeled = select_labeled(lake.listing, lake.listing.partition_values, self._as_of, lake.config.label_delay)
         self._labeled = [value for value in labeled if value not in self._skipped]
 
@@ -272,6 +278,15 @@ class MonitorRun:
                 advice = f" The lake has their partitions, but no label for their values of {', '.join(self._keys)}."
             estimate = " Estimates assume that the probabilities are calibrated." if latest[0].estimates else ""
             yield f"No prediction has a label yet.{advice}{estimate}"
+
+
+def _count_label_partitions(outcome: Outcome, listing: Manifest) -> int:
+    """Count the partitions that cover the period of a prediction, at the lake's usual spacing."""
+    times = [listing.to_sort_key(value) for value in listing.partition_values]
+    if not outcome.days or listing.type not in ("date", "timestamp") or len(times) < 2:
+        return outcome.partitions
+    spacing: timedelta = median_high(later - earlier for earlier, later in pairwise(times))
+    return math.ceil(timedelta(days=outcome.days) / spacing)
 
 
 def _select_version() -> Column:

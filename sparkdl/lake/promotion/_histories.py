@@ -23,8 +23,10 @@ def sum_holdout_scores(
 ) -> tuple[list[GroupedMetricSums], Callable[[int, Array], float | None]]:
     """Score each model's predictions of `holdout` from `history`. The result is that of the other tasks' evaluation."""
     buckets = []
-    for model in models:
-        task = cast(HistoryTask[Any], model._task)
+    tasks = [cast(HistoryTask[Any], model._task) for model in models]
+    lost_days = [day for task in tasks for day in task.source.lost_days]  # all models are scored on the same steps
+    for model, own in zip(models, tasks, strict=True):
+        task = own.with_skipped_partitions(lost_days)
         scores = task.score_holdout(model._network, task.open_frame(history), task.open_frame(holdout))
         buckets.append(_sum_by_bucket(scores, task.source.group))
     if not buckets[0][:, 1].any():

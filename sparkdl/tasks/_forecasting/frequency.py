@@ -115,6 +115,12 @@ class Frequency:
         steps = (cycle // self.count for cycle in cycles if cycle % self.count == 0)
         return next((n for n in steps if 1 < n <= MAX_SEASON), 1)
 
+    def count_days(self, steps: int) -> float:
+        """Return the most days that this many steps span, or 0 for integer times."""
+        units = steps * self.count
+        days = {"integer": 0, "microsecond": units / DAY, "weekday": units + 2 * (units // 5), "month": 31 * units}
+        return days[self.unit]
+
     def to_clock(self, times: Times) -> Array:
         """Convert times to the clock that the frequency uses: local time or UTC."""
         if not (self.is_local and times.zone):

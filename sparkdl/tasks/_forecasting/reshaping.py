@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -27,6 +30,14 @@ MAX_MISSING_DAYS = 0.05  # the share of the rows that a complete period of sever
 MAX_MISSING_HOURS = 0.25  # the same for a shorter period, since closing times vary
 
 
+class Bounds(NamedTuple):
+    """The first and the last period that a table covers completely, and the last that its unmarked rows cover."""
+
+    first: int = NEVER
+    last: int = NEVER
+    last_unmarked: int = NEVER
+
+
 def reshape(data: Frame, spec: TimeSeries, time_format: str, mark: str | None = None) -> Frame:
     """Return the rows that `spec.long` describes.
 
@@ -42,27 +53,24 @@ def reshape(data: Frame, spec: TimeSeries, time_format: str, mark: str | None = 
     marks = [] if mark is None else [mark]
     schema = pa.schema(fields | {name: source.field(name).type for name in marks})
     apply = partial(map_groups, data, group=spec.keys, order=spec.time, columns=(*spec.columns, *marks))
-    ends = (NEVER, NEVER)
+    bounds = Bounds()
     if spec.aggregate is not None:
-        counted = count_values(apply(partial(_list_recent_cells, spec, time_format, mark), CELLS), "cell")
-        cells, is_marked = np.divmod(counted["value"].to_numpy(), 2)
-        counts = counted["count"].to_numpy()
-        limit = MAX_MISSING_DAYS if count_days(spec) > 1 else MAX_MISSING_HOURS
-        ends = (_find_end(cells[is_marked == 0], counts[is_marked == 0], limit), _find_end(cells, counts, limit))
-    return apply(partial(_reshape_chunk, spec, time_format, mark, ends), schema)
+        cells = apply(partial(_list_outer_cells, spec, time_format, mark), CELLS)
+        bounds = _find_bounds(spec, count_values(cells, "cell"))
+    return apply(partial(_reshape_chunk, spec, time_format, mark, bounds), schema)
 
 
 def count_days(spec: TimeSeries) -> int:
     """Return the most days that an aggregated step spans, or for integer times its length."""
-    unit, count = parse_frequency(str(spec.frequency))
-    return {"microsecond": -(-count // DAY), "month": 31 * count, "weekday": count + 2 * (count // 5)}.get(unit, count)
+    grid = Frequency(*parse_frequency(str(spec.frequency)))
+    return math.ceil(grid.count_days(1)) or grid.count
 
 
 def _reshape_chunk(
-    spec: TimeSeries, time_format: str, mark: str | None, ends: tuple[int, int], rows: pa.Table, starts: Array
+    spec: TimeSeries, time_format: str, mark: str | None, bounds: Bounds, rows: pa.Table, starts: Array
 ) -> pa.Table:
     if spec.aggregate is not None:
-        rows = _aggregate(spec, time_format, mark, ends, rows, starts)
+        rows = _aggregate(spec, time_format, mark, bounds, rows, starts)
     if len(spec.targets) == 1:
         return rows
     shared = rows.drop_columns(list(spec.targets))
@@ -104,10 +112,10 @@ def _read_targets(spec: TimeSeries, rows: pa.Table) -> Array:
     return np.column_stack([read_numbers(rows, name, spec.keys) for name in spec.targets])
 
 
-def _list_recent_cells(spec: TimeSeries, time_format: str, mark: str | None, rows: pa.Table, starts: Array) -> pa.Table:
-    """Locate the rows with a target value in the most recent periods, as one integer ("cell") per row.
+def _list_outer_cells(spec: TimeSeries, time_format: str, mark: str | None, rows: pa.Table, starts: Array) -> pa.Table:
+    """Locate the rows with a target value in the earliest and the latest periods, as one integer ("cell") per row.
 
-    Each period is divided into `PARTS` equal parts, and cell = (period * PARTS + part) * 2 + mark. The most recent
+    Each period is divided into `PARTS` equal parts, and cell = (period * PARTS + part) * 2 + mark. The latest
     periods are chosen separately for the marked and the unmarked rows.
     """
     periods, grid, origin = _locate_periods(spec, time_format, rows)
@@ -120,8 +128,34 @@ def _list_recent_cells(spec: TimeSeries, time_format: str, mark: str | None, row
     is_marked = np.zeros(len(rows), bool) if mark is None else rows[mark].to_numpy()
     has_value = ~np.isnan(_read_targets(spec, rows)).all(axis=1)
     recent = [np.unique(periods[has_value & (is_marked == flag)])[-RECENT_PERIODS - 1 :] for flag in (False, True)]
+    earliest = np.unique(periods[has_value])[: RECENT_PERIODS + 1]
     cells = (periods * PARTS + parts) * 2 + is_marked
-    return pa.table([cells[has_value & np.isin(periods, np.concatenate(recent))]], schema=CELLS)
+    return pa.table([cells[has_value & np.isin(periods, np.concatenate([earliest, *recent]))]], schema=CELLS)
+
+
+def _find_bounds(spec: TimeSeries, counted: pa.Table) -> Bounds:
+    """Find the complete periods from the number of rows in each cell."""
+    cells, is_marked = np.divmod(counted["value"].to_numpy(), 2)
+    counts = counted["count"].to_numpy()
+    limit = MAX_MISSING_DAYS if count_days(spec) > 1 else MAX_MISSING_HOURS
+    first = NEVER
+    if spec.aggregate == "sum" and len(cells):
+        first = ~_find_end(~cells, counts, limit)  # ~ reverses the order of the periods and of their parts
+    unmarked = is_marked == 0
+    return Bounds(first, _find_end(cells, counts, limit), _find_end(cells[unmarked], counts[unmarked], limit))
+
+
+def _list_lost_periods(spec: TimeSeries, grid: Frequency, origin: Times) -> Array:
+    """Return the periods that overlap `spec.lost_days`."""
+    if spec.lost_days and origin.is_integer:
+        raise DataError(f"lost_days needs dates in column {spec.time!r}; got integers. Remove lost_days.")
+    periods = [np.empty(0, np.int64)]
+    for midnight in np.array(spec.lost_days, "datetime64[us]").astype(np.int64):
+        day = replace(grid, is_local=True).from_clock(midnight + np.array([0, DAY]), origin)
+        clock = grid.to_clock(day) - [0, 1]
+        first, last = grid.count_units(clock - origin.values) // grid.count
+        periods.append(np.arange(first, last + 1))
+    return np.concatenate(periods)
 
 
 def _find_end(cells: Array, counts: Array, max_missing: float) -> int:
@@ -138,12 +172,11 @@ def _find_end(cells: Array, counts: Array, max_missing: float) -> int:
 
 
 def _aggregate(
-    spec: TimeSeries, time_format: str, mark: str | None, ends: tuple[int, int], rows: pa.Table, starts: Array
+    spec: TimeSeries, time_format: str, mark: str | None, bounds: Bounds, rows: pa.Table, starts: Array
 ) -> pa.Table:
     """Give each series a row for every period from its first on.
 
-    `ends` are the last complete periods of the unmarked rows and of all rows. A sum is 0 in the empty periods up to the
-    latter, and no target has a value after it.
+    A sum is 0 in the empty periods up to `bounds.last`. No target has a value outside `bounds` or in a lost period.
     """
     periods, grid, origin = _locate_periods(spec, time_format, rows)
     owner = np.repeat(np.arange(len(starts) - 1), np.diff(starts))
@@ -151,7 +184,7 @@ def _aggregate(
     rows = rows.take(order).combine_chunks()
     periods = periods[order]
     first = periods[starts[:-1]]
-    lengths = np.maximum(periods[starts[1:] - 1], ends[1] if spec.aggregate == "sum" else NEVER) - first + 1
+    lengths = np.maximum(periods[starts[1:] - 1], bounds.last if spec.aggregate == "sum" else NEVER) - first + 1
     if lengths.max() > MAX_FILLED_STEPS:
         at = int(starts[lengths.argmax()])
         raise DataError(
@@ -165,6 +198,8 @@ def _aggregate(
     filled = np.arange(count) - offsets.repeat(lengths)
     latest = np.searchsorted(cells, np.arange(count), "right") - 1  # the last row up to each period
     is_empty = cells[latest] != np.arange(count)
+    is_lost = np.isin(filled, _list_lost_periods(spec, grid, origin))
+    is_unknown = is_lost | (filled < bounds.first) | (filled > bounds.last)
     columns = {name: rows[name].take(latest) for name in (*spec.keys, *spec.static)}
     clock = grid.shift(origin.values.repeat(count), filled, np.zeros(1, np.int64))
     columns[spec.time] = write_times(grid.from_clock(clock, origin), rows[spec.time].chunk(0), time_format)
@@ -176,9 +211,10 @@ def _aggregate(
         counts = np.bincount(cells, ~np.isnan(values), count)
         sums = np.bincount(cells, np.nan_to_num(values), count)
         is_sum = name in spec.targets and spec.aggregate == "sum"
-        is_null = ((counts == 0) & ~(is_sum & is_empty)) | ((name in spec.targets) & (filled > ends[1]))
+        is_null = ((counts == 0) & ~(is_sum & is_empty)) | ((name in spec.targets) & is_unknown)
         columns[name] = pa.array(sums if is_sum else sums / counts.clip(1), mask=is_null)
     if mark is not None:
-        columns[mark] = filled > ends[0] if spec.aggregate == "sum" else rows[mark].take(latest)
-    # A series that starts in an incomplete period has no value yet.
-    return pa.table(columns).filter((first != ends[1] + 1).repeat(lengths))
+        columns[mark] = filled > bounds.last_unmarked if spec.aggregate == "sum" else rows[mark].take(latest)
+    # A series whose rows all lie in an incomplete or lost period has no value yet.
+    is_kept = np.logical_or.reduceat(~is_unknown, offsets + first) | (first > bounds.last + 1)
+    return pa.table(columns).filter(is_kept.repeat(lengths))

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, field, replace
+from datetime import date
 from typing import Literal
+
+from typing_extensions import Self
 
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, check_fields
@@ -15,6 +19,7 @@ from sparkdl.tasks.time_columns import check_time_format
 
 SERIES = "series"  # the columns that replace several targets
 VALUE = "value"
+DATE = re.compile(r"(\d{4})-(\d\d?)-(\d\d?)|(\d{4})(0[1-9]|1[0-2])([0-2]\d|3[01])$")
 
 
 @dataclass(frozen=True)
@@ -33,6 +38,8 @@ class TimeSeries(HistorySpec):
             such as "15min", or a number such as "1" for integer times. By default it is inferred.
         aggregate: "sum" or "mean", to combine the rows within each step of `frequency`. A sum is 0 in the steps
             without rows, from a series' first row to the end of the table.
+        lost_days: Dates whose rows are missing or wrong, in ISO 8601. With `aggregate="sum"`, a step that overlaps
+            one is a gap instead of a low sum.
         time_format: "day-first", "month-first" or "year-first" for strings, or "yyyyMMdd", "yyyyMM" or "yyyyww" for
             integers. By default it is detected.
         season: Steps per season, or 1 for none. By default it follows from the frequency, or for integer times from
@@ -57,6 +64,7 @@ class TimeSeries(HistorySpec):
     future: tuple[str, ...] = ()
     frequency: str | None = None
     aggregate: Literal["sum", "mean"] | None = None
+    lost_days: tuple[str, ...] = ()
     time_format: str | None = None
     season: int | None = field(default=None, metadata=COUNT)
     window: int | None = field(default=None, metadata=COUNT)
@@ -67,6 +75,7 @@ class TimeSeries(HistorySpec):
             object.__setattr__(
                 self, name, columns[0] if len(columns) == 1 and name in ("series", "target") else columns
             )
+        object.__setattr__(self, "lost_days", _normalize_days(self.lost_days))
         check_fields(self)
         for name in ("horizon", "season", "window"):
             if (value := getattr(self, name)) is not None:
@@ -84,6 +93,8 @@ class TimeSeries(HistorySpec):
             parse_frequency(str(self.frequency))
         if self.aggregate not in (None, "sum", "mean"):
             raise ConfigError(f'aggregate must be "sum" or "mean"; got {self.aggregate!r}.')
+        if self.lost_days and self.aggregate != "sum":
+            raise ConfigError(f'lost_days needs aggregate="sum"; got {self.aggregate!r}. Drop the rows of those days.')
         if self.aggregate is not None and (self.frequency is None or "-" in self.frequency):
             raise ConfigError(
                 f'aggregate needs a frequency without an anchor, such as "D" or "W"; got {self.frequency!r}. Weeks '
@@ -104,8 +115,16 @@ class TimeSeries(HistorySpec):
     def long(self) -> TimeSeries:
         """The description of the same series with one target, and one row per series and step."""
         if len(self.targets) == 1:
-            return replace(self, aggregate=None) if self.aggregate else self
-        return replace(self, series=(*self.keys, SERIES), target=VALUE, aggregate=None)
+            return replace(self, aggregate=None, lost_days=()) if self.aggregate else self
+        return replace(self, series=(*self.keys, SERIES), target=VALUE, aggregate=None, lost_days=())
+
+    def with_skipped_partitions(self, values: Iterable[object]) -> Self:
+        """Add the date that starts each of these partition values to `lost_days`, if the rows are summed."""
+        if self.aggregate != "sum":
+            return self
+        matches = filter(None, (DATE.match(str(value).strip()) for value in values))
+        days = ("-".join(part.zfill(2) for part in match.groups() if part) for match in matches)
+        return replace(self, lost_days=(*self.lost_days, *days))
 
     @property
     def group(self) -> str:
@@ -133,3 +152,12 @@ def _to_tuple(names: str | Iterable[str] | None) -> tuple[str, ...]:
     if names is None:
         return ()
     return tuple(names) if isinstance(names, Iterable) and not isinstance(names, str) else (names,)
+
+
+def _normalize_days(days: str | Iterable[object]) -> tuple[str, ...]:
+    """Return the distinct dates in ISO 8601, in order."""
+    texts = [str(day).removesuffix(" 00:00:00") for day in _to_tuple(days)]  # type: ignore[arg-type]
+    try:
+        return tuple(sorted({str(date.fromisoformat(text)) for text in texts}))
+    except ValueError:
+        raise ConfigError(f'lost_days must be dates such as "2024-01-31"; got {texts}.') from None

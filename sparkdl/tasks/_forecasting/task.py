@@ -108,9 +108,13 @@ class Forecasting(HistoryTask[TimeSeries]):
     def describe_outcome(self) -> Outcome:
         spec = self.source
         is_aggregated = spec.aggregate is not None
-        partitions = (spec.horizon + 1) * count_days(spec) if is_aggregated else spec.horizon
+        steps = spec.horizon + is_aggregated  # the forecast may start with an incomplete step
+        partitions = steps * count_days(spec) if is_aggregated else steps
         inputs = (*spec.keys, spec.time, *spec.targets)
-        return Outcome(self.result_keys, self._long.targets[0], partitions, inputs, needs_history=is_aggregated)
+        days = Frequency(**self.state["frequency"]).count_days(steps)
+        return Outcome(
+            self.result_keys, self._long.targets[0], partitions, inputs, needs_history=is_aggregated, days=days
+        )
 
     def tabulate_outcomes(self, rows: Frame, partition: str) -> Frame:
         spec = replace(self.source, static=(), future=())
@@ -139,9 +143,10 @@ class Forecasting(HistoryTask[TimeSeries]):
         if previous is None:
             time_format = choose_time_format(data, self.source)
             task = type(self)(self.source, fit_state(reshape(data, self.source, time_format), self._long, time_format))
-        elif previous.source == self.source:
+        elif replace(previous.source, lost_days=self.source.lost_days) == self.source:
             series = sum(summarize(previous.reshape(data), self._long, _count_series))
-            task = type(self)(self.source, previous.state | {"series": max(series, 1)})
+            # The weights of 0.3.0 suit the robust method too, because its windows have the same layout.
+            task = type(self)(self.source, previous.state | {"series": max(series, 1), "is_robust": True})
         else:
             raise ConfigError(f"The model to start from was trained with {previous.source}; got {self.source}.")
         frequency = Frequency(**task.state["frequency"])

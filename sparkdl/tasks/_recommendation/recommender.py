@@ -107,9 +107,13 @@ class Recommender:
         return owners[is_candidate], rows[is_candidate]
 
     def build_index(self, by_cosine: bool) -> ItemIndex | None:
-        """Build an approximate search index of the candidate items, or return None if its recall is too low.
+        """Build an approximate search index of the candidate items, or return None if its recall is too low."""
+        return self.calibrate_index(build_index(self._get_table(by_cosine)), by_cosine)
 
-        The index is calibrated on short, random histories, because real ones would make it depend on the input.
+    def calibrate_index(self, index: ItemIndex, by_cosine: bool) -> ItemIndex | None:
+        """Choose the search effort of an index for lists of length `k`, or return None if its recall is too low.
+
+        The queries are short, random histories, because real ones would make the index depend on the input.
         """
         rng = np.random.default_rng(0)
         lengths = (
@@ -122,8 +126,7 @@ class Recommender:
             queries = _normalize(self.embeddings[items])
         else:
             queries = self.encode(Histories(pa.nulls(len(lengths)), owners, items))
-        table = self._get_table(by_cosine)
-        return build_index(table).calibrate(queries, table, self.k, self._locate_pairs(owners, items))
+        return index.calibrate(queries, self._get_table(by_cosine), self.k, self._locate_pairs(owners, items))
 
     def rank(self, histories: Histories) -> Lists:
         """List the best items of each user. Those without a known item get the most popular."""

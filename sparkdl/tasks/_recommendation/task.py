@@ -223,8 +223,11 @@ class Recommendation(HistoryTask[Interactions]):
         if len(recommender.candidates) < item_index.MIN_ROWS or recommender.k > item_index.MAX_K:
             return recommender
         last = self._indexes.get(by_cosine)
-        if last is None or not _has_same_search(last, recommender):
-            last = self._indexes[by_cosine] = replace(recommender, index=recommender.build_index(by_cosine))
+        if last is None or not _has_same_table(last, recommender):
+            last = replace(recommender, index=recommender.build_index(by_cosine))
+        elif last.k < recommender.k and last.index is not None:
+            last = replace(recommender, index=recommender.calibrate_index(last.index, by_cosine))
+        self._indexes[by_cosine] = last
         return replace(recommender, index=last.index)
 
     def recommend(
@@ -328,11 +331,11 @@ def _choose_flag(name: str, value: bool | None, default: bool) -> bool:
     return default if value is None else bool(value)
 
 
-def _has_same_search(indexed: Recommender, other: Recommender) -> bool:
-    """Return whether `other` can reuse the index of `indexed`: the same weights and items, and no larger k."""
+def _has_same_table(indexed: Recommender, other: Recommender) -> bool:
+    """Return whether `other` can reuse the index of `indexed`, which needs the same weights and items."""
     are_unrestricted = indexed.allowed is None and other.allowed is None
     has_same_items = are_unrestricted or np.array_equal(indexed.candidates, other.candidates)
-    return indexed.net.params is other.net.params and indexed.k >= other.k and has_same_items
+    return indexed.net.params is other.net.params and has_same_items
 
 
 def _check_list_memory(recommender: Recommender, data: Frame, column: str) -> None:

@@ -1,11 +1,15 @@
 """The rules of monitoring, on made-up measurements."""
 
+import pandas as pd
 import pytest
 
 from sparkdl.config import from_dict
 from sparkdl.lake._monitoring.alerts import VersionFacts, assess
 from sparkdl.lake._monitoring.inputs import ColumnMeasurement
 from sparkdl.lake._monitoring.measuring import Measurement
+from sparkdl.lake._monitoring.run import _count_label_partitions
+from sparkdl.lake.partitions.manifest import Manifest, Partition
+from sparkdl.tasks.lifecycle import Outcome
 
 CONFIG = from_dict({"data": {"train": "rows", "features": ["x"], "label": "y"}, "monitor": {"path": "scored"}})
 
@@ -33,3 +37,10 @@ def test_the_stand_in_of_a_pruned_version_may_lack_a_measured_input():
     measured = Measurement("5", "1", "", 100, {"dropped": ColumnMeasurement(100, 0.01, 0.1, 0.0, 0.0)})
     (observation,) = assess([], [measured], {"1": VersionFacts("9", None, {}, [], True)}, CONFIG, int)
     assert (observation.drift, observation.alerts) == ({"dropped": 0.01}, ())
+
+
+@pytest.mark.parametrize(("spacing", "days", "expected"), [("D", 2, 2), ("h", 2, 48), ("W", 28, 4), ("MS", 93, 3)])
+def test_labels_are_sought_in_the_partitions_that_cover_the_horizon(spacing, days, expected):
+    partitions = tuple(Partition(str(t), "", 1, 1) for t in pd.date_range("2024-01-01", periods=13, freq=spacing))
+    outcome = Outcome((), "y", 99, (), days=days)
+    assert _count_label_partitions(outcome, Manifest("files", "timestamp", partitions)) == expected

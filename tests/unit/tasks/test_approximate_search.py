@@ -89,6 +89,15 @@ def test_an_index_is_built_once_and_follows_the_weights(saved, searches):
     assert pickle.loads(pickle.dumps(model._task)).state == model._task.state
 
 
+def test_longer_lists_reuse_the_index(saved, searches):
+    model = sparkdl.load(saved)
+    model.recommend(EVENTS[:8], k=2)
+    first = model._task._indexes[False].index
+    longer = model.recommend(EVENTS[:8], k=30)
+    assert model._task._indexes[False].index.serialized is first.serialized
+    assert read_pairs(longer) == read_pairs(sparkdl.load(saved).recommend(EVENTS[:8], k=30))
+
+
 def test_queries_that_exclude_most_rows_still_get_full_lists():
     table = RNG.normal(size=(10_000, 6)).astype(np.float32)
     queries = table[:3]

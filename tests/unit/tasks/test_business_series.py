@@ -216,6 +216,61 @@ def test_an_incomplete_last_step_has_no_value(stamps, end, frequency, last, how)
     assert result.dropna().t.max() == pd.Timestamp(last)
 
 
+@pytest.mark.parametrize(
+    ("stamps", "start", "frequency", "first"),
+    [
+        ("D", "2024-06-03", "W", "2024-06-03"),
+        ("D", "2024-06-06", "W", "2024-06-10"),
+        ("B", "2024-06-03", "W", "2024-06-03"),
+        ("D", "2024-02-01", "M", "2024-02-01"),
+        ("D", "2024-02-15", "M", "2024-03-01"),
+        ("h", "2024-06-03 02:00", "D", "2024-06-03"),
+        ("h", "2024-06-03 15:00", "D", "2024-06-04"),
+    ],
+)
+def test_an_incomplete_first_step_has_no_sum(stamps, start, frequency, first):
+    rows = pd.DataFrame({"id": "s", "t": pd.date_range(start, periods=200, freq=stamps), "y": 1.0})
+    result = Forecasting(replace(SPEC, frequency=frequency, aggregate="sum")).open_long_rows(rows).to_pandas()
+    assert result.dropna().t.min() == pd.Timestamp(first)
+
+
+@pytest.mark.parametrize("zone", [None, "America/Chicago"])
+@pytest.mark.parametrize(
+    ("frequency", "gaps"),
+    [
+        ("12h", ["2024-02-07 00:00", "2024-02-07 12:00"]),
+        ("D", ["2024-02-07"]),
+        ("W", ["2024-02-05"]),
+        ("M", ["2024-02"]),
+    ],
+)
+def test_steps_with_a_lost_day_are_gaps_instead_of_low_sums(frequency, gaps, zone):
+    times = pd.date_range("2024-01-01", "2024-03-31 23:00", freq="h", tz=zone)
+    rows = pd.DataFrame({"id": "s", "t": times[times.strftime("%F") != "2024-02-07"], "y": 1.0})
+    spec = replace(SPEC, frequency=frequency, aggregate="sum", lost_days=[pd.Timestamp("2024-02-07")])
+    result = Forecasting(spec).open_long_rows(rows).to_pandas()
+    if zone and frequency == "12h":  # such steps follow UTC
+        gaps = ["2024-02-06 18:00", "2024-02-07 06:00", "2024-02-07 18:00"]
+    assert result.t[result.y.isna() & (result.t.dt.month == 2)].tolist() == [pd.Timestamp(t, tz=zone) for t in gaps]
+    assert result.y.min() > 0
+
+
+def test_lost_days_are_checked_and_follow_the_excluded_partitions():
+    summed = replace(SPEC, frequency="D", aggregate="sum")
+    skipped = summed.with_skipped_partitions(["2024-2-7", 20240101, "2024-03-05 07:00:00", "north", 6])
+    assert skipped.lost_days == ("2024-01-01", "2024-02-07", "2024-03-05")
+    with pytest.raises(ConfigError, match="lost_days must be dates"):
+        replace(summed, lost_days=["7 February"])
+    with pytest.raises(ConfigError, match="lost_days needs aggregate"):
+        replace(SPEC, lost_days=["2024-02-07"])
+
+
+def test_fine_tuning_upgrades_a_model_of_an_earlier_release(model):
+    earlier = {k: v for k, v in model._task.state.items() if k not in ("is_robust", "is_rarely_negative")}
+    rows = pa.table(tabulate(DAYS, draw_noise(1, 100)))
+    assert Forecasting(SPEC).fit_state(rows, Forecasting(SPEC, earlier)).state["is_robust"]
+
+
 def test_a_forecast_starts_with_an_incomplete_week():
     rows = tabulate(DAYS, draw_noise(3, 100))  # ends on a Tuesday
     rows.loc[len(rows)] = "new", DAYS[-1], 5.0
