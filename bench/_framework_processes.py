@@ -6,6 +6,7 @@ import multiprocessing
 import re
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ LR, MOMENTUM = 1e-4, 0.9  # a higher rate memorizes the batch, and the gradients
 
 
 class Side:
-    """A process that runs training steps on request, for "ours", "imported" or a PyTorch mode such as "compile"."""
+    """A process that runs training steps on request, for "ours", "ours+bfloat16", "imported" or a PyTorch mode."""
 
     def __init__(self, kind: str, net: str, threads: int) -> None:
         self.pipe, theirs = multiprocessing.get_context("spawn").Pipe()
@@ -67,7 +68,7 @@ def _serve(pipe: Connection, kind: str, net: str, threads: int) -> None:
     x = entry.draw_inputs(rng, (entry.batch, *entry.in_shape)).astype(np.float32)
     y = rng.integers(entry.classes, size=entry.batch)
     before = _megabytes()
-    step = _ours(entry, x, y, threads, kind) if kind in ("ours", "imported") else _torch(entry, x, y, kind)
+    step = _ours(entry, x, y, threads, kind) if kind.startswith(("ours", "imported")) else _torch(entry, x, y, kind)
     for _ in range(2):  # compiles
         step()
     pipe.send(0.0)
@@ -94,6 +95,8 @@ def _ours(entry: Any, x: Any, y: Any, threads: int, kind: str) -> Callable[[], o
         x = np.ascontiguousarray(x.transpose(0, 3, 1, 2)) if x.ndim == 4 else x
         imported = nn.from_torch(entry.rival(), x)
         model = nn.Model(imported, loss, imported.in_shape)
+    if kind.endswith("bfloat16"):
+        model = replace(model, precision="bfloat16")
     layout, rng = model.layout, np.random.default_rng(0)
     optimizer = optim.AdamW(LR) if entry.adamw else optim.SGD(LR, MOMENTUM)
     params, n = model.init(rng), layout.num_trainable

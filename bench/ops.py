@@ -1,6 +1,7 @@
 """Compare training throughput (forward, backward and update) with PyTorch's fastest mode on the same CPU.
 
 python bench/ops.py [NET ...] [--threads 1] [--seconds 8] [--quick] [--eager] [--imported] [--as-set] [--json FILE]
+    [--precision bfloat16]
 
 Both libraries train the same networks on the same batches in separate processes, alternating every few steps. sparkdl
 retains freed memory as a worker does, and uses compiled kernels if they are ready (SPARKDL_COMPILED=0 selects NumPy).
@@ -85,14 +86,16 @@ def list_torch_modes(images: bool, eager_only: bool) -> list[str]:
     return ["eager", *(f"{mode}+channels_last" for mode in modes)] if images else modes
 
 
-def measure(name: str, seconds: float, threads: int, eager_only: bool) -> tuple[Row, Row, float]:
+def measure(name: str, seconds: float, threads: int, eager_only: bool, precision: str) -> tuple[Row, Row, float]:
     """Measure both libraries' throughput and peak memory on one network, and meanwhile the peak FLOP/s."""
     entry = SUITE[name]
     modes = list_torch_modes(len(entry.in_shape) == 3, eager_only)
-    compiler = Side("ours", name, threads)  # fills the kernel cache, so that compiling does not count as memory
+    compiler = Side(
+        f"ours+{precision}", name, threads
+    )  # fills the kernel cache, so that compiling does not count as memory
     compiler.wait_until_ready()
     compiler.close()
-    sides = [Side(kind, name, threads) for kind in ("ours", *modes)]
+    sides = [Side(kind, name, threads) for kind in (f"ours+{precision}", *modes)]
     for side in sides:
         side.wait_until_ready()
     product_s, *step_s = medians([time_large_product, *(side.step for side in sides)], seconds)
@@ -124,6 +127,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="one second for each net")
     parser.add_argument("--eager", action="store_true", help="compare with eager float32 PyTorch only")
     parser.add_argument("--imported", action="store_true", help="compare imported modules with native networks")
+    parser.add_argument("--precision", choices=("float32", "bfloat16"), default="float32", help="of sparkdl")
     args = parser.parse_args()
     if unknown := set(args.nets) - set(SUITE):
         parser.error(f"unknown nets {', '.join(sorted(unknown))}; there are {', '.join(SUITE)}")
@@ -135,7 +139,7 @@ def main() -> None:
     memory = []
     print(f"NumPy multiplies with {describe_blas()}")
     for name in args.nets or SUITE:
-        row, mb, peak = measure(name, seconds, args.threads, args.eager)
+        row, mb, peak = measure(name, seconds, args.threads, args.eager, args.precision)
         entry = SUITE[name]
         # A multiply-add is two operations, and the backward pass makes two for each of the forward pass.
         work = 6 * entry.ours().count_multiply_adds(entry.in_shape)

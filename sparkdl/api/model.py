@@ -23,9 +23,10 @@ from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.inspection.verdict import Verdict
 from sparkdl.api.sources import is_spark_frame
+from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders
+from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders, set_encoder_precision
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
@@ -101,6 +102,9 @@ class TrainedModel:
     saved_epoch: int | None = field(default=None, kw_only=True)
     verdict: Verdict | None = field(default=None, kw_only=True)
     _module: Any = field(default=None, kw_only=True)  # the untrained PyTorch module, which is never saved or pickled
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "data", set_encoder_precision(self.data, self.model.precision))
 
     def predict(self, x: Features) -> Array:
         """Predict class probabilities or regression values in this process, without Spark.
@@ -561,6 +565,23 @@ class TrainedModel:
             log.warning("int8 quantization has no effect: the model has no weight matrix of at least 64 x 64.")
         return replace(self, model=model, params=params, verdict=None)
 
+    def with_precision(self, precision: Precision) -> TrainedModel:
+        """Choose the precision in which the network and its pretrained encoders score. The weights are unchanged.
+
+        Args:
+            precision: "float32", or "bfloat16" to round the operands of matrix products. A trained model starts with
+                the value of `training.precision`.
+
+        Returns:
+            A new model, which keeps the precision when it is saved.
+
+        Raises:
+            ValueError: If the precision is unknown, or bfloat16 is requested for float64 weights.
+        """
+        if precision == "bfloat16" and self.params.dtype != np.float32:
+            raise InvalidValueError(f"bfloat16 needs float32 weights; got {self.params.dtype}. Train in float32.")
+        return replace(self, model=replace(self.model, precision=precision))
+
     def evaluate(self, data: Dataset, workers: int = 0, *, label: str | None = None) -> dict[str, Any]:
         """Compute the loss and the model's metrics on labelled data.
 
@@ -749,7 +770,7 @@ class TrainedModel:
         if (untied := self.model.net.untie(self.model.layout.view_by_layer(self.params))) is None:
             return None
         net, weights = untied
-        model = Model(net, self.model.loss, self.model.in_shape)
+        model = replace(self.model, net=net, constants=None)
         params = np.concatenate([weights[segment.name].ravel() for segment in model.layout.segments])
         return replace(self, model=model, params=params)
 

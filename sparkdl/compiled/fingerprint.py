@@ -20,7 +20,10 @@ __all__ = ["cpu_features", "cpu_name", "hash_all_kernels", "hash_compile_target"
 NUMBA_SETTINGS = ("OPT", "BOUNDSCHECK", "LOOP_VECTORIZE", "SLP_VECTORIZE", "USING_SVML", "DEBUGINFO_DEFAULT")
 DECORATORS = "sparkdl.compiled.kernels"  # sets the compiler options of every kernel
 # The modules with code that kernels can call.
-INLINED = ("sparkdl.ops.fast.", *(f"sparkdl.compiled.{name}" for name in ("byte_tiles", "emitter", "simd", "tiles")))
+INLINED = (
+    "sparkdl.ops.fast.",
+    *(f"sparkdl.compiled.{name}" for name in ("byte_tiles", "emitter", "pairs", "simd", "tiles")),
+)
 _V3 = frozenset({
     "avx", "avx2", "bmi", "bmi2", "cx16", "f16c", "fma", "lzcnt", "movbe", "popcnt", "sahf", "sse3", "sse4.1", "sse4.2",
     "ssse3", "xsave",

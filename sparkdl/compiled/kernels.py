@@ -130,17 +130,20 @@ class Kernel:
         """Return the linker symbol under which other kernels call this kernel's machine code for `dtype`."""
         return f"{self.function.__module__}.{self.function.__qualname__}.{dtype}"
 
+    def get_address(self, dtype: str) -> int:
+        """Return the address of the machine code for `dtype`, which is loaded or compiled if necessary."""
+        if self.signature(dtype) not in self.numba_dispatcher.overloads:
+            self.load_or_compile(dtype)
+        code = self.numba_dispatcher.overloads[self.signature(dtype)]
+        return int(code.library.get_pointer_to_function(code.fndesc.llvm_func_name))
+
     def _link_subroutines(self, signature: tuple[Any, ...]) -> None:
         """Load the separately compiled functions that this kernel calls, and give their addresses to LLVM's linker."""
         from llvmlite import binding
 
         for callee in _find_called_subroutines(self.function):
             dtype = _find_float_dtype(signature)
-            if callee.signature(dtype) not in callee.numba_dispatcher.overloads:
-                callee.load_or_compile(dtype)
-            code = callee.numba_dispatcher.overloads[callee.signature(dtype)]
-            address = code.library.get_pointer_to_function(code.fndesc.llvm_func_name)
-            binding.add_symbol(callee.get_symbol_name(dtype), address)
+            binding.add_symbol(callee.get_symbol_name(dtype), callee.get_address(dtype))
 
 
 def get_entry_point(function: Callable[..., Any], dtype: np.dtype[Any]) -> Callable[..., Any]:
@@ -205,11 +208,25 @@ def subroutine(function: F) -> F:
     Returns:
         A function that only kernels can call.
     """
+    return _register_subroutine(function, KERNEL_DTYPES)
+
+
+def float32_subroutine(function: F) -> F:
+    """Define a `subroutine` for float32 only."""
+    return _register_subroutine(function, ("float32",))
+
+
+def get_subroutine_address(function: Callable[..., Any], dtype: str) -> int:
+    """Return the address of a subroutine, through which a kernel can call it without always having to load it."""
+    return _SUBROUTINES[id(function)].get_address(dtype)
+
+
+def _register_subroutine(function: F, dtypes: tuple[str, ...]) -> F:
     from numba import types
     from numba.core import cgutils
     from numba.extending import intrinsic
 
-    callee = cast(Kernel, _register_kernel(function))
+    callee = cast(Kernel, _register_kernel(function, dtypes=dtypes))
 
     def infer_types(typing_context: Any, *given: Any) -> Any:
         def generate_call(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -261,7 +278,8 @@ def supports_dtypes(*arrays: Array) -> bool:
 def _register_kernel(function: F, exact: bool = False, dtypes: tuple[str, ...] = KERNEL_DTYPES) -> F:
     module, cache = function.__module__, None
     if module.startswith("sparkdl."):  # hash now, in case the package is upgraded before the first call
-        cache = KernelCache(f"{module}.{function.__qualname__}-{hash_source(module)}")
+        variant = function.__globals__.get("CACHE_VARIANT", "")
+        cache = KernelCache(f"{module}.{function.__qualname__}{variant}-{hash_source(module)}")
     wrapper = Kernel(function, exact, dtypes, cache)
     KERNELS.append(wrapper)
     return cast(F, wrapper)

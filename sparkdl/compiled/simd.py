@@ -25,6 +25,7 @@ from numba import types
 from numba.extending import intrinsic, lower_builtin, models, register_model, type_callable
 
 from sparkdl.compiled.emitter import BYTES, VectorEmitter, has_avx512
+from sparkdl.compiled.pairs import PairEmitter
 
 __all__ = [
     "PointerType",
@@ -207,6 +208,19 @@ def multiply_add(emitter: _IntrinsicCallEmitter, a: Any, b: Any, addend: Any) ->
 
 
 @_returns_vector
+def round_and_pair(emitter: _IntrinsicCallEmitter, even: Any, odd: Any) -> Any:
+    """Round two float32 vectors to bfloat16, and return the pairs `(even[i], odd[i])`."""
+    return PairEmitter(emitter).round_and_pair(even, odd)
+
+
+@_returns_vector
+def round_and_pair_neighbors(emitter: _IntrinsicCallEmitter, first: Any, second: Any) -> Any:
+    """Round the concatenation x of two float32 vectors to bfloat16, and return the pairs `(x[2 i], x[2 i + 1])`."""
+    even, odd = (emitter.shuffle_vectors(first, second, [*range(start, 2 * emitter.lanes, 2)]) for start in (0, 1))
+    return PairEmitter(emitter).round_and_pair(even, odd)
+
+
+@_returns_vector
 def select_if_greater(emitter: _IntrinsicCallEmitter, a: Any, b: Any, if_true: Any, if_false: Any) -> Any:
     """Return `np.where(a > b, if_true, if_false)` for SIMD vectors."""
     return emitter.builder.select(emitter.builder.fcmp_ordered(">", a, b), if_true, if_false)
@@ -263,6 +277,15 @@ def prefetch(emitter: _IntrinsicCallEmitter, pointer: Any) -> None:
 def prefer_widest_vectors(emitter: _IntrinsicCallEmitter, array: Any) -> None:
     """Let LLVM vectorize the calling kernel's loops with 64-byte registers, which it avoids on Intel CPUs."""
     set.add(emitter.builder.function.attributes, '"prefer-vector-width"="512"')  # llvmlite's `add` rejects the name
+
+
+@_returns_none
+def call_by_address(emitter: _IntrinsicCallEmitter, like: Any, address: Any, *args: Any) -> None:
+    """Call the subroutine at an address from `get_subroutine_address`. `args` must have exactly its declared types."""
+    declared = emitter.argument_types[2:]
+    convention = emitter.context.call_conv
+    function = emitter.builder.inttoptr(address, convention.get_function_type(types.void, declared).as_pointer())
+    convention.call_function(emitter.builder, function, types.void, declared, args)
 
 
 def _reduce_vector(emitter: VectorEmitter, vector: Any, combine: Callable[[Any, Any], Any]) -> Any:

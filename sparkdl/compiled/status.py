@@ -8,6 +8,7 @@ from typing import NamedTuple
 from sparkdl.compiled.dispatch import are_kernels_enabled, are_kernels_requested, diagnose_numba
 from sparkdl.compiled.fingerprint import cpu_name
 from sparkdl.compiled.jit import COMPILE_SECONDS
+from sparkdl.compiled.precision import has_bfloat16_instruction
 
 __all__ = ["KernelStatus", "kernel_status"]
 
@@ -21,6 +22,7 @@ class KernelStatus(NamedTuple):
         problem: Why compiled kernels are unavailable, and the fix. Empty if they are in use or were turned off.
         loaded: Number of compiled kernels loaded so far. A kernel is loaded on its first call.
         compile_s: Seconds spent compiling kernels or waiting for another process to compile them.
+        has_bfloat16: Whether the CPU multiplies bfloat16 values, which the kernels otherwise emulate.
     """
 
     path: str
@@ -28,6 +30,7 @@ class KernelStatus(NamedTuple):
     problem: str = ""
     loaded: int = 0
     compile_s: float = 0.0
+    has_bfloat16: bool = False
 
     def __str__(self) -> str:
         return f"compiled ({self.cpu})" if self.path == "compiled" else "NumPy"
@@ -53,4 +56,5 @@ def kernel_status() -> KernelStatus:
 @functools.lru_cache(maxsize=1)
 def _describe_compiled_kernels(loaded: int) -> KernelStatus:
     """Workers report their status in every step, but it changes only when another kernel is loaded."""
-    return KernelStatus("compiled", cpu_name(), loaded=loaded, compile_s=sum(list(COMPILE_SECONDS.values()), 0.0))
+    seconds = sum(list(COMPILE_SECONDS.values()), 0.0)
+    return KernelStatus("compiled", cpu_name(), "", loaded, seconds, has_bfloat16_instruction())

@@ -13,6 +13,7 @@ from typing import Any
 
 from sparkdl._typing import Array
 from sparkdl.compiled.emitter import BYTES, VectorEmitter, has_avx512
+from sparkdl.compiled.pairs import PairEmitter
 
 __all__ = [
     "BYTES",
@@ -53,13 +54,14 @@ def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise:
 
 
 def build_row_loop_intrinsic(
-    heights: tuple[int, ...], vectors: int, whole: bool = False, lanewise: bool = False
+    heights: tuple[int, ...], vectors: int, whole: bool = False, lanewise: bool = False, *, paired: bool = False
 ) -> Callable[..., None]:
     """Build a numba intrinsic that computes a few columns of a matrix product for any number of rows.
 
     The intrinsic is called as multiply(a, b, c, d, (I, K), rows, width), optionally followed by a queue of addresses to
     prefetch. It covers the rows with register tiles of the given `heights`, in decreasing order, which must
-    leave no row over. The other arguments are those of `build_tile_intrinsic`.
+    leave no row over. The other arguments are those of `build_tile_intrinsic`. With `paired`, each element of A and B
+    holds two bfloat16 terms.
     """
     from numba.core import cgutils
 
@@ -79,7 +81,7 @@ def build_row_loop_intrinsic(
             stop = builder.sub(rows, builder.urem(builder.sub(rows, done), emitter.index(height)))
             with cgutils.for_range_slice(builder, done, stop, emitter.index(height)) as (t, _):
                 left, out, addend = ([emitter.advance_pointer(x[0], t, x[2]), *x[1:]] for x in (a, c, d))
-                tile = _TileEmitter(emitter, height, vectors, whole, lanewise)
+                tile = _TileEmitter(emitter, height, vectors, whole, lanewise, paired)
                 tile.emit_tile(
                     left, b, out, addend, inner_shape, width, queue if height >= MIN_PREFETCHING_ROWS else None
                 )
@@ -202,11 +204,14 @@ class _TileEmitter(VectorEmitter):
     In the methods, `t` indexes the tile's rows and `q` the SIMD vectors within a row.
     """
 
-    def __init__(self, base: VectorEmitter, rows: int, vectors: int, whole: bool, lanewise: bool) -> None:
+    def __init__(
+        self, base: VectorEmitter, rows: int, vectors: int, whole: bool, lanewise: bool, paired: bool = False
+    ) -> None:
         from numba.core import cgutils
 
         super().__init__(base.context, base.builder, base.dtype)
         self.rows, self.vectors, self.whole, self.lanewise = rows, vectors, whole, lanewise
+        self.add_product = PairEmitter(base).multiply_add_pairs if paired else self.multiply_add
         positions = itertools.product(range(rows), range(vectors))
         self.sums = {position: cgutils.alloca_once_value(self.builder, self.zero) for position in positions}
         self.counts: list[Any] = [None] * vectors  # the number of columns in use, for each SIMD vector of a row
@@ -263,7 +268,7 @@ class _TileEmitter(VectorEmitter):
             else:
                 others = [self.broadcast_scalar(builder.load(pointer))] * self.vectors
             for q, (other, factor) in enumerate(zip(others, factors, strict=True)):
-                builder.store(self.multiply_add(other, factor, builder.load(self.sums[t, q])), self.sums[t, q])
+                builder.store(self.add_product(other, factor, builder.load(self.sums[t, q])), self.sums[t, q])
 
     def _load_row_vectors(self, row: Any) -> list[Any]:
         return [self.load_vector(self.advance_pointer(row, q, self.lanes), n) for q, n in enumerate(self.counts)]

@@ -6,7 +6,7 @@ import copy
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -15,8 +15,10 @@ from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import are_kernels_enabled
+from sparkdl.compiled.precision import PRECISIONS, Precision, use_precision
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
+from sparkdl.fields import check_choice
 from sparkdl.inputs import Inputs, concatenate_padded
 from sparkdl.limits import MIN_CHECKED_BYTES
 from sparkdl.nn._imported import drop_imported_values
@@ -67,6 +69,7 @@ class Model:
         loss: The training loss, which also converts raw outputs to predictions.
         in_shape: Shape of one input sample.
         constants: Frozen parameters, which are not part of the vector. See `freeze`.
+        precision: With "bfloat16", the matrix products of a float32 network round their operands to that type.
 
     Raises:
         ValueError: If the network does not accept `in_shape` or its output does not suit the loss.
@@ -84,8 +87,10 @@ class Model:
     loss: Loss
     in_shape: Shape
     constants: FrozenParameters | None = None
+    precision: Precision = field(default="float32", kw_only=True)
 
     def __post_init__(self) -> None:
+        check_choice("Model", "precision", self.precision, PRECISIONS)
         if not isinstance(self.in_shape, Inputs):
             object.__setattr__(self, "in_shape", tuple(self.in_shape))
         self.loss.check_shapes(self.out_shape)
@@ -182,12 +187,14 @@ class Model:
         self._check_input(x)
         p, ctx = self.layout.view_by_layer(params), Ctx(keep=False)
         step = self.choose_inference_batch_size(params.dtype)
-        if self.net.has_varying_outputs and len(x):
-            return concatenate_padded([self.net.forward(p, x[i : i + step], ctx)[0] for i in range(0, len(x), step)])
-        z = np.empty((len(x), *self.out_shape), params.dtype)
-        for start in range(0, len(x), step):
-            rows = slice(start, start + step)
-            z[rows] = self.net.forward(p, self.cast_input(x[rows], params.dtype), ctx)[0]
+        starts = range(0, len(x), step)
+        with use_precision(self.precision):
+            if self.net.has_varying_outputs and len(x):
+                return concatenate_padded([self.net.forward(p, x[i : i + step], ctx)[0] for i in starts])
+            z = np.empty((len(x), *self.out_shape), params.dtype)
+            for start in starts:
+                rows = slice(start, start + step)
+                z[rows] = self.net.forward(p, self.cast_input(x[rows], params.dtype), ctx)[0]
         return z
 
     def cast_input(self, x: Array, dtype: DTypeLike) -> Array:
@@ -262,10 +269,12 @@ class Model:
         """Run `accumulate_gradients` for a non-empty batch on the vectors of a plan."""
         self._check_input(x)
         g = plan.start_backward(overwrite=first)
-        z, cache = run_forward(self.net, plan.p, self.cast_input(x, plan.dtype), ctx)
+        with use_precision(self.precision):
+            z, cache = run_forward(self.net, plan.p, self.cast_input(x, plan.dtype), ctx)
         with ctx.profile_span("loss"):
             loss, weight, dz = (objective or self.loss)(z, y, w)
-        run_backward(self.net, plan.p, cache, dz.astype(plan.dtype, copy=False), g, ctx._replace(dx=False))
+        with use_precision(self.precision):
+            run_backward(self.net, plan.p, cache, dz.astype(plan.dtype, copy=False), g, ctx._replace(dx=False))
         zero_untouched_gradients(g)
         return BatchLossTotals(loss, weight, len(x)), z
 
@@ -284,7 +293,8 @@ class Model:
             ValueError: If x does not have the shape (N, *in_shape).
         """
         self._check_input(x)
-        return run_forward(self.net, self.layout.view_by_layer(params), self.cast_input(x, params.dtype), ctx)
+        with use_precision(self.precision):
+            return run_forward(self.net, self.layout.view_by_layer(params), self.cast_input(x, params.dtype), ctx)
 
     def backward(self, params: Array, cache: Any, dz: Array, grad: Array, ctx: Ctx, first: bool = False) -> Array:
         """Backpropagate `dz`, adding the parameter gradients to `grad` in place.
@@ -302,7 +312,8 @@ class Model:
         """
         g = Gradients(self.layout.view_by_layer(grad), fresh=first)
         dz = dz.astype(params.dtype, copy=False)  # a custom loss may compute in the targets' float64
-        dx = run_backward(self.net, self.layout.view_by_layer(params), cache, dz, g, ctx)
+        with use_precision(self.precision):
+            dx = run_backward(self.net, self.layout.view_by_layer(params), cache, dz, g, ctx)
         zero_untouched_gradients(g)
         return dx
 

@@ -7,6 +7,9 @@ The default, "rule", is a cost heuristic that depends only on the shapes, the CP
 so runs are bitwise reproducible. "tuned" benchmarks the candidates once per shape and process, and is not reproducible.
 Choose per layer with `Conv2D(algorithm=...)`, or globally with SPARKDL_CONV or
 `use_conv_algorithm`. SPARKDL_CONV_STRICT=1 excludes the less accurate `winograd4` and `fft` from automatic selection.
+
+In bfloat16, `im2row`, `unpadded` and wide `winograd2` layers round their operands. The others stay in float32, and are
+still chosen where they are cheaper.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ import numpy as np
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import are_kernels_enabled
+from sparkdl.compiled.precision import use_precision, uses_bfloat16
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.ops import conv, direct, fft, small_images, winograd
@@ -53,6 +57,7 @@ TRANSFORM_COST = {2: 16, 4: 18}  # cost of Winograd-transforming one element, in
 TRANSFORM_COST_AVX2 = {2: 14, 4: 16}  # without AVX-512, multiply-adds are relatively more expensive
 TRANSFORM_COST_NUMPY = 60
 GATHER_COST, GATHER_COST_NUMPY = 16.0, 4.0  # cost of gathering one element for im2row, in multiply-adds
+BFLOAT16_COST = 0.55  # of a multiply-add; also assumed where it is emulated, so that all ranks choose alike
 
 
 class ConvProblem(NamedTuple):
@@ -86,13 +91,20 @@ class ConvAlgorithm(NamedTuple):
 
 
 def _build_winograd_algorithm(tile_size: int, coarse: bool) -> ConvAlgorithm:
-    return ConvAlgorithm(
-        winograd.supports_convolution,
+    passes: list[Callable[..., Array]] = [
         lambda x, W, win, groups, b: winograd.winograd_conv2d(x, W, win, b, tile_size),
         lambda x, dy, win, groups, buffer=None: winograd.winograd_grad_weights(x, dy, win, tile_size, buffer=buffer),
         lambda dy, W, size, win, groups: winograd.winograd_grad_data(dy, W, size, win, tile_size),
-        coarse,
-    )
+    ]
+    if coarse:  # the larger transform would amplify the rounding of bfloat16 tenfold
+        passes = [functools.partial(_run_in_float32, function) for function in passes]
+    forward, grad_weights, grad_data = passes
+    return ConvAlgorithm(winograd.supports_convolution, forward, grad_weights, grad_data, coarse)
+
+
+def _run_in_float32(function: Callable[..., Array], *args: Any, **kwargs: Any) -> Array:
+    with use_precision("float32"):
+        return function(*args, **kwargs)
 
 
 ALGORITHMS = {
@@ -184,11 +196,12 @@ def choose_algorithm_name(wish: str, problem: ConvProblem) -> str:
 
 def choose_by_heuristic(problem: ConvProblem, strict: bool = False) -> str:
     """Return the name of the convolution algorithm with the lowest estimated cost."""
-    return _choose_cheapest_algorithm(problem, strict, are_kernels_enabled(problem.dtype))
+    product_cost = BFLOAT16_COST if uses_bfloat16(np.dtype(problem.dtype)) else 1.0
+    return _choose_cheapest_algorithm(problem, strict, are_kernels_enabled(problem.dtype), product_cost)
 
 
 @functools.lru_cache(maxsize=1024)
-def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: bool) -> str:
+def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: bool, product_cost: float) -> str:
     win, c, f = problem.win, problem.x[3], problem.filters
     taps = math.prod(win.kernel)
     if (
@@ -199,7 +212,7 @@ def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: boo
         and fft.supports_convolution(win, 1)
     ):
         return "fft"
-    work = {"im2row": taps * c * (f + (GATHER_COST if compiled else GATHER_COST_NUMPY))}
+    work = {"im2row": taps * c * (product_cost * f + (GATHER_COST if compiled else GATHER_COST_NUMPY))}
     if compiled and _is_direct_efficient(problem):
         work["direct"] = taps * c * -(-f // LANES) * LANES
     if (
@@ -207,11 +220,14 @@ def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: boo
         and min(c, f) >= MIN_WINOGRAD_CHANNELS
         and problem.output_pixel_count > 0
     ):
-        work |= {f"winograd{m}": _estimate_winograd_cost(problem, m, compiled) for m in (2, 4) if m == 2 or not strict}
+        is_fused = compiled and c * f <= winograd.MAX_FUSED_WEIGHTS
+        work["winograd2"] = _estimate_winograd_cost(problem, 2, compiled, 1.0 if is_fused else product_cost)
+        if not strict:
+            work["winograd4"] = _estimate_winograd_cost(problem, 4, compiled)
     pixels = math.prod(win.out_size((problem.x[1], problem.x[2])))
     if problem.groups == 1 and 0 < pixels <= MAX_UNPADDED_PIXELS and min(c, f) >= MIN_UNPADDED_CHANNELS:
         products = small_images.count_non_padding_kernel_reads((problem.x[1], problem.x[2]), win)
-        work["unpadded"] = products / pixels * (c * f + 2 * GATHER_COST * (c + f))
+        work["unpadded"] = products / pixels * (product_cost * c * f + 2 * GATHER_COST * (c + f))
     return min(work, key=lambda name: work[name])
 
 
@@ -223,7 +239,7 @@ def _is_direct_efficient(problem: ConvProblem) -> bool:
     return direct.supports_convolution(win, problem.groups) and taps > 1 and win.dilation[1] == 1 and fits_cache
 
 
-def _estimate_winograd_cost(problem: ConvProblem, tile_size: int, compiled: bool) -> float:
+def _estimate_winograd_cost(problem: ConvProblem, tile_size: int, compiled: bool, product_cost: float = 1.0) -> float:
     """Estimate the cost of Winograd convolution per output pixel in multiply-adds, including transforms."""
     c, f, a = problem.x[3], problem.filters, tile_size + 2
     oh, ow = problem.win.out_size((problem.x[1], problem.x[2]))
@@ -231,7 +247,8 @@ def _estimate_winograd_cost(problem: ConvProblem, tile_size: int, compiled: bool
     transform_cost = (
         (TRANSFORM_COST if has_avx512() else TRANSFORM_COST_AVX2)[tile_size] if compiled else TRANSFORM_COST_NUMPY
     )
-    return (tiles * a * a * (c * f + transform_cost * (c + f)) + 30 * a * a * c * f) / problem.output_pixel_count
+    tile_cost = product_cost * c * f + transform_cost * (c + f)
+    return (tiles * tile_cost + 30 * c * f) * a * a / problem.output_pixel_count
 
 
 @functools.cache

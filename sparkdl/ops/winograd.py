@@ -42,6 +42,7 @@ __all__ = [
 BLOCK_ELEMENTS = 600_000  # target size of V plus M per block
 MAX_TILES = 256  # a block has at least min(C + F, MAX_TILES) tiles, to keep the matrix products efficient
 CHUNK_ELEMENTS, MIN_CHUNK_CHANNELS = 1 << 19, 64  # chunk size when U is computed on the fly
+MAX_FUSED_WEIGHTS = 128 * 128  # C F; up to this size, one kernel transforms and multiplies tiles within the L2 cache
 SKEW = 16  # padding between planes, to avoid cache conflicts at power-of-two strides
 
 A = {

@@ -16,6 +16,7 @@ from safetensors.numpy import save
 from sparkdl import nn
 from sparkdl._compat import check_format_version
 from sparkdl._typing import Array, Shape
+from sparkdl.compiled.precision import Precision, use_precision
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
@@ -58,6 +59,7 @@ class Encoder:
         configs: The model's JSON configuration files by name, kept for `export`.
         weights: The network's parameters by name.
         pooler: Unused tensors, such as those of BERT's pooler layer, kept for `export`.
+        precision: The precision of the matrix products. A model sets that of its encoders.
     """
 
     name: str
@@ -67,6 +69,7 @@ class Encoder:
     configs: Mapping[str, Any] = field(repr=False)
     weights: Mapping[str, Any] = field(default_factory=dict, repr=False)
     pooler: Mapping[str, Array] = field(default_factory=dict, repr=False)
+    precision: Precision = field(default="float32", kw_only=True, repr=False)
 
     @property
     def modality(self) -> Literal["text", "image"]:
@@ -136,8 +139,9 @@ class Encoder:
                 node = node.setdefault(part, {})
             node[leaf] = value
         y, step = np.empty((len(x), self.dim), np.float32), self._rows_per_batch
-        for start in range(0, len(x), step):
-            y[start : start + step] = self.net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
+        with use_precision(self.precision):
+            for start in range(0, len(x), step):
+                y[start : start + step] = self.net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
         return y
 
     def to_finetuning_layer(self, tune: str) -> TextEncoder | ImageEncoder:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal
 
+from sparkdl.compiled.precision import Precision
 from sparkdl.data import Augmentation, BatchPlan, DataInfo
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, FRACTION, POSITIVE, Interval, OverridableDefaultInt, check_fields
@@ -69,9 +70,11 @@ class Training:
             batch size. Batch normalization uses the statistics of each microbatch. The large-batch defaults set it.
         verify_import: Whether to compare an imported PyTorch module with the original on a few training rows, and to
             stop if they differ.
+        precision: "bfloat16" rounds the operands of matrix products to that type, which some CPUs multiply faster.
+            Sums, weights and the optimizer's state stay in float32. The trained model scores in the same precision.
 
     Raises:
-        ValueError: If a value is out of range.
+        ValueError: If a value is out of range, or bfloat16 is combined with float64.
 
     Example:
         >>> Training(epochs=5, batch_size=128).batch_size
@@ -96,9 +99,12 @@ class Training:
     ema_decay: float | None = field(default=None, kw_only=True, metadata=FRACTION)
     microbatch_size: int | None = field(default=None, kw_only=True, metadata=COUNT)
     verify_import: bool = field(default=True, kw_only=True)
+    precision: Precision = field(default="float32", kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)
+        if self.precision == "bfloat16" and self.dtype != "float32":
+            raise InvalidValueError(f'precision "bfloat16" needs the dtype "float32"; got {self.dtype!r}. Remove one.')
         check_limit("training.batch_size", self.batch_size, MAX_INTEGER)
         check_limit("training.virtual_workers", self.virtual_workers or 0, MAX_VIRTUAL_WORKERS)
         parse_listen_address(self.dashboard)
@@ -133,6 +139,8 @@ class FitSpec:
     teacher: Teacher | None = None
 
     def __post_init__(self) -> None:
+        if self.model.precision != self.training.precision:
+            object.__setattr__(self, "model", replace(self.model, precision=self.training.precision))
         if isinstance(self.optimizer, Muon):
             object.__setattr__(self, "optimizer", bind_to_model(self.optimizer, self.model))
         if self.teacher is not None and self.training.mixup is not None:

@@ -74,6 +74,7 @@ class TrainingLoop:
         self.checkpoints = checkpoints
         self.profile = Profile("driver") if task.training.profile else None
         self._last_step_updates = 1
+        self._checks_bfloat16 = task.training.precision == "bfloat16"
         run.epochs = task.training.epochs
         run.steps_per_epoch = task.steps_per_epoch
         run.figures = self._list_history_columns()
@@ -140,6 +141,8 @@ class TrainingLoop:
         Args:
             logs: The update's metrics by name.
         """
+        if self._checks_bfloat16 and self.run.workers is not None:
+            self._checks_bfloat16 = not self.run.workers.report_bfloat16_emulation()
         self.callbacks.step_end(self.run, logs)
 
     def record_finished_epoch(self, record: Mapping[str, Any]) -> None:

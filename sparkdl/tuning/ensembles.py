@@ -69,6 +69,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
         Sequential((joined, *_build_member_stacking_layers(len(nets), shape, models))),
         MemberMean(losses[0]),
         first.model.in_shape,
+        precision=first.model.precision,
     )
     params = np.empty(combined.layout.size, first.params.dtype)
     views = combined.layout.view_by_name(params)

@@ -115,7 +115,7 @@ def add_bags(first: TrainedModel, plan: FitPlan, dataset: Dataset, rotates: bool
     if signals.stop_reason is not None:
         return replace(first, stop_reason=INTERRUPTED)
     single = first.model
-    model = nn.Model(join_bags(single.net, plan.bags, single.in_shape), single.loss, single.in_shape)
+    model = replace(single, net=join_bags(single.net, plan.bags, single.in_shape), constants=None)
     params = np.empty(model.layout.size, first.params.dtype)
     views = model.layout.view_by_name(params)
     for bag in (_Bag(0, first.params, first.updates), *bags):

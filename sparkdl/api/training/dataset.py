@@ -16,11 +16,12 @@ from sparkdl.api.training.resume import StartingPoint, find_starting_point, lock
 from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.api.training.text import adapt_spec_to_text_columns
 from sparkdl.backends import Backend, Shards
+from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.io._warnings import warn_once
 from sparkdl.data.rules import NEWEST_VERSION, SMALL_BATCH_VERSION, Rules
-from sparkdl.data.text.encoders import load_encoders
+from sparkdl.data.text.encoders import load_encoders, set_encoder_precision
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
 from sparkdl.strategies._traits import get_traits
@@ -89,7 +90,15 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             versioned = replace(prepared, defaults_version=choose_defaults_version(request, start))
             inference = choose_inference(request)
             source, spec = open_examples(
-                request.data, request.valid, versioned, start, request.classes, inference, stack, request.encoding
+                request.data,
+                request.valid,
+                versioned,
+                start,
+                request.classes,
+                inference,
+                stack,
+                request.encoding,
+                request.settings.training.precision,
             )
             cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
             count = cluster.most
@@ -163,16 +172,20 @@ def open_examples(
     inference: Inference,
     stack: ExitStack,
     encoding: DataInfo | None = None,
+    precision: Precision = "float32",
 ) -> tuple[Source, DataSpec]:
     """Let the task turn the rows into examples. Return them, not yet read, with their final spec.
 
-    They are valid until `stack` is closed.
+    They are valid until `stack` is closed. Frozen encoders compute in `precision`.
     """
+    if start.known is not None:
+        start = replace(start, known=set_encoder_precision(start.known, precision))
     task = choose_task(prepared, None)
     rows = stack.enter_context(task.hold_rows(task.open_frame(data)))
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)
-    spec = replace(load_encoders(start.apply_saved_scaling(described)), defaults_version=prepared.defaults_version)
+    loaded = load_encoders(start.apply_saved_scaling(described), precision=precision)
+    spec = replace(loaded, defaults_version=prepared.defaults_version)
     fitted = choose_task(spec, None)
     source = _open_source(
         fitted._make_fit_examples(rows, spec),

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from sparkdl._typing import Array
+from sparkdl.compiled.precision import Precision
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular._kinds.pretrained import PretrainedFeatureEncoder, select_pretrained
@@ -32,7 +33,7 @@ def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
     return [feature for feature in features if isinstance(feature, PretrainedFeatureEncoder)]
 
 
-def load_encoders(spec: DataSpec) -> DataSpec:
+def load_encoders(spec: DataSpec, *, precision: Precision = "float32") -> DataSpec:
     """Load the pretrained encoders that a data spec names, and return a spec with the encoders attached.
 
     Raise ConfigError if an encoder cannot be loaded.
@@ -40,8 +41,18 @@ def load_encoders(spec: DataSpec) -> DataSpec:
     loaded: dict[Kind, Kind] = {}  # columns with equal kinds share one encoder
     for name, kind in select_pretrained(spec.columns).items():
         if not kind.is_loaded and kind not in loaded:
-            loaded[kind] = kind.with_encoder(_load_column_encoder(name, kind, kind.revision))
+            encoder = _load_column_encoder(name, kind, kind.revision)
+            loaded[kind] = kind.with_encoder(replace(encoder, precision=precision))
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
+
+
+def set_encoder_precision(info: DataInfo, precision: Precision) -> DataInfo:
+    """Return the dataset description with loaded encoders that compute in this precision."""
+    encoders = {f.column.name: f.kind.get_encoder() for f in list_pretrained_features(info) if f.kind.is_loaded}
+    changed = {
+        name: replace(each, precision=precision) for name, each in encoders.items() if each.precision != precision
+    }
+    return _attach_pretrained_encoders(info, changed)
 
 
 def encoders_to_tensors(info: DataInfo) -> dict[str, Array]:

@@ -8,6 +8,8 @@ Each output row is bitwise independent of the number of rows.
 
 from __future__ import annotations
 
+import importlib
+import threading
 from typing import Any
 
 import numpy as np
@@ -27,7 +29,9 @@ from sparkdl.compiled import (
 )
 from sparkdl.compiled.blas import is_batch_invariant, is_blas_single_threaded
 from sparkdl.compiled.fingerprint import cpu_features
-from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, store_vector
+from sparkdl.compiled.kernels import get_subroutine_address
+from sparkdl.compiled.precision import uses_bfloat16
+from sparkdl.compiled.simd import as_int64_pointer, call_by_address, count_lanes, get_pointer, load_vector, store_vector
 from sparkdl.compiled.tiles import build_block_copy_intrinsic
 from sparkdl.ops.fast.products import (
     AVX512,
@@ -38,7 +42,7 @@ from sparkdl.ops.fast.products import (
     multiply_in_tiles,
     queue_prefetches,
 )
-from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["add_matmul", "get_matmul_workspace", "matmul", "multiply_matrices", "pack_panels"]
 
@@ -55,6 +59,9 @@ PACKED_STRIDE = MAX_TERMS + 16  # not a power of two, to avoid cache conflicts
 # Offsets in the workspace, which starts with the prefetch queue.
 PACKED_A = QUEUE_ELEMENTS
 PACKED_B = PACKED_A + PACKED_ROWS * PACKED_STRIDE
+SUBSTITUTE = PACKED_B + BLOCK_ELEMENTS  # an int64: the address of a subroutine that replaces `multiply_matrices`, or 0
+
+_workspaces = threading.local()
 
 _transpose_square = build_block_copy_intrinsic(turned=True)
 
@@ -75,16 +82,31 @@ def add_matmul(a: Array, b: Array, out: Array) -> Any:
 
 
 def get_matmul_workspace(dtype: np.dtype[Any]) -> Array:
-    """Return this thread's scratch memory for the packed operands and the prefetch queue of matrix products."""
-    return get_scratch_buffer("matmul", (PACKED_B + BLOCK_ELEMENTS,), dtype)
+    """Return this thread's scratch memory for the packed operands and the prefetch queue of matrix products.
+
+    The workspace also carries the thread's precision into `multiply_matrices`.
+    """
+    key = "bfloat16" if uses_bfloat16(dtype) else dtype.char
+    workspace: Array | None = getattr(_workspaces, key, None)
+    if workspace is None:
+        workspace = allocate_aligned((SUBSTITUTE + 2,), dtype)
+        workspace[SUBSTITUTE:].view(np.int64)[0] = _load_bfloat16_product() if key == "bfloat16" else 0
+        setattr(_workspaces, key, workspace)
+    return workspace
+
+
+def _load_bfloat16_product() -> int:
+    # The module imports this one, and programs that stay in float32 neither compile nor load it.
+    module = importlib.import_module("sparkdl.ops.fast.bfloat16")
+    return get_subroutine_address(module.multiply_in_bfloat16, "float32")
 
 
 def _should_use_kernel(a: Array, b: Array) -> bool:
     """Return whether to compute a @ b with the compiled kernel instead of the BLAS.
 
-    The BLAS is faster for small products and with several threads, but it is not batch-invariant.
+    The BLAS is faster for small products and with several threads, but it is not batch-invariant and lacks bfloat16.
     """
-    invariant = is_batch_invariant()
+    invariant = is_batch_invariant() or uses_bfloat16(a.dtype)
     large = HAS_TUNED_TILES and a.size * b.shape[-1] > MIN_WORK and a.shape[-1] >= MIN_TERMS
     if a.ndim != b.ndim or not (large or invariant) or not (a.size and b.size):
         return False
@@ -125,6 +147,8 @@ def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, addends: Strided3, 
     ):
         return False
     count, rows, inner = a.shape
+    if _get_substitute(get_pointer(workspace)) and ak != 1 and at != 1 and rows > 1:
+        return False
     for s in range(count):
         left, right = (get_pointer(a) + s * sa, at, ak), (get_pointer(b) + s * sb, bk, bj)
         out, addend = (get_pointer(c) + s * sc, ct), (get_pointer(addends) + s * sd, dt)
@@ -132,6 +156,11 @@ def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, addends: Strided3, 
             left, right, out, addend, rows, inner, b.shape[2], sa, sb * (s + 1 < count), get_pointer(workspace)
         )
     return True
+
+
+@inline
+def _get_substitute(workspace: Any) -> Any:
+    return as_int64_pointer(workspace + SUBSTITUTE)[0]
 
 
 @inline
@@ -159,6 +188,10 @@ def multiply_matrices(
     a and b are (pointer, row stride, column stride), where one stride of b is 1. c and d are (pointer, row stride).
     `next_a_offset` and `next_b_offset` locate the operands of the caller's next product for prefetching, or are 0.
     """
+    substitute = _get_substitute(workspace)
+    if substitute:
+        call_by_address(workspace, substitute, a, b, c, d, rows, inner, cols, next_a_offset, next_b_offset, workspace)
+        return
     pb, bk, bj = b
     terms = _choose_block_size(inner, WIDE_TERMS if cols >= MIN_WIDE_COLS else MAX_TERMS, count_lanes(pb))
     width = _choose_block_size(cols, min(MAX_COLS, BLOCK_ELEMENTS // terms), TILE_VECTORS * count_lanes(pb))
@@ -166,14 +199,26 @@ def multiply_matrices(
         for k in range(0, inner, terms):
             nk, nj = min(terms, inner - k), min(width, cols - j)
             pack_panels((pb + (k * bk + j * bj), bk, bj), nk, nj, workspace + PACKED_B)
-            k2, j2 = (k + terms, j) if k + terms < inner else (0, j + width if j + width < cols else 0)
-            offset = k2 * bk + j2 * bj if k2 + j2 else next_b_offset
-            nk2, nj2 = (min(terms, inner - k2), min(width, cols - j2)) if offset else (0, 0)
-            upcoming = (pb + offset, bk, nk2, nj2) if bj == 1 else (pb + offset, bj, nj2, nk2)
+            next_a, next_b = _locate_next_blocks(a, b, k, j, terms, width, inner, cols, next_a_offset, next_b_offset)
             out = (c[0] + j, c[1])
             addend = out if k else (d[0] + j, d[1])
-            left = (a[0] + k * a[2], a[1], a[2], a[0] + (k2 * a[2] if k2 + j2 else next_a_offset))
-            _multiply_packed_block(left, out, addend, rows, nk, nj, upcoming, workspace)
+            _multiply_packed_block((a[0] + k * a[2], a[1], a[2], next_a), out, addend, rows, nk, nj, next_b, workspace)
+
+
+@inline
+def _locate_next_blocks(
+    a: Any, b: Any, k: int, j: int, terms: int, width: int, inner: int, cols: int, next_a: int, next_b: int
+) -> Any:
+    """Locate the operands that follow the block (terms, width) of b at (k, j), or else those of the next product.
+
+    Return a pointer into a, and the memory of b as (pointer, stride, number of runs, run length).
+    """
+    pb, bk, bj = b
+    k2, j2 = (k + terms, j) if k + terms < inner else (0, j + width if j + width < cols else 0)
+    offset = k2 * bk + j2 * bj if k2 + j2 else next_b
+    nk2, nj2 = (min(terms, inner - k2), min(width, cols - j2)) if offset else (0, 0)
+    runs = (pb + offset, bk, nk2, nj2) if bj == 1 else (pb + offset, bj, nj2, nk2)
+    return a[0] + (k2 * a[2] if k2 + j2 else next_a), runs
 
 
 @inline
@@ -182,36 +227,40 @@ def _multiply_packed_block(
 ) -> None:
     """Compute c = a @ b + d for the block of b that is packed in the workspace.
 
-    a is (pointer, row stride, column stride, pointer to its next block). `next_b_block` is the memory to prefetch for
-    the next block of b, as (pointer, stride, number of runs, run length).
+    a is (pointer, row stride, column stride, pointer to its next block). See `_locate_next_blocks` for `next_b_block`.
     """
-    (pa, at, ak, next_block), panel = a, TILE_VECTORS * count_lanes(workspace)
+    (pa, at, ak, _), panel = a, TILE_VECTORS * count_lanes(workspace)
     transposed = at == 1 and ak > PACKED_ROWS
     height = PACKED_ROWS if AVX512 or at == 1 or cols < panel else 2 * TILE_ROWS
-    share = -(-next_b_block[2] // min(-(-rows // height), 24))  # runs of the next block to prefetch per group of rows
     for i in range(0, rows, height):
-        count, following = min(height, rows - i), max(0, min(height, rows - i - height))
+        count = min(height, rows - i)
         left = (pa + i * at, at, 0, ak)
-        clear_prefetch_queue(workspace)
         if transposed:
             _copy_transposed(pa + i, ak, count, terms, workspace + PACKED_A, PACKED_STRIDE)
             left = (workspace + PACKED_A, PACKED_STRIDE, 0, 1)
-        start, ahead = (pa + (i + height) * at, following) if following else (next_block, min(height, rows))
-        runs, length = (ahead, terms) if ak == 1 else (terms, ahead)
-        queue_prefetches(workspace, start, max(at, ak), runs, length)
-        queue_prefetches(workspace, c[0] + (i + height) * c[1], c[1], following, cols)
-        first = (rows - 1 - i) // height * share
-        queue_prefetches(
-            workspace,
-            next_b_block[0] + first * next_b_block[1],
-            next_b_block[1],
-            min(share, next_b_block[2] - first),
-            next_b_block[3],
-        )
+        _queue_next_rows(a, c, i, height, rows, terms, cols, next_b_block, workspace)
         for j in range(0, cols, panel):
             right = (workspace + (PACKED_B + j * terms), 0, panel)
             out, addend = (c[0] + (i * c[1] + j), c[1]), (d[0] + (i * d[1] + j), d[1])
             multiply_in_tiles(left, right, out, addend, 1, terms, count, min(panel, cols - j), workspace)
+
+
+@inline
+def _queue_next_rows(
+    a: Any, c: Any, i: int, height: int, rows: int, terms: int, cols: int, next_b_block: Any, queue: Any
+) -> None:
+    """Queue prefetches of the `height` rows of a and c after those from row i, and of a share of b's next block."""
+    pa, at, ak, next_block = a
+    following = max(0, min(height, rows - i - height))
+    start, ahead = (pa + (i + height) * at, following) if following else (next_block, min(height, rows))
+    runs, length = (ahead, terms) if ak == 1 else (terms, ahead)
+    clear_prefetch_queue(queue)
+    queue_prefetches(queue, start, max(at, ak), runs, length)
+    queue_prefetches(queue, c[0] + (i + height) * c[1], c[1], following, cols)
+    pb, stride, b_runs, b_length = next_b_block
+    share = -(-b_runs // min(-(-rows // height), 24))
+    first = (rows - 1 - i) // height * share
+    queue_prefetches(queue, pb + first * stride, stride, min(share, b_runs - first), b_length)
 
 
 @subroutine

@@ -11,6 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real1, Real2, Real3, float32_kernel, inline
+from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,
@@ -27,12 +28,13 @@ from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 __all__ = ["gru_step", "gru_step_grad", "lstm", "lstm_grad", "lstm_step", "lstm_step_grad"]
 
 MAX_FUSED_UNITS = 256  # up to this size, the recurrent weights stay in the cache and one kernel runs all time steps
+MAX_FUSED_UNITS_BFLOAT16 = 128  # that kernel is in float32, which separate bfloat16 products outrun only if large
 PANEL = 16 * TILE_VECTORS  # columns per panel of the packed recurrent weights
 
 
 def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> Any:
     """Run all time steps of a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs."""
-    if keep is not None or len(U) > MAX_FUSED_UNITS or not _can_use_recurrent_kernel(G, U):
+    if keep is not None or not _should_fuse_steps(U) or not _can_use_recurrent_kernel(G, U):
         return NotImplemented
     if not G.shape[2] == U.shape[1] == 4 * len(U):
         return NotImplemented
@@ -52,7 +54,7 @@ def lstm_grad(
     """
     if (
         keep is not None
-        or len(U) > MAX_FUSED_UNITS
+        or not _should_fuse_steps(U)
         or not _can_use_recurrent_kernel(gates, U, c, squashed)
         or not len(gates)
     ):
@@ -99,6 +101,10 @@ def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Ar
     if not _can_use_recurrent_kernel(gates, h, q, dh, dG, dq, d):
         return NotImplemented
     return _backpropagate_gru_step(gates, h, q, dh, dG, dq, d)
+
+
+def _should_fuse_steps(U: Array) -> bool:
+    return len(U) <= (MAX_FUSED_UNITS_BFLOAT16 if uses_bfloat16(U.dtype) else MAX_FUSED_UNITS)
 
 
 def _can_use_recurrent_kernel(*arrays: Array) -> bool:

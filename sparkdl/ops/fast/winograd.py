@@ -28,7 +28,7 @@ from sparkdl.ops.fast.matmul import get_matmul_workspace
 from sparkdl.ops.fast.products import clear_prefetch_queue, multiply_in_tiles, queue_prefetches
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 from sparkdl.ops.window import Block, Pair, Window
-from sparkdl.ops.winograd import SKEW, A, B, G, compute_input_grad_pads
+from sparkdl.ops.winograd import MAX_FUSED_WEIGHTS, SKEW, A, B, G, compute_input_grad_pads
 
 __all__ = [
     "transform_filter_grads",
@@ -41,7 +41,6 @@ __all__ = [
     "winograd_grad_weights",
 ]
 
-MAX_FUSED_WEIGHTS = 128 * 128  # C F; up to this size, one kernel transforms and multiplies tiles within the L2 cache
 FUSED_TILES = 48  # tiles per block of that kernel; a multiple of every register tile's height
 
 _transform_input2, _transform_input4 = (build_winograd_transform_intrinsic(B[m].T) for m in (2, 4))

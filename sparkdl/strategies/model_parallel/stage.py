@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from sparkdl._typing import Array, Shape
+from sparkdl.compiled.precision import use_precision
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.nn import Container, Ctx, Grads, Layer, Layout, Model, Params
 from sparkdl.nn.containers.sequential import FusedLayerChain, NamedSublayer, run_backward, run_forward
@@ -91,7 +92,8 @@ class Stage:
 
     def forward(self, params: Array, chunk: int, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         """Run one of this stage's layer ranges forward. Return the output and the values saved for backward."""
-        return run_forward(self.chunks[chunk][0], self.layout.view_by_layer(params), x, ctx)
+        with use_precision(self.model.precision):
+            return run_forward(self.chunks[chunk][0], self.layout.view_by_layer(params), x, ctx)
 
     def backward(self, params: Array, chunk: int, cache: Any, dy: Array, grad: Array, ctx: Ctx, first: bool) -> Array:
         """Backpropagate through one of this stage's layer ranges, and return the gradient of its input.
@@ -101,6 +103,7 @@ class Stage:
         net = self.chunks[chunk][0]
         tree = self.layout.view_by_layer(grad)
         g = Gradients({name: tree[name] for name, _ in net.named if name in tree}, fresh=first)
-        dx = run_backward(net, self.layout.view_by_layer(params), cache, dy, g, ctx)
+        with use_precision(self.model.precision):
+            dx = run_backward(net, self.layout.view_by_layer(params), cache, dy, g, ctx)
         zero_untouched_gradients(g)
         return dx

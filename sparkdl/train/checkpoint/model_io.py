@@ -136,6 +136,8 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
         "weights": compute_checksum(weights),
         "history": compute_checksum(history),
     }
+    if model.precision != "float32":
+        description["precision"] = model.precision
     contents = {WEIGHTS: weights, HISTORY: history}
     if state.encoders:
         contents[ENCODERS] = to_safetensors(state.encoders)
@@ -185,7 +187,7 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     legacy = "history" not in record and "inputs" not in record
     net = decode_layer(record["net"], layers, legacy=legacy)
     loss = decode_loss(record["loss"], losses, legacy=legacy)
-    model = Model(net, loss, in_shape)
+    model = Model(net, loss, in_shape, precision=record.get("precision", "float32"))
     if record["dtype"] not in ("float32", "float64"):
         raise InvalidValueError(f'dtype must be "float32" or "float64"; got {record["dtype"]!r}')
     max_bytes = model.layout.size * np.dtype(record["dtype"]).itemsize + HEADER_BYTES

@@ -18,6 +18,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.blas import batch_invariant_matmul
+from sparkdl.compiled.precision import use_precision
 from sparkdl.nn import Conv2D, Ctx, Dense, Layer, Model, Sequential
 from sparkdl.nn.containers._fusion import EXACT
 from sparkdl.nn.containers.sequential import run_backward, run_forward
@@ -100,9 +101,9 @@ class BatchedForwardBackward:
             for vec in sums.values():
                 vec[: layout.size] = 0
             return
-        _ForwardBackwardPass(
-            self, params, parts, held, {subtree: layout.view_by_layer(vec) for subtree, vec in sums.items()}
-        ).run()
+        trees = {subtree: layout.view_by_layer(vec) for subtree, vec in sums.items()}
+        with use_precision(self.model.precision):
+            _ForwardBackwardPass(self, params, parts, held, trees).run()
 
     def get_layer_with_pinned_conv_algorithm(self, place: int, shape: Shape, dtype: str) -> Layer:
         """Return the network's layer at index `place`. A convolution is pinned to one algorithm.

@@ -75,6 +75,18 @@ class ResourceUsageByRank:
             log.warning("Rank %d (%s) uses the slower NumPy kernels: %s", rank, self.places[rank], status.problem)
         self.kernels[rank] = status
 
+    def report_bfloat16_emulation(self) -> bool:
+        """Warn if ranks emulate bfloat16. Return False while no rank is known to, and some have yet to report."""
+        ranks = [rank for rank, status in enumerate(self.kernels) if status and not status.has_bfloat16]
+        if ranks:
+            log.warning(
+                "Rank %d (%s) emulates bfloat16, which is slower than float32, because it lacks the avx512_bf16 "
+                'instructions or numba. Set training.precision = "float32" unless you are testing the accuracy',
+                ranks[0],
+                self.places[ranks[0]] or "this host",
+            )
+        return bool(ranks) or all(self.kernels)
+
     def add_job_usage(self, shares: Mapping[int, tuple[str, ResourceUsage]], seconds: float) -> None:
         """Add the resource usage of one job to each worker's totals.
 

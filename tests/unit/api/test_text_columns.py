@@ -88,6 +88,16 @@ def test_frozen_encoder_runs_once_per_row(monkeypatch):
     assert sum(counts) == len(FEW) + 8
 
 
+def test_a_frozen_encoder_follows_the_precision_of_the_model(tmp_path):
+    model = fit(KINDS["frozen"], training={"epochs": 1, "precision": "bfloat16"})
+    model.save(tmp_path / "model")
+    rounded = sparkdl.load(tmp_path / "model").get_encoder().encode(["a lost card"])
+    exact = model.with_precision("float32").get_encoder().encode(["a lost card"])
+    assert 1e-5 < np.abs(rounded - exact).max() < 0.05
+    means = [each.data.preprocess.features[0].mean for each in (model, fit(KINDS["frozen"]))]
+    assert 1e-6 < np.abs(np.subtract(*means)).max() < 0.05
+
+
 @pytest.mark.parametrize("name", KINDS)
 def test_resumed_fit_equals_an_uninterrupted_one(name, tmp_path):
     options = {"kind": KINDS[name], "schedule": optim.ConstantRate()}

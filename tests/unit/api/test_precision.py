@@ -1,0 +1,91 @@
+"""Fits and predictions with `training.precision = "bfloat16"`."""
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl import nn, optim
+from sparkdl.compiled import kernel_status
+from sparkdl.errors import ConfigError
+from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+X = np.random.default_rng(0).standard_normal((128, 64), np.float32)
+ROWS = pa.table({"x": list(X), "y": (X[:, :8].sum(axis=1) > 0).astype(int)})
+DENSE = nn.Sequential([nn.Dense(48), nn.ReLU(), nn.Dense(2)])
+NETWORKS = {
+    "dense": DENSE,
+    "convolution": nn.Sequential([nn.Reshape((2, 2, 16)), nn.Conv2D(32, 1), nn.ReLU(), nn.Flatten(), nn.Dense(2)]),
+    "lstm": nn.Sequential([nn.Reshape((4, 16)), nn.LSTM(130), nn.Dense(2)]),
+    "transformer": nn.Sequential([nn.Reshape((4, 16)), nn.TransformerBlock(2, 32), nn.Flatten(), nn.Dense(2)]),
+}
+
+
+def fit(net=DENSE, precision="bfloat16", training=None, **options):
+    training = {"epochs": 2, "precision": precision, **(training or {})}
+    options = {"workers": 1, "optimizer": optim.SGD(0.05), "schedule": optim.ConstantRate(), **options}
+    return sparkdl.fit(ROWS, net, sparkdl.DataSpec(("x",), "y"), training=training, **options)
+
+
+def assert_rounded(actual, exact):
+    assert 1e-6 < np.linalg.norm(actual - exact) / np.linalg.norm(exact) < 2e-2
+
+
+@pytest.mark.parametrize("name", NETWORKS)
+def test_float32_weights_follow_those_of_a_fit_in_float32(name):
+    model = fit(NETWORKS[name])
+    assert model.params.dtype == np.float32
+    assert (model.params.view(np.uint32) & 0xFFFF).astype(bool).mean() > 0.9
+    assert_rounded(model.params, fit(NETWORKS[name], "float32").params)
+
+
+@pytest.mark.parametrize("strategy", [AllReduce(), TreeAggregate(), ModelParallel()], ids=lambda s: type(s).__name__)
+def test_strategies_round_and_say_if_a_rank_emulates(strategy, caplog):
+    exact = fit(precision="float32", strategy=strategy, workers=2)
+    assert "bfloat16" not in caplog.text
+    assert_rounded(fit(strategy=strategy, workers=2).params, exact.params)
+    assert caplog.text.count("emulates bfloat16") == (not kernel_status().has_bfloat16)
+
+
+@pytest.mark.parametrize("name", ["dense", "convolution"])
+def test_virtual_workers_stay_bitwise(name):
+    one, three = (fit(NETWORKS[name], training={"virtual_workers": 4}, workers=n) for n in (1, 3))
+    np.testing.assert_array_equal(one.params, three.params)
+    assert_rounded(one.params, fit(NETWORKS[name], "float32", {"virtual_workers": 4}).params)
+
+
+def test_a_resumed_fit_is_bitwise_and_keeps_its_precision(tmp_path):
+    fit(training={"epochs": 1}, checkpoints=tmp_path)
+    with pytest.raises(ConfigError, match=r"training\.precision"):
+        fit(precision="float32", checkpoints=tmp_path)
+    np.testing.assert_array_equal(fit(checkpoints=tmp_path).params, fit().params)
+
+
+def test_a_model_scores_in_its_precision_until_that_is_changed(tmp_path):
+    model = fit()
+    model.save(tmp_path / "model")
+    predictions = sparkdl.load(tmp_path / "model").predict(X)
+    np.testing.assert_array_equal(predictions, model.predict(X))
+    np.testing.assert_allclose(model.predict(X[3:4]), predictions[3:4], rtol=1e-6)
+    assert_rounded(predictions, model.with_precision("float32").predict(X))
+    assert fit(precision="float32", weights=str(tmp_path / "model")).model.precision == "float32"
+
+
+def test_bagged_and_quantized_models_keep_the_precision():
+    table = pa.table({"a": X[:, 0], "b": X[:, 1], "y": ROWS["y"]})
+    network = {"name": "tabular", "bags": 2}
+    training = {"epochs": 1, "precision": "bfloat16"}
+    model = sparkdl.fit(table, network, sparkdl.DataSpec(("a", "b"), "y"), training=training, workers=1)
+    assert model.model.precision == model.quantized().model.precision == "bfloat16"
+
+
+def test_float64_and_unknown_precisions_are_refused():
+    with pytest.raises(ValueError, match='needs the dtype "float32"'):
+        sparkdl.Training(dtype="float64", precision="bfloat16")
+    model = fit(precision="float32", training={"dtype": "float64", "epochs": 1})
+    with pytest.raises(ValueError, match="needs float32 weights"):
+        model.with_precision("bfloat16")
+    with pytest.raises(ValueError, match="bfloat16"):
+        model.with_precision("bf16")
