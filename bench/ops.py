@@ -90,9 +90,7 @@ def measure(name: str, seconds: float, threads: int, eager_only: bool, precision
     """Measure both libraries' throughput and peak memory on one network, and meanwhile the peak FLOP/s."""
     entry = SUITE[name]
     modes = list_torch_modes(len(entry.in_shape) == 3, eager_only)
-    compiler = Side(
-        f"ours+{precision}", name, threads
-    )  # fills the kernel cache, so that compiling does not count as memory
+    compiler = Side(f"ours+{precision}", name, threads)  # fills the kernel cache, or compiling would count as memory
     compiler.wait_until_ready()
     compiler.close()
     sides = [Side(kind, name, threads) for kind in (f"ours+{precision}", *modes)]

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled import dispatch_to
 from sparkdl.ops.gelu import normal_cdf
 
 __all__ = ["UNARY_FUNCTIONS", "UnaryFunction", "erf", "hard_swish", "hard_swish_grad", "round_mantissa"]
@@ -52,12 +53,14 @@ def _round_to_float16(x: Array) -> Array:
         return x.astype(np.float16).astype(x.dtype)
 
 
+@dispatch_to("sparkdl.ops.fast.activation")
 def hard_swish(x: Array) -> Array:
     """Compute the hard swish activation y = x min(max(x / 6 + 1 / 2, 0), 1)."""
     y: Array = x * np.clip(x / 6 + 0.5, 0, 1)
     return y
 
 
+@dispatch_to("sparkdl.ops.fast.activation")
 def hard_swish_grad(x: Array, dy: Array) -> Array:
     """Compute the input gradient of hard swish: dx = dy (x / 3 + 1 / 2) where -3 < x < 3; dy above, 0 below."""
     dx: Array = dy * np.where(x < 3, np.where(x > -3, x / 3 + 0.5, 0), 1)

@@ -49,6 +49,25 @@ def log_softmax_grad(y: Array, dy: Array) -> Array:
 
 
 @dispatch_to("sparkdl.ops.fast.softmax")
+def gather_log_softmax(z: Array, y: Array) -> tuple[Array, Array]:
+    """Compute the log-softmax (N,) of the logits z (N, K) at the valid classes y (N,).
+
+    Also return each row's maximum and the sum of its shifted exponentials (N, 2), which the gradient reuses.
+    """
+    top = z.max(axis=1)
+    total = np.exp(z - top[:, None]).sum(axis=1)
+    return z[np.arange(len(z)), y] - top - np.log(total), np.column_stack([top, total])
+
+
+@dispatch_to("sparkdl.ops.fast.softmax")
+def gather_log_softmax_grad(z: Array, y: Array, shifts: Array, dy: Array) -> Array:
+    """Compute the gradient of `gather_log_softmax`: dz_k = dy (1(k = y) - softmax(z)_k)."""
+    dz: Array = np.exp(z - shifts[:, :1]) * (-dy / shifts[:, 1])[:, None]
+    dz[np.arange(len(z)), y] += dy
+    return dz
+
+
+@dispatch_to("sparkdl.ops.fast.softmax")
 def cross_entropy_and_grad(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> tuple[float, Array]:
     """Return the summed softmax cross-entropy and its gradient dz (N, K).
 

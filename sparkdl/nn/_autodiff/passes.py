@@ -139,6 +139,15 @@ class TracedPass:
             add_gradient(_find_accumulator(g, path), len(self._zero_dx) / len(updates) * sum(updates[1:], updates[0]))
         return self._zero_dx if dx is None else dx.get_initialized_array()
 
+    def compute_input_gradient(self, dy: Array) -> Array:
+        """Return the input gradient of a pass without parameters, without a copy. It may share the memory of dy."""
+        dx = None
+        if self._input is not None and self._output is not None:
+            dx = self._tape.backpropagate([(self._output, dy)], {self._input: None})[self._input]
+        if isinstance(dx, LazilyZeroedGradient):
+            return dx.get_initialized_array()
+        return np.require(self._zero_dx if dx is None else dx, requirements=("C", "W"))
+
 
 def _find_accumulator(g: MutableMapping[str, Any], path: Path) -> Any:
     for name in path[:-1]:

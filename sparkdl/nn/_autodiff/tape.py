@@ -44,10 +44,11 @@ class Tape:
         self.parameters: list[Array] = []
         self.buffer_updates: dict[int, list[Array]] = {}
 
-    def backpropagate(self, seeds: Iterable[tuple[int, Array]], accumulators: Mapping[int, Any]) -> None:
+    def backpropagate(self, seeds: Iterable[tuple[int, Array]], accumulators: Mapping[int, Any]) -> Sequence[Any]:
         """Add the gradients of the nodes in `accumulators` to those accumulators, in place.
 
-        `seeds` pairs output nodes with their gradients, which are not modified.
+        `seeds` pairs output nodes with their gradients, which are not modified. Return the gradients of the leaves by
+        node. For a leaf whose accumulator is None, that may be a shared array or None.
         """
         nodes = self.nodes
         needed = self._find_dependents(accumulators)
@@ -70,6 +71,7 @@ class Tape:
             for parent, is_needed, dx in zip(parents, needs, backward(dys, needs), strict=True):
                 if is_needed and dx is not None:
                     grads[parent] = _add(grads[parent], dx, nodes[parent])
+        return grads
 
     def _find_dependents(self, sources: Iterable[int]) -> list[bool]:
         """Mark the nodes that depend on a source. An extra last entry, False, serves the index CONSTANT."""

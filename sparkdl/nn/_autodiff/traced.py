@@ -18,6 +18,7 @@ from sparkdl.ops.embedding import embed_grad
 
 RULES: dict[Any, Callable[..., Any]] = {}  # NumPy function or ufunc -> its traced version
 UFUNC_REDUCTIONS = {np.add: np.sum, np.multiply: np.prod, np.maximum: np.max, np.minimum: np.min}
+MIN_ELEMENTS_PER_INDEX = 16  # from which sorting the indices is faster than `np.add.at`
 REMEDY = "Use other NumPy functions, call other layers through nn.apply_layer, or write the gradient by hand."
 
 
@@ -278,8 +279,21 @@ def _add_at(dx: Array, key: Any, dy: Array) -> None:
         dx[key] += dy
     elif isinstance(key, np.ndarray) and key.dtype.kind == "i" and dx.ndim == 2:
         embed_grad(dx, key.reshape(-1).astype(np.intp) % len(dx), dy.reshape(key.size, dx.shape[1]))
+    elif _has_few_distinct_indices(parts, dx.shape, dy.size):
+        dx[key] += dy
     else:
         np.add.at(dx, key, dy)
+
+
+def _has_few_distinct_indices(parts: tuple[Any, ...], shape: Shape, selected: int) -> bool:
+    """Return whether slices and integer arrays select each element at most once, if that is cheap to find out."""
+    axes = [axis for axis, part in enumerate(parts) if not isinstance(part, slice)]
+    if not all(isinstance(parts[axis], np.ndarray) and parts[axis].dtype.kind == "i" for axis in axes):
+        return False
+    if not 0 < MIN_ELEMENTS_PER_INDEX * np.broadcast(*(parts[axis] for axis in axes)).size <= selected:
+        return False
+    flat = np.ravel_multi_index([parts[axis] for axis in axes], [shape[axis] for axis in axes], mode="wrap")
+    return len(np.unique(flat)) == np.size(flat)
 
 
 def _call_without_gradient(function: Any, name: str, args: Any, kwargs: Any) -> Any:

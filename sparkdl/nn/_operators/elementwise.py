@@ -15,7 +15,10 @@ from sparkdl.nn._operators.registry import OPERATORS, Run, find_memory_order, re
 from sparkdl.nn.containers._fusion import _ReLUInPlace
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers import activation
+from sparkdl.nn.layers.elementwise import HardSwish
 from sparkdl.ops import elementwise, gamma
+from sparkdl.ops.rotary import rotate_halves, rotate_halves_grad
+from sparkdl.ops.softmax import gather_log_softmax, gather_log_softmax_grad
 
 SELU_ALPHA = 1.6732632423543772
 SELU_SCALE = 1.0507009873554805
@@ -135,6 +138,8 @@ def _div(x: Any, other: Any, rounding_mode: str | None) -> Any:
 
 @register()
 def _pow(x: Any, exponent: Any) -> Any:
+    if isinstance(exponent, int | float) and exponent in (3, 4) and x.dtype.kind == "f":
+        return x**2 * x if exponent == 3 else (x**2) ** 2  # NumPy's power is 100 times slower for negative numbers
     return x**exponent
 
 
@@ -254,8 +259,18 @@ def _hardsigmoid(x: Any) -> Any:
 
 
 @register()
-def _hardswish(x: Any) -> Any:
-    return x * _hardsigmoid(x)
+def _hardswish(x: Any, *, run: Run) -> Any:
+    return _activate(HardSwish(), x, run)
+
+
+@register()
+def _rotate_halves(x: Any, cos: Any, sin: Any, half: int) -> Any:
+    """Compute `x * cos + cat([-x[:, :, :, half:], x[:, :, :, :half]], -1) * sin`."""
+    is_constant = isinstance(cos, np.ndarray) and isinstance(sin, np.ndarray)
+    is_even = is_constant and x.ndim == 4 and sin.shape[-1:] == x.shape[-1:] == (2 * half,)
+    if not is_even or np.broadcast_shapes(x.shape, cos.shape, sin.shape) != x.shape:
+        return x * cos + np.concatenate([-x[:, :, :, half:], x[:, :, :, :half]], -1) * sin
+    return record(rotate_halves(stop_gradient(x), cos, sin), (x, lambda dy: rotate_halves_grad(dy, cos, sin)))
 
 
 @register()
@@ -266,6 +281,17 @@ def _softmax(x: Any, dim: int, *, run: Run) -> Any:
 @register()
 def _log_softmax(x: Any, dim: int, *, run: Run) -> Any:
     return _normalize_axis(activation.LogSoftmax(), x, dim, run)
+
+
+@register()
+def _gather_log_softmax(x: Any, dim: int, axis: int, index: Any, *, run: Run) -> Any:
+    """Compute `gather(log_softmax(x, dim), axis, index)`, the core of a cross-entropy, without the other classes."""
+    is_by_row = x.ndim == 2 and dim % 2 == axis % 2 == 1 and index.shape == (len(x), 1) and x.dtype == run.dtype
+    if not is_by_row or not index.size or index.min() < 0 or index.max() >= x.shape[1]:
+        return OPERATORS["gather"](_log_softmax(x, dim, run=run), axis, index)
+    z = stop_gradient(x)
+    y, shifts = gather_log_softmax(z, index[:, 0])
+    return record(y[:, None], (x, lambda dy: gather_log_softmax_grad(z, index[:, 0], shifts, dy[:, 0])))
 
 
 def _normalize_axis(layer: Layer, x: Any, dim: int, run: Run) -> Any:

@@ -10,7 +10,7 @@ from typing import Any
 from sparkdl.nn._operators.program import Step, iter_references
 
 # Their result is a new array that their backward pass does not read.
-NEW_RESULTS = ("add", "add_into", "conv1d", "conv2d", "conv3d", "linear")
+NEW_RESULTS = ("add", "add_into", "addmm", "conv1d", "conv2d", "conv3d", "linear")
 
 
 def fuse_steps(steps: Sequence[Step]) -> tuple[Step, ...]:

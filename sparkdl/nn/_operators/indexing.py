@@ -12,6 +12,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.traced import assign, pass_through, record, stop_gradient
 from sparkdl.nn._operators.registry import register
 from sparkdl.ops.embedding import embed, embed_grad
+from sparkdl.ops.embedding_bag import sum_bags, sum_bags_grad
 
 
 def _to_key(indices: Sequence[Any]) -> tuple[Any, ...]:
@@ -123,6 +124,10 @@ def _embedding_bag(
 ) -> Any:
     """Reduce bags of embeddings by their sum (mode 0), mean (1) or maximum (2). Padding is in no bag."""
     bounds = offsets if include_last_offset else np.append(offsets, len(indices))
+    is_constant = per_sample_weights is None or isinstance(per_sample_weights, np.ndarray)
+    is_partition = bounds[0] == 0 and bounds[-1] == len(indices) and (bounds[1:] >= bounds[:-1]).all()
+    if mode != 2 and is_constant and is_partition:
+        return [_sum_bags(weight, indices, bounds, bool(mode), per_sample_weights, padding_idx)]
     places = bounds[:-1, None] + np.arange(np.diff(bounds).max(initial=1))
     is_member = places < bounds[1:, None]
     places = np.where(is_member, places, 0)
@@ -136,3 +141,20 @@ def _embedding_bag(
         return [np.where(counts > 0, np.where(is_member[..., None], rows, -np.inf).max(1), 0)]
     total = np.where(is_member[..., None], rows, 0).sum(1)
     return [total / np.maximum(counts, 1).astype(total.dtype) if mode else total]
+
+
+def _sum_bags(table: Any, indices: Array, bounds: Array, is_mean: bool, weights: Any, padding_idx: int | None) -> Any:
+    """Sum or average the rows of each bag without gathering them. `bounds` rises from 0 to the number of indices."""
+    _check_indices(indices, len(table), f"An embedding of {len(table)} rows")
+    factors = np.ones(len(indices), table.dtype) if weights is None else weights.astype(table.dtype)
+    if padding_idx is not None:
+        factors[indices == padding_idx] = 0
+    if is_mean:
+        owners = np.repeat(np.arange(len(bounds) - 1), np.diff(bounds))
+        factors /= np.bincount(owners, factors).clip(1)[owners]
+    bags = (bounds.astype(np.int64, copy=False), indices.astype(np.int64, copy=False), factors)
+
+    def scatter(dy: Array) -> Any:
+        return lambda total: sum_bags_grad(total.get_initialized_array(), *bags, dy)
+
+    return record(sum_bags(stop_gradient(table), *bags), (table, scatter))

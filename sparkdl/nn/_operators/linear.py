@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.nn._autodiff.layers import apply_layer
 from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn._autodiff.traced import invert_permutation, record, record_jointly, stop_gradient
@@ -21,15 +22,17 @@ from sparkdl.nn._operators.registry import (
     find_memory_order,
     register,
 )
-from sparkdl.nn.gradients import add_product_to_gradient
+from sparkdl.nn.gradients import add_gradient, add_product_to_gradient, get_unwritten_array
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D, Conv1DTranspose
 from sparkdl.nn.layers.conv3d import Conv3D
 from sparkdl.ops.attention import attention, attention_grad, softmax_grad_in_place, softmax_in_place
+from sparkdl.ops.filter_layout import copy_filters
 from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import matmul
 from sparkdl.ops.norm import channel_sum
+from sparkdl.ops.scratch import allocate_aligned
 
 CONVOLUTIONS: dict[int, Any] = {1: Conv1D, 2: Conv2D, 3: Conv3D}
 TRANSPOSED_CONVOLUTIONS: dict[int, Any] = {1: Conv1DTranspose, 2: Conv2DTranspose}
@@ -75,29 +78,61 @@ def _dense(x: Array, W: Any, bias: Array | None) -> Array:
     return y if bias is None else y + bias
 
 
-def _multiply_rows(x: Any, weight: Any, bias: Any) -> Any:
-    """Compute x W^T + b for x (..., D) and W (units, D), with the kernels of `Dense`."""
-    W = stop_gradient(weight)
+def _multiply_rows(x: Any, weight: Any, bias: Any, *, is_transposed: bool = True) -> Any:
+    """Compute x W + b for x (..., D), with the kernels of `Dense`. `weight` is W (D, units) or its transpose.
+
+    Further axes of `weight` have the length 1, as in a pointwise convolution.
+    """
+    W = stop_gradient(weight).reshape(weight.shape[:2])
+    W = W.T if is_transposed else W
     leading = x.shape[:-1]
-    rows = np.ascontiguousarray(stop_gradient(x), W.dtype).reshape(math.prod(leading), W.shape[1])
+    rows = np.ascontiguousarray(stop_gradient(x), W.dtype).reshape(math.prod(leading), len(W))
 
     def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
-        dy = np.ascontiguousarray(dys[0]).reshape(len(rows), len(W))
-        dx = matmul(dy, W).reshape(*leading, W.shape[1]) if needs[0] else None
-        return [dx, lambda total: add_product_to_gradient(total, dy.T, rows), channel_sum(dy) if needs[2] else None]
+        dy = np.ascontiguousarray(dys[0]).reshape(len(rows), W.shape[1])
+        dx = matmul(dy, W.T).reshape(*leading, len(W)) if needs[0] else None
+        factors = (dy.T, rows) if is_transposed else (rows.T, dy)
+        return [dx, lambda total: add_product_to_gradient(total, *factors), channel_sum(dy) if needs[2] else None]
 
-    y = matmul(rows, W.T, bias=stop_gradient(bias)).reshape(*leading, len(W))
+    y = matmul(rows, W, bias=stop_gradient(bias)).reshape(*leading, W.shape[1])
     return record_jointly([y], [x, weight, bias], backward)[0]
 
 
-@register()
+@register("mm", "bmm")
 def _matmul(x: Any, other: Any) -> Any:
-    return x @ other
+    if not _are_float_matrices(x, other):
+        return x @ other
+    if other.ndim == 2:
+        return _multiply_rows(x, other, None, is_transposed=False)
+    if x.shape[:-2] != other.shape[:-2] or not uses_bfloat16(x.dtype):
+        return x @ other  # the BLAS needs no copy of strided stacks
+    a = stop_gradient(x)
+    b = stop_gradient(other)
+    return record(
+        _multiply_stacks(a, b),
+        (x, lambda dy: _multiply_stacks(dy, b.swapaxes(-1, -2))),
+        (other, lambda dy: _multiply_stacks(a.swapaxes(-1, -2), dy)),
+    )
 
 
-@register("bmm")
-def _mm(x: Any, mat2: Any) -> Any:
-    return x @ mat2
+@register()
+def _addmm(x: Any, mat1: Any, mat2: Any, beta: float, alpha: float) -> Any:
+    is_bias = x.shape == mat2.shape[1:] and x.dtype == mat2.dtype
+    if is_bias and beta == alpha == 1 and _are_float_matrices(mat1, mat2):
+        return _multiply_rows(mat1, mat2, x, is_transposed=False)
+    product = alpha * _matmul(mat1, mat2)
+    return product + beta * x if beta else product  # with beta = 0, PyTorch ignores even a NaN in x
+
+
+def _are_float_matrices(a: Any, b: Any) -> bool:
+    """Return whether a and b are matrices or stacks of one floating-point type that can be multiplied."""
+    return bool(min(a.ndim, b.ndim) > 1 and a.dtype == b.dtype and a.dtype.kind == "f" and a.shape[-1] == b.shape[-2])
+
+
+def _multiply_stacks(a: Array, b: Array) -> Array:
+    """Multiply matrices with equal leading axes."""
+    count = math.prod(a.shape[:-2])
+    return matmul(a.reshape(count, *a.shape[-2:]), b.reshape(count, *b.shape[-2:])).reshape(*a.shape[:-1], b.shape[-1])
 
 
 @register()
@@ -134,10 +169,11 @@ def _scaled_dot_product_attention(
     if scale is not None and not math.isclose(scale, query.shape[-1] ** -0.5, rel_tol=1e-12):
         query = query * (scale * math.sqrt(query.shape[-1]))
     if not dropout_p and query.ndim == 4 and key.shape == value.shape and key.shape[:2] == query.shape[:2]:
-        keep = None if attn_mask is None else _to_key_mask(attn_mask, (*query.shape[:3], key.shape[2]))
-        if attn_mask is None or keep is not None:
-            return _attend(query, key, value, keep, is_causal)
-    scores = query @ key.swapaxes(-1, -2)
+        if attn_mask is None:
+            return _attend(query, key, value, None, is_causal)
+        if (masks := _split_mask(attn_mask, (*query.shape[:3], key.shape[2]))) is not None:
+            return _attend(query, key, value, masks[0], is_causal or masks[1])
+    scores = _matmul(query, key.swapaxes(-1, -2))
     factor = query.shape[-1] ** -0.5
     if is_causal:
         attn_mask = np.tri(*scores.shape[-2:], dtype=bool)
@@ -146,17 +182,20 @@ def _scaled_dot_product_attention(
     elif attn_mask is not None:  # a mask of the smallest float would overflow if it were scaled instead
         scores = scores * factor + attn_mask
         factor = 1.0
-    return OPERATORS["dropout"](_softmax_scores(scores, factor), dropout_p, True, run=run) @ value
+    return _matmul(OPERATORS["dropout"](_softmax_scores(scores, factor), dropout_p, True, run=run), value)
 
 
-def _to_key_mask(mask: Any, shape: Sequence[int]) -> Array | None:
-    """Return which keys (N, S) are visible, or None unless the mask only hides keys from all heads and queries."""
+def _split_mask(mask: Any, shape: Sequence[int]) -> tuple[Array, bool] | None:
+    """Return which keys (N, S) are visible and whether later ones are hidden too, or None for any other mask."""
     if not isinstance(mask, np.ndarray) or not all(shape):
         return None
-    first = np.broadcast_to(mask, shape)[:, :1, :1]
-    keep = first if mask.dtype == bool else first == 0
-    hides_keys = (mask == first).all() and (mask.dtype == bool or (keep | np.isneginf(first)).all())
-    return keep[:, 0, 0] if hides_keys else None
+    if mask.dtype != bool and not ((mask == 0) | np.isneginf(mask)).all():
+        return None
+    visible = mask if mask.dtype == bool else mask == 0
+    keep = np.broadcast_to(visible, shape)[:, :1, -1:]  # the last query sees the most
+    if (visible == keep).all():
+        return keep[:, 0, 0], False
+    return (keep[:, 0, 0], True) if (visible == keep & np.tri(shape[2], shape[3], dtype=np.bool_)).all() else None
 
 
 def _attend(query: Any, key: Any, value: Any, keep: Array | None, is_causal: bool) -> Any:
@@ -213,7 +252,27 @@ def _conv2d(x: Any, weight: Any, bias: Any, stride: Any, padding: Any, dilation:
     axes = weight.ndim - 2
     window = {"kernel": weight.shape[2:], "stride": stride, "padding": padding, "dilation": dilation}
     layer = _build_convolution(CONVOLUTIONS[axes], axes, len(weight), groups, bias is not None, **window)
-    return _convolve(layer, x, weight.transpose(*range(2, weight.ndim), 1, 0), bias, run)
+    is_pointwise = groups == 1 and {*weight.shape[2:], *np.ravel(stride)} == {1} and set(np.ravel(padding)) == {0}
+    if is_pointwise and x.ndim == weight.ndim and x.shape[1] == weight.shape[1]:
+        pixels = x.transpose(0, *range(2, x.ndim), 1)
+        return _multiply_rows(pixels, weight, bias).transpose(0, -1, *range(1, x.ndim - 1))
+    return _convolve(layer, x, _to_channels_last(weight), bias, run)
+
+
+def _to_channels_last(weight: Any) -> Any:
+    """Copy filters (F, C, *kernel) to the layout (*kernel, C, F)."""
+    filters, channels, *kernel = weight.shape
+    shape = (filters, channels, math.prod(kernel))
+    W = allocate_aligned(shape[::-1], weight.dtype)
+    copy_filters(stop_gradient(weight).reshape(shape), W, True)
+
+    def add_to(dW: Array, total: Any) -> None:
+        first = get_unwritten_array(total)
+        converted = np.empty(weight.shape, W.dtype) if first is None else first
+        copy_filters(dW.reshape(shape[::-1]), converted.reshape(shape), False)
+        add_gradient(total, converted)
+
+    return record(W.reshape(*kernel, channels, filters), (weight, lambda dW: functools.partial(add_to, dW)))
 
 
 @register("conv_transpose1d")

@@ -102,3 +102,12 @@ def _layer_norm(x: Any, normalized_shape: Sequence[int], weight: Any, bias: Any,
 def _rms_norm(x: Any, normalized_shape: Sequence[int], weight: Any, eps: float | None, *, run: Run) -> Any:
     gamma = _fill_affine(weight, None, math.prod(normalized_shape), run)["gamma"]
     return _normalize_last_axes(RMSNorm(eps or float(np.finfo(run.dtype).eps)), {"gamma": gamma}, x, run)
+
+
+@register()
+def _scale_by_rms(x: Any, weight: Any, eps: Any, *, run: Run) -> Any:
+    """Compute `weight * (x * rsqrt(mean(x ** 2, -1) + eps))`, as Llama and T5 spell out their RMS normalization."""
+    is_usual = np.shape(weight) == x.shape[-1:] and weight.dtype == x.dtype == run.dtype
+    if is_usual and isinstance(eps, float) and eps > 0:
+        return _rms_norm(x, x.shape[-1:], weight, eps, run=run)
+    return weight * (x / np.sqrt((x**2).mean(-1, keepdims=True) + eps)).astype(run.dtype)

@@ -30,6 +30,8 @@ def _count_multiply_adds(node: Any) -> int:
     name = node.target._opname
     if name in ("linear", "matmul", "mm", "bmm"):
         return math.prod(_get_shape(node)) * _get_shape(node.args[0])[-1]
+    if name == "addmm":
+        return math.prod(_get_shape(node)) * _get_shape(node.args[1])[-1]
     if name.startswith("conv"):
         positions = node.args[0] if "transpose" in name else node
         return math.prod(_get_shape(positions)) * math.prod(_get_shape(node.args[1])[1:])

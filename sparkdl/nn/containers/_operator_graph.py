@@ -19,6 +19,7 @@ from sparkdl.nn._autodiff.passes import TracedPass
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn._operators.lookups import ROWS, Lookup, LookupTracer
 from sparkdl.nn._operators.packing import count_columns, infer_joined_shape, join_outputs, measure_cells, split_inputs
+from sparkdl.nn._operators.patterns import replace_patterns
 from sparkdl.nn._operators.program import REFERENCE, Argument, Interpreter, Step, Variable, iter_references
 from sparkdl.nn._operators.registry import Run
 from sparkdl.nn.cost import Cost
@@ -246,7 +247,8 @@ class OperatorGraph(Layer):
         interpreters = vars(self).setdefault("_interpreters", {})
         if (train, frozen) not in interpreters:
             steps = [_use_frozen_statistics(step, frozen) for step in (train and self.training_steps) or self.steps]
-            interpreters[train, frozen] = Interpreter(steps, self._list_results())
+            results = self._list_results()
+            interpreters[train, frozen] = Interpreter(replace_patterns(steps, results), results)
         interpreter: Interpreter = interpreters[train, frozen]
         return interpreter
 

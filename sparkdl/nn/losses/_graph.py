@@ -107,7 +107,7 @@ class GraphLoss(Loss):
             w = w * (float(np.mean(counts)) / rows)
         losses = trace.finish(losses)
         with np.errstate(all="ignore"):
-            dz = trace.backpropagate(w.astype(z.dtype), {}, needs_dx=True)
+            dz = trace.compute_input_gradient(w.astype(z.dtype))
         return float(w @ losses), float(w @ stop_gradient(weights)), dz
 
     def _shape_targets(self, y: Array, z: Array) -> Array:

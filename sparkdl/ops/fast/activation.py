@@ -18,7 +18,7 @@ from sparkdl.compiled.simd import (
     store_vector,
 )
 from sparkdl.ops.fast import elementary
-from sparkdl.ops.fast.elementary import ONE, ZERO
+from sparkdl.ops.fast.elementary import HALF, ONE, ZERO
 from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 
 __all__ = [
@@ -36,6 +36,8 @@ __all__ = [
     "tanh_grad",
 ]
 
+THREE = np.float32(3)
+
 
 def relu(x: Array, out: Array | None = None) -> Any:
     """Compute y = max(x, 0), propagating NaN. `out` may be x itself."""
@@ -52,6 +54,24 @@ def relu_grad(y: Array, dy: Array, *, overwrite: bool = False) -> Any:
         return NotImplemented
     dx = reuse_or_allocate(dy, overwrite)
     _compute_relu_grad(y.ravel(), dy.ravel(), dx.reshape(-1))
+    return dx
+
+
+def hard_swish(x: Array) -> Any:
+    """Compute y = x min(max(x / 6 + 1 / 2, 0), 1)."""
+    if x.dtype != np.float32:
+        return NotImplemented
+    y = allocate_aligned(x.shape, x.dtype)
+    _compute_hard_swish(x.ravel(), y.reshape(-1))
+    return y
+
+
+def hard_swish_grad(x: Array, dy: Array) -> Any:
+    """Compute the input gradient of hard swish."""
+    if not x.dtype == dy.dtype == np.float32 or x.shape != dy.shape:
+        return NotImplemented
+    dx = allocate_aligned(x.shape, x.dtype)
+    _compute_hard_swish_grad(x.ravel(), dy.ravel(), dx.reshape(-1))
     return dx
 
 
@@ -224,3 +244,18 @@ def _compute_silu_grad(x: Real1, sigmoid_x: Real1, dy: Real1, dx: Real1) -> None
     prefer_widest_vectors(x)
     for i in range(x.size):
         dx[i] = dy[i] * sigmoid_x[i] * (ONE + x[i] * (ONE - sigmoid_x[i]))
+
+
+@float32_kernel
+def _compute_hard_swish(x: Real1, y: Real1) -> None:
+    prefer_widest_vectors(x)
+    for i in range(x.size):
+        y[i] = x[i] * min(max(x[i] * HALF / THREE + HALF, ZERO), ONE)
+
+
+@float32_kernel
+def _compute_hard_swish_grad(x: Real1, dy: Real1, dx: Real1) -> None:
+    prefer_widest_vectors(x)
+    for i in range(x.size):
+        slope = x[i] / THREE + HALF if x[i] > -THREE else ZERO
+        dx[i] = dy[i] * (slope if x[i] < THREE else ONE)

@@ -9,7 +9,9 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Double1, Index1, Real, Real1, Real2, float32_kernel, inline
+from sparkdl.compiled.simd import prefer_widest_vectors
 from sparkdl.ops.fast.elementary import ONE, ZERO, exp
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["cross_entropy_and_grad", "log_softmax", "softmax", "softmax_grad_in_place", "softmax_in_place"]
 
@@ -44,6 +46,25 @@ def cross_entropy_and_grad(z: Array, y: Array, a: Array, w: Array, u: Array | No
     dz, u = np.empty(z.shape, z.dtype), np.zeros(0) if u is None else u
     z, y, a, w = map(np.ascontiguousarray, (z, y.astype(np.int64, copy=False), a, w))
     return _compute_cross_entropy_and_grad(z, y, a, w, u, dz), dz
+
+
+def gather_log_softmax(z: Array, y: Array) -> Any:
+    """Compute the log-softmax of the logits z at the classes y, and each row's maximum and sum of exponentials."""
+    if z.dtype != np.float32:
+        return NotImplemented
+    shifts = np.empty((len(z), 2), z.dtype)
+    _sum_exponentials(np.ascontiguousarray(z), shifts, np.empty(z.shape[1], z.dtype))
+    return z[np.arange(len(z)), y] - shifts[:, 0] - np.log(shifts[:, 1]), shifts
+
+
+def gather_log_softmax_grad(z: Array, y: Array, shifts: Array, dy: Array) -> Any:
+    """Compute the gradient of `gather_log_softmax` in one pass."""
+    if not z.dtype == shifts.dtype == dy.dtype == np.float32:
+        return NotImplemented
+    dz = allocate_aligned(z.shape, z.dtype)
+    _scale_exponentials(np.ascontiguousarray(z), shifts, -dy / shifts[:, 1], dz)
+    dz[np.arange(len(z)), y] += dy
+    return dz
 
 
 def softmax_in_place(S: Array, scale: float) -> Any:
@@ -122,6 +143,33 @@ def _compute_cross_entropy_and_grad(
             out[k] -= part * np.float32(smoothing_mass[k])
         out[y[r]] -= np.float32(target_weights[r])
     return loss
+
+
+@float32_kernel
+def _sum_exponentials(z: Real2, shifts: Real2, scratch: Real1) -> None:
+    prefer_widest_vectors(z)
+    for r in range(len(z)):
+        row = z[r]
+        top = _find_row_max(row, scratch)
+        total = ZERO
+        for k in range(len(row)):
+            scratch[k] = exp(row[k] - top)
+        for k in range(len(row)):
+            total += scratch[k]
+        shifts[r, 0] = top
+        shifts[r, 1] = total
+
+
+@float32_kernel
+def _scale_exponentials(z: Real2, shifts: Real2, factors: Real1, out: Real2) -> None:
+    prefer_widest_vectors(z)
+    for r in range(len(z)):
+        row = z[r]
+        target = out[r]
+        top = shifts[r, 0]
+        factor = factors[r]
+        for k in range(len(row)):
+            target[k] = exp(row[k] - top) * factor
 
 
 @inline

@@ -1,0 +1,116 @@
+"""Fused operators and fast paths of imported modules, beside PyTorch and on the arguments that they leave alone."""
+
+import math
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.long
+
+from torch.nn import functional as F  # noqa: E402
+
+from sparkdl import nn  # noqa: E402
+from sparkdl.nn._operators.patterns import replace_patterns  # noqa: E402
+from tests.support.torch_parity import assert_matches_torch  # noqa: E402
+
+
+class Function(torch.nn.Module):
+    """`function(x * scale, *parameters)`, for parameters of the given shapes."""
+
+    def __init__(self, function, *shapes):
+        super().__init__()
+        self.function = function
+        self.scale = torch.nn.Parameter(torch.ones(()))
+        self.weights = torch.nn.ParameterList(0.3 * torch.randn(shape) for shape in shapes)
+
+    def forward(self, x):
+        return self.function(x * self.scale, *self.weights)
+
+
+def gelu(x, cubic=0.044715):
+    return 0.5 * x * (1.0 + torch.tanh(math.sqrt(2.0 / math.pi) * (x + cubic * torch.pow(x, 3.0))))
+
+
+def normalize(x, weight):
+    return weight * (x * torch.rsqrt(x.pow(2).mean(-1, keepdim=True) + 1e-6)).to(x.dtype)
+
+
+def rotate(x, angles=None, half=20):
+    if angles is None:
+        angles = torch.arange(x.shape[2] * x.shape[3]).to(x.dtype).reshape(x.shape[2:])
+    return x * angles.cos() + torch.cat((-x[..., half:], x[..., :half]), dim=-1) * angles.sin()
+
+
+def pick(x, dim=1, count=1):
+    return x.log_softmax(dim).gather(1, x.topk(count, 1).indices)
+
+
+def attend(x, is_causal=True, window=9):
+    positions = torch.arange(x.shape[2])
+    mask = (x[:, :1, None, :, 0] > -0.5) | (positions == 0)
+    if is_causal:
+        mask = mask & (positions <= positions[:, None]) & ((positions > positions[:, None] - window) | (positions == 0))
+    return F.scaled_dot_product_attention(x, x.flip(1), 2 * x, mask)
+
+
+def bag(x, table, mode):
+    return F.embedding_bag((3 * x.detach().abs()).long() % 5, table, mode=mode, padding_idx=2) * x[:, :1]
+
+
+FUSED = {
+    "gelu": (Function(gelu), (7,)),
+    "scale_by_rms": (Function(normalize, (24,)), (3, 24)),
+    "scale_by_rms of a matrix of weights": (Function(normalize, (3, 24)), (3, 24)),
+    "rotate_halves": (Function(lambda x: rotate(x.transpose(1, 2))), (5, 3, 40)),
+    "rotate_halves that are unequal": (Function(lambda x: rotate(x, half=3)), (2, 5, 8)),
+    "rotate_halves by trained angles": (Function(rotate, (5, 40)), (2, 5, 40)),
+    "gather_log_softmax": (Function(pick), (37,)),
+    "gather_log_softmax of two classes": (Function(lambda x: pick(x, count=2)), (37,)),
+    "gather_log_softmax along another axis": (Function(lambda x: pick(x, dim=2)), (4, 5)),
+}
+OTHERS = {
+    "another cubic": (Function(lambda x: gelu(x, 0.3) + x**4), (7,)),
+    "addmm": (Function(lambda x, w, b: torch.addmm(b, x, w), (6, 5), (5,)), (6,)),
+    "scaled addmm": (Function(lambda x, w, b: torch.addmm(b, x, w, beta=2, alpha=3), (6, 5), (1,)), (6,)),
+    "padded and causal attention": (Function(attend), (2, 6, 8)),
+    "padded attention": (Function(lambda x: attend(x, False)), (2, 6, 8)),
+    "windowed attention": (Function(lambda x: attend(x, window=2)), (2, 6, 8)),
+    "summed bags": (Function(lambda x, table: bag(x, table, "sum"), (5, 3)), (4,)),
+    "averaged bags": (Function(lambda x, table: bag(x, table, "mean"), (5, 3)), (2,)),
+    "distinct indices": (Function(lambda x: x[:, :, torch.tensor([0, 1, -1]), torch.tensor([2, 0, 1])]), (16, 3, 3)),
+    "aliased indices": (Function(lambda x: x[:, :, torch.tensor([2, 1, -1]), torch.tensor([1, 0, 1])]), (16, 3, 3)),
+    "wide filters": (Function(lambda x, w: F.conv2d(x, w / 8, padding=1), (70, 29, 3, 3)), (29, 3, 3)),
+    "shared filters": (Function(lambda x, w: F.conv1d(F.conv1d(x, w / 8), w / 8), (80, 80, 3)), (80, 6)),
+    "pointwise filters": (Function(lambda x, w, b: F.conv2d(x, w, b).relu(), (5, 3, 1, 1), (5,)), (3, 2, 4)),
+    "strided pointwise filters": (Function(lambda x, w: F.conv1d(x, w, stride=2, padding=1), (5, 3, 1)), (3, 6)),
+    "hard swish": (Function(lambda x: F.hardswish(4 * x)), (33,)),
+}
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("name", FUSED | OTHERS)
+def test_outputs_and_gradients_are_those_of_pytorch(name, dtype):
+    module, shape = (FUSED | OTHERS)[name]
+    assert_matches_torch(module, lambda rows: [torch.randn(rows, *shape, dtype=getattr(torch, dtype))], dtype)
+
+
+@pytest.mark.parametrize("name", [*FUSED, "another cubic"])
+def test_only_exact_patterns_are_replaced(name):
+    module, shape = (FUSED | OTHERS)[name]
+    graph = nn.from_torch(module, torch.randn(2, *shape))
+    replaced = replace_patterns(graph.steps, [graph.outputs[0].name])
+    new = {step.operator for step in replaced} - {step.operator for step in graph.steps}
+    assert new == ({name.split()[0]} if name in FUSED else set())
+
+
+@pytest.mark.parametrize(
+    "module", [Function(lambda x, w: x @ w, (40, 9)), Function(lambda x: x @ x.transpose(-1, -2))], ids=["mm", "bmm"]
+)
+def test_imported_products_follow_the_precision(module):
+    x = torch.randn(3, 2, 5, 40)
+    graph = nn.from_torch(module, x)
+    model = nn.Model(graph, nn.MSE(), graph.in_shape, precision="bfloat16")
+    actual = model.predict_raw(model.init(np.random.default_rng(0)), x.numpy())
+    exact = module(x).detach().numpy()
+    assert 1e-4 < np.linalg.norm(actual - exact) / np.linalg.norm(exact) < 1e-2
