@@ -98,7 +98,7 @@ def _multiply_rows(x: Any, weight: Any, bias: Any, *, is_transposed: bool = True
     return record_jointly([y], [x, weight, bias], backward)[0]
 
 
-@register("mm", "bmm")
+@register()
 def _matmul(x: Any, other: Any) -> Any:
     if not _are_float_matrices(x, other):
         return x @ other
@@ -113,6 +113,11 @@ def _matmul(x: Any, other: Any) -> Any:
         (x, lambda dy: _multiply_stacks(dy, b.swapaxes(-1, -2))),
         (other, lambda dy: _multiply_stacks(a.swapaxes(-1, -2), dy)),
     )
+
+
+@register("bmm")
+def _mm(x: Any, mat2: Any) -> Any:
+    return _matmul(x, mat2)
 
 
 @register()

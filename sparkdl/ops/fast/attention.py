@@ -40,8 +40,9 @@ from sparkdl.compiled.simd import (
     select_if_greater,
     store_vector,
 )
+from sparkdl.ops.fast.blocking import transpose_square
 from sparkdl.ops.fast.elementary import _exp_of_vector
-from sparkdl.ops.fast.matmul import _transpose_square, get_matmul_workspace, multiply_matrices
+from sparkdl.ops.fast.matmul import get_matmul_workspace, multiply_matrices
 from sparkdl.ops.fast.products import QUEUE_ELEMENTS, clear_prefetch_queue, multiply_in_tiles
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 
@@ -128,7 +129,7 @@ def _score_pairs(
         for j in range(0, d, lanes):
             for i in range(lanes):  # the last query is repeated to fill the square
                 store_vector(square + i * lanes, load_vector(b[0] + (min(t + i, queries - 1) * b[1] + j), d - j))
-            _transpose_square((square, 0, lanes), (transposed, j * width + t, width))
+            transpose_square((square, 0, lanes), (transposed, j * width + t, width))
     clear_prefetch_queue(workspace)
     multiply_in_tiles((a[0], a[1], 0, 1), (transposed, 0, width), out, (zeros, 0), 1, d, keys, width, workspace)
 

@@ -21,17 +21,17 @@ from sparkdl.compiled.simd import (
     store_vector,
 )
 from sparkdl.compiled.tiles import build_row_loop_intrinsic
-from sparkdl.ops.fast.matmul import (
+from sparkdl.ops.fast.blocking import (
     BLOCK_ELEMENTS,
     MAX_COLS,
     MAX_TERMS,
     PACKED_A,
     PACKED_B,
     PACKED_ROWS,
-    _choose_block_size,
-    _copy_transposed,
-    _locate_next_blocks,
-    _queue_next_rows,
+    choose_block_size,
+    copy_transposed,
+    locate_next_blocks,
+    queue_next_rows,
 )
 from sparkdl.ops.fast.products import AVX512, TILE_ROWS, TILE_VECTORS
 
@@ -64,21 +64,21 @@ def multiply_in_bfloat16(
     workspace: Pointer,
 ) -> None:
     """Compute c = round(a) @ round(b) + d. See `multiply_matrices`; here one stride of a must be 1 too."""
-    terms = _choose_block_size(inner, MAX_TERMS, 2 * LANES)
-    width = _choose_block_size(cols, min(MAX_COLS, 2 * PAIRS_PER_BLOCK // terms), PANEL)
+    terms = choose_block_size(inner, MAX_TERMS, 2 * LANES)
+    width = choose_block_size(cols, min(MAX_COLS, 2 * PAIRS_PER_BLOCK // terms), PANEL)
     for j in range(0, cols, width):
         for k in range(0, inner, terms):
             nk = min(terms, inner - k)
             nj = min(width, cols - j)
             _pack_columns((b[0] + (k * b[1] + j * b[2]), b[1], b[2]), nk, nj, workspace)
-            next_a, next_b = _locate_next_blocks(a, b, k, j, terms, width, inner, cols, next_a_offset, next_b_offset)
+            next_a, next_b = locate_next_blocks(a, b, k, j, terms, width, inner, cols, next_a_offset, next_b_offset)
             left = (a[0] + k * a[2], a[1], a[2], next_a)
             out = (c[0] + j, c[1])
             addend = out if k else (d[0] + j, d[1])
             for i in range(0, rows, PACKED_ROWS):
                 count = min(PACKED_ROWS, rows - i)
                 _pack_rows((left[0] + i * a[1], a[1], a[2]), count, nk, workspace)
-                _queue_next_rows(left, out, i, PACKED_ROWS, rows, nk, nj, next_b, workspace)
+                queue_next_rows(left, out, i, PACKED_ROWS, rows, nk, nj, next_b, workspace)
                 own = (out[0] + i * out[1], out[1])
                 _multiply_packed(own, (addend[0] + i * addend[1], addend[1]), count, (nk + 1) // 2, nj, workspace)
 
@@ -111,7 +111,7 @@ def _pack_rows(a: Any, rows: int, terms: int, workspace: Any) -> None:
         _pair_along_rows(a[0], a[1], rows, terms, workspace + PACKED_A)
     else:
         _pair_across_rows(a[0], a[2], terms, rows, workspace + STAGED, WIDEST)
-        _copy_transposed(workspace + STAGED, WIDEST, rows, (terms + 1) // 2, workspace + PACKED_A, STRIDE)
+        copy_transposed(workspace + STAGED, WIDEST, rows, (terms + 1) // 2, workspace + PACKED_A, STRIDE)
 
 
 @inline
@@ -124,7 +124,7 @@ def _pack_columns(b: Any, terms: int, cols: int, workspace: Any) -> None:
     for j in range(0, cols, PANEL):
         count = min(PANEL, cols - j)
         _pair_along_rows(b[0] + j * b[2], b[2], count, terms, workspace + STAGED)
-        _copy_transposed(workspace + STAGED, STRIDE, pairs, count, workspace + (PACKED_B + j * pairs), PANEL)
+        copy_transposed(workspace + STAGED, STRIDE, pairs, count, workspace + (PACKED_B + j * pairs), PANEL)
 
 
 @float32_subroutine

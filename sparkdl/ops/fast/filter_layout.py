@@ -7,7 +7,7 @@ from typing import Any
 from sparkdl._typing import Array
 from sparkdl.compiled import Real2, Real3, kernel, supports_dtypes
 from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, prefetch, store_vector
-from sparkdl.ops.fast.matmul import _copy_transposed
+from sparkdl.ops.fast.blocking import copy_transposed
 from sparkdl.ops.scratch import get_scratch_buffer
 
 TILE_FILTERS = 64
@@ -36,7 +36,7 @@ def _copy_tiles(first: Real3, last: Real3, is_to_last: int, tile: Real2) -> None
             height = min(TILE_WEIGHTS, size - start)
             corner = get_pointer(first) + (f * size + start)
             if is_to_last:
-                _copy_transposed(corner, size, height, width, get_pointer(tile), TILE_FILTERS)
+                copy_transposed(corner, size, height, width, get_pointer(tile), TILE_FILTERS)
             for i in range(height):
                 weight = start + i
                 row = get_pointer(last) + ((weight % taps * channels + weight // taps) * filters + f)
@@ -50,4 +50,4 @@ def _copy_tiles(first: Real3, last: Real3, is_to_last: int, tile: Real2) -> None
                 for j in range(0, TILE_WEIGHTS if i < width else 0, lanes):
                     prefetch(corner + (i * size + TILE_WEIGHTS + j))
             if not is_to_last:
-                _copy_transposed(get_pointer(tile), TILE_FILTERS, width, height, corner, size)
+                copy_transposed(get_pointer(tile), TILE_FILTERS, width, height, corner, size)

@@ -8,7 +8,6 @@ Each output row is bitwise independent of the number of rows.
 
 from __future__ import annotations
 
-import importlib
 import threading
 from typing import Any
 
@@ -32,15 +31,26 @@ from sparkdl.compiled.fingerprint import cpu_features
 from sparkdl.compiled.kernels import get_subroutine_address
 from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.compiled.simd import as_int64_pointer, call_by_address, count_lanes, get_pointer, load_vector, store_vector
-from sparkdl.compiled.tiles import build_block_copy_intrinsic
+from sparkdl.ops.fast.bfloat16 import multiply_in_bfloat16
+from sparkdl.ops.fast.blocking import (
+    BLOCK_ELEMENTS,
+    MAX_COLS,
+    MAX_TERMS,
+    PACKED_A,
+    PACKED_B,
+    PACKED_ROWS,
+    PACKED_STRIDE,
+    SUBSTITUTE,
+    choose_block_size,
+    copy_transposed,
+    locate_next_blocks,
+    queue_next_rows,
+)
 from sparkdl.ops.fast.products import (
     AVX512,
-    QUEUE_ELEMENTS,
     TILE_ROWS,
     TILE_VECTORS,
-    clear_prefetch_queue,
     multiply_in_tiles,
-    queue_prefetches,
 )
 from sparkdl.ops.scratch import allocate_aligned
 
@@ -49,21 +59,10 @@ __all__ = ["add_matmul", "get_matmul_workspace", "matmul", "multiply_matrices", 
 HAS_TUNED_TILES = {"avx2", "fma"} <= cpu_features()  # on other CPUs, the BLAS is the safer choice
 MIN_WORK = 1_000_000  # multiply-adds; smaller products do not repay the kernel's call overhead and compile time
 MIN_TERMS = 8  # with a shorter inner dimension, storing the results dominates
-MAX_TERMS, MAX_COLS = 256, 1024  # limits on the shape of a block of b
 WIDE_TERMS = 128 if AVX512 else MAX_TERMS  # a panel of four AVX-512 vectors then stays in the L1 cache
 MIN_WIDE_COLS = 129  # narrower products gain little from the shorter panels
-BLOCK_ELEMENTS = 256 * (384 if AVX512 else 192)  # a packed block of b and the prefetched next block share the L2 cache
-PACKED_ROWS = 48  # rows of a transposed a that are packed together; a multiple of the tile height and the SIMD width
-PACKED_STRIDE = MAX_TERMS + 16  # not a power of two, to avoid cache conflicts
-
-# Offsets in the workspace, which starts with the prefetch queue.
-PACKED_A = QUEUE_ELEMENTS
-PACKED_B = PACKED_A + PACKED_ROWS * PACKED_STRIDE
-SUBSTITUTE = PACKED_B + BLOCK_ELEMENTS  # an int64: the address of a subroutine that replaces `multiply_matrices`, or 0
 
 _workspaces = threading.local()
-
-_transpose_square = build_block_copy_intrinsic(turned=True)
 
 
 def matmul(a: Array, b: Array, out: Array | None = None, bias: Array | None = None) -> Any:
@@ -90,15 +89,11 @@ def get_matmul_workspace(dtype: np.dtype[Any]) -> Array:
     workspace: Array | None = getattr(_workspaces, key, None)
     if workspace is None:
         workspace = allocate_aligned((SUBSTITUTE + 2,), dtype)
-        workspace[SUBSTITUTE:].view(np.int64)[0] = _load_bfloat16_product() if key == "bfloat16" else 0
+        # A call by address spares programs that stay in float32 from compiling or loading the substitute.
+        address = get_subroutine_address(multiply_in_bfloat16, "float32") if key == "bfloat16" else 0
+        workspace[SUBSTITUTE:].view(np.int64)[0] = address
         setattr(_workspaces, key, workspace)
     return workspace
-
-
-def _load_bfloat16_product() -> int:
-    # The module imports this one, and programs that stay in float32 neither compile nor load it.
-    module = importlib.import_module("sparkdl.ops.fast.bfloat16")
-    return get_subroutine_address(module.multiply_in_bfloat16, "float32")
 
 
 def _should_use_kernel(a: Array, b: Array) -> bool:
@@ -163,13 +158,6 @@ def _get_substitute(workspace: Any) -> Any:
     return as_int64_pointer(workspace + SUBSTITUTE)[0]
 
 
-@inline
-def _choose_block_size(total: int, limit: int, multiple: int) -> int:
-    """Return the size of the fewest equal blocks of at most `limit` that cover `total`, rounded up to a multiple."""
-    blocks = -(-total // (limit // multiple * multiple))
-    return -(-total // (blocks * multiple)) * multiple
-
-
 @subroutine
 def multiply_matrices(
     a: Operand2,
@@ -193,32 +181,16 @@ def multiply_matrices(
         call_by_address(workspace, substitute, a, b, c, d, rows, inner, cols, next_a_offset, next_b_offset, workspace)
         return
     pb, bk, bj = b
-    terms = _choose_block_size(inner, WIDE_TERMS if cols >= MIN_WIDE_COLS else MAX_TERMS, count_lanes(pb))
-    width = _choose_block_size(cols, min(MAX_COLS, BLOCK_ELEMENTS // terms), TILE_VECTORS * count_lanes(pb))
+    terms = choose_block_size(inner, WIDE_TERMS if cols >= MIN_WIDE_COLS else MAX_TERMS, count_lanes(pb))
+    width = choose_block_size(cols, min(MAX_COLS, BLOCK_ELEMENTS // terms), TILE_VECTORS * count_lanes(pb))
     for j in range(0, cols, width):
         for k in range(0, inner, terms):
             nk, nj = min(terms, inner - k), min(width, cols - j)
             pack_panels((pb + (k * bk + j * bj), bk, bj), nk, nj, workspace + PACKED_B)
-            next_a, next_b = _locate_next_blocks(a, b, k, j, terms, width, inner, cols, next_a_offset, next_b_offset)
+            next_a, next_b = locate_next_blocks(a, b, k, j, terms, width, inner, cols, next_a_offset, next_b_offset)
             out = (c[0] + j, c[1])
             addend = out if k else (d[0] + j, d[1])
             _multiply_packed_block((a[0] + k * a[2], a[1], a[2], next_a), out, addend, rows, nk, nj, next_b, workspace)
-
-
-@inline
-def _locate_next_blocks(
-    a: Any, b: Any, k: int, j: int, terms: int, width: int, inner: int, cols: int, next_a: int, next_b: int
-) -> Any:
-    """Locate the operands that follow the block (terms, width) of b at (k, j), or else those of the next product.
-
-    Return a pointer into a, and the memory of b as (pointer, stride, number of runs, run length).
-    """
-    pb, bk, bj = b
-    k2, j2 = (k + terms, j) if k + terms < inner else (0, j + width if j + width < cols else 0)
-    offset = k2 * bk + j2 * bj if k2 + j2 else next_b
-    nk2, nj2 = (min(terms, inner - k2), min(width, cols - j2)) if offset else (0, 0)
-    runs = (pb + offset, bk, nk2, nj2) if bj == 1 else (pb + offset, bj, nj2, nk2)
-    return a[0] + (k2 * a[2] if k2 + j2 else next_a), runs
 
 
 @inline
@@ -227,7 +199,7 @@ def _multiply_packed_block(
 ) -> None:
     """Compute c = a @ b + d for the block of b that is packed in the workspace.
 
-    a is (pointer, row stride, column stride, pointer to its next block). See `_locate_next_blocks` for `next_b_block`.
+    a is (pointer, row stride, column stride, pointer to its next block). See `locate_next_blocks` for `next_b_block`.
     """
     (pa, at, ak, _), panel = a, TILE_VECTORS * count_lanes(workspace)
     transposed = at == 1 and ak > PACKED_ROWS
@@ -236,31 +208,13 @@ def _multiply_packed_block(
         count = min(height, rows - i)
         left = (pa + i * at, at, 0, ak)
         if transposed:
-            _copy_transposed(pa + i, ak, count, terms, workspace + PACKED_A, PACKED_STRIDE)
+            copy_transposed(pa + i, ak, count, terms, workspace + PACKED_A, PACKED_STRIDE)
             left = (workspace + PACKED_A, PACKED_STRIDE, 0, 1)
-        _queue_next_rows(a, c, i, height, rows, terms, cols, next_b_block, workspace)
+        queue_next_rows(a, c, i, height, rows, terms, cols, next_b_block, workspace)
         for j in range(0, cols, panel):
             right = (workspace + (PACKED_B + j * terms), 0, panel)
             out, addend = (c[0] + (i * c[1] + j), c[1]), (d[0] + (i * d[1] + j), d[1])
             multiply_in_tiles(left, right, out, addend, 1, terms, count, min(panel, cols - j), workspace)
-
-
-@inline
-def _queue_next_rows(
-    a: Any, c: Any, i: int, height: int, rows: int, terms: int, cols: int, next_b_block: Any, queue: Any
-) -> None:
-    """Queue prefetches of the `height` rows of a and c after those from row i, and of a share of b's next block."""
-    pa, at, ak, next_block = a
-    following = max(0, min(height, rows - i - height))
-    start, ahead = (pa + (i + height) * at, following) if following else (next_block, min(height, rows))
-    runs, length = (ahead, terms) if ak == 1 else (terms, ahead)
-    clear_prefetch_queue(queue)
-    queue_prefetches(queue, start, max(at, ak), runs, length)
-    queue_prefetches(queue, c[0] + (i + height) * c[1], c[1], following, cols)
-    pb, stride, b_runs, b_length = next_b_block
-    share = -(-b_runs // min(-(-rows // height), 24))
-    first = (rows - 1 - i) // height * share
-    queue_prefetches(queue, pb + first * stride, stride, min(share, b_runs - first), b_length)
 
 
 @subroutine
@@ -278,19 +232,4 @@ def pack_panels(b: Operand2, rows: int, cols: int, out: Pointer) -> None:
                 store_vector(target, load_vector(source + (k * bk + j), cols - j))
     else:
         for j in range(0, cols, panel):
-            _copy_transposed(source + j * bj, bj, rows, min(panel, cols - j), out + j * rows, panel)
-
-
-@subroutine
-def _copy_transposed(source: Pointer, source_stride: int, rows: int, cols: int, out: Pointer, out_stride: int) -> None:
-    """Write the transpose of the matrix `source` (cols, rows) to `out` (rows, cols)."""
-    lanes = count_lanes(source)
-    if min(rows, cols) < lanes:
-        for c in range(cols):
-            for r in range(rows):
-                out[r * out_stride + c] = source[c * source_stride + r]
-        return
-    for col in range(0, cols, lanes):
-        for row in range(0, rows, lanes):
-            r, c = min(row, rows - lanes), min(col, cols - lanes)  # the last square overlaps its neighbor
-            _transpose_square((source, c * source_stride + r, source_stride), (out, r * out_stride + c, out_stride))
+            copy_transposed(source + j * bj, bj, rows, min(panel, cols - j), out + j * rows, panel)
