@@ -147,8 +147,6 @@ def _find_bounds(spec: TimeSeries, counted: pa.Table) -> Bounds:
 
 def _list_lost_periods(spec: TimeSeries, grid: Frequency, origin: Times) -> Array:
     """Return the periods that overlap `spec.lost_days`."""
-    if spec.lost_days and origin.is_integer:
-        raise DataError(f"lost_days needs dates in column {spec.time!r}; got integers. Remove lost_days.")
     periods = [np.empty(0, np.int64)]
     for midnight in np.array(spec.lost_days, "datetime64[us]").astype(np.int64):
         day = replace(grid, is_local=True).from_clock(midnight + np.array([0, DAY]), origin)

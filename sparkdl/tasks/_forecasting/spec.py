@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import date
 from typing import Literal
@@ -95,6 +96,10 @@ class TimeSeries(HistorySpec):
             raise ConfigError(f'aggregate must be "sum" or "mean"; got {self.aggregate!r}.')
         if self.lost_days and self.aggregate != "sum":
             raise ConfigError(f'lost_days needs aggregate="sum"; got {self.aggregate!r}. Drop the rows of those days.')
+        if self.lost_days and str(self.frequency).isdigit():
+            raise ConfigError(
+                f'lost_days needs a frequency with a unit, such as "D"; got {self.frequency!r}. Remove lost_days.'
+            )
         if self.aggregate is not None and (self.frequency is None or "-" in self.frequency):
             raise ConfigError(
                 f'aggregate needs a frequency without an anchor, such as "D" or "W"; got {self.frequency!r}. Weeks '
@@ -119,12 +124,10 @@ class TimeSeries(HistorySpec):
         return replace(self, series=(*self.keys, SERIES), target=VALUE, aggregate=None, lost_days=())
 
     def with_skipped_partitions(self, values: Iterable[object]) -> Self:
-        """Add the date that starts each of these partition values to `lost_days`, if the rows are summed."""
-        if self.aggregate != "sum":
+        """Add the date that starts each of these partition values to `lost_days`, if rows are summed by date."""
+        if self.aggregate != "sum" or str(self.frequency).isdigit():
             return self
-        matches = filter(None, (DATE.match(str(value).strip()) for value in values))
-        days = ("-".join(part.zfill(2) for part in match.groups() if part) for match in matches)
-        return replace(self, lost_days=(*self.lost_days, *days))
+        return replace(self, lost_days=(*self.lost_days, *filter(None, map(_find_day, values))))
 
     @property
     def group(self) -> str:
@@ -152,6 +155,14 @@ def _to_tuple(names: str | Iterable[str] | None) -> tuple[str, ...]:
     if names is None:
         return ()
     return tuple(names) if isinstance(names, Iterable) and not isinstance(names, str) else (names,)
+
+
+def _find_day(value: object) -> str | None:
+    """Return the date that starts a partition value, in ISO 8601, or None if it starts with none."""
+    if match := DATE.match(str(value).strip()):
+        with suppress(ValueError):  # a serial number can look like a date
+            return str(date(*(int(part) for part in match.groups() if part)))
+    return None
 
 
 def _normalize_days(days: str | Iterable[object]) -> tuple[str, ...]:

@@ -265,6 +265,17 @@ def test_lost_days_are_checked_and_follow_the_excluded_partitions():
         replace(SPEC, lost_days=["2024-02-07"])
 
 
+def test_partitions_are_no_lost_days_unless_they_and_the_times_are_dates():
+    summed = replace(SPEC, frequency="D", aggregate="sum")
+    assert summed.with_skipped_partitions([20240100, 20240231, "1234-56-78", 20240229]).lost_days == ("2024-02-29",)
+    counted = replace(summed, frequency="2")
+    rows = pd.DataFrame({"id": "s", "t": range(8), "y": 1.0})
+    task = Forecasting(counted).with_skipped_partitions(["2024-02-07"])
+    assert task.open_long_rows(rows)["y"].to_pylist() == [2] * 4
+    with pytest.raises(ConfigError, match="lost_days needs a frequency with a unit"):
+        replace(counted, lost_days=["2024-02-07"])
+
+
 def test_fine_tuning_upgrades_a_model_of_an_earlier_release(model):
     earlier = {k: v for k, v in model._task.state.items() if k not in ("is_robust", "is_rarely_negative")}
     rows = pa.table(tabulate(DAYS, draw_noise(1, 100)))
