@@ -1,4 +1,4 @@
-"""Finding the hours and weekdays at which a series never has a value, such as the nights of a shop."""
+"""Finding the hours and weekdays at which a series never has a value other than 0, such as the nights of a shop."""
 
 from __future__ import annotations
 
@@ -14,18 +14,25 @@ MAX_CHANCE = 1e-3  # that gaps at random explain a closed step
 MIN_CYCLES = 2
 
 
-def find_closed_steps(panel: Panel, series: Array, positions: Array) -> Array:
-    """Return whether each of N series has recently always been closed at the local times of its positions (N, H)."""
+def find_closed_steps(panel: Panel, series: Array, origins: Array) -> Array:
+    """Return whether each of N series was recently always closed at the local times of the H steps from its origin.
+
+    `series` is increasing.
+    """
+    positions = origins[:, None] + np.arange(panel.spec.horizon)
     is_closed = np.zeros(positions.shape, bool)
     step = panel.frequency.count
     if panel.frequency.unit != "microsecond" or step < MIN_STEP or DAY % step:
         return is_closed
-    ends = panel.ends[panel.owner]
-    is_recent = ~np.isnan(panel.values) & (panel.position >= ends - RECENT // step)
-    rows = np.flatnonzero(is_recent & np.isin(panel.owner, series))
+    rows = np.flatnonzero((np.abs(panel.values) > 0) & np.isin(panel.owner, series))
     index = np.searchsorted(series, panel.owner[rows])
+    ages = origins[index] - panel.position[rows]
+    is_recent = (ages > 0) & (ages <= RECENT // step)
+    rows = rows[is_recent]
+    index = index[is_recent]
     counts = np.bincount(index, minlength=len(series))
-    spans = panel.ends[series] - panel.position[rows[np.cumsum(counts) - counts]]
+    spans = np.zeros(len(series), np.int64)
+    np.maximum.at(spans, index, ages[is_recent])
     if (counts == spans).all():
         return is_closed
     past = panel.to_local_clock(panel.owner[rows], panel.position[rows]) // step

@@ -333,12 +333,7 @@ class Forecasting(HistoryTask[TimeSeries]):
             )
         self._require_future_values(panel)
         for windows in cut_windows(panel, self.state, np.arange(len(panel.ends)), panel.ends):
-            columns = self._tabulate(net, levels, panel, windows)
-            if is_robust(self.state):
-                positions = windows.origins[:, None] + np.arange(self.source.horizon)
-                is_zero = (find_closed_steps(panel, windows.series, positions) & self._is_nonnegative(windows)).ravel()
-                columns |= {name: np.where(is_zero, 0, columns[name]) for name in ("prediction", *levels)}
-            yield pa.table(columns)
+            yield pa.table(self._tabulate(net, levels, panel, windows))
 
     def _require_future_values(self, panel: Panel) -> None:
         horizon = self.source.horizon
@@ -362,12 +357,14 @@ class Forecasting(HistoryTask[TimeSeries]):
         is_usual = self.state.get("is_rarely_negative", self.state["is_nonnegative"])
         return np.asarray((windows.lowest[:, None] >= 0) & is_usual)
 
-    def _compute_forecasts(self, net: Network, levels: Levels, windows: Windows) -> dict[str, Array]:
+    def _compute_forecasts(self, net: Network, levels: Levels, panel: Panel, windows: Windows) -> dict[str, Array]:
         """Return the median as "prediction" and the named quantiles, each (N, H), in the units of the data."""
         loss = net.model.loss
         assert isinstance(loss, ForecastLoss)
         z = net.model.predict_raw(net.params, windows.x.astype(net.params.dtype, copy=False))
-        floor = np.where(self._is_nonnegative(windows), 0, -np.inf)
+        is_nonnegative = self._is_nonnegative(windows)
+        floor = np.where(is_nonnegative, 0, -np.inf)
+        is_closed = is_robust(self.state) and is_nonnegative & find_closed_steps(panel, windows.series, windows.origins)
         trend = windows.trend
         assert trend is not None
         scale = windows.scale[:, None]
@@ -381,7 +378,7 @@ class Forecasting(HistoryTask[TimeSeries]):
                 values = median + scale * windows.change[:, None] * loss.compute_offsets(z, level)
             if level is not None and level > 1 - TAIL and is_robust(self.state):
                 values = np.maximum(values, trend.compute_floor(level))
-            forecasts[name] = np.maximum(values, floor)
+            forecasts[name] = np.where(is_closed, 0, np.maximum(values, floor))
         return forecasts
 
     def _tabulate(self, net: Network, levels: Levels, panel: Panel, windows: Windows) -> dict[str, Any]:
@@ -389,7 +386,8 @@ class Forecasting(HistoryTask[TimeSeries]):
         series = windows.series.repeat(self.source.horizon)
         positions = (windows.origins[:, None] + np.arange(self.source.horizon)).ravel()
         keys = panel.take_keys(series) | {self.source.time: panel.get_times(series, positions)}
-        return keys | {name: values.ravel() for name, values in self._compute_forecasts(net, levels, windows).items()}
+        forecasts = self._compute_forecasts(net, levels, panel, windows)
+        return keys | {name: values.ravel() for name, values in forecasts.items()}
 
     def find_end(self, data: Frame, cutoffs: int, step: int) -> int:
         """Return the grid's clock at the latest value. Raise DataError unless values precede the first cutoff."""
@@ -473,7 +471,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         series = np.flatnonzero(errors > 0)
         names = pa.array(panel.list_names())
         for windows in self._cut_windows_with_targets(panel, series, origins[series]):
-            misses = np.abs(self._compute_forecasts(net, {}, windows)["prediction"] - windows.actual)
+            misses = np.abs(self._compute_forecasts(net, {}, panel, windows)["prediction"] - windows.actual)
             total = np.nanmean(misses, axis=1) / errors[windows.series]
             yield pa.table(
                 {self.source.group: names.take(windows.series), "total": total, "weight": np.ones(len(total))}
@@ -495,7 +493,7 @@ class Forecasting(HistoryTask[TimeSeries]):
         plots = []
         names = panel.list_names()
         for windows in self._cut_windows_with_targets(panel, np.arange(len(origins)), origins):
-            forecasts = self._compute_forecasts(net, {"low": 0.1, "high": 0.9}, windows)
+            forecasts = self._compute_forecasts(net, {"low": 0.1, "high": 0.9}, panel, windows)
             actual = take(panel.values, panel.find_rows(windows.series, windows.origins[:, None] + steps))
             cutoffs = panel.get_times(windows.series, windows.origins - 1).to_pylist()
             ahead = list(range(1, horizon + 1))

@@ -118,6 +118,20 @@ def test_closed_hours_and_days_are_zero_but_random_gaps_are_not():
     assert (result.p90 > 50).tolist() == (is_open(result.t) | (result.id == "s1")).tolist()
 
 
+def test_a_weekday_without_transactions_is_zero_while_sales_grow():
+    growing = draw_noise(3, 100) * np.linspace(1, 3, 100) ** 2
+    rows = tabulate(DAYS, growing)
+    is_open = {"s0": DAYS.dayofweek != 5, "s1": np.random.default_rng(1).random(100) < 0.8, "s2": DAYS[0] == DAYS}
+    rows = rows[np.concatenate([*is_open.values()])]
+    spec = replace(SPEC, frequency="D", aggregate="sum")
+    options = {"quantiles": [0.9], "mean": True}
+    for result in fit(rows, spec).forecast(rows, **options), sparkdl.backtest(rows, spec, 2, **options, **BRIEFLY):
+        active = result[result.id != "s2"]
+        is_closed = (active.id == "s0") & (active.t.dt.dayofweek == 5)
+        for name in ("prediction", "mean", "p90"):
+            assert (active[name] == 0).tolist() == is_closed.tolist()
+
+
 def test_other_shapes_of_table_give_the_same_forecasts(model, tmp_path):
     rows = tabulate(DAYS, draw_noise(2, 100))
     expected = model.forecast(rows)
