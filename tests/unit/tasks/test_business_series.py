@@ -118,6 +118,20 @@ def test_closed_hours_and_days_are_zero_but_random_gaps_are_not():
     assert (result.p90 > 50).tolist() == (is_open(result.t) | (result.id == "s1")).tolist()
 
 
+def test_a_weekday_without_transactions_is_zero_while_sales_grow():
+    growing = draw_noise(3, 100) * np.linspace(1, 3, 100) ** 2
+    rows = tabulate(DAYS, growing)
+    is_open = {"s0": DAYS.dayofweek != 5, "s1": np.random.default_rng(1).random(100) < 0.8, "s2": DAYS[0] == DAYS}
+    rows = rows[np.concatenate([*is_open.values()])]
+    spec = replace(SPEC, frequency="D", aggregate="sum")
+    options = {"quantiles": [0.9], "mean": True}
+    for result in fit(rows, spec).forecast(rows, **options), sparkdl.backtest(rows, spec, 2, **options, **BRIEFLY):
+        active = result[result.id != "s2"]
+        is_closed = (active.id == "s0") & (active.t.dt.dayofweek == 5)
+        for name in ("prediction", "mean", "p90"):
+            assert (active[name] == 0).tolist() == is_closed.tolist()
+
+
 def test_other_shapes_of_table_give_the_same_forecasts(model, tmp_path):
     rows = tabulate(DAYS, draw_noise(2, 100))
     expected = model.forecast(rows)
@@ -263,6 +277,17 @@ def test_lost_days_are_checked_and_follow_the_excluded_partitions():
         replace(summed, lost_days=["7 February"])
     with pytest.raises(ConfigError, match="lost_days needs aggregate"):
         replace(SPEC, lost_days=["2024-02-07"])
+
+
+def test_partitions_are_no_lost_days_unless_they_and_the_times_are_dates():
+    summed = replace(SPEC, frequency="D", aggregate="sum")
+    assert summed.with_skipped_partitions([20240100, 20240231, "1234-56-78", 20240229]).lost_days == ("2024-02-29",)
+    counted = replace(summed, frequency="2")
+    rows = pd.DataFrame({"id": "s", "t": range(8), "y": 1.0})
+    task = Forecasting(counted).with_skipped_partitions(["2024-02-07"])
+    assert task.open_long_rows(rows)["y"].to_pylist() == [2] * 4
+    with pytest.raises(ConfigError, match="lost_days needs a frequency with a unit"):
+        replace(counted, lost_days=["2024-02-07"])
 
 
 def test_fine_tuning_upgrades_a_model_of_an_earlier_release(model):
