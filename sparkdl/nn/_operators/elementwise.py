@@ -266,9 +266,9 @@ def _hardswish(x: Any, *, run: Run) -> Any:
 @register()
 def _rotate_halves(x: Any, cos: Any, sin: Any, half: int) -> Any:
     """Compute `x * cos + cat([-x[:, :, :, half:], x[:, :, :, :half]], -1) * sin`."""
-    is_constant = isinstance(cos, np.ndarray) and isinstance(sin, np.ndarray)
-    is_even = is_constant and x.ndim == 4 and sin.shape[-1:] == x.shape[-1:] == (2 * half,)
-    if not is_even or np.broadcast_shapes(x.shape, cos.shape, sin.shape) != x.shape:
+    has_fixed_angles = all(isinstance(each, np.ndarray) and each.dtype == x.dtype for each in (cos, sin))
+    is_fusable = has_fixed_angles and x.ndim == 4 and sin.shape[-1:] == x.shape[-1:] == (2 * half,)
+    if not is_fusable or np.broadcast_shapes(x.shape, cos.shape, sin.shape) != x.shape:
         return x * cos + np.concatenate([-x[:, :, :, half:], x[:, :, :, :half]], -1) * sin
     return record(rotate_halves(stop_gradient(x), cos, sin), (x, lambda dy: rotate_halves_grad(dy, cos, sin)))
 

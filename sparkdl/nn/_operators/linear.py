@@ -100,7 +100,8 @@ def _multiply_rows(x: Any, weight: Any, bias: Any, *, is_transposed: bool = True
 
 @register()
 def _matmul(x: Any, other: Any) -> Any:
-    if not _are_float_matrices(x, other):
+    # An outer product gains nothing from the kernel, and bfloat16 would ruin the angles of a rotary embedding.
+    if not _are_float_matrices(x, other) or x.shape[-1] == 1:
         return x @ other
     if other.ndim == 2:
         return _multiply_rows(x, other, None, is_transposed=False)

@@ -42,6 +42,11 @@ def rotate(x, angles=None, half=20):
     return x * angles.cos() + torch.cat((-x[..., half:], x[..., :half]), dim=-1) * angles.sin()
 
 
+def rotate_some(x):
+    is_turned = torch.arange(8) % 3 == 0
+    return x * ~is_turned + torch.cat((-x[..., 4:], x[..., :4]), dim=-1) * is_turned
+
+
 def pick(x, dim=1, count=1):
     return x.log_softmax(dim).gather(1, x.topk(count, 1).indices)
 
@@ -65,6 +70,7 @@ FUSED = {
     "rotate_halves": (Function(lambda x: rotate(x.transpose(1, 2))), (5, 3, 40)),
     "rotate_halves that are unequal": (Function(lambda x: rotate(x, half=3)), (2, 5, 8)),
     "rotate_halves by trained angles": (Function(rotate, (5, 40)), (2, 5, 40)),
+    "rotate_halves by a mask": (Function(rotate_some), (2, 5, 8)),
     "gather_log_softmax": (Function(pick), (37,)),
     "gather_log_softmax of two classes": (Function(lambda x: pick(x, count=2)), (37,)),
     "gather_log_softmax along another axis": (Function(lambda x: pick(x, dim=2)), (4, 5)),
@@ -114,3 +120,17 @@ def test_imported_products_follow_the_precision(module):
     actual = model.predict_raw(model.init(np.random.default_rng(0)), x.numpy())
     exact = module(x).detach().numpy()
     assert 1e-4 < np.linalg.norm(actual - exact) / np.linalg.norm(exact) < 1e-2
+
+
+@pytest.mark.parametrize("is_stacked", [False, True])
+def test_the_angles_of_rotary_embeddings_are_not_rounded(is_stacked):
+    def encode(positions):
+        frequencies = 0.9 ** torch.arange(8.0)[None]
+        return (positions @ (frequencies.expand(positions.shape[0], 1, 8) if is_stacked else frequencies)).sin()
+
+    module = Function(encode)
+    x = torch.arange(1000.0, 1012).reshape(3, 4, 1)
+    graph = nn.from_torch(module, x)
+    model = nn.Model(graph, nn.MSE(), graph.in_shape, precision="bfloat16")
+    actual = model.predict_raw(model.init(np.random.default_rng(0)), x.numpy())
+    np.testing.assert_allclose(actual, module(x).detach(), atol=1e-3)
