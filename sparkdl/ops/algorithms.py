@@ -176,7 +176,8 @@ def choose_algorithm_name(wish: str, problem: ConvProblem) -> str:
     """Select the convolution algorithm for the given shapes, and return its name."""
     name = _preferred if wish == "auto" else wish
     if name == "tuned":
-        name = find_fastest_algorithm(problem, _strict, are_kernels_enabled(problem.dtype))
+        is_bfloat16 = uses_bfloat16(np.dtype(problem.dtype))
+        name = find_fastest_algorithm(problem, _strict, are_kernels_enabled(problem.dtype), is_bfloat16=is_bfloat16)
     elif name in ("rule", "auto"):
         name = choose_by_heuristic(problem, _strict)
     elif name not in ALGORITHMS:
@@ -252,8 +253,11 @@ def _estimate_winograd_cost(problem: ConvProblem, tile_size: int, compiled: bool
 
 
 @functools.cache
-def find_fastest_algorithm(problem: ConvProblem, strict: bool, compiled: bool) -> str:
-    """Benchmark a forward and backward pass with each applicable algorithm, and return the fastest one's name."""
+def find_fastest_algorithm(problem: ConvProblem, strict: bool, compiled: bool, *, is_bfloat16: bool = False) -> str:
+    """Benchmark a forward and backward pass with each applicable algorithm, and return the fastest one's name.
+
+    `compiled` and `is_bfloat16` describe the caller's mode, so that each mode has its own cached result.
+    """
     rng = np.random.default_rng(0)
     names = [
         name for name, a in ALGORITHMS.items() if a.applies(problem.win, problem.groups) and not (strict and a.coarse)

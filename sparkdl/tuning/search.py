@@ -265,6 +265,7 @@ def run_search(
             infer_kinds=inference.infers_kinds,
             marks_ambiguous=inference.marks_ambiguous,
             choose_holdout=inference.chooses_holdout and follows_fit,
+            precision=request.settings.training.precision,
         )
         stack.enter_context(shard_cache)
         trials = TrialFactory(

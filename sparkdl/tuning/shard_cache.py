@@ -12,6 +12,7 @@ from sparkdl.api.sources import Master, create_backend
 from sparkdl.api.training.dataset import Inference, open_examples
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
+from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataSpec, Placement
 from sparkdl.tasks.registry import choose_task
 
@@ -39,6 +40,7 @@ class ShardCache:
         infer_kinds: Whether new models detect identifiers, and numbers and times that are written as strings.
         marks_ambiguous: Whether such a guess keeps both readings of the column.
         choose_holdout: Whether text and images get their own default validation split.
+        precision: The precision in which frozen encoders compute.
     """
 
     def __init__(
@@ -54,6 +56,7 @@ class ShardCache:
         infer_kinds: bool = False,
         marks_ambiguous: bool = False,
         choose_holdout: bool = False,
+        precision: Precision = "float32",
     ) -> None:
         self.data = data
         self.held_out = valid is not None
@@ -63,6 +66,7 @@ class ShardCache:
         self.infers_kinds = infer_kinds and (start is None or start.is_from_scratch)
         self.marks_ambiguous = marks_ambiguous
         self._master = master
+        self._precision = precision
         self._start = start or StartingPoint({})
         self._inference = Inference(detect_text, infer_kinds, marks_ambiguous, choose_holdout)
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
@@ -86,7 +90,14 @@ class ShardCache:
                 if key == cache_key:
                     return cached
             source, final = open_examples(
-                self.data, self.valid, spec, self._start, self.classes, self._inference, self._stack
+                self.data,
+                self.valid,
+                spec,
+                self._start,
+                self.classes,
+                self._inference,
+                self._stack,
+                precision=self._precision,
             )
             backend = create_backend(self.data, self.workers, self._master)
             entry = backend, self._stack.enter_context(source.write_shards(final, ranks))

@@ -21,7 +21,7 @@ from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.io._warnings import warn_once
 from sparkdl.data.rules import NEWEST_VERSION, SMALL_BATCH_VERSION, Rules
-from sparkdl.data.text.encoders import load_encoders, set_encoder_precision
+from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
 from sparkdl.strategies._traits import get_traits
@@ -98,7 +98,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
                 inference,
                 stack,
                 request.encoding,
-                request.settings.training.precision,
+                precision=request.settings.training.precision,
             )
             cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
             count = cluster.most
@@ -172,6 +172,7 @@ def open_examples(
     inference: Inference,
     stack: ExitStack,
     encoding: DataInfo | None = None,
+    *,
     precision: Precision = "float32",
 ) -> tuple[Source, DataSpec]:
     """Let the task turn the rows into examples. Return them, not yet read, with their final spec.
@@ -180,11 +181,13 @@ def open_examples(
     """
     if start.known is not None:
         start = replace(start, known=set_encoder_precision(start.known, precision))
+    if encoding is not None:
+        encoding = set_encoder_precision(encoding, precision)
     task = choose_task(prepared, None)
     rows = stack.enter_context(task.hold_rows(task.open_frame(data)))
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)
-    loaded = load_encoders(start.apply_saved_scaling(described), precision=precision)
+    loaded = set_column_precision(load_encoders(start.apply_saved_scaling(described)), precision)
     spec = replace(loaded, defaults_version=prepared.defaults_version)
     fitted = choose_task(spec, None)
     source = _open_source(

@@ -33,7 +33,7 @@ def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
     return [feature for feature in features if isinstance(feature, PretrainedFeatureEncoder)]
 
 
-def load_encoders(spec: DataSpec, *, precision: Precision = "float32") -> DataSpec:
+def load_encoders(spec: DataSpec) -> DataSpec:
     """Load the pretrained encoders that a data spec names, and return a spec with the encoders attached.
 
     Raise ConfigError if an encoder cannot be loaded.
@@ -41,9 +41,18 @@ def load_encoders(spec: DataSpec, *, precision: Precision = "float32") -> DataSp
     loaded: dict[Kind, Kind] = {}  # columns with equal kinds share one encoder
     for name, kind in select_pretrained(spec.columns).items():
         if not kind.is_loaded and kind not in loaded:
-            encoder = _load_column_encoder(name, kind, kind.revision)
-            loaded[kind] = kind.with_encoder(replace(encoder, precision=precision))
+            loaded[kind] = kind.with_encoder(_load_column_encoder(name, kind, kind.revision))
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
+
+
+def set_column_precision(spec: DataSpec, precision: Precision) -> DataSpec:
+    """Return a spec whose encoders, which must be loaded, compute in this precision."""
+    changed = {
+        name: kind.with_encoder(replace(kind.get_encoder(), precision=precision))
+        for name, kind in select_pretrained(spec.columns).items()
+        if kind.get_encoder().precision != precision
+    }
+    return replace(spec, columns={**spec.columns, **changed}) if changed else spec
 
 
 def set_encoder_precision(info: DataInfo, precision: Precision) -> DataInfo:

@@ -32,7 +32,8 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
     body = _remove_final_dense(model.net, model.in_shape)
     prefix, kept = f"{config_name_of(type(body))}_0/", body.declare_params(model.in_shape)
     constants = {prefix + name: value for name, value in model.layout.constants.items() if name in kept}
-    extractor = Model(Sequential([body, Flatten()]), MSE(), model.in_shape, FrozenParameters(constants) or None)
+    net = Sequential([body, Flatten()])
+    extractor = Model(net, MSE(), model.in_shape, FrozenParameters(constants) or None, precision=model.precision)
     views, vec = model.layout.view_by_name(params), np.empty(extractor.layout.size, params.dtype)
     for name, view in extractor.layout.view_by_name(vec).items():
         view[...] = views[name.removeprefix(prefix)]

@@ -102,8 +102,7 @@ class BatchedForwardBackward:
                 vec[: layout.size] = 0
             return
         trees = {subtree: layout.view_by_layer(vec) for subtree, vec in sums.items()}
-        with use_precision(self.model.precision):
-            _ForwardBackwardPass(self, params, parts, held, trees).run()
+        _ForwardBackwardPass(self, params, parts, held, trees).run()
 
     def get_layer_with_pinned_conv_algorithm(self, place: int, shape: Shape, dtype: str) -> Layer:
         """Return the network's layer at index `place`. A convolution is pinned to one algorithm.
@@ -158,11 +157,12 @@ class _ForwardBackwardPass:
         self.caches: list[Any] = []  # by layer
 
     def run(self) -> None:
-        z = self._forward(
-            self.batched_pass.model.cast_input(np.concatenate([part.x for part in self.parts]), self.dtype)
-        )
+        model = self.batched_pass.model
+        with use_precision(model.precision):
+            z = self._forward(model.cast_input(np.concatenate([part.x for part in self.parts]), self.dtype))
         dz = np.concatenate([part.judge(z[at]) for part, at in zip(self.parts, self.rows, strict=True)])
-        self._backward(dz.astype(self.dtype, copy=False))
+        with use_precision(model.precision):
+            self._backward(dz.astype(self.dtype, copy=False))
 
     def _forward(self, x: Array) -> Array:
         for place, (name, _) in enumerate(self.batched_pass.named):

@@ -8,6 +8,7 @@ import sparkdl
 from sparkdl import nn, optim
 from sparkdl.compiled import kernel_status
 from sparkdl.errors import ConfigError
+from sparkdl.ops.matmul import matmul
 from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -56,6 +57,20 @@ def test_virtual_workers_stay_bitwise(name):
     assert_rounded(one.params, fit(NETWORKS[name], "float32", {"virtual_workers": 4}).params)
 
 
+@pytest.mark.parametrize("virtual_workers", [None, 2])
+def test_the_loss_is_not_rounded(virtual_workers):
+    factor = np.full((1, 1), 1.001, np.float32)
+    products = set()
+
+    class Probe(nn.SoftmaxCrossEntropy):
+        def __call__(self, *args):
+            products.add(matmul(factor, np.ones_like(factor)).item())
+            return super().__call__(*args)
+
+    fit(loss=Probe(), training={"epochs": 1, "virtual_workers": virtual_workers})
+    assert products == {factor.item()}
+
+
 def test_a_resumed_fit_is_bitwise_and_keeps_its_precision(tmp_path):
     fit(training={"epochs": 1}, checkpoints=tmp_path)
     with pytest.raises(ConfigError, match=r"training\.precision"):
@@ -70,6 +85,7 @@ def test_a_model_scores_in_its_precision_until_that_is_changed(tmp_path):
     np.testing.assert_array_equal(predictions, model.predict(X))
     np.testing.assert_allclose(model.predict(X[3:4]), predictions[3:4], rtol=1e-6)
     assert_rounded(predictions, model.with_precision("float32").predict(X))
+    assert_rounded(model.embed(X), model.with_precision("float32").embed(X))
     assert fit(precision="float32", weights=str(tmp_path / "model")).model.precision == "float32"
 
 

@@ -98,6 +98,24 @@ def test_a_frozen_encoder_follows_the_precision_of_the_model(tmp_path):
     assert 1e-6 < np.abs(np.subtract(*means)).max() < 0.05
 
 
+def test_a_frozen_encoder_reads_the_training_rows_in_the_precision_of_every_kind_of_fit(monkeypatch):
+    training = {"epochs": 1, "precision": "bfloat16"}
+    rounded = fit(KINDS["frozen"], training=training)
+    seen, embed = [], pretrained.Encoder.embed_preprocessed
+    monkeypatch.setattr(
+        pretrained.Encoder, "embed_preprocessed", lambda self, x: seen.append(self.precision) or embed(self, x)
+    )
+    fit(rounded.data.spec.columns["text"])
+    assert set(seen) == {"float32"}
+    seen.clear()
+    tuning.distill(rounded, FEW, "tabular", training={"epochs": 1}, workers=1)
+    assert set(seen) == {"float32"}
+    seen.clear()
+    spec = sparkdl.DataSpec("text", "intent", columns={"text": KINDS["frozen"]})
+    tuning.fit_ensemble(FEW, "tabular", spec, 2, training=training, slots=1)
+    assert set(seen) == {"bfloat16"}
+
+
 @pytest.mark.parametrize("name", KINDS)
 def test_resumed_fit_equals_an_uninterrupted_one(name, tmp_path):
     options = {"kind": KINDS[name], "schedule": optim.ConstantRate()}

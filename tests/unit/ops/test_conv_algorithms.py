@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from sparkdl.compiled import use_compiled_kernels
+from sparkdl.compiled.precision import use_precision
 from sparkdl.nn import Conv2D, Ctx
 from sparkdl.ops import algorithms, conv, direct, fft, winograd
 from sparkdl.ops.algorithms import (
@@ -218,6 +219,11 @@ def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.Monk
         assert find_fastest_algorithm(shape, False, False) == "winograd4"
         assert len(runs) == count
         assert find_fastest_algorithm(shape, True, False) == "winograd2"
+        assert choose_conv_algorithm("tuned", shape) is ALGORITHMS["winograd4"]
+        cost["im2row"] = 0.001
+        with use_precision("bfloat16"):  # has its own timings
+            assert choose_conv_algorithm("tuned", shape) is ALGORITHMS["im2row"]
+        assert choose_conv_algorithm("tuned", shape) is ALGORITHMS["winograd4"]
     finally:
         find_fastest_algorithm.cache_clear()
 
