@@ -25,6 +25,7 @@ import sparkdl
 DATA = Path(os.environ.get("SPARKDL_DATA", "datasets"))
 MAX_ROWS = 12_000
 TARGET_GAIN = 0.02
+MIXED_TARGET_GAIN = 0.0
 
 
 def read_rows(file: Path, is_mixed: bool) -> pd.DataFrame:
@@ -70,8 +71,8 @@ def main() -> None:
     print(f"{'data':18} {'training rows':14} {'sparkdl':>8} {'forest':>7} {'CPU s':>6}")
     with threadpool_limits(1):
         ours, theirs = np.array([measure(file, args) for file in args.files]).T
-    target = "" if args.mixed else f" (target {TARGET_GAIN:+})"
-    print(f"mean AUC {ours.mean():.3f} against {theirs.mean():.3f}: {np.mean(ours - theirs):+.3f}{target}")
+    target = MIXED_TARGET_GAIN if args.mixed else TARGET_GAIN
+    print(f"mean AUC {ours.mean():.3f} against {theirs.mean():.3f}: {np.mean(ours - theirs):+.3f} (target {target:+})")
     print(f"better on {(ours > theirs).sum()} of {len(ours)} sets")
 
 

@@ -56,6 +56,10 @@ class NetworkTask(Task):
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         """Choose the hyperparameters for the examples that `info` describes. `given` holds the user's options."""
 
+    def match_saved_model(self, net: Layer, loss: Loss, saved: Mapping[str, Any]) -> tuple[Layer, Loss]:
+        """Adapt the result of `build_model` to the flattened settings of a network that is resumed or fine-tuned."""
+        return net, loss
+
     def choose_search_metric(self, spec: DataSpec, searched_keys: Collection[str]) -> Metric | None:
         """Return the validation metric that ranks the trials of a search, or None for the training loss."""
         return self.primary_metric

@@ -2,7 +2,8 @@
 
 Each column has one discrete state, which is its category or else whether it is present, and numbers and times also
 have real values. The network outputs [restored values | logits of the states | clean values | clean states], so that
-the loss needs no targets. Saved models name the classes of this module, which must therefore not move.
+the loss needs no targets. A detector appends [logits that the values are corrupted | the noise in the values]. Saved
+models name the classes of this module, which must therefore not move.
 """
 
 from __future__ import annotations
@@ -30,6 +31,10 @@ PRESENT = 1  # the state of a number or a time, and otherwise 0
 CATEGORY_NOISE = 0.15  # probability that a state is drawn anew
 PRESENCE_NOISE = 0.04
 STATE_WEIGHT = 0.5  # of a state's cross-entropy against a value's squared error
+NOISE_RESOLUTION = 0.5  # in standard deviations; a value with less noise counts as partly corrupted
+DETECTION_WEIGHT = 2.0  # of a value's cross-entropy against its squared error, in training and in the score
+VALUE_SHARE = 0.25  # of the values' terms in a detector's score, which keeps their balance with the states' terms
+TAIL_START = 1.5  # in standard deviations from the mean
 
 
 def count_states(column: Input) -> int:
@@ -50,6 +55,10 @@ def draw_uniform(x: Array, ctx: nn.Ctx, count: int) -> Array:
     return np.asarray(((bits[:, :count] >> 9).astype(np.float32) + 0.5) * np.float32(2.0**-23))
 
 
+def _softplus(x: Array) -> Array:
+    return np.asarray(np.maximum(x, 0) + np.log1p(np.exp(-np.abs(x))))  # several times as fast as np.logaddexp
+
+
 @dataclass(frozen=True)
 class Denoiser(nn.Layer):
     """Corrupts the rows in training, and restores them.
@@ -62,6 +71,7 @@ class Denoiser(nn.Layer):
         dim: Width of the bottleneck. With 0 there is none, and the network predicts a correction to its input.
         noise: Largest standard deviation of the noise. 0 also leaves the states unchanged.
         embeds: Whether to output the bottleneck, or else the last hidden layer, instead.
+        detects: Whether to also classify each value as clean or corrupted.
     """
 
     inputs: Sequence[Input]
@@ -71,6 +81,7 @@ class Denoiser(nn.Layer):
     dim: int
     noise: float
     embeds: bool = False
+    detects: bool = False
 
     reads_raw_inputs = True
 
@@ -80,12 +91,13 @@ class Denoiser(nn.Layer):
 
     def build_loss(self, **options: float) -> DenoisingLoss:
         """Build the loss that reads this network's outputs."""
-        return DenoisingLoss(tuple(self._owners.tolist()), tuple(self._counts.tolist()), **options)
+        owners = tuple(self._owners.tolist())
+        return DenoisingLoss(owners, tuple(self._counts.tolist()), detects=self.detects, **options)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if self.embeds:
             return (self.dim or self.hidden,)
-        return (2 * len(self.positions) + int(self._counts.sum()) + len(self.inputs),)
+        return ((4 if self.detects else 2) * len(self.positions) + int(self._counts.sum()) + len(self.inputs),)
 
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         values = len(self.positions)
@@ -105,6 +117,9 @@ class Denoiser(nn.Layer):
         rows = {"numbers": values + 2 * int((~self._is_category).sum())}
         rows |= {f"column_{i}": int(self._counts[i]) for i in np.flatnonzero(self._is_category)}
         init = nn.initializers.RandomNormal(1 / math.sqrt(self.hidden + len(self.inputs)))
+        if self.detects:
+            specs["detect/W"] = ParamSpec((width, values), init)
+            specs["detect/b"] = ParamSpec((values,), nn.initializers.Zeros())
         return specs | {f"{name}/E": ParamSpec((count, 2 * width + 1), init) for name, count in rows.items() if count}
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
@@ -116,6 +131,7 @@ class Denoiser(nn.Layer):
         dtype = p["input"]["b"].dtype
         clean, states = self._split(x)
         values, observed = self._corrupt(x, clean, states, ctx) if ctx.train and self.noise else (clean, states)
+        noise = values - clean
         values = values.clip(-self._bounds, self._bounds).astype(dtype)
         marks = np.zeros((len(x), self._counts.sum()), dtype)
         np.put_along_axis(marks, self._starts + observed, 1, axis=1)
@@ -135,7 +151,10 @@ class Denoiser(nn.Layer):
             return h
         z = h @ table[:, width:-1].T + table[:, -1]
         z = z + self._build_offsets(values, observed)
-        return np.concatenate([z, clean.astype(dtype), states.astype(dtype)], axis=1)
+        outputs = [z, clean.astype(dtype), states.astype(dtype)]
+        if self.detects:
+            outputs += [nn.apply_layer(nn.Dense(len(self.positions)), p["detect"], h, ctx), noise.astype(dtype)]
+        return np.concatenate(outputs, axis=1)
 
     def list_product_weights(self, in_shape: Shape) -> Sequence[str]:
         return [name for name in self.declare_params(in_shape) if name.endswith("/W")]
@@ -227,12 +246,17 @@ class DenoisingLoss(nn.Loss):
 
     Its prediction is one error per row.
 
+    A network learns to explain the anomalies among its training rows too. A detector's error therefore adds two kinds
+    of evidence: the negative log-probability that a value is clean given its row, and the value's distance into the
+    tails of its column, which training cannot reduce. The first grows slowly, so that it does not drown the second.
+
     Args:
         owners: The column of each value.
         counts: The number of states of each column.
-        prior: Weight of the squared values in a row's error, which makes it grow towards the edge of the data.
+        prior: Weight in a row's error of the squared distances by which the values exceed `tail_start` in magnitude.
         contamination: The share of the training rows whose error is to exceed `threshold`.
         threshold: The error above which a row is flagged, once it is calibrated.
+        detects: Whether the network also classifies each value as clean or corrupted.
     """
 
     owners: Sequence[int] = ()
@@ -240,15 +264,22 @@ class DenoisingLoss(nn.Loss):
     prior: float = 0.0
     contamination: float = 0.0
     threshold: float | None = None
+    detects: bool = False
 
     def __post_init__(self) -> None:
         for name in ("owners", "counts"):
             object.__setattr__(self, name, tuple(getattr(self, name)))
 
+    @property
+    def tail_start(self) -> float:
+        """The magnitude beyond which a value adds to the error whatever the rest of its row."""
+        return TAIL_START if self.detects else 0.0
+
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         restored, logits, clean, states = self.split(z)
         weights = resolve_sample_weights(w, len(z))
-        residuals = (restored - clean) * states[:, self._owners]
+        is_present = states[:, self._owners].astype(z.dtype)
+        residuals = (restored - clean) * is_present
         log_p = self._compute_log_probabilities(logits)
         at = np.arange(len(z))[:, None], self._starts + states
         losses = np.square(residuals) @ self._value_weights - STATE_WEIGHT * log_p[at].sum(axis=1)
@@ -256,7 +287,15 @@ class DenoisingLoss(nn.Loss):
         dlogits[at] -= 1
         dz = np.zeros_like(z)
         predicted = np.concatenate([2 * self._value_weights * residuals, STATE_WEIGHT * dlogits], axis=1)
-        dz[:, : predicted.shape[1]] = predicted * (weights[:, None] / len(self.counts))
+        dz[:, : predicted.shape[1]] = predicted
+        if self.detects:
+            log_odds, noise = self._split_detections(z)
+            targets = np.minimum(np.square(noise / NOISE_RESOLUTION), 1)
+            surprise = _softplus(log_odds)
+            shares = DETECTION_WEIGHT * self._value_weights * is_present
+            losses += (shares * (surprise - targets * log_odds)).sum(axis=1)
+            self._split_detections(dz)[0][:] = shares * (np.exp(log_odds - surprise) - targets)
+        dz *= weights[:, None] / len(self.counts)
         return float(losses @ weights) / len(self.counts), float(weights.sum()), dz
 
     def to_predictions(self, z: Array) -> Array:
@@ -271,18 +310,24 @@ class DenoisingLoss(nn.Loss):
         log_p = np.take_along_axis(self._compute_log_probabilities(logits), self._starts + states, axis=1)
         # The factor 1 - p makes the doubt about an ordinary state as small as the squared error of an ordinary value.
         errors = STATE_WEIGHT * np.expm1(log_p) * log_p
-        squares = (np.square(restored - clean) + self.prior * np.square(clean)) * self._value_weights
+        terms = np.square(restored - clean) + self.prior * np.square((np.abs(clean) - self.tail_start).clip(0))
+        if self.detects:
+            log_odds, _ = self._split_detections(z)
+            terms = VALUE_SHARE * (terms + DETECTION_WEIGHT * _softplus(log_odds.astype(np.float64)))
         if self.owners:
             columns, starts = np.unique(self._owners, return_index=True)
-            errors[:, columns] += np.add.reduceat(squares, starts, axis=1) * states[:, columns]
+            errors[:, columns] += np.add.reduceat(terms * self._value_weights, starts, axis=1) * states[:, columns]
         return np.asarray(errors / len(self.counts))
 
     def split(self, z: Array) -> tuple[Array, Array, Array, Array]:
         """Split outputs into restored values (N, V), logits (N, states), clean values and clean states (N, columns)."""
-        restored, logits, clean, states = np.split(
-            z, np.cumsum([len(self.owners), sum(self.counts), len(self.owners)]), 1
-        )
+        widths = [len(self.owners), sum(self.counts), len(self.owners), len(self.counts)]
+        restored, logits, clean, states, _ = np.split(z, np.cumsum(widths), axis=1)
         return restored, logits, clean, states.astype(np.intp)
+
+    def _split_detections(self, z: Array) -> list[Array]:
+        """Return views (N, V) of a detector's logits and of the noise."""
+        return np.split(z[:, -2 * len(self.owners) :], 2, axis=1)
 
     def _compute_log_probabilities(self, logits: Array) -> Array:
         shifted = logits - np.repeat(np.maximum.reduceat(logits, self._starts, axis=1), self.counts, axis=1)

@@ -14,7 +14,15 @@ from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.nn.layer import Params
 from sparkdl.nn.onnx.common import DOUBLE, FLOAT, INT64, ExportedTensor, GraphOutput
 from sparkdl.nn.onnx.writer import GraphWriter
-from sparkdl.tasks._denoising.network import MAX_STATES, PRESENT, STATE_WEIGHT, Denoiser, DenoisingLoss
+from sparkdl.tasks._denoising.network import (
+    DETECTION_WEIGHT,
+    MAX_STATES,
+    PRESENT,
+    STATE_WEIGHT,
+    VALUE_SHARE,
+    Denoiser,
+    DenoisingLoss,
+)
 
 
 @dataclass(frozen=True)
@@ -60,7 +68,8 @@ class DenoiserGraph:
         is_marked = graph.emit("Equal", graph.take(self._states, self._state_owners), indices.astype(np.float32))
         self._marks = graph.emit("Cast", is_marked, to=FLOAT)
         self._clean = graph.take(x, net.positions) if net.positions else None
-        self._z = self._emit_network(p)
+        self._z, h = self._emit_network(p)
+        self._log_odds = graph.apply_dense(h, p["detect"]) if net.detects else None
 
     def _emit_states(self, x: ExportedTensor) -> ExportedTensor:
         graph = self._graph
@@ -71,8 +80,8 @@ class DenoiserGraph:
         is_present = graph.emit("Sign", graph.multiply(graph.emit("Abs", x), membership))
         return graph.emit("Where", net._is_category, categories, is_present)
 
-    def _emit_network(self, p: Params) -> ExportedTensor:
-        """Return the restored values and the logits of the states."""
+    def _emit_network(self, p: Params) -> tuple[ExportedTensor, ExportedTensor]:
+        """Return the restored values with the logits of the states, and the last hidden layer."""
         graph = self._graph
         net = self._net
         inputs = self._marks
@@ -93,7 +102,7 @@ class DenoiserGraph:
             h = graph.writer.concatenate([graph.emit("Relu", graph.apply_dense(h, p["decode"])), code])
         z = graph.apply_dense(h, {"W": table[:, width:-1].T, "b": table[:, -1]})
         bypass = np.append(np.full(self._value_count, not net.dim), net._evidence[self._state_owners])
-        return graph.emit("Add", z, graph.emit("Mul", inputs, bypass.astype(np.float32)))
+        return graph.emit("Add", z, graph.emit("Mul", inputs, bypass.astype(np.float32))), h
 
     def _emit_logits(self, column: int, first_state: int = 0) -> ExportedTensor:
         start = self._value_count + self._net._starts[column]
@@ -109,10 +118,14 @@ class DenoiserGraph:
         total = graph.emit("Mul", graph.sum(state_errors), STATE_WEIGHT)
         if self._clean is not None:
             residuals = graph.emit("Sub", graph.take(self._z, range(self._value_count)), self._clean)
-            priors = graph.emit("Mul", graph.emit("Pow", self._clean, 2), loss.prior)
-            squares = graph.emit("Add", graph.emit("Pow", residuals, 2), priors)
+            tails = graph.emit("Relu", graph.emit("Sub", graph.emit("Abs", self._clean), loss.tail_start))
+            priors = graph.emit("Mul", graph.emit("Pow", tails, 2), loss.prior)
+            terms = graph.emit("Add", graph.emit("Pow", residuals, 2), priors)
+            if self._log_odds is not None:
+                surprise = graph.emit("Mul", graph.emit("Softplus", self._log_odds), DETECTION_WEIGHT)
+                terms = graph.emit("Mul", graph.emit("Add", terms, surprise), VALUE_SHARE)
             weights = graph.emit("Mul", graph.take(self._states, loss.owners), loss._value_weights)
-            total = graph.emit("Add", total, graph.sum(graph.emit("Mul", squares, weights)))
+            total = graph.emit("Add", total, graph.sum(graph.emit("Mul", terms, weights)))
         score = graph.emit("Div", total, len(columns))
         flat = graph.writer.add_node("Squeeze", [score.name, graph.writer.add_int_constant(1)], ())
         return {"output": GraphOutput(flat)}

@@ -18,6 +18,7 @@ from sparkdl.data import DataInfo, DataSpec, Number, Preprocess, TableEncoder
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number
 from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.io.normalize import trim_and_mask_missing
+from sparkdl.data.rules import SMALL_BATCH_VERSION
 from sparkdl.data.tabular._kinds.base import Feature
 from sparkdl.data.tabular._kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular._kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
@@ -49,7 +50,9 @@ LR = 4e-3
 MAX_DIM = 32
 MIN_CATEGORY_COUNT = 3  # in columns with many values, so that ids are not memorized
 MIN_BOUND = 6.0  # standard deviations
-PRIOR = 0.002
+PRIOR = 0.6
+PLAIN_PRIOR = 0.002  # of a network that only restores its values, as those of 0.3.0 do
+DETECTION_VERSION = 5  # of the defaults
 YEAR = 360 * 1440 * MINUTE
 LABELS = {"1": 1.0, "1.0": 1.0, "true": 1.0, "0": 0.0, "0.0": 0.0, "false": 0.0, None: UNKNOWN, "nan": UNKNOWN}
 
@@ -250,7 +253,7 @@ class DenoisingTask(NetworkTask):
 
 
 class Anomaly(DenoisingTask):
-    """Scores a row by the noise that a denoiser without a bottleneck finds in it."""
+    """Scores a row by the noise that a denoiser without a bottleneck finds in it, and by its extreme values."""
 
     name = "anomaly"
     network = "anomaly"
@@ -261,7 +264,19 @@ class Anomaly(DenoisingTask):
     def build_model(self, data: DataInfo, options: Mapping[str, Any], loss: nn.Loss | None) -> tuple[nn.Layer, nn.Loss]:
         parsed = self._parse_options(options)
         net = self._build_denoiser(data, parsed, 0)
-        return net, net.build_loss(prior=PRIOR, contamination=parsed.contamination)
+        version = data.spec.defaults_version
+        # With a strategy that keeps small batches, a new model records an earlier version.
+        is_current = version >= DETECTION_VERSION or version == SMALL_BATCH_VERSION
+        return self._complete_model(net, is_current and bool(net.positions), parsed.contamination)
+
+    def match_saved_model(self, net: nn.Layer, loss: nn.Loss, saved: Mapping[str, Any]) -> tuple[nn.Layer, nn.Loss]:
+        assert isinstance(net, Denoiser)
+        assert isinstance(loss, DenoisingLoss)
+        return self._complete_model(net, saved.get("model.detects", False), loss.contamination)
+
+    def _complete_model(self, net: Denoiser, detects: bool, contamination: float) -> tuple[nn.Layer, nn.Loss]:
+        net = replace(net, detects=detects)
+        return net, net.build_loss(prior=PRIOR if detects else PLAIN_PRIOR, contamination=contamination)
 
     def choose_search_metric(self, spec: DataSpec, searched_keys: Collection[str]) -> Metric | None:
         """Rank by known anomalies, or else by the error on noisy rows. Copying the input would win on clean rows."""

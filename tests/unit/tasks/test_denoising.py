@@ -72,10 +72,10 @@ def make_encoded_rows(count):
     return x
 
 
-@pytest.mark.parametrize("dim", [0, 2])
+@pytest.mark.parametrize(("dim", "detects"), [(0, False), (0, True), (2, False)])
 @long
-def test_gradients_equal_finite_differences(dim):
-    net = network.Denoiser(COLUMNS.parts, (0, 3, 4), (6.0,) * 3, 8, dim, 1.0)
+def test_gradients_equal_finite_differences(dim, detects):
+    net = network.Denoiser(COLUMNS.parts, (0, 3, 4), (6.0,) * 3, 8, dim, 1.0, detects=detects)
     model = nn.Model(net, net.build_loss(), COLUMNS)
     rng = np.random.default_rng(0)
     params, direction = rng.normal(0, 0.3, (2, model.layout.size))
@@ -161,6 +161,34 @@ def test_a_wrong_value_raises_the_score_and_gets_the_attribution(detector, colum
     np.testing.assert_allclose(why.values.sum(axis=1) + why.baseline, scores)
     suspects = 3 if column == "channel" else 1  # it conflicts with the city and the price
     assert why.features.index(column) in why.values.mean(axis=0).argsort()[-suspects:]
+
+
+@long
+def test_a_group_of_anomalies_among_the_training_rows_is_found():
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(500, 6))
+    x[:25] = 3 + 0.1 * x[:25]
+    rows = pd.DataFrame(x).add_prefix("x")
+    net = {"name": "anomaly", "hidden": 32}
+    model = sparkdl.fit(rows, net, DataSpec(list(rows)), training={"epochs": 40}, optimizer={"lr": 0.03}, workers=1)
+    scores = model.predict(rows)
+    assert (scores[:25, None] > scores[25:]).mean() > 0.85
+
+
+@pytest.mark.parametrize(("version", "detects"), [(3, True), (4, False), (5, True)])
+@long
+def test_a_resumed_or_fine_tuned_detector_keeps_its_method(version, detects, tmp_path):
+    def fit(epochs, spec, **options):
+        return sparkdl.fit(
+            LATER, {"name": "anomaly", "hidden": 8}, spec, training={"epochs": epochs}, workers=1, **options
+        )
+
+    plan = sparkdl.CheckpointPlan(str(tmp_path / "checkpoints"))
+    first = fit(1, DataSpec("size", defaults_version=version), checkpoints=plan)
+    resumed = fit(2, DataSpec("size", defaults_version=version), checkpoints=plan)
+    first.save(tmp_path / "model")
+    tuned = fit(1, DataSpec("size"), weights=tmp_path / "model", strategy="model_averaging")  # which records version 3
+    assert [each.model.loss.detects for each in (first, resumed, tuned)] == [detects] * 3
 
 
 @long

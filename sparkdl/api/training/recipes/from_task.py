@@ -12,7 +12,7 @@ from sparkdl.api.training.defaults._components import FitComponents
 from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.fields import is_omitted
-from sparkdl.nn import Loss
+from sparkdl.nn import Layer, Loss
 from sparkdl.tasks.network_task import NetworkTask
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Metric, Training
@@ -36,7 +36,7 @@ class TaskRecipe(Recipe):
         unset = {name: getattr(defaults.training, name) for name in _list_unset_options(given.training)}
         replaced = {type(callback) for callback in given.callbacks}
         return FitComponents(
-            self.task.build_model(info, self.options, given.loss)[1],
+            self._build_model(info, given.loss, origin)[1],
             given.optimizer or defaults.optimizer,
             given.schedule or defaults.schedule,
             replace(given.training, **unset),
@@ -44,7 +44,11 @@ class TaskRecipe(Recipe):
         )
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
-        return self.task.build_model(info, self.options, None)[0]
+        return self._build_model(info, None, origin)[0]
+
+    def _build_model(self, info: DataInfo, loss: Loss | None, origin: Origin) -> tuple[Layer, Loss]:
+        built = self.task.build_model(info, self.options, loss)
+        return self.task.match_saved_model(*built, origin.network_config) if origin.network_config else built
 
     def choose_search_metric(
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]

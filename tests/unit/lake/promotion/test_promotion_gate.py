@@ -237,8 +237,8 @@ def test_detector_that_finds_more_wins_whatever_its_error():
     x, noise = np.random.default_rng(0).normal(size=(2, 1200))
     rows = pa.table({"x": x, "z": x + 0.1 * noise})
     good, poor = (
-        sparkdl.fit(rows[:600], "anomaly", {"features": ["x", "z"]}, workers=1, **options)
-        for options in ({"training": {"epochs": 100}}, {"training": {"epochs": 1}, "optimizer": {"lr": 1e-5}})
+        sparkdl.fit(rows[:600], net, {"features": ["x", "z"]}, workers=1, training={"epochs": epochs})
+        for net, epochs in (("anomaly", 100), ({"name": "anomaly", "noise": 1e-3}, 15))
     )
     worse = evaluate_candidate(poor, good, rows[600:], None, CONFIG)
     assert worse.score.challenger < worse.score.champion
