@@ -16,10 +16,12 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ[_name] = "1"
 
 import multiprocessing
+import re
 import statistics
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -29,6 +31,7 @@ from _torch_modules import WORKLOADS
 from report import Row, arguments, report
 
 import sparkdl
+from sparkdl.ops.norm import channel_sum
 
 LR = 1e-4
 STEPS_PER_EPOCH = 20
@@ -80,15 +83,25 @@ def train_with_torch(name: str, should_continue: Callable[[], bool], is_channels
             return
 
 
+def read_megabytes(field: str) -> float:
+    """Return this process's current ("VmRSS") or peak ("VmHWM") resident memory."""
+    (kib,) = re.findall(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text(encoding="utf-8"))
+    return int(kib) / 1024
+
+
 def serve(pipe: Connection, name: str, mode: str) -> None:
-    """Train, and after each step send its CPU time and wait."""
+    """Train, and after each step send its CPU time and its peak memory, and wait."""
     torch.manual_seed(0)
+    WORKLOADS[name].build()  # imports its classes
+    channel_sum(np.ones((2, 2), np.float32))  # loads what compiled kernels need, as torch's are loaded
+    before_mb = read_megabytes("VmRSS")
     started = time.process_time()
 
     def should_continue() -> bool:
         nonlocal started
-        pipe.send(time.process_time() - started)
+        pipe.send((time.process_time() - started, read_megabytes("VmHWM") - before_mb))
         answer: bool = pipe.recv()
+        Path("/proc/self/clear_refs").write_text("5", encoding="utf-8")  # resets the peak
         started = time.process_time()
         return answer
 
@@ -98,8 +111,8 @@ def serve(pipe: Connection, name: str, mode: str) -> None:
         train_with_torch(name, should_continue, mode == "channels_last")
 
 
-def measure(name: str, seconds: float) -> Row:
-    """Alternate between the libraries, and return their median rates."""
+def measure(name: str, seconds: float) -> list[Row]:
+    """Alternate between the libraries, and return their median rates and their peak memory."""
     batch = WORKLOADS[name].draw(np.random.default_rng(0))
     context = multiprocessing.get_context("spawn")
     pipes = []
@@ -110,15 +123,19 @@ def measure(name: str, seconds: float) -> Row:
         pipes.append(ours)
     for pipe in pipes:
         pipe.recv()  # the first step includes importing and compiling
-    times: list[list[float]] = [[] for _ in pipes]
+    steps: list[list[tuple[float, float]]] = [[] for _ in pipes]
     end = time.monotonic() + seconds
-    while time.monotonic() < end or len(times[0]) < 2 * STEPS_PER_TURN:
-        for pipe, own in zip(pipes, times, strict=True):
+    while time.monotonic() < end or len(steps[0]) < 2 * STEPS_PER_TURN:
+        for pipe, own in zip(pipes, steps, strict=True):
             own += [pipe.send(True) or pipe.recv() for _ in range(STEPS_PER_TURN + 1)][1:]
     for pipe in pipes:
         pipe.send(False)
-    rate, *rivals = (len(batch["labels"]) / statistics.median(own) for own in times)
-    return Row.more_is_better(name, rate, max(rivals), "samples/s")
+    rate, *rates = (len(batch["labels"]) / statistics.median(step_s for step_s, _ in own) for own in steps)
+    peak, *peaks = (max(mb for _, mb in own) for own in steps)
+    return [
+        Row.more_is_better(name, rate, max(rates), "samples/s"),
+        Row.less_is_better(f"{name} memory", peak, min(peaks), "MB"),
+    ]
 
 
 def main() -> None:
@@ -129,7 +146,7 @@ def main() -> None:
     args = parser.parse_args()
     if unknown := set(args.modules) - set(WORKLOADS):
         parser.error(f"unknown modules {', '.join(sorted(unknown))}; there are {', '.join(WORKLOADS)}")
-    report([measure(name, args.seconds) for name in args.modules or WORKLOADS], args.json)
+    report([row for name in args.modules or WORKLOADS for row in measure(name, args.seconds)], args.json)
 
 
 if __name__ == "__main__":
