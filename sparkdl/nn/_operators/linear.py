@@ -271,14 +271,18 @@ def _to_channels_last(weight: Any) -> Any:
     shape = (filters, channels, math.prod(kernel))
     W = allocate_aligned(shape[::-1], weight.dtype)
     copy_filters(stop_gradient(weight).reshape(shape), W, True)
+    return record(W.reshape(*kernel, channels, filters), (weight, lambda dW: functools.partial(_add_filter_grad, dW)))
 
-    def add_to(dW: Array, total: Any) -> None:
-        first = get_unwritten_array(total)
-        converted = np.empty(weight.shape, W.dtype) if first is None else first
-        copy_filters(dW.reshape(shape[::-1]), converted.reshape(shape), False)
-        add_gradient(total, converted)
 
-    return record(W.reshape(*kernel, channels, filters), (weight, lambda dW: functools.partial(add_to, dW)))
+def _add_filter_grad(dW: Array, total: Any) -> None:
+    """Add a gradient (*kernel, C, F) to the accumulator of filters (F, C, *kernel), in place."""
+    *kernel, channels, filters = dW.shape
+    shape = (filters, channels, math.prod(kernel))
+    converted = get_unwritten_array(total)
+    if converted is None:
+        converted = np.empty((filters, channels, *kernel), dW.dtype)
+    copy_filters(dW.reshape(shape[::-1]), converted.reshape(shape), False)
+    add_gradient(total, converted)
 
 
 @register("conv_transpose1d")

@@ -1,6 +1,8 @@
 """Fused operators and fast paths of imported modules, beside PyTorch and on the arguments that they leave alone."""
 
+import gc
 import math
+import weakref
 
 import numpy as np
 import pytest
@@ -101,13 +103,21 @@ def test_outputs_and_gradients_are_those_of_pytorch(name, dtype):
     assert_matches_torch(module, lambda rows: [torch.randn(rows, *shape, dtype=getattr(torch, dtype))], dtype)
 
 
-@pytest.mark.parametrize("name", [*FUSED, "another cubic"])
-def test_only_exact_patterns_are_replaced(name):
+@pytest.mark.parametrize("name", FUSED | OTHERS)
+def test_only_exact_patterns_are_replaced_and_a_pass_leaves_no_garbage(name):
     module, shape = (FUSED | OTHERS)[name]
     graph = nn.from_torch(module, torch.randn(2, *shape))
     replaced = replace_patterns(graph.steps, [graph.outputs[0].name])
     new = {step.operator for step in replaced} - {step.operator for step in graph.steps}
     assert new == ({name.split()[0]} if name in FUSED else set())
+    model = nn.Model(graph, nn.MSE(), graph.in_shape)
+    params = model.init(np.random.default_rng(0))
+    gc.disable()  # a reference cycle would keep the activations of many steps
+    try:
+        tape = weakref.ref(model.forward(params, np.ones((2, *shape)), nn.Ctx(train=True))[1]._tape)
+        assert tape() is None
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize(
