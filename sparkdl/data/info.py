@@ -20,6 +20,7 @@ from sparkdl.data.stats._label_stats import LabelSummary
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.column_types import Kind, kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
+from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.values import max_batch_rows
 
 if TYPE_CHECKING:
@@ -99,6 +100,22 @@ class DataInfo:
         None if the data has no such column and therefore needs no limit.
         """
         return max_batch_rows(self.preprocess.columns) if isinstance(self.preprocess, TableEncoder) else None
+
+    @property
+    def _statistics(self) -> TargetStatistics | None:
+        """The target statistics, if the model reads any."""
+        return self.preprocess.statistics if isinstance(self.preprocess, TableEncoder) else None
+
+    def _with_statistics(self, statistics: TargetStatistics | None) -> DataInfo:
+        """Return the description of a table with other target statistics, and without the counts of its values."""
+        assert isinstance(self.preprocess, TableEncoder)
+        encoder = replace(self.preprocess, statistics=statistics, value_counts=None)
+        return replace(self, preprocess=encoder, shape=encoder.shape)
+
+    def _encode_out_of_fold(self, stored: Array) -> Array:
+        """Convert the features of a fit's shards to network inputs that do not depend on their own labels."""
+        fitted = self.preprocess
+        return fitted(stored, out_of_fold=True) if isinstance(fitted, TableEncoder) else fitted(stored)
 
     @property
     def scoring_spec(self) -> DataSpec:
@@ -239,4 +256,6 @@ def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     for name in ("task", "target_center", "target_width", "ambiguous", "arguments"):
         if not fields[name]:
             del fields[name]  # which keeps the model readable by releases without these keys
+    if spec.target_statistics is None:
+        del fields["target_statistics"]
     return fields | {"columns": columns, "numbers": numbers}

@@ -41,6 +41,7 @@ class Rules:
         grows_batches: Large data gets large batches.
         bags_small_tables: The networks of a bagged model train separately, and small tables are bagged by default.
         marks_ambiguous_columns: A column whose kind is a guess is read in both ways.
+        adds_target_statistics: The "tabular" network reads label means for categories with many rare values.
     """
 
     uses_tuned_hyperparameters: bool = _since(2)
@@ -59,6 +60,7 @@ class Rules:
     grows_batches: bool = _since(4)
     bags_small_tables: bool = _since(4)
     marks_ambiguous_columns: bool = _since(5)
+    adds_target_statistics: bool = _since(5)
 
     @staticmethod
     @cache

@@ -128,10 +128,12 @@ class DataSpec:
         category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
             "tabular" model uses 10.
+        target_statistics: Give the network the mean label and the row count of each value in categorical columns with
+            over 100 values, and of their pairs. By default, the "tabular" model does so if many values are rare.
         defaults_version: The rules for defaults: 1 for those of sparkdl 0.1.0 and 2 for those of 0.2.0. 3 adds checks
             and encodings for messy columns and labels, 4 adds large batches on large data and bagging on small
-            tables, and 5 detects `ambiguous` columns. If omitted, a new model gets the newest rules that its strategy
-            supports. Resuming and fine-tuning use the version of the stored model.
+            tables, and 5 adds `ambiguous` columns and `target_statistics`. If omitted, a new model gets the newest
+            rules that its strategy supports. Resuming and fine-tuning use the version of the stored model.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -175,6 +177,7 @@ class DataSpec:
     unlabelled: int | None = field(default=None, kw_only=True)
     min_category_count: int = field(default=OverridableDefaultInt(1), kw_only=True)
     category_dropout: float = field(default=OverridableDefaultFloat(0.0), kw_only=True)
+    target_statistics: bool | None = field(default=None, kw_only=True)
     defaults_version: int = field(default=2, kw_only=True)
     task: str | _NamedTask | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The loss whose domain decides which labels are invalid. Training and scoring set it, and it is not saved.
@@ -205,6 +208,7 @@ class DataSpec:
             ("channels", self.channels, (None, 1, 3, 4)),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
             ("defaults_version", self.defaults_version, (1, 2, 3, 4, 5)),
+            ("target_statistics", self.target_statistics, (None, True, False)),
             ("dtype", self.dtype, ("float32", "float64")),
         ):
             if value not in allowed:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
@@ -84,7 +85,14 @@ def have_same_data_encoding(a: DataInfo, b: DataInfo) -> bool:
     same = (a.shape, a.target_shape, a.labels, a.spec.features) == (b.shape, b.target_shape, b.labels, b.spec.features)
     if a.spec.tags != b.spec.tags or (len(a.spec.label_columns) > 1 and a.spec.label != b.spec.label):
         return False
-    return same and a.preprocess.to_json() == b.preprocess.to_json()
+    return same and _describe_encoding(a) == _describe_encoding(b)
+
+
+def _describe_encoding(info: DataInfo) -> dict[str, Any]:
+    """Return the saved preprocessing without the sums of target statistics, since bagging adds rows to those."""
+    saved = info.preprocess.to_json()
+    saved.get("statistics", {}).pop("totals", None)
+    return saved
 
 
 def _unwrap_ensemble_loss(loss: Loss) -> Loss:

@@ -70,6 +70,7 @@ MAX_SHOWN_FAILURES = 3  # errors listed if all trials fail
 
 INFERS_KINDS = "data.infers_kinds"  # a saved setting, which searches of earlier releases lack
 MARKS_AMBIGUOUS = "data.marks_ambiguous"  # likewise
+ADDS_STATISTICS = "data.adds_statistics"  # likewise
 FOLLOWS_FIT = "tune.follows_fit"  # likewise
 
 
@@ -251,9 +252,12 @@ def run_search(
         inference = choose_inference(request)
         if saved:  # a journal keeps its columns and its validation split
             inference = inference._replace(
-                infers_kinds=saved.get(INFERS_KINDS, False), marks_ambiguous=saved.get(MARKS_AMBIGUOUS, False)
+                infers_kinds=saved.get(INFERS_KINDS, False),
+                marks_ambiguous=saved.get(MARKS_AMBIGUOUS, False),
+                adds_statistics=saved.get(ADDS_STATISTICS, False),
             )
         settings = pin_defaults_version(settings, tune, choose_defaults_version(request, start), saved)
+        varies_model = bool({"model", "model.name"} & {*tune.space.distributions})
         shard_cache = ShardCache(
             data,
             valid,
@@ -261,10 +265,11 @@ def run_search(
             start,
             tune.workers,
             master,
-            detect_text=inference.detects_text and not {"model", "model.name"} & {*tune.space.distributions},
+            detect_text=inference.detects_text and not varies_model,
             infer_kinds=inference.infers_kinds,
             marks_ambiguous=inference.marks_ambiguous,
             choose_holdout=inference.chooses_holdout and follows_fit,
+            adds_statistics=inference.adds_statistics and not varies_model,
         )
         stack.enter_context(shard_cache)
         trials = TrialFactory(
@@ -345,6 +350,7 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         "data.rows": info.checksum,
         INFERS_KINDS: trial_factory.shard_cache.infers_kinds,
         MARKS_AMBIGUOUS: trial_factory.shard_cache.marks_ambiguous,
+        ADDS_STATISTICS: trial_factory.shard_cache.adds_statistics,
         FOLLOWS_FIT: trial_factory.follows_fit,
     }
     return trial_factory.settings.to_json() | sampler | space | rest

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from sparkdl.api.sources import Master, create_backend
 from sparkdl.api.training.dataset import Inference, open_examples
 from sparkdl.api.training.resume import StartingPoint
+from sparkdl.api.training.target_statistics import add_target_statistics
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataSpec, Placement
 from sparkdl.tasks.registry import choose_task
@@ -39,6 +40,7 @@ class ShardCache:
         infer_kinds: Whether new models detect identifiers, and numbers and times that are written as strings.
         marks_ambiguous: Whether such a guess keeps both readings of the column.
         choose_holdout: Whether text and images get their own default validation split.
+        adds_statistics: Whether new models get target statistics where they help.
     """
 
     def __init__(
@@ -54,6 +56,7 @@ class ShardCache:
         infer_kinds: bool = False,
         marks_ambiguous: bool = False,
         choose_holdout: bool = False,
+        adds_statistics: bool = False,
     ) -> None:
         self.data = data
         self.held_out = valid is not None
@@ -62,6 +65,7 @@ class ShardCache:
         self.classes = classes
         self.infers_kinds = infer_kinds and (start is None or start.is_from_scratch)
         self.marks_ambiguous = marks_ambiguous
+        self.adds_statistics = adds_statistics
         self._master = master
         self._start = start or StartingPoint({})
         self._inference = Inference(detect_text, infer_kinds, marks_ambiguous, choose_holdout)
@@ -90,6 +94,7 @@ class ShardCache:
             )
             backend = create_backend(self.data, self.workers, self._master)
             entry = backend, self._stack.enter_context(source.write_shards(final, ranks))
+            add_target_statistics(entry[1], backend, self._start, self.adds_statistics)
             self._cache.append((cache_key, entry))
             return entry
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array, Shape
+from sparkdl.api.inference._onnx_statistics import emit_target_statistics, list_exported_features
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular._kinds.base import Feature
 from sparkdl.data.tabular._kinds.numeric import choose_float_dtype, is_lossy_in_float32
@@ -54,6 +55,7 @@ def export_with_sidecar(model: Model, params: Array, data: DataInfo, input_dtype
             name = feature.column.name
             part = feature._emit_onnx(_ColumnExporter(writer, name, dtypes[name]))
             writer.parts[name] = _emit_cast(writer, part, "float64", "float32") if dtypes[name] == "float64" else part
+        emit_target_statistics(writer, data.preprocess)
         x = emit_tabular_input(writer, data.preprocess.shape)
     else:
         x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape)
@@ -80,7 +82,7 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
         name: {"kind": "number", "dtype": dtype} for name, dtype in _choose_input_dtypes(data, input_dtype).items()
     }
     if isinstance(data.preprocess, TableEncoder):
-        for feature in data.preprocess._used_features:
+        for feature in list_exported_features(data.preprocess):
             inputs[feature.column.name] |= _describe_feature_encoding(feature)
     return {
         "format_version": FORMAT_VERSION,

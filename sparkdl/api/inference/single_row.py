@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import date
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -39,15 +39,18 @@ class RowEncoder:
     The result equals that of batch preprocessing. Threads may share an instance.
     """
 
-    def __init__(self, info: DataInfo) -> None:
+    def __init__(self, info: DataInfo, *, logs_unseen: bool = True) -> None:
         self._info = info
         features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
         self._supported = not info.spec.entries and not any(feature.column.is_variable_length for feature in features)
         self._columns = [
-            RawColumnValueEncoder(info, feature).build_single_value_encoder()
+            RawColumnValueEncoder(info, feature, logs_unseen=logs_unseen).build_single_value_encoder()
             for feature in features
             if self._supported and not feature.column.origin
         ]
+        self._keys = None
+        if isinstance(info.preprocess, TableEncoder) and info.preprocess.statistics is not None:
+            self._keys = RowEncoder(replace(info, preprocess=info.preprocess.key_encoder), logs_unseen=False)
 
     def encode(self, row: Mapping[str, Any]) -> Array | None:
         """Convert a dict of feature values to a network input (1, *shape).
@@ -62,9 +65,14 @@ class RowEncoder:
         if not self._columns:
             return self._encode_numeric_row(values)
         try:
-            return np.array([[x for encode, value in zip(self._columns, values, strict=True) for x in encode(value)]])
+            x = self._encode_columns(values)
+            keyed = None if self._keys is None else self._keys._encode_columns(values)
         except (DataError, ValueError, TypeError, OverflowError, NotImplementedError):
             return None
+        return x if keyed is None else cast(TableEncoder, self._info.preprocess).append_statistics(x, keyed)
+
+    def _encode_columns(self, values: list[Any]) -> Array:
+        return np.array([[x for encode, value in zip(self._columns, values, strict=True) for x in encode(value)]])
 
     def _encode_numeric_row(self, values: list[Any]) -> Array | None:
         """Preprocess one row of an all-numeric model. Return None unless each input is a plain int or float."""
@@ -79,7 +87,8 @@ class RawColumnValueEncoder:
     # Pickled models of version 0.2.0 refer to these methods. `TrainedModel` discards the unpickled encoder.
     _encode_number = _encode_time = None
 
-    def __init__(self, info: DataInfo, feature: Feature) -> None:
+    def __init__(self, info: DataInfo, feature: Feature, *, logs_unseen: bool = True) -> None:
+        self._logs_unseen = logs_unseen and feature._vocabulary is not None
         self._feature = feature
         self._name = feature.column.name
         used = info.preprocess._used_features if isinstance(info.preprocess, TableEncoder) else ()
@@ -116,7 +125,7 @@ class RawColumnValueEncoder:
         if cacheable and (cached := self._cache.get((type(value), value))) is not None:
             return cached
         x: list[float] = self.encode_batch([convert_numpy_time(value)])[0].tolist()
-        if self._feature._vocabulary is not None and UNSEEN in x[: self._feature.input_spec.width]:
+        if self._logs_unseen and UNSEEN in x[: self._feature.input_spec.width]:
             log_unseen_categories({self._name: 1}, 1)
         if cacheable and len(self._cache) < MAX_CACHED:
             self._cache[type(value), value] = x

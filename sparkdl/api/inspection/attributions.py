@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -106,16 +106,15 @@ class Explainer:
         count = len(self.features)
         step = max(1, scorer.max_rows_per_chunk // (count + 1))
         result = np.zeros((len(x), count + 1))
-        widths = [at.stop - at.start for at in self.features.values()]
+        owners = map_inputs_to_features(scorer.data, self.features)
         for start in range(0, len(x), step):
             rows = x[start : start + step]
             sums = result[start : start + step]
             output = scorer.predict_preprocessed(rows).argmax(axis=1) if self.output is None else self.output
             for rank in self.ranks:
-                from_row = np.repeat(rank, widths) < np.arange(count + 1)[:, None]  # (F + 1, width)
-                y = scorer.predict_preprocessed(
-                    np.where(from_row, rows[:, None], self.baseline).reshape(-1, x.shape[1])
-                )
+                from_row = rank[owners] < np.arange(count + 1)[:, None]  # (F + 1, width)
+                mixed = np.where(from_row, rows[:, None], self.baseline).reshape(-1, x.shape[1])
+                y = scorer.predict_preprocessed(refresh_statistics(scorer.data, mixed))
                 path = y.reshape(len(rows), count + 1, -1)[np.arange(len(rows)), :, output].astype(np.float64)
                 sums += np.column_stack([np.diff(path)[:, rank], path[:, 0]])
         return result / len(self.ranks)
@@ -138,6 +137,28 @@ def map_features_to_input_slices(info: DataInfo, purpose: str) -> dict[str, slic
     if len(names) != info.shape[0]:
         names = tuple(f"{names[0]}[{i}]" for i in range(info.shape[0]))
     return {name: slice(i, i + 1) for i, name in enumerate(names)}
+
+
+def map_inputs_to_features(info: DataInfo, features: Mapping[str, slice]) -> Array:
+    """Return the index of the feature that each network input (width,) belongs to.
+
+    Target statistics have the index -1, because they follow from their keys, which do belong to a feature.
+    """
+    owners = np.full(info.shape[0], -1)
+    for i, at in enumerate(features.values()):
+        owners[at] = i
+    if isinstance(info.preprocess, TableEncoder) and info.preprocess.statistics is not None:
+        origins = {column.name: column.origin or column.name for column in info.preprocess.columns}
+        for name, position in info.preprocess.statistics.key_positions.items():
+            owners[position] = list(features).index(origins[name])
+    return owners
+
+
+def refresh_statistics(info: DataInfo, x: Array) -> Array:
+    """Update any target statistics of rows x (N, width) that mix the features of other rows, in place. Return x."""
+    if info._statistics is not None:
+        info._statistics.refresh(x)
+    return x
 
 
 def _draw_feature_permutations(features: int, permutations: int) -> Array:
@@ -178,8 +199,10 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
     fitted = info.preprocess
     if isinstance(fitted, TableEncoder):
         features = [feature for feature in fitted.features if not feature.column.origin]
-        row = {feature: values.get(feature.column.name, feature._choose_baseline()) for feature in features}
-        return np.hstack([RawColumnValueEncoder(info, feature).encode_batch([value]) for feature, value in row.items()])
+        row = [values.get(feature.column.name, feature._choose_baseline()) for feature in features]
+        x = _encode_values(info, fitted, row)
+        keyed = x if fitted.statistics is None else _encode_values(info, fitted.key_encoder, row)
+        return fitted.append_statistics(x, keyed)
     means = np.zeros(len(names)) if fitted.mean is None else fitted.mean / fitted.scale
     try:
         x = np.asarray_chkfinite([[values.get(name, mean) for name, mean in zip(names, means, strict=True)]], float)
@@ -189,3 +212,10 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
             "number, or omit the feature to use its default."
         ) from e
     return fitted(x)
+
+
+def _encode_values(info: DataInfo, encoder: TableEncoder, row: list[Any]) -> Array:
+    """Encode one raw value per feature, column by column."""
+    info = replace(info, preprocess=encoder)
+    features = [feature for feature in encoder.features if not feature.column.origin]
+    return np.hstack([RawColumnValueEncoder(info, f).encode_batch([v]) for f, v in zip(features, row, strict=True)])

@@ -115,7 +115,7 @@ def _evaluate_data_shard(
 ) -> PartialResult:
     """Evaluate one data shard. Return its metric sums and its counts of rows, unseen labels and unseen categories."""
     scorer, reducer = broadcast.value
-    reader = ShardReader(shard, scorer.data)
+    reader = ShardReader(shard, scorer.data, out_of_fold=False)
     counts = np.zeros(2 + len(scorer.categorical_input_slices))
 
     def read_batches() -> Batches:

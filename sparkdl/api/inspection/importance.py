@@ -17,7 +17,7 @@ from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl._text import format_table
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inspection.attributions import map_features_to_input_slices
+from sparkdl.api.inspection.attributions import map_features_to_input_slices, map_inputs_to_features, refresh_statistics
 from sparkdl.api.inspection.evaluate import Batches, _sum_over_examples
 from sparkdl.config import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
@@ -120,9 +120,9 @@ def _measure_importance(
     sign = get_metric_direction(metric.name)
     size = (1 + len(columns) * repeats) * metrics.accumulator_size
     check_memory(8 * size, f"The importance of {len(columns):,} features with repeats = {repeats:,}", "Lower repeats.")
-    reducer = functools.partial(
-        _sum_metrics_with_shuffled_features, metrics, tuple(columns.values()), repeats, rows, seed
-    )
+    owners = map_inputs_to_features(scorer.data, columns)
+    positions = [np.flatnonzero(owners == i) for i in range(len(columns))]
+    reducer = functools.partial(_sum_metrics_with_shuffled_features, metrics, positions, repeats, rows, seed)
     sums = _sum_over_examples(scorer, examples, reducer, size, workers)[0].reshape(-1, metrics.accumulator_size)
     if not sums[0].any():
         raise DataError("importance requires rows with a positive weight; all rows have weight 0.")
@@ -134,7 +134,7 @@ def _measure_importance(
 
 def _sum_metrics_with_shuffled_features(
     metrics: MetricSet,
-    columns: Sequence[slice],
+    columns: Sequence[Array],
     repeats: int,
     rows: int,
     seed: int,
@@ -157,7 +157,8 @@ def _sum_metrics_with_shuffled_features(
         rng = np.random.default_rng((seed, shard, seen))
         for i, (at, _) in enumerate(itertools.product(columns, range(repeats))):
             shuffled = x.copy()
-            shuffled[:, at] = x[rng.permutation(len(x)), at]
+            shuffled[:, at] = x[rng.permutation(len(x))[:, None], at]
+            refresh_statistics(scorer.data, shuffled)
             metrics.update(acc[1 + i], scorer.model.predict_raw(scorer.params, shuffled), y, w)
         seen += len(x)
         if seen >= quota:

@@ -111,9 +111,12 @@ def add_bags(first: TrainedModel, plan: FitPlan, dataset: Dataset, rotates: bool
     """
     signals = TrainState(np.zeros(0))
     with stop_on_interrupt(signals, cancels_jobs=True):
-        bags = [] if signals.stop_reason else _train_bags(plan, dataset, rotates, signals)
-    if signals.stop_reason is not None:
+        rows = None if signals.stop_reason else _collect_rows(dataset.shards, dataset.backend)
+        bags = [] if rows is None else _train_bags(plan, dataset, rows, rotates, signals)
+    if rows is None or signals.stop_reason is not None:
         return replace(first, stop_reason=INTERRUPTED)
+    if rotates and (statistics := first.data._statistics) is not None:
+        first = replace(first, data=first.data._with_statistics(statistics.with_totals(statistics.count([rows.batch]))))
     single = first.model
     model = nn.Model(join_bags(single.net, plan.bags, single.in_shape), single.loss, single.in_shape)
     params = np.empty(model.layout.size, first.params.dtype)
@@ -126,10 +129,9 @@ def add_bags(first: TrainedModel, plan: FitPlan, dataset: Dataset, rotates: bool
     return replace(first, model=model, params=params, updates=updates, verdict=verdict)
 
 
-def _train_bags(plan: FitPlan, dataset: Dataset, rotates: bool, signals: TrainState) -> list[_Bag]:
+def _train_bags(plan: FitPlan, dataset: Dataset, rows: _Rows, rotates: bool, signals: TrainState) -> list[_Bag]:
     backend = dataset.backend
     shards = dataset.shards
-    rows = _collect_rows(shards, backend)
     callbacks = list(_copy_epoch_selection(plan.callbacks))
     work = _Work(plan.fit_spec, callbacks, plan.freeze, rows, plan.bags, rotates, plan.bag_tasks, signals)
     with ExitStack() as stack:
@@ -193,6 +195,10 @@ def _train_bag(work: _Work, number: int) -> _Bag:
     is_valid = select_fold(work.rows.batch[1], work.rows.train_rows, number if work.rotates else 0)
     train, valid = (_take_rows(work.rows.batch, np.flatnonzero(mask)) for mask in (~is_valid, is_valid))
     task = work.task
+    if work.rotates and (statistics := task.info._statistics) is not None:  # they must omit this fold's labels
+        statistics = statistics.with_totals(statistics.count([train]))
+        statistics.refresh(train[0])
+        statistics.refresh(valid[0])
     info = replace(task.info, train_counts=(len(train[1]),), valid_counts=(len(valid[1]),))
     seed = int(np.random.SeedSequence((task.training.seed, BAG_SEEDS, number)).generate_state(1)[0])
     task = replace(task, info=info, training=replace(task.training, seed=seed, virtual_workers=None, profile=False))

@@ -107,12 +107,16 @@ def collect_samples(
 def read_first_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array]:
     """Return the network inputs and the targets of the first training rows, of which there may be fewer."""
     info = shards.info
-    read = partial(_read_first_rows, info.train_counts, count)
-    parts = sorted(
-        backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S)), key=lambda p: p[0]
-    )
-    x = np.concatenate([info.preprocess(rows.x) for _, rows in parts])
-    return x, np.concatenate([info._encode_stored_labels(rows.y) for _, rows in parts])
+    parts = gather_first_rows(shards, backend, count)
+    x = np.concatenate([info._encode_out_of_fold(rows.x) for rows in parts])
+    return x, np.concatenate([info._encode_stored_labels(rows.y) for rows in parts])
+
+
+def gather_first_rows(shards: Shards, backend: Backend, count: int) -> list[RawRowArrays]:
+    """Return the first training rows as they are stored, by shard."""
+    read = partial(_read_first_rows, shards.info.train_counts, count)
+    parts = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
+    return [rows for _, rows in sorted(parts, key=lambda part: part[0])]
 
 
 def _read_first_rows(counts: Sequence[int], count: int, handle: ShardHandle) -> list[tuple[int, RawRowArrays]]:
@@ -153,7 +157,8 @@ def _score(shard: Shard, index: Array, model: Model, params: Array, info: DataIn
     with np.errstate(all="ignore"):
         for start in range(0, len(index), step):
             x, y, w = shard.gather(index[start : start + step])
-            metrics.update(sums, model.predict_raw(params, info.preprocess(x)), info._encode_stored_labels(y), w)
+            z = model.predict_raw(params, info._encode_out_of_fold(x))
+            metrics.update(sums, z, info._encode_stored_labels(y), w)
     return sums
 
 

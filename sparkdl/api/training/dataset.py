@@ -13,6 +13,7 @@ from sparkdl.api.training._column_kinds import infer_column_kinds
 from sparkdl.api.training._workers import Cluster, describe_cluster
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
+from sparkdl.api.training.target_statistics import add_target_statistics
 from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.api.training.text import adapt_spec_to_text_columns
 from sparkdl.backends import Backend, Shards
@@ -63,6 +64,7 @@ class Inference(NamedTuple):
         marks_ambiguous: Whether such a guess keeps both readings of the column.
         chooses_holdout: Whether text and images may change the size of the validation split.
         has_monitored_metric: Whether anything needs validation rows.
+        adds_statistics: Whether a new model gets target statistics where they help.
     """
 
     detects_text: bool = False
@@ -70,6 +72,7 @@ class Inference(NamedTuple):
     marks_ambiguous: bool = False
     chooses_holdout: bool = False
     has_monitored_metric: bool = True
+    adds_statistics: bool = False
 
 
 @contextmanager
@@ -97,6 +100,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
                 count = cluster.round_count(source.guess_shard_count(spec, cluster.most))
             placement = cluster.place(count)
             with source.write_shards(spec, placement) as shards:
+                add_target_statistics(shards, backend, start, inference.adds_statistics)
                 loss = cast("Loss | None", request.settings.loss)
                 yield Dataset(shards, placement, loss, start, cluster, backend, lock)
 
@@ -144,13 +148,14 @@ def choose_inference(request: FitRequest) -> Inference:
     monitors = [getattr(callback, "monitor", None) for callback in settings.callbacks]
     monitors.append(request.checkpoints and request.checkpoints.keep_best)
     monitors.append(getattr(settings.schedule, "monitored_metric", None))
-    allows_dropout = not get_traits(request.strategy).is_full_batch  # hashed n-grams need dropout
+    allows_dropout = not get_traits(request.strategy).is_full_batch  # hashed n-grams and statistics need dropout
     return Inference(
         detects_text=recipe.detects_text and allows_dropout,
         infers_kinds=recipe.infers_kinds and rules.infers_column_kinds,
         marks_ambiguous=recipe.allows_ambiguous_columns and rules.marks_ambiguous_columns,
         chooses_holdout="data.valid_fraction" in request.omitted,
         has_monitored_metric=any(monitors),
+        adds_statistics=recipe.reads_target_statistics and rules.adds_target_statistics and allows_dropout,
     )
 
 

@@ -33,10 +33,12 @@ class ShardReader:
     Args:
         handle: Locations and row counts of the shard's training and validation files.
         info: Description of the data, including its preprocessing.
+        out_of_fold: Compute each row's target statistics without its fold. False treats the rows as new data.
     """
 
-    def __init__(self, handle: ShardHandle, info: DataInfo) -> None:
+    def __init__(self, handle: ShardHandle, info: DataInfo, *, out_of_fold: bool = True) -> None:
         self.handle, self.info = handle, info
+        self._encode = info._encode_out_of_fold if out_of_fold else info.preprocess
         self.train_rows, self.valid_rows = handle.train.rows, handle.valid.rows
         self._preloaded: dict[bytes, Batch] = {}  # by the bytes of the row indices
 
@@ -169,7 +171,7 @@ class ShardReader:
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
 
     def _preprocess(self, rows: RawRowArrays) -> Batch:
-        return self.info.preprocess(rows.x), self.info._encode_stored_labels(rows.y), rows.w
+        return self._encode(rows.x), self.info._encode_stored_labels(rows.y), rows.w
 
     def _make_empty_batch(self) -> Batch:
         info = self.info

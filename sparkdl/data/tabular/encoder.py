@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import get_element_type, is_number
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.rules import get_rules
 from sparkdl.data.schema import RowStorageSpec
+from sparkdl.data.shards.hashing import hash_rows
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular._companions import MIN_COUNT, UnusedCompanion, fit_companion
 from sparkdl.data.tabular._long_values import check_vocabulary_bytes
 from sparkdl.data.tabular.column_types import Kind, has_same_encoding
 from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype
-from sparkdl.data.tabular.features import Feature, feature_from_json, feature_to_json
+from sparkdl.data.tabular.features import CategoryFeatureEncoder, Feature, feature_from_json, feature_to_json
 from sparkdl.data.tabular.stats import TableStats
+from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.values import split_row_bytes_by_column
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
@@ -38,10 +41,14 @@ class TableEncoder:
     Args:
         features: The fitted encoder of each column.
         grows: Add new categories to the vocabularies when fine-tuning.
+        statistics: The target statistics, which are the last input.
+        value_counts: The (value, count) tables from which `fit` has just built the vocabularies. They are not saved.
     """
 
     features: tuple[Feature, ...]
     grows: bool = False
+    statistics: TargetStatistics | None = field(default=None, kw_only=True)
+    value_counts: Mapping[str, pa.Table] | None = field(default=None, kw_only=True, repr=False)
 
     @classmethod
     def fit(
@@ -74,6 +81,7 @@ class TableEncoder:
         by_column = list(stats._split_by_column(columns))
         origins = {column.origin for column in columns}
         min_count = 1 if spec is None else spec.min_category_count
+        value_counts = dict[str, pa.Table]()
         carried = (spec and spec._category_counts) or {}
         for i, (column, own) in enumerate(zip(columns, by_column, strict=True)):
             counts = carried.get(column.name)
@@ -95,8 +103,11 @@ class TableEncoder:
                 features.append(column.kind._fit(column, own))
             else:
                 features.append(previous)
+            if own.counts is not None and features[-1]._vocabulary is not None:
+                value_counts[column.name] = own.counts
         check_vocabulary_bytes({f.column.name: f._vocabulary.values.nbytes for f in features if f._vocabulary})
-        return cls(tuple(features))
+        statistics = None if initial_encoder is None else initial_encoder.statistics
+        return cls(tuple(features), statistics=statistics, value_counts=value_counts)
 
     @property
     def columns(self) -> tuple[TableColumn, ...]:
@@ -111,7 +122,8 @@ class TableEncoder:
     @property
     def shape(self) -> Inputs:
         """The shape of one encoded sample, together with the name and size of each column's slice of it."""
-        return Inputs(feature.input_spec for feature in self._used_features)
+        extra = [] if self.statistics is None else [self.statistics.input_spec]
+        return Inputs([*(feature.input_spec for feature in self._used_features), *extra])
 
     @property
     def _used_features(self) -> list[Feature]:
@@ -120,14 +132,47 @@ class TableEncoder:
 
     def _iter_slices(self) -> Iterator[tuple[Feature, slice]]:
         """Yield each used encoder with the columns of the network input that it fills."""
-        for feature, (_, at) in zip(self._used_features, self.shape.iter_column_slices(), strict=True):
+        for feature, (_, at) in zip(self._used_features, self.shape.iter_column_slices(), strict=False):
             yield feature, at
 
-    def __call__(self, x: Array) -> Array:
+    @cached_property
+    def key_encoder(self) -> TableEncoder:
+        """An encoder of the same columns, in which those with target statistics give their keys as indices."""
+        keys = {} if self.statistics is None else self.statistics.vocabularies
+        return TableEncoder(
+            tuple(
+                CategoryFeatureEncoder(f.column, keys[f.column.name]) if f.column.name in keys else f
+                for f in self.features
+            )
+        )
+
+    def append_statistics(self, x: Array, keyed: Array) -> Array:
+        """Complete rows that were encoded column by column.
+
+        Args:
+            x: The encoded columns (N, D).
+            keyed: The same rows (N, D) from `key_encoder`.
+
+        Returns:
+            The network inputs (N, width).
+        """
+        return x if self.statistics is None else self.statistics.append(x, keyed[:, self._key_columns[1]])
+
+    @cached_property
+    def _key_columns(self) -> tuple[list[int], list[int]]:
+        """For each column with target statistics, its position among the features and in an encoded row."""
+        assert self.statistics is not None
+        names = [column.name for column in self.columns]
+        starts = {feature.column.name: at.start for feature, at in self._iter_slices()}
+        keys = self.statistics.vocabularies
+        return [names.index(name) for name in keys], [starts[name] for name in keys]
+
+    def __call__(self, x: Array, *, out_of_fold: bool = False) -> Array:
         """Encode stored tabular rows as network inputs.
 
         Args:
             x: One fixed-size record per row, shape (N,), as a structured array or as raw bytes.
+            out_of_fold: Compute each row's target statistics without its fold, as for the rows of a fit.
 
         Returns:
             A matrix (N, width) with the encoded columns side by side.
@@ -135,7 +180,12 @@ class TableEncoder:
         if self._has_variable_length_columns:
             return self._encode_variable_length_rows(x)
         x = x.view(self._structured_row_dtype)
-        return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
+        encoded = np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
+        if self.statistics is None:
+            return encoded
+        keys = np.hstack([self.key_encoder.features[i].encode(x[f"f{i}"]) for i in self._key_columns[0]])
+        hashes = hash_rows(np.ascontiguousarray(x).reshape(-1, 1).view(np.uint8)) if out_of_fold else None
+        return self.statistics.append(encoded, keys, hashes)
 
     def resolve_fine_tuning_encodings(self, spec: DataSpec) -> dict[str, Kind]:
         """Determine how each column is encoded when this encoder's model is fine-tuned.
@@ -159,6 +209,11 @@ class TableEncoder:
             raise ConfigError(
                 f"data.ambiguous names {added[0]!r}, which the initial model reads in one way. Fine-tuning cannot "
                 "change a column's encoding, so remove it from data.ambiguous."
+            )
+        if spec.target_statistics is False and self.statistics is not None:
+            raise ConfigError(
+                "data.target_statistics is false, but the initial model reads them. Fine-tuning cannot change the "
+                "inputs, so remove data.target_statistics or train from scratch."
             )
         for name, kind in spec.columns.items():
             old = self.column_kinds[name]
@@ -197,7 +252,8 @@ class TableEncoder:
 
     def to_json(self) -> dict[str, Any]:
         """Return the fitted encoders of all columns as a JSON-serializable dict."""
-        return {"table": [feature_to_json(feature) for feature in self.features]}
+        extra = {} if self.statistics is None else {"statistics": self.statistics.to_json()}
+        return {"table": [feature_to_json(feature) for feature in self.features], **extra}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> TableEncoder:
@@ -209,7 +265,8 @@ class TableEncoder:
         Returns:
             The restored encoder.
         """
-        return cls(tuple(map(feature_from_json, data["table"])))
+        statistics = TargetStatistics.from_json(data["statistics"]) if "statistics" in data else None
+        return cls(tuple(map(feature_from_json, data["table"])), statistics=statistics)
 
 
 Preparation = Preprocess | TableEncoder  # converts stored rows to network inputs

@@ -21,7 +21,10 @@ MIN_SHARE = 0.1  # of the new rows, that must be out of range or fill an empty c
 MIN_ROWS = 10
 MAX_WAIT = 64  # runs
 # Keys of [data] that an update would ignore, because it keeps the encoding of the features and the labels.
-ENCODING_KEYS = ("task", "classes", "tags", "text", "image", "resize", "scale", "standardize", "standardize_target")
+ENCODING_KEYS = (
+    *("task", "classes", "tags", "text", "image", "resize"),
+    *("scale", "standardize", "standardize_target", "target_statistics"),
+)
 
 
 def has_model_changed(config: Config, version: Version) -> bool:

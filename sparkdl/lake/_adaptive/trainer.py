@@ -14,6 +14,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel, load
 from sparkdl.api.training.resume import CheckpointPlan
+from sparkdl.api.training.target_statistics import count_new_rows
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
 from sparkdl.lake._adaptive.categories import CategoryHistory
@@ -28,7 +29,7 @@ from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run._policy import is_given
 from sparkdl.lake.run._selection import RetrainingDataSource, Selection
 from sparkdl.lake.run.phases import PhaseTimer
-from sparkdl.lake.run.warm_start import fit_unless_interrupted, plan_checkpoints
+from sparkdl.lake.run.warm_start import fit_unless_interrupted, plan_checkpoints, select_unseen_rows
 from sparkdl.lake.validation._surprises import find_surprises
 from sparkdl.storage.files import Files
 from sparkdl.train import FitSpec, Progress
@@ -148,7 +149,8 @@ class AdaptiveTrainer:
             scores=self._score_mixtures(selection, state, rows),
             categories=state.categories.add(self.start.data, new, len(selection.window.changes.new)),
         )
-        updated = self._update(selection, self.start, state, rows, "")
+        counted = count_new_rows(self.start.data, select_unseen_rows(rows.train, selection.window))
+        updated = self._update(selection, replace(self.start, data=counted), state, rows, "")
         assert selection.report.profile is not None
         stale = state.categories.list_stale_columns(updated.model.data)
         reason = state.refit.find_reason(selection.report.profile, _count_rows(selection), stale)

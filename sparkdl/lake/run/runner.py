@@ -256,7 +256,9 @@ class RetrainRun:
         """Follow the holdout policy: train without the latest partitions, and compare the versions on them."""
         rows = selection.rows
         config = self.config
-        trained = train_candidate(config, self.registry, rows.train, parent_version, selection.manifest, self.phases)
+        trained = train_candidate(
+            config, self.registry, rows.train, parent_version, selection.manifest, self.phases, window=selection.window
+        )
         self.phases.begin("evaluate", "comparing the versions")
         model = trained.model
         if production is not None and {*production.data.spec.required_columns} - {*model.data.spec.required_columns}:

@@ -10,19 +10,25 @@ from typing import Any, NamedTuple
 
 from sparkdl._stopping import get_stop_request
 from sparkdl.api import TrainedModel
+from sparkdl.api.model import parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.api.training.resume import CheckpointPlan
+from sparkdl.api.training.target_statistics import count_new_rows
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.lake.partitions._rows import sample_partitions
 from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.records import stringify_non_finite
+from sparkdl.tasks.groups import Frame
 from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train import INTERRUPTED, FitSpec
+from sparkdl.train.checkpoint.warm_start import SavedWeights, read_weights
 
 __all__ = ["CandidateModel", "delete_checkpoints", "train_candidate"]
 
@@ -52,13 +58,16 @@ def train_candidate(
     parent_version: Version | None,
     manifest: Manifest,
     phases: PhaseTimer,
+    *,
+    window: TrainingWindow | None = None,
 ) -> CandidateModel:
     """Train a candidate model for the registry, and return it with its optimizer state.
 
     `parent_version` is the model version to fine-tune. If it is None, the configuration determines the initial weights.
 
     Checkpoints go to a registry folder named after a hash of the data and settings, so only an identical run resumes
-    from them. `manifest` lists all partitions that the result will have been trained on.
+    from them. `manifest` lists all partitions that the result will have been trained on. `window` tells which of
+    the rows are new.
 
     Raises:
         KeyboardInterrupt: If Ctrl-C stopped the training. See `fit` for other errors.
@@ -80,10 +89,13 @@ def train_candidate(
 
     phases.begin("read")
     try:
+        weights: str | SavedWeights | None = config.model.weights
+        if parent_version is not None:
+            weights = _read_parent(registry.files, parent_version, rows, window)
         model = fit_unless_interrupted(
             _without_default_bagging(config) if parent_version is None else config,
             rows,
-            weights=config.model.weights if parent_version is None else parent_version.model_path,
+            weights=weights,
             checkpoints=plan_checkpoints(config, registry, parent_version, manifest),
             callbacks=[phases.progress, *([optimizer] if optimizer else [])],
             on_start=on_training_start,
@@ -96,6 +108,20 @@ def train_candidate(
             ) from e
         raise
     return CandidateModel(model, optimizer)
+
+
+def _read_parent(files: Files, parent: Version, rows: Frame, window: TrainingWindow | None) -> SavedWeights:
+    """Read the weights to start from, and add the new rows to their target statistics."""
+    weights = read_weights(files, parent.model_path)
+    if window is None or weights.data is None or "statistics" not in weights.data["preprocess"]:
+        return weights
+    info = count_new_rows(parse_data_info(weights.data, weights.path), select_unseen_rows(rows, window))
+    return weights._replace(data=info.to_json())
+
+
+def select_unseen_rows(rows: Frame, window: TrainingWindow) -> Frame:
+    """Select the rows of the partitions that no ancestor was trained on. A changed partition is not among them."""
+    return sample_partitions(rows, {value: 1.0 for value in window.fresh if value in window.changes.new})
 
 
 def fit_unless_interrupted(config: Config, rows: Any, **options: Any) -> TrainedModel:

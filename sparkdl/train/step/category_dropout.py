@@ -23,19 +23,25 @@ class CategoryDropout:
 
     A column with an average of n rows per value has the rate a / (a + n), where a is `DataSpec.category_dropout`, as in
     word dropout (Kiperwasser and Goldberg 2016). The draws depend only on the seed, the epoch and the row's global
-    index, so they are the same for any number of workers.
+    index, so they are the same for any number of workers. A hidden value also loses its target statistics.
     """
 
     def __init__(self, info: DataInfo, seed: int) -> None:
         strength = info.spec.category_dropout
         encoder = info.preprocess
         rates = dict[int, float]()
+        keyed = () if info._statistics is None else info._statistics.vocabularies
+        self._keyed = dict[str, int]()  # the position in `rates` of each column with target statistics
         for feature, at in encoder._iter_slices() if isinstance(encoder, TableEncoder) else ():
             values = 0 if feature._vocabulary is None else len(feature._vocabulary.values)
+            if feature.column.name in keyed and strength:
+                values = max(values, 1)
+                self._keyed[feature.column.name] = len(rates)
             if values and (strength or feature.column.origin):
                 rate = strength / (strength + info.train_rows / values) if strength else 0.0
                 lowest = MIN_COMPANION_RATE if feature.column.origin else MIN_RATE
                 rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, lowest), MAX_RATE))
+        self._statistics = info._statistics
         self._seed = seed
         self._columns = np.array(list(rates), np.intp)
         self._thresholds = np.array([int(rate * 2**64) for rate in rates.values()], np.uint64)
@@ -52,6 +58,9 @@ class CategoryDropout:
         if len(row):
             dropped = row, self._columns[position]
             x[dropped] = np.minimum(x[dropped], UNSEEN)  # missing values and padding keep index 0
+        for name, own in self._keyed.items():
+            assert self._statistics is not None
+            self._statistics.hide(x, name, row[position == own])
 
 
 @lru_cache(maxsize=16)

@@ -341,8 +341,10 @@ class ShardWorker:
             Inputs, targets, sample weights (or None), and the mixup or distillation loss function (or None).
         """
         x, y, w = self.reader.read_training_batch(index, self._build_augmenter(index, epoch))
-        if self.task.teacher is None:  # the teacher's predictions are cached per row
+        if self.task.teacher is None:
             self._category_dropout.apply(x, self.rows.offset + index, epoch)
+        elif self.task.info._statistics is not None:  # the teacher's predictions are cached, so all epochs hide alike
+            self._category_dropout.apply(x, self.rows.offset + index, 0)
         mixed = self.rows.draw_mixup_coefficients(index, epoch)
         if mixed is not None:
             return mixed.mix_inputs(x), y, w, partial(mixed.loss, self.task.model.loss)

@@ -65,6 +65,11 @@ class Recipe(ABC):
         """Whether the network can read a column in two ways."""
         return True
 
+    @property
+    def reads_target_statistics(self) -> bool:
+        """Whether a new model gets target statistics by default."""
+        return False
+
     def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
         """Make each element of a vector column a feature, if the network reads tables."""
         return spec

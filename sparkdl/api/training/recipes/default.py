@@ -43,6 +43,10 @@ class DefaultRecipe(Recipe):
     def infers_kinds(self) -> bool:
         return True
 
+    @property
+    def reads_target_statistics(self) -> bool:
+        return True
+
     def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
         return expand_vector_features_in_spec(data, spec)
 

@@ -1,0 +1,88 @@
+"""Target statistics in ONNX. A column keeps its one input, whose vocabulary gains the values that have only a key."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._typing import Array
+from sparkdl.data import TableEncoder
+from sparkdl.data.stats.cell_sums import FIRST_SHIFT, GROUP_SHIFT, SECOND_SHIFT
+from sparkdl.data.tabular.features import CategoryFeatureEncoder, Feature
+from sparkdl.data.tabular.target_statistics import TargetStatistics
+from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN, Vocabulary
+from sparkdl.nn.onnx.common import ExportedTensor
+from sparkdl.nn.onnx.writer import GraphWriter
+
+
+def list_exported_features(encoder: TableEncoder) -> list[Feature]:
+    """List the features that are ONNX inputs, with the vocabularies in which callers look up their values."""
+    keys = {} if encoder.statistics is None else encoder.statistics.vocabularies
+    return [
+        CategoryFeatureEncoder(f.column, _join(f, keys[f.column.name])) if f.column.name in keys else f
+        for f in encoder._used_features
+    ]
+
+
+def emit_target_statistics(writer: GraphWriter, encoder: TableEncoder) -> None:
+    """Add the input of any target statistics to `writer.parts`, and make values without an embedding unseen there."""
+    if encoder.statistics is None:
+        return
+    features = {feature.column.name: feature for feature in encoder.features}
+    keys = []
+    for name, vocabulary in encoder.statistics.vocabularies.items():
+        values = _join(features[name], vocabulary).values
+        positions = pc.index_in(values, vocabulary.values).fill_null(UNSEEN - FIRST).to_numpy()
+        indices = np.arange(FIRST + len(values))
+        tables = {
+            "keys": np.concatenate([[MISSING, UNSEEN], FIRST + positions]),
+            "indices": np.where(indices < features[name].input_spec.size, indices, UNSEEN),
+        }
+        x = writer.parts[name]
+        key, writer.parts[name] = (
+            writer.add_node("Gather", [writer.add_weight(f"{name}/{kind}", table), x.name], x.shape)
+            for kind, table in tables.items()
+        )
+        keys.append(key)
+    writer.parts[encoder.statistics.input_spec.name] = _emit_lookup(writer, encoder.statistics, keys)
+
+
+def _join(feature: Feature, keys: Vocabulary) -> Vocabulary:
+    """Return a feature's vocabulary followed by the other values of `keys`."""
+    counts = pa.table({"value": keys.values, "count": np.ones(len(keys.values), np.int64)})
+    return Vocabulary.fit(counts, initial_vocabulary=feature._vocabulary)
+
+
+def _emit_lookup(writer: GraphWriter, statistics: TargetStatistics, keys: Sequence[ExportedTensor]) -> ExportedTensor:
+    """Add a binary search that converts the int64 keys (N, 1) of each column to the network input."""
+    groups = len(statistics.groups)
+    cells, values = statistics.list_totals()
+
+    def add_constant(name: str, array: Array) -> str:
+        return writer.add_weight(f"{statistics.input_spec.name}/{name}", array)
+
+    def emit(op: str, *operands: str, axis: int | None = None) -> str:
+        return writer.add_node(op, operands, (groups,), axis=axis).name
+
+    zero = writer.add_int_constant(0)
+    padded = emit("Concat", emit("Mul", keys[0].name, zero), *(key.name for key in keys), axis=1)
+    wanted = add_constant("groups", np.arange(groups) << GROUP_SHIFT)
+    for columns, shift in zip(np.array(statistics.groups).T, (FIRST_SHIFT, SECOND_SHIFT), strict=True):
+        indices = emit("Gather", padded, add_constant(f"columns_{shift}", columns), axis=1)
+        wanted = emit("Add", wanted, emit("Mul", indices, writer.add_int_constant(1 << shift)))
+    table = add_constant("cells", cells)
+    at = emit("Mul", wanted, zero)
+    remaining = len(cells)
+    while half := remaining // 2:
+        middle = emit("Add", at, writer.add_int_constant(half))
+        at = emit("Where", emit("LessOrEqual", emit("Gather", table, middle), wanted), middle, at)
+        remaining -= half
+    at = emit("Where", emit("Equal", emit("Gather", table, at), wanted), at, zero)
+    found = writer.add_node("Gather", [add_constant("values", values), at], (groups, values.shape[1]))
+    flat = writer.reshape(found, (groups * values.shape[1],))
+    # The fold and the keys are too small to matter, so zeros replace them.
+    pads = writer.add_int_constant(0, 1 + len(keys), 0, 0)
+    return writer.add_node("Pad", [flat.name, pads], statistics.input_spec.shape)

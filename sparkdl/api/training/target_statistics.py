@@ -1,0 +1,219 @@
+"""Choosing the columns and pairs that get target statistics, and summing their labels over the shards."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._typing import Array
+from sparkdl.api.sources import materialize_shards
+from sparkdl.api.training._sample import gather_first_rows
+from sparkdl.api.training.resume import StartingPoint
+from sparkdl.backends.base import Backend, BroadcastRef, Shards
+from sparkdl.data import Category, DataInfo, ShardHandle, ShardReader, TableEncoder, Time
+from sparkdl.data.stats.cell_sums import FOLD_BITS, GROUP_SHIFT, MAX_INDEX, CellSums, find_runs
+from sparkdl.data.tabular._kinds.categories import MANY_VALUES
+from sparkdl.data.tabular.target_statistics import CHUNK_CELLS, Targets, TargetStatistics
+from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
+from sparkdl.errors import ConfigError, DataError
+
+log = logging.getLogger(__name__)
+
+MAX_KEYS = MAX_INDEX + 1 - FIRST  # of one column
+MAX_VALUE_BYTES = 64  # mean length of a column's strings
+MAX_PAIRED_COLUMNS = 8
+MAX_INPUTS = 128
+MAX_CLASSES = 7  # the most frequent ones
+FEW_ROWS = 50  # from which a value's embedding does as well
+MIN_SHARE = 0.1  # of the rows, which must gain from a column or a pair
+SAMPLE_ROWS = 20_000
+CLIPPED_SHARE = 0.002  # of the numeric labels, on each side
+MIN_CLASS_VARIANCE = 0.01
+FAN_IN = 4  # partial sums that the driver or a task receives
+
+
+def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint, is_default: bool) -> None:
+    """Fit the target statistics of a new model, or update those of a fine-tuned one, in `shards.info`.
+
+    `is_default` says whether a new model gets them if `DataSpec.target_statistics` is not set.
+
+    Raises:
+        ConfigError: If they are requested for labels or columns that cannot have them.
+    """
+    info = shards.info
+    encoder = info.preprocess
+    if not isinstance(encoder, TableEncoder) or not encoder.value_counts:
+        return
+    statistics = encoder.statistics
+    if statistics is not None:
+        statistics = _add_keys(statistics, info)
+        statistics = statistics.with_totals(statistics.totals.unite(_count(statistics, shards, backend)))
+    elif names := _choose_columns(info, encoder, start, is_default):
+        statistics = _fit(names, shards, backend)
+    if statistics is not None:
+        log.info("%s", statistics.describe())
+    shards.info = info._with_statistics(statistics)  # type: ignore[misc]
+
+
+def count_new_rows(info: DataInfo, rows: Any) -> DataInfo:
+    """Return a model's data description with rows added to its target statistics, which must not contain them yet."""
+    encoder = info.preprocess
+    if not isinstance(encoder, TableEncoder) or encoder.statistics is None:
+        return info
+    old = info.spec
+    split: dict[str, Any] = {"key": old.key, "valid_fraction": old.valid_fraction, "valid_column": old.valid_column}
+    spec = replace(info.evaluation_spec, **split)
+    labels = info.labels and replace(info.labels, grows=True)
+    growing = replace(encoder, grows=True)
+    try:
+        with materialize_shards(rows, spec, labels=labels, preprocess=growing, info=info) as (backend, shards):
+            statistics = _add_keys(encoder.statistics, shards.info)
+            totals = statistics.totals.add(_count(statistics, shards, backend))
+    except DataError as e:  # such as no training row; the fit reports what is wrong with the data
+        log.info("the new rows are not added to the target statistics: %s", e)
+        return info
+    return info._with_statistics(statistics.with_totals(totals))
+
+
+def _get_value_counts(info: DataInfo) -> Mapping[str, pa.Table]:
+    return (info.preprocess.value_counts if isinstance(info.preprocess, TableEncoder) else None) or {}
+
+
+def _choose_columns(info: DataInfo, encoder: TableEncoder, start: StartingPoint, is_default: bool) -> list[str]:
+    """List the columns that get statistics, those with the most values first."""
+    spec = info.spec
+    is_wanted = is_default if spec.target_statistics is None else spec.target_statistics
+    if not is_wanted or not _is_new_input_allowed(info, start):
+        return []
+    has_one_label = spec._task_name is None and math.prod(info.target_shape) == 1 and not spec.tags
+    if not has_one_label or any(column.is_variable_length for column in encoder.columns):
+        if spec.target_statistics:
+            raise ConfigError(
+                "data.target_statistics needs a classification or regression with one label, and no text, image or "
+                "sparse vector column. Remove data.target_statistics."
+            )
+        return []
+    plain = _list_plain_categories(encoder)
+    counts = {name: table for name, table in _get_value_counts(info).items() if name in plain}
+    rows = {name: table["count"].to_numpy() for name, table in counts.items() if _has_many_short_values(table)}
+    least = MIN_SHARE * info.train_rows
+    if not spec.target_statistics and not any(n[(n > 1) & (n < FEW_ROWS)].sum() >= least for n in rows.values()):
+        return []
+    return sorted((name for name, n in rows.items() if n[n > 1].sum() >= least), key=lambda name: -len(rows[name]))
+
+
+def _is_new_input_allowed(info: DataInfo, start: StartingPoint) -> bool:
+    """Return whether the network is new, or comes from a file of weights that has more inputs than the columns fill."""
+    if start.weights is None or start.known is not None:
+        return start.is_from_scratch
+    shapes = {name.partition("sequential_0/")[2] or name: t.shape for name, t in start.weights.tensors.items()}
+    own = {name: shape for name, shape in shapes.items() if name.startswith("table_embedding_0/")}
+    embedded = sum(shape[1] for name, shape in own.items() if name.endswith("/E"))
+    embedded += math.prod(own.get("table_embedding_0/numbers/v", (0,)))
+    passed = sum(part.width for part in getattr(info.shape, "parts", ()) if not (part.size or part.bins))
+    return shapes.get("members_1/r", (0,))[-1] > embedded + passed
+
+
+def _list_plain_categories(encoder: TableEncoder) -> list[str]:
+    """List the inputs that hold one category, whose vocabulary the user has not limited. Dates do not recur."""
+    kinds = encoder.column_kinds
+    return [
+        column.name
+        for column in encoder.columns
+        if isinstance(column.kind, Category)
+        and replace(column.kind, dim=0) == Category()
+        and not isinstance(kinds.get(column.origin), Time)
+    ]
+
+
+def _has_many_short_values(counts: pa.Table) -> bool:
+    if len(counts) <= MANY_VALUES:
+        return False
+    values = counts["value"]
+    return not pa.types.is_string(values.type) or float(pc.mean(pc.binary_length(values)).as_py()) <= MAX_VALUE_BYTES
+
+
+def _fit(names: list[str], shards: Shards, backend: Backend) -> TargetStatistics | None:
+    """Count the columns and their pairs, and keep those for which enough rows find their values in another fold."""
+    targets = _choose_targets(shards, backend)
+    most = MAX_INPUTS // (1 + len(targets.scales))
+    names = names[:most]
+    positions = range(1, len(names) + 1)
+    pairs = sorted(itertools.combinations(positions[:MAX_PAIRED_COLUMNS], 2), key=lambda pair: pair[::-1])
+    groups = (*((i, 0) for i in positions), *pairs)[:most]
+    counts = _get_value_counts(shards.info)
+    vocabularies = {name: Vocabulary.fit(counts[name], max_size=MAX_KEYS) for name in names}
+    statistics = TargetStatistics(vocabularies, groups, targets, CellSums.create_empty(len(targets.scales)))
+    totals = _count(statistics, shards, backend)
+    is_kept = _sum_shared_weights(totals, len(groups)) >= MIN_SHARE * _estimate_total_weight(totals)
+    if not len(totals.cells) or not is_kept.any():
+        return None
+    totals = totals.select(is_kept[totals.cells >> GROUP_SHIFT])
+    skipped = np.cumsum(~is_kept)[totals.cells >> GROUP_SHIFT]
+    statistics = replace(statistics, groups=tuple(itertools.compress(groups, is_kept)))
+    return statistics.with_totals(totals._replace(cells=totals.cells - (skipped << GROUP_SHIFT)))
+
+
+def _sum_shared_weights(totals: CellSums, groups: int) -> Array:
+    """Return for each group the weight of the rows whose keys occur in more than one fold."""
+    sizes = np.diff(find_runs(totals.cells >> FOLD_BITS), append=len(totals.cells))
+    return np.bincount(totals.cells >> GROUP_SHIFT, totals.sums[:, 0] * np.repeat(sizes > 1, sizes), groups)
+
+
+def _estimate_total_weight(totals: CellSums) -> float:
+    return float(np.bincount(totals.cells >> GROUP_SHIFT, totals.sums[:, 0], 1).max())
+
+
+def _choose_targets(shards: Shards, backend: Backend) -> Targets:
+    counts = shards.info.class_counts
+    if counts is None:
+        y, unit = _sample_labels(shards, backend)
+        y = y.astype(np.float64)
+        low, high = np.quantile(y, [CLIPPED_SHARE, 1 - CLIPPED_SHARE]).tolist()
+        if low == high:  # the rare other values are all that there is to learn
+            low, high = float(y.min()), float(y.max())
+        return Targets((), (low, high), (float(y.clip(low, high).std()) or 1.0,), unit)
+    unit = 1.0 if shards.info.spec.weight is None else _sample_labels(shards, backend)[1]
+    shares = np.array(counts) / sum(counts)
+    classes = np.argsort(-shares, kind="stable")[: 1 if len(shares) == 2 else MAX_CLASSES]
+    scales = np.sqrt(np.maximum(shares * (1 - shares), MIN_CLASS_VARIANCE))[classes]
+    return Targets(tuple(classes.tolist()), (), tuple(scales.tolist()), unit)
+
+
+def _sample_labels(shards: Shards, backend: Backend) -> tuple[Array, float]:
+    """Return the stored labels of the first rows that have a weight, and their median weight."""
+    parts = gather_first_rows(shards, backend, SAMPLE_ROWS)
+    y = np.concatenate([part.y for part in parts])
+    w = np.concatenate([np.ones(len(part.y)) if part.w is None else part.w for part in parts])
+    return (y[w > 0], float(np.median(w[w > 0]))) if w.any() else (y, 1.0)
+
+
+def _add_keys(statistics: TargetStatistics, info: DataInfo) -> TargetStatistics:
+    counts = _get_value_counts(info)
+    grown = {name: Vocabulary.fit(counts[name], 1, MAX_KEYS, old) for name, old in statistics.vocabularies.items()}
+    return replace(statistics, vocabularies=grown)
+
+
+def _count(statistics: TargetStatistics, shards: Shards, backend: Backend) -> CellSums:
+    """Sum the labels of the training rows, in one job."""
+    empty = statistics.with_totals(CellSums.create_empty(len(statistics.targets.scales)))
+    depth = max(1, math.ceil(math.log(len(shards.handles), FAN_IN)))
+    with backend.share(shards.info._with_statistics(empty)) as shared:
+        return backend.tree_aggregate(shards, partial(_count_shard, shared), CellSums.add, depth)
+
+
+def _count_shard(shared: BroadcastRef[DataInfo], handle: ShardHandle) -> CellSums:
+    info = shared.value
+    assert info._statistics is not None
+    with closing(ShardReader(handle, info)) as reader:
+        return info._statistics.count(reader.iter_training_batches(4 * CHUNK_CELLS // info.shape[0]))
