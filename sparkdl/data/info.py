@@ -102,22 +102,6 @@ class DataInfo:
         return max_batch_rows(self.preprocess.columns) if isinstance(self.preprocess, TableEncoder) else None
 
     @property
-    def _statistics(self) -> TargetStatistics | None:
-        """The target statistics, if the model reads any."""
-        return self.preprocess.statistics if isinstance(self.preprocess, TableEncoder) else None
-
-    def _with_statistics(self, statistics: TargetStatistics | None) -> DataInfo:
-        """Return the description of a table with other target statistics, and without the counts of its values."""
-        assert isinstance(self.preprocess, TableEncoder)
-        encoder = replace(self.preprocess, statistics=statistics, value_counts=None)
-        return replace(self, preprocess=encoder, shape=encoder.shape)
-
-    def _encode_out_of_fold(self, stored: Array) -> Array:
-        """Convert the features of a fit's shards to network inputs that do not depend on their own labels."""
-        fitted = self.preprocess
-        return fitted(stored, out_of_fold=True) if isinstance(fitted, TableEncoder) else fitted(stored)
-
-    @property
     def scoring_spec(self) -> DataSpec:
         """The DataSpec for reading features for prediction, with the sample shape and column encodings of training."""
         spec = self.spec.for_scoring()
@@ -237,6 +221,24 @@ class DataInfo:
             vectors=dict(data.get("vectors", {})),
             _path_columns=tuple(data.get("path_columns", ())),
         )
+
+
+def get_statistics(info: DataInfo) -> TargetStatistics | None:
+    """Return the target statistics, if the model reads any."""
+    return info.preprocess.statistics if isinstance(info.preprocess, TableEncoder) else None
+
+
+def replace_statistics(info: DataInfo, statistics: TargetStatistics | None) -> DataInfo:
+    """Return the description of a table with other target statistics, and without the counts of its values."""
+    assert isinstance(info.preprocess, TableEncoder)
+    encoder = replace(info.preprocess, statistics=statistics, value_counts=None)
+    return replace(info, preprocess=encoder, shape=encoder.shape)
+
+
+def encode_out_of_fold(info: DataInfo, stored: Array) -> Array:
+    """Convert the features of a fit's shards to network inputs that do not depend on their own labels."""
+    fitted = info.preprocess
+    return fitted(stored, out_of_fold=True) if isinstance(fitted, TableEncoder) else fitted(stored)
 
 
 def _parse_target_mean_and_std(stored: Any) -> TargetScale | None:

@@ -52,8 +52,9 @@ def emit_target_statistics(writer: GraphWriter, encoder: TableEncoder) -> None:
 
 def _join(feature: Feature, keys: Vocabulary) -> Vocabulary:
     """Return a feature's vocabulary followed by the other values of `keys`."""
+    assert isinstance(feature, CategoryFeatureEncoder)
     counts = pa.table({"value": keys.values, "count": np.ones(len(keys.values), np.int64)})
-    return Vocabulary.fit(counts, initial_vocabulary=feature._vocabulary)
+    return Vocabulary.fit(counts, initial_vocabulary=feature.vocabulary)
 
 
 def _emit_lookup(writer: GraphWriter, statistics: TargetStatistics, keys: Sequence[ExportedTensor]) -> ExportedTensor:

@@ -20,6 +20,7 @@ from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data.info import get_statistics
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_REPEATS, check_limit
 
@@ -156,8 +157,8 @@ def map_inputs_to_features(info: DataInfo, features: Mapping[str, slice]) -> Arr
 
 def refresh_statistics(info: DataInfo, x: Array) -> Array:
     """Update any target statistics of rows x (N, width) that mix the features of other rows, in place. Return x."""
-    if info._statistics is not None:
-        info._statistics.refresh(x)
+    if (statistics := get_statistics(info)) is not None:
+        statistics.refresh(x)
     return x
 
 

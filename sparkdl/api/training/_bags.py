@@ -27,6 +27,7 @@ from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
+from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.shards.reader import CHUNK_ROWS, Batch, _take_rows
 from sparkdl.nn._bags import join_bags, name_bag_parameter
 from sparkdl.optim import Muon
@@ -115,8 +116,9 @@ def add_bags(first: TrainedModel, plan: FitPlan, dataset: Dataset, rotates: bool
         bags = [] if rows is None else _train_bags(plan, dataset, rows, rotates, signals)
     if rows is None or signals.stop_reason is not None:
         return replace(first, stop_reason=INTERRUPTED)
-    if rotates and (statistics := first.data._statistics) is not None:
-        first = replace(first, data=first.data._with_statistics(statistics.with_totals(statistics.count([rows.batch]))))
+    if rotates and (statistics := get_statistics(first.data)) is not None:
+        statistics = statistics.with_totals(statistics.count([rows.batch]))
+        first = replace(first, data=replace_statistics(first.data, statistics))
     single = first.model
     model = nn.Model(join_bags(single.net, plan.bags, single.in_shape), single.loss, single.in_shape)
     params = np.empty(model.layout.size, first.params.dtype)
@@ -195,7 +197,7 @@ def _train_bag(work: _Work, number: int) -> _Bag:
     is_valid = select_fold(work.rows.batch[1], work.rows.train_rows, number if work.rotates else 0)
     train, valid = (_take_rows(work.rows.batch, np.flatnonzero(mask)) for mask in (~is_valid, is_valid))
     task = work.task
-    if work.rotates and (statistics := task.info._statistics) is not None:  # they must omit this fold's labels
+    if work.rotates and (statistics := get_statistics(task.info)) is not None:  # they must omit this fold's labels
         statistics = statistics.with_totals(statistics.count([train]))
         statistics.refresh(train[0])
         statistics.refresh(valid[0])

@@ -18,6 +18,7 @@ from sparkdl._typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle
+from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
 from sparkdl.nn import Model
 from sparkdl.train import MetricSet
@@ -108,7 +109,7 @@ def read_first_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array
     """Return the network inputs and the targets of the first training rows, of which there may be fewer."""
     info = shards.info
     parts = gather_first_rows(shards, backend, count)
-    x = np.concatenate([info._encode_out_of_fold(rows.x) for rows in parts])
+    x = np.concatenate([encode_out_of_fold(info, rows.x) for rows in parts])
     return x, np.concatenate([info._encode_stored_labels(rows.y) for rows in parts])
 
 
@@ -157,7 +158,7 @@ def _score(shard: Shard, index: Array, model: Model, params: Array, info: DataIn
     with np.errstate(all="ignore"):
         for start in range(0, len(index), step):
             x, y, w = shard.gather(index[start : start + step])
-            z = model.predict_raw(params, info._encode_out_of_fold(x))
+            z = model.predict_raw(params, encode_out_of_fold(info, x))
             metrics.update(sums, z, info._encode_stored_labels(y), w)
     return sums
 

@@ -21,14 +21,15 @@ from sparkdl.api.training._sample import gather_first_rows
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import Category, DataInfo, ShardHandle, ShardReader, TableEncoder, Time
+from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.stats.cell_sums import FOLD_BITS, GROUP_SHIFT, MAX_INDEX, CellSums, find_runs
-from sparkdl.data.tabular._kinds.categories import MANY_VALUES
 from sparkdl.data.tabular.target_statistics import CHUNK_CELLS, Targets, TargetStatistics
 from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.errors import ConfigError, DataError
 
 log = logging.getLogger(__name__)
 
+MANY_VALUES = 100
 MAX_KEYS = MAX_INDEX + 1 - FIRST  # of one column
 MAX_VALUE_BYTES = 64  # mean length of a column's strings
 MAX_PAIRED_COLUMNS = 8
@@ -36,6 +37,8 @@ MAX_INPUTS = 128
 MAX_CLASSES = 7  # the most frequent ones
 FEW_ROWS = 50  # from which a value's embedding does as well
 MIN_SHARE = 0.1  # of the rows, which must gain from a column or a pair
+MIN_GAIN = 0.02  # share of the labels' variance that the rare values of some column must explain
+PROBED_VALUES = 2000  # of a column
 SAMPLE_ROWS = 20_000
 CLIPPED_SHARE = 0.002  # of the numeric labels, on each side
 MIN_CLASS_VARIANCE = 0.01
@@ -62,7 +65,7 @@ def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint
         statistics = _fit(names, shards, backend)
     if statistics is not None:
         log.info("%s", statistics.describe())
-    shards.info = info._with_statistics(statistics)  # type: ignore[misc]
+    shards.info = replace_statistics(info, statistics)  # type: ignore[misc]
 
 
 def count_new_rows(info: DataInfo, rows: Any) -> DataInfo:
@@ -82,7 +85,7 @@ def count_new_rows(info: DataInfo, rows: Any) -> DataInfo:
     except DataError as e:  # such as no training row; the fit reports what is wrong with the data
         log.info("the new rows are not added to the target statistics: %s", e)
         return info
-    return info._with_statistics(statistics.with_totals(totals))
+    return replace_statistics(info, statistics.with_totals(totals))
 
 
 def _get_value_counts(info: DataInfo) -> Mapping[str, pa.Table]:
@@ -106,10 +109,8 @@ def _choose_columns(info: DataInfo, encoder: TableEncoder, start: StartingPoint,
     plain = _list_plain_categories(encoder)
     counts = {name: table for name, table in _get_value_counts(info).items() if name in plain}
     rows = {name: table["count"].to_numpy() for name, table in counts.items() if _has_many_short_values(table)}
-    least = MIN_SHARE * info.train_rows
-    if not spec.target_statistics and not any(n[(n > 1) & (n < FEW_ROWS)].sum() >= least for n in rows.values()):
-        return []
-    return sorted((name for name, n in rows.items() if n[n > 1].sum() >= least), key=lambda name: -len(rows[name]))
+    repeated = [name for name, n in rows.items() if n[n > 1].sum() >= MIN_SHARE * info.train_rows]
+    return sorted(repeated, key=lambda name: -len(rows[name]))
 
 
 def _is_new_input_allowed(info: DataInfo, start: StartingPoint) -> bool:
@@ -144,8 +145,43 @@ def _has_many_short_values(counts: pa.Table) -> bool:
 
 
 def _fit(names: list[str], shards: Shards, backend: Backend) -> TargetStatistics | None:
-    """Count the columns and their pairs, and keep those for which enough rows find their values in another fold."""
+    """Fit the statistics of a new model, or return None if they would not help."""
+    info = shards.info
+    counts = _get_value_counts(info)
+    is_forced = bool(info.spec.target_statistics)
+    rare = {name: _select_rare_values(counts[name]) for name in names}
+    rare = {name: table for name, table in rare.items() if _count_rows(table) >= MIN_SHARE * info.train_rows}
+    if not rare and not is_forced:
+        return None
     targets = _choose_targets(shards, backend)
+    if not is_forced and _measure_best_gain(rare, targets, shards, backend) < MIN_GAIN:
+        return None
+    return _count_groups(names, targets, shards, backend)
+
+
+def _select_rare_values(counts: pa.Table) -> pa.Table:
+    rows = counts["count"].to_numpy()
+    return counts.filter((rows > 1) & (rows < FEW_ROWS))
+
+
+def _count_rows(counts: pa.Table) -> int:
+    return int(counts["count"].to_numpy().sum())
+
+
+def _measure_best_gain(rare: Mapping[str, pa.Table], targets: Targets, shards: Shards, backend: Backend) -> float:
+    """Return the largest share of the labels' variance that a column's rare values explain, from a sample of them."""
+    vocabularies = {
+        name: Vocabulary.fit(counts.take(np.arange(0, len(counts), math.ceil(len(counts) / PROBED_VALUES))))
+        for name, counts in rare.items()
+    }
+    groups = tuple((i, 0) for i in range(1, len(rare) + 1))
+    probe = TargetStatistics(vocabularies, groups, targets, CellSums.create_empty(len(targets.scales)))
+    gains = probe.with_totals(_count(probe, shards, backend)).measure_gains()
+    return float(np.max(gains * [_count_rows(counts) for counts in rare.values()])) / shards.info.train_rows
+
+
+def _count_groups(names: list[str], targets: Targets, shards: Shards, backend: Backend) -> TargetStatistics | None:
+    """Count the columns and their pairs, and keep those for which enough rows find their values in another fold."""
     most = MAX_INPUTS // (1 + len(targets.scales))
     names = names[:most]
     positions = range(1, len(names) + 1)
@@ -208,12 +244,13 @@ def _count(statistics: TargetStatistics, shards: Shards, backend: Backend) -> Ce
     """Sum the labels of the training rows, in one job."""
     empty = statistics.with_totals(CellSums.create_empty(len(statistics.targets.scales)))
     depth = max(1, math.ceil(math.log(len(shards.handles), FAN_IN)))
-    with backend.share(shards.info._with_statistics(empty)) as shared:
+    with backend.share(replace_statistics(shards.info, empty)) as shared:
         return backend.tree_aggregate(shards, partial(_count_shard, shared), CellSums.add, depth)
 
 
 def _count_shard(shared: BroadcastRef[DataInfo], handle: ShardHandle) -> CellSums:
     info = shared.value
-    assert info._statistics is not None
+    statistics = get_statistics(info)
+    assert statistics is not None
     with closing(ShardReader(handle, info)) as reader:
-        return info._statistics.count(reader.iter_training_batches(4 * CHUNK_CELLS // info.shape[0]))
+        return statistics.count(reader.iter_training_batches(4 * CHUNK_CELLS // info.shape[0]))

@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data.info import DataInfo
+from sparkdl.data.info import DataInfo, encode_out_of_fold
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.shard import RawRowArrays, Shard, ShardFileInfo, ShardHandle
 
@@ -38,7 +38,7 @@ class ShardReader:
 
     def __init__(self, handle: ShardHandle, info: DataInfo, *, out_of_fold: bool = True) -> None:
         self.handle, self.info = handle, info
-        self._encode = info._encode_out_of_fold if out_of_fold else info.preprocess
+        self._is_out_of_fold = out_of_fold
         self.train_rows, self.valid_rows = handle.train.rows, handle.valid.rows
         self._preloaded: dict[bytes, Batch] = {}  # by the bytes of the row indices
 
@@ -171,7 +171,8 @@ class ShardReader:
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
 
     def _preprocess(self, rows: RawRowArrays) -> Batch:
-        return self._encode(rows.x), self.info._encode_stored_labels(rows.y), rows.w
+        x = encode_out_of_fold(self.info, rows.x) if self._is_out_of_fold else self.info.preprocess(rows.x)
+        return x, self.info._encode_stored_labels(rows.y), rows.w
 
     def _make_empty_batch(self) -> Batch:
         info = self.info

@@ -29,8 +29,9 @@ GROUP_SHIFT = FIRST_SHIFT + INDEX_BITS
 class CellSums(NamedTuple):
     """For each of M cells, the sum of its rows' weights and of their C weighted targets.
 
-    A cell's rank is the product of its two indices, which count from the most frequent value. If the cells are too
-    many, those of the highest ranks are dropped. That depends on no count, so no partial sum is ever lost.
+    Indices count from the most frequent value. Single values are ranked by their index, and pairs after them by the
+    product of their indices. If the cells are too many, those of the highest ranks are dropped. Ranks depend on no
+    count, so a cell that remains has all of its rows.
 
     Attributes:
         cells: The cells (M,), ascending.
@@ -107,4 +108,4 @@ def find_runs(values: Array) -> Array:
 def _compute_ranks(cells: Array) -> Array:
     first = (cells >> FIRST_SHIFT) & MAX_INDEX
     second = (cells >> SECOND_SHIFT) & MAX_INDEX
-    return np.asarray(first * np.maximum(second, 1))
+    return np.where(second == 0, first, MAX_INDEX + first * second)

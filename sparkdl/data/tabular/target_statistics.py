@@ -125,6 +125,16 @@ class TargetStatistics:
         """Return these statistics with other sums, rounded as in a saved model."""
         return replace(self, totals=totals._replace(sums=totals.sums.astype(np.float32)))
 
+    def measure_gains(self) -> Array:
+        """Return for each group the share of the targets' variance that the means of the other folds explain."""
+        cells, values, _ = self._table
+        means = values[cells & FOLD_MASK != 0, 1:]
+        weights, sums = np.hsplit(self.totals.sums, [1])
+        gains = (means * (2 * (sums - weights * self._prior) - weights * means)).mean(axis=1)
+        groups = self.totals.cells >> cell_sums.GROUP_SHIFT
+        totals = np.bincount(groups, weights[:, 0], len(self.groups))
+        return np.asarray(np.bincount(groups, gains, len(self.groups)) / np.maximum(totals, QUANTUM))
+
     def list_totals(self) -> tuple[Array, Array]:
         """Return the ascending cells (M,) that a scored row can find, and their inputs (M, 1 + C). Cell 0 is unseen."""
         cells, values, _ = self._table
@@ -148,17 +158,24 @@ class TargetStatistics:
         return 1 + len(self.vocabularies)
 
     @cached_property
+    def _prior(self) -> Array:
+        """The mean (C,) of each target."""
+        total = self.totals.sums.sum(axis=0, dtype=np.float64)
+        return np.asarray(total[1:] / max(total[0], QUANTUM))
+
+    @cached_property
     def _table(self) -> tuple[Array, Array, Array]:
         """Ascending cells, the inputs of a row in each, and the position of the cell with the same keys in fold 0."""
         cells = self.totals.cells
         sums = self.totals.sums.astype(np.float64)
-        prior = sums[:, 1:].sum(axis=0) / max(sums[:, 0].sum(), QUANTUM)
         starts = find_runs(cells >> FOLD_BITS)
         totals = np.add.reduceat(sums, starts)
         sizes = np.diff(starts, append=len(cells))
         others = np.insert(np.repeat(totals, sizes, axis=0) - sums, starts, totals, axis=0)
         counts = others[:, :1]
-        values = np.hstack([COUNT_SCALE * np.log1p(counts), (others[:, 1:] - counts * prior) / (counts + SMOOTHING)])
+        values = np.hstack(
+            [COUNT_SCALE * np.log1p(counts), (others[:, 1:] - counts * self._prior) / (counts + SMOOTHING)]
+        )
         cells = np.insert(cells, starts, cells[starts] & ~FOLD_MASK)
         fallback = np.repeat(starts + np.arange(1, len(starts) + 1), sizes + 1).astype(np.int32)
         return np.insert(cells, 0, 0), np.insert(values.astype(np.float32), 0, 0, axis=0), np.insert(fallback, 0, 0)

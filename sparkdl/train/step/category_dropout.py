@@ -8,6 +8,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data.info import get_statistics
 from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.data.tabular.vocabulary import UNSEEN
 
@@ -30,7 +31,8 @@ class CategoryDropout:
         strength = info.spec.category_dropout
         encoder = info.preprocess
         rates = dict[int, float]()
-        keyed = () if info._statistics is None else info._statistics.vocabularies
+        self._statistics = get_statistics(info)
+        keyed = () if self._statistics is None else self._statistics.vocabularies
         self._keyed = dict[str, int]()  # the position in `rates` of each column with target statistics
         for feature, at in encoder._iter_slices() if isinstance(encoder, TableEncoder) else ():
             values = 0 if feature._vocabulary is None else len(feature._vocabulary.values)
@@ -41,7 +43,6 @@ class CategoryDropout:
                 rate = strength / (strength + info.train_rows / values) if strength else 0.0
                 lowest = MIN_COMPANION_RATE if feature.column.origin else MIN_RATE
                 rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, lowest), MAX_RATE))
-        self._statistics = info._statistics
         self._seed = seed
         self._columns = np.array(list(rates), np.intp)
         self._thresholds = np.array([int(rate * 2**64) for rate in rates.values()], np.uint64)

@@ -16,6 +16,7 @@ import numpy as np
 from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.data import ShardHandle, ShardReader, augment
+from sparkdl.data.info import get_statistics
 from sparkdl.data.shards._seeding import create_generator
 from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.nn._row_sample import RowSample
@@ -343,7 +344,8 @@ class ShardWorker:
         x, y, w = self.reader.read_training_batch(index, self._build_augmenter(index, epoch))
         if self.task.teacher is None:
             self._category_dropout.apply(x, self.rows.offset + index, epoch)
-        elif self.task.info._statistics is not None:  # the teacher's predictions are cached, so all epochs hide alike
+        elif get_statistics(self.task.info) is not None:
+            # The teacher's predictions are cached per row, so all epochs hide the same values.
             self._category_dropout.apply(x, self.rows.offset + index, 0)
         mixed = self.rows.draw_mixup_coefficients(index, epoch)
         if mixed is not None:

@@ -14,6 +14,7 @@ from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training import _bags
 from sparkdl.data import Category, ShardReader
+from sparkdl.data.info import get_statistics
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT
 from sparkdl.data.tabular.target_statistics import COUNT_SCALE, SMOOTHING
 from sparkdl.errors import ConfigError
@@ -55,12 +56,12 @@ def encode(model, rows):
 
 
 def select_statistics(info, x):
-    groups, width = len(info._statistics.groups), info._statistics.totals.sums.shape[1]
+    groups, width = len(get_statistics(info).groups), get_statistics(info).totals.sums.shape[1]
     return x[:, -groups * width :].reshape(len(x), groups, width)
 
 
 def count_rows(model):
-    totals = model.data._statistics.totals
+    totals = get_statistics(model.data).totals
     return totals.sums[totals.cells >> GROUP_SHIFT == 0, 0].sum()
 
 
@@ -75,8 +76,8 @@ def model():
 
 def test_rare_values_are_learned_and_the_setting_switches_that_off(model):
     plain = fit(ROWS, spec={"target_statistics": False})
-    assert model.data._statistics.groups == ((1, 0), (2, 0), (1, 2))
-    assert plain.data._statistics is None
+    assert get_statistics(model.data).groups == ((1, 0), (2, 0), (1, 2))
+    assert get_statistics(plain.data) is None
     assert measure(model, NEW) < 0.4 * measure(plain, NEW)
 
 
@@ -99,7 +100,7 @@ def test_other_fits_do_without(rows, net, spec):
 
 
 def test_the_setting_applies_to_other_networks_and_is_checked(model, tmp_path):
-    assert fit(ROWS, "mlp", {"target_statistics": True}).data._statistics is not None
+    assert get_statistics(fit(ROWS, "mlp", {"target_statistics": True}).data) is not None
     with pytest.raises(ConfigError, match="with one label"):
         fit(ROWS.assign(z=1.0), spec={"target_statistics": True, "label": ["y", "z"]})
     with pytest.raises(ConfigError, match=r"data\.target_statistics must be one of"):
@@ -114,7 +115,7 @@ def test_scored_rows_get_the_weighted_means_of_the_training_rows(classes):
     rows = ROWS.assign(y=ROWS["y"].rank().astype(int) % classes, w=np.resize([0, 10, 10, 10, 30], len(ROWS)))
     rows["later"] = rows.index >= 1200
     trained = fit(rows, spec={"task": "classification", "weight": "w", "valid_column": "later"})
-    targets = trained.data._statistics.targets
+    targets = get_statistics(trained.data).targets
     assert len(targets.classes) == (1 if classes == 2 else 3)
     train = rows[:1200]
     found = encode(trained, NEW)
@@ -137,7 +138,7 @@ def test_random_labels_of_nearly_unique_ids_stay_at_chance(copies):
     rows = pd.concat([rows.assign(y=rng.integers(2, size=size), w=rng.integers(1, 4, size))] * copies)
     spec = {"task": "classification", "weight": "w", "columns": {"user": "category"}, "min_category_count": 99}
     trained = fit(rows, spec=spec, metrics=["auc"])
-    assert len(trained.data._statistics.groups) == 2
+    assert len(get_statistics(trained.data).groups) == 2
     assert all(abs(epoch[name] - 0.5) < 0.05 for epoch in trained.history for name in ("auc", "val_auc"))
     assert trained.verdict.metrics["auc"] == pytest.approx(0.5, abs=0.05)
     assert np.corrcoef(encode(trained, rows)[:, 0, 1], rows["y"])[0, 1] ** 2 > 0.25  # the leak that the fit avoids
@@ -168,7 +169,7 @@ def test_each_bag_omits_its_validation_rows_and_the_model_counts_all(monkeypatch
     monkeypatch.setattr(_bags.ShardReader, "_from_batches", record)
     bagged = fit(ROWS, {"name": "tabular", "bags": 2})
     ((info, train, valid),) = seen
-    own = info._statistics.with_totals(info._statistics.count([train]))
+    own = get_statistics(info).with_totals(get_statistics(info).count([train]))
     expected = valid[0].copy()
     own.refresh(expected)
     np.testing.assert_array_equal(valid[0], expected)
@@ -185,7 +186,7 @@ def test_hidden_categories_prepare_the_network_for_unseen_values():
 def test_the_sums_do_not_depend_on_the_workers_or_the_order():
     rows = ROWS.assign(w=np.random.default_rng(0).random(len(ROWS)))
     one, other = fit(rows, spec={"weight": "w"}), fit(rows[::-1], spec={"weight": "w"}, workers=5)
-    assert one.data._statistics.to_json() == other.data._statistics.to_json()
+    assert get_statistics(one.data).to_json() == get_statistics(other.data).to_json()
 
 
 def test_a_resumed_fit_is_identical(model, tmp_path):
@@ -269,7 +270,7 @@ def test_spark_and_the_estimator_give_the_same_statistics(spark, model):
 
     df = spark.createDataFrame(ROWS).repartition(3)
     on_spark = fit(df, workers=2)
-    assert on_spark.data._statistics.to_json() == model.data._statistics.to_json()
+    assert get_statistics(on_spark.data).to_json() == get_statistics(model.data).to_json()
     scored = model.transform(df).toPandas()
     np.testing.assert_allclose(scored["prediction"], model.predict(scored).ravel(), atol=1e-4)
     stage = NeuralNetworkRegressor(featuresCol=FEATURES, labelCol="y", network="tabular", maxIter=1, numWorkers=1)
