@@ -129,7 +129,8 @@ class DataSpec:
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
             "tabular" model uses 10.
         target_statistics: Give the network the mean label and the row count of each value in categorical columns with
-            over 100 values, and of their pairs. By default, the "tabular" model does so if many values are rare.
+            over 100 values, and of their pairs. By default, the "tabular" model does so if rare values predict the
+            label.
         defaults_version: The rules for defaults: 1 for those of sparkdl 0.1.0 and 2 for those of 0.2.0. 3 adds checks
             and encodings for messy columns and labels, 4 adds large batches on large data and bagging on small
             tables, and 5 adds `ambiguous` columns and `target_statistics`. If omitted, a new model gets the newest

@@ -48,7 +48,10 @@ __all__ = ["HISTORY", "TrialFactory"]
 
 HISTORY = "history.json"
 # A fit with a list of layers would not choose these as the search did.
-ENCODING_KEYS = ("numbers", "columns", "ambiguous", "min_category_count", "category_dropout", "valid_fraction")
+ENCODING_KEYS = (
+    *("numbers", "columns", "ambiguous", "min_category_count"),
+    *("category_dropout", "target_statistics", "valid_fraction"),
+)
 
 
 @dataclass(frozen=True)

@@ -107,17 +107,18 @@ def collect_samples(
 
 def read_first_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array]:
     """Return the network inputs and the targets of the first training rows, of which there may be fewer."""
+    return read_weighted_rows(shards, backend, count)[:2]
+
+
+def read_weighted_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array, Array]:
+    """Return the result of `read_first_rows` and the rows' sample weights."""
     info = shards.info
-    parts = gather_first_rows(shards, backend, count)
+    read = partial(_read_first_rows, info.train_counts, count)
+    by_shard = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
+    parts = [rows for _, rows in sorted(by_shard, key=lambda part: part[0])]
     x = np.concatenate([encode_out_of_fold(info, rows.x) for rows in parts])
-    return x, np.concatenate([info._encode_stored_labels(rows.y) for rows in parts])
-
-
-def gather_first_rows(shards: Shards, backend: Backend, count: int) -> list[RawRowArrays]:
-    """Return the first training rows as they are stored, by shard."""
-    read = partial(_read_first_rows, shards.info.train_counts, count)
-    parts = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
-    return [rows for _, rows in sorted(parts, key=lambda part: part[0])]
+    y = np.concatenate([info._encode_stored_labels(rows.y) for rows in parts])
+    return x, y, np.concatenate([np.ones(len(rows.y)) if rows.w is None else rows.w for rows in parts])
 
 
 def _read_first_rows(counts: Sequence[int], count: int, handle: ShardHandle) -> list[tuple[int, RawRowArrays]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.api.sources import materialize_shards
-from sparkdl.api.training._sample import gather_first_rows
+from sparkdl.api.training._sample import read_weighted_rows
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import Category, DataInfo, ShardHandle, ShardReader, TableEncoder, Time
@@ -26,6 +26,7 @@ from sparkdl.data.stats.cell_sums import FOLD_BITS, GROUP_SHIFT, MAX_INDEX, Cell
 from sparkdl.data.tabular.target_statistics import CHUNK_CELLS, Targets, TargetStatistics
 from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.inputs import Inputs
 
 log = logging.getLogger(__name__)
 
@@ -40,9 +41,13 @@ MIN_SHARE = 0.1  # of the rows, which must gain from a column or a pair
 MIN_GAIN = 0.02  # share of the labels' variance that the rare values of some column must explain
 PROBED_VALUES = 2000  # of a column
 SAMPLE_ROWS = 20_000
+SAMPLE_VALUES = 1 << 21
+MAX_BASELINE_INPUTS = 256
 CLIPPED_SHARE = 0.002  # of the numeric labels, on each side
 MIN_CLASS_VARIANCE = 0.01
 FAN_IN = 4  # partial sums that the driver or a task receives
+
+Baseline = Callable[[Array], Array]  # predicts the targets (N, C) of encoded rows
 
 
 def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint, is_default: bool) -> None:
@@ -153,9 +158,14 @@ def _fit(names: list[str], shards: Shards, backend: Backend) -> TargetStatistics
     rare = {name: table for name, table in rare.items() if _count_rows(table) >= MIN_SHARE * info.train_rows}
     if not rare and not is_forced:
         return None
-    targets = _choose_targets(shards, backend)
-    if not is_forced and _measure_best_gain(rare, targets, shards, backend) < MIN_GAIN:
-        return None
+    x, y, w = read_weighted_rows(shards, backend, min(SAMPLE_ROWS, 1 + SAMPLE_VALUES // info.shape[0]))
+    is_sampled = w > 0 if w.any() else w == 0
+    targets = _choose_targets(info, y[is_sampled], w[is_sampled])
+    if not is_forced:
+        # Numeric columns may describe the values already, as past sales do. Means would then only add later labels.
+        baseline = _fit_baseline(info, x[is_sampled], targets.encode(y[is_sampled]))
+        if _measure_best_gain(rare, targets, baseline, shards, backend) < MIN_GAIN:
+            return None
     return _count_groups(names, targets, shards, backend)
 
 
@@ -168,15 +178,17 @@ def _count_rows(counts: pa.Table) -> int:
     return int(counts["count"].to_numpy().sum())
 
 
-def _measure_best_gain(rare: Mapping[str, pa.Table], targets: Targets, shards: Shards, backend: Backend) -> float:
-    """Return the largest share of the labels' variance that a column's rare values explain, from a sample of them."""
+def _measure_best_gain(
+    rare: Mapping[str, pa.Table], targets: Targets, baseline: Baseline, shards: Shards, backend: Backend
+) -> float:
+    """Return the largest share of the labels' variance that a column's rare values explain beyond `baseline`."""
     vocabularies = {
         name: Vocabulary.fit(counts.take(np.arange(0, len(counts), math.ceil(len(counts) / PROBED_VALUES))))
         for name, counts in rare.items()
     }
     groups = tuple((i, 0) for i in range(1, len(rare) + 1))
     probe = TargetStatistics(vocabularies, groups, targets, CellSums.create_empty(len(targets.scales)))
-    gains = probe.with_totals(_count(probe, shards, backend)).measure_gains()
+    gains = probe.with_totals(_count(probe, shards, backend, baseline)).measure_gains()
     return float(np.max(gains * [_count_rows(counts) for counts in rare.values()])) / shards.info.train_rows
 
 
@@ -210,28 +222,31 @@ def _estimate_total_weight(totals: CellSums) -> float:
     return float(np.bincount(totals.cells >> GROUP_SHIFT, totals.sums[:, 0], 1).max())
 
 
-def _choose_targets(shards: Shards, backend: Backend) -> Targets:
-    counts = shards.info.class_counts
-    if counts is None:
-        y, unit = _sample_labels(shards, backend)
-        y = y.astype(np.float64)
+def _choose_targets(info: DataInfo, y: Array, w: Array) -> Targets:
+    """Choose the encoding of the labels from a sample."""
+    unit = float(np.median(w)) or 1.0
+    if info.class_counts is None:
         low, high = np.quantile(y, [CLIPPED_SHARE, 1 - CLIPPED_SHARE]).tolist()
         if low == high:  # the rare other values are all that there is to learn
             low, high = float(y.min()), float(y.max())
         return Targets((), (low, high), (float(y.clip(low, high).std()) or 1.0,), unit)
-    unit = 1.0 if shards.info.spec.weight is None else _sample_labels(shards, backend)[1]
-    shares = np.array(counts) / sum(counts)
+    shares = np.array(info.class_counts) / sum(info.class_counts)
     classes = np.argsort(-shares, kind="stable")[: 1 if len(shares) == 2 else MAX_CLASSES]
     scales = np.sqrt(np.maximum(shares * (1 - shares), MIN_CLASS_VARIANCE))[classes]
     return Targets(tuple(classes.tolist()), (), tuple(scales.tolist()), unit)
 
 
-def _sample_labels(shards: Shards, backend: Backend) -> tuple[Array, float]:
-    """Return the stored labels of the first rows that have a weight, and their median weight."""
-    parts = gather_first_rows(shards, backend, SAMPLE_ROWS)
-    y = np.concatenate([part.y for part in parts])
-    w = np.concatenate([np.ones(len(part.y)) if part.w is None else part.w for part in parts])
-    return (y[w > 0], float(np.median(w[w > 0]))) if w.any() else (y, 1.0)
+def _fit_baseline(info: DataInfo, x: Array, targets: Array) -> Baseline:
+    """Fit a linear model of the targets (N, C) on the numeric inputs of x (N, width)."""
+    assert isinstance(info.shape, Inputs)
+    is_numeric = [not part.size for part in info.shape.parts for _ in range(part.width)]
+    columns = np.flatnonzero(is_numeric)[:MAX_BASELINE_INPUTS]
+    coefficients = np.linalg.lstsq(np.column_stack([x[:, columns], np.ones(len(x))]), targets, rcond=None)[0]
+    return partial(_predict_linearly, columns, coefficients, targets.max(axis=0))
+
+
+def _predict_linearly(columns: Array, coefficients: Array, highest: Array, x: Array) -> Array:
+    return np.asarray((x[:, columns] @ coefficients[:-1] + coefficients[-1]).clip(0, highest))
 
 
 def _add_keys(statistics: TargetStatistics, info: DataInfo) -> TargetStatistics:
@@ -240,17 +255,19 @@ def _add_keys(statistics: TargetStatistics, info: DataInfo) -> TargetStatistics:
     return replace(statistics, vocabularies=grown)
 
 
-def _count(statistics: TargetStatistics, shards: Shards, backend: Backend) -> CellSums:
+def _count(
+    statistics: TargetStatistics, shards: Shards, backend: Backend, baseline: Baseline | None = None
+) -> CellSums:
     """Sum the labels of the training rows, in one job."""
     empty = statistics.with_totals(CellSums.create_empty(len(statistics.targets.scales)))
     depth = max(1, math.ceil(math.log(len(shards.handles), FAN_IN)))
     with backend.share(replace_statistics(shards.info, empty)) as shared:
-        return backend.tree_aggregate(shards, partial(_count_shard, shared), CellSums.add, depth)
+        return backend.tree_aggregate(shards, partial(_count_shard, shared, baseline), CellSums.add, depth)
 
 
-def _count_shard(shared: BroadcastRef[DataInfo], handle: ShardHandle) -> CellSums:
+def _count_shard(shared: BroadcastRef[DataInfo], baseline: Baseline | None, handle: ShardHandle) -> CellSums:
     info = shared.value
     statistics = get_statistics(info)
     assert statistics is not None
     with closing(ShardReader(handle, info)) as reader:
-        return statistics.count(reader.iter_training_batches(4 * CHUNK_CELLS // info.shape[0]))
+        return statistics.count(reader.iter_training_batches(4 * CHUNK_CELLS // info.shape[0]), baseline)

@@ -9,7 +9,7 @@ scaled down so far that no network notices them. Code that has only encoded rows
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -48,12 +48,16 @@ class Targets(NamedTuple):
     scales: tuple[float, ...]
     unit: float
 
-    def compute_terms(self, y: Array, w: Array | None) -> Array:
-        """Return each row's weight and weighted targets, (N, 1 + C)."""
+    def encode(self, y: Array) -> Array:
+        """Return the targets (N, C) of N labels."""
         y = y.reshape(-1, 1)
         targets = y == self.classes if self.classes else y.clip(self.bounds[0], self.bounds[1]) - self.bounds[0]
-        weights = np.ones((len(y), 1)) if w is None else np.minimum(w[:, None] / self.unit, MAX_WEIGHT)
-        return np.asarray(np.round(np.hstack([weights, weights * targets / self.scales]) / QUANTUM) * QUANTUM)
+        return np.asarray(targets / self.scales)
+
+    def weigh(self, targets: Array, w: Array | None) -> Array:
+        """Return each row's weight and weighted targets, (N, 1 + C), rounded for exact sums."""
+        weights = np.ones((len(targets), 1)) if w is None else np.minimum(w[:, None] / self.unit, MAX_WEIGHT)
+        return np.asarray(np.round(np.hstack([weights, weights * targets]) / QUANTUM) * QUANTUM)
 
 
 @dataclass(frozen=True, eq=False)
@@ -109,12 +113,12 @@ class TargetStatistics:
         """Give some rows of x (N, width) the statistics of an unseen value in one column, in place."""
         x[rows[:, None], self._positions_by_column[name]] = 0
 
-    def count(self, batches: Iterable[Batch]) -> CellSums:
-        """Sum the labels of encoded rows that have a fold."""
+    def count(self, batches: Iterable[Batch], baseline: Callable[[Array], Array] | None = None) -> CellSums:
+        """Sum the targets of encoded rows that have a fold, minus what `baseline` predicts from the rows."""
         totals = CellSums.create_empty(len(self.targets.scales))
         step = max(1, CHUNK_CELLS // len(self.groups))
         for x, y, w in batches:
-            terms = self.targets.compute_terms(y, w)
+            terms = self.targets.weigh(self.targets.encode(y) - (0 if baseline is None else baseline(x)), w)
             for start in range(0, len(x), step):
                 cells, is_known = self._find_cells(x[start : start + step])
                 is_counted = is_known & (terms[start : start + step, 0] > 0)
@@ -173,9 +177,8 @@ class TargetStatistics:
         sizes = np.diff(starts, append=len(cells))
         others = np.insert(np.repeat(totals, sizes, axis=0) - sums, starts, totals, axis=0)
         counts = others[:, :1]
-        values = np.hstack(
-            [COUNT_SCALE * np.log1p(counts), (others[:, 1:] - counts * self._prior) / (counts + SMOOTHING)]
-        )
+        means = (others[:, 1:] - counts * self._prior) / (counts + SMOOTHING)
+        values = np.hstack([COUNT_SCALE * np.log1p(counts), means])
         cells = np.insert(cells, starts, cells[starts] & ~FOLD_MASK)
         fallback = np.repeat(starts + np.arange(1, len(starts) + 1), sizes + 1).astype(np.int32)
         return np.insert(cells, 0, 0), np.insert(values.astype(np.float32), 0, 0, axis=0), np.insert(fallback, 0, 0)

@@ -89,6 +89,7 @@ def test_rare_values_are_learned_and_the_setting_switches_that_off(model):
         (ROWS.assign(z=1.0), "tabular", {"label": ["y", "z"]}),
         (ROWS, "tabular", {"columns": {"user": Category(hash=99), "item_id": Category(min_count=3)}}),
         (ROWS.assign(user=[f"u{i}" for i in ROWS.index], item_id=ROWS.index % 100), "tabular", {}),
+        (ROWS.assign(x=ROWS.groupby("user")["y"].transform("mean")), "tabular", {}),  # x describes the user
         (ROWS.assign(item_id=0, x=0.0), "tabular", {}),  # all rows of a user share a fold
     ],
 )
@@ -114,7 +115,8 @@ def test_the_setting_applies_to_other_networks_and_is_checked(model, tmp_path):
 def test_scored_rows_get_the_weighted_means_of_the_training_rows(classes):
     rows = ROWS.assign(y=ROWS["y"].rank().astype(int) % classes, w=np.resize([0, 10, 10, 10, 30], len(ROWS)))
     rows["later"] = rows.index >= 1200
-    trained = fit(rows, spec={"task": "classification", "weight": "w", "valid_column": "later"})
+    spec = {"task": "classification", "weight": "w", "valid_column": "later", "target_statistics": True}
+    trained = fit(rows, spec=spec)
     targets = get_statistics(trained.data).targets
     assert len(targets.classes) == (1 if classes == 2 else 3)
     train = rows[:1200]
@@ -137,7 +139,8 @@ def test_random_labels_of_nearly_unique_ids_stay_at_chance(copies):
     rows = pd.DataFrame({"user": rng.integers(3000, size=size), "item_id": rng.integers(3000, size=size), "x": 0.0})
     rows = pd.concat([rows.assign(y=rng.integers(2, size=size), w=rng.integers(1, 4, size))] * copies)
     spec = {"task": "classification", "weight": "w", "columns": {"user": "category"}, "min_category_count": 99}
-    trained = fit(rows, spec=spec, metrics=["auc"])
+    assert get_statistics(fit(rows, spec=spec).data) is None  # they explain nothing
+    trained = fit(rows, spec=spec | {"target_statistics": True}, metrics=["auc"])
     assert len(get_statistics(trained.data).groups) == 2
     assert all(abs(epoch[name] - 0.5) < 0.05 for epoch in trained.history for name in ("auc", "val_auc"))
     assert trained.verdict.metrics["auc"] == pytest.approx(0.5, abs=0.05)
@@ -210,6 +213,17 @@ def test_all_ways_of_scoring_agree(model, tmp_path):
         np.testing.assert_allclose(model.predict(row).ravel(), y, atol=1e-5)
     model.save_onnx(tmp_path / "model.onnx")
     np.testing.assert_allclose(predict_with_onnx(tmp_path / "model.onnx", table), expected, atol=1e-4)
+
+
+def test_numbers_that_may_be_codes_get_statistics():
+    rows, new = (each.dropna().query("user != 'stranger'") for each in (ROWS, NEW))
+    rows, new = (each.assign(user=each["user"].str[1:].astype(int)) for each in (rows, new))
+    trained = fit(rows, spec={"ambiguous": "user"})
+    assert "user:category" in get_statistics(trained.data).vocabularies
+    expected = trained.predict(new).ravel()
+    np.testing.assert_allclose(trained.predict(pa.table(new).to_pylist()[0]).item(), expected[0], atol=1e-5)
+    found = trained.explain(new[:3])
+    np.testing.assert_allclose(found.values.sum(axis=1) + found.baseline, expected[:3], atol=1e-5)
 
 
 def test_explanations_credit_the_columns(model):
