@@ -27,6 +27,7 @@ from sparkdl.data.tabular.target_statistics import CHUNK_CELLS, Targets, TargetS
 from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
+from sparkdl.tasks.registry import find_named_task
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +104,7 @@ def _choose_columns(info: DataInfo, encoder: TableEncoder, start: StartingPoint,
     is_wanted = is_default if spec.target_statistics is None else spec.target_statistics
     if not is_wanted or not _is_new_input_allowed(info, start):
         return []
-    has_one_label = spec._task_name is None and math.prod(info.target_shape) == 1 and not spec.tags
+    has_one_label = find_named_task(spec) is None and math.prod(info.target_shape) == 1 and not spec.tags
     if not has_one_label or any(column.is_variable_length for column in encoder.columns):
         if spec.target_statistics:
             raise ConfigError(
@@ -137,7 +138,7 @@ def _list_plain_categories(encoder: TableEncoder) -> list[str]:
         column.name
         for column in encoder.columns
         if isinstance(column.kind, Category)
-        and replace(column.kind, dim=0) == Category()
+        and (column.origin or replace(column.kind, dim=0) == Category())
         and not isinstance(kinds.get(column.origin), Time)
     ]
 

@@ -216,7 +216,7 @@ def test_all_ways_of_scoring_agree(model, tmp_path):
 
 
 def test_numbers_that_may_be_codes_get_statistics():
-    rows, new = (each.dropna().query("user != 'stranger'") for each in (ROWS, NEW))
+    rows, new = (each.dropna().query("user != 'stranger'") for each in (draw(3, 4000), NEW))
     rows, new = (each.assign(user=each["user"].str[1:].astype(int)) for each in (rows, new))
     trained = fit(rows, spec={"ambiguous": "user"})
     assert "user:category" in get_statistics(trained.data).vocabularies
