@@ -128,7 +128,7 @@ def _is_new_input_allowed(info: DataInfo, start: StartingPoint) -> bool:
     embedded = sum(shape[1] for name, shape in own.items() if name.endswith("/E"))
     embedded += math.prod(own.get("table_embedding_0/numbers/v", (0,)))
     passed = sum(part.width for part in getattr(info.shape, "parts", ()) if not (part.size or part.bins))
-    return shapes.get("members_1/r", (0,))[-1] > embedded + passed
+    return bool(shapes.get("members_1/r", (0,))[-1] > embedded + passed)
 
 
 def _list_plain_categories(encoder: TableEncoder) -> list[str]:
