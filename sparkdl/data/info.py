@@ -20,6 +20,7 @@ from sparkdl.data.stats._label_stats import LabelSummary
 from sparkdl.data.tabular._kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.column_types import Kind, kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
+from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.values import max_batch_rows
 
 if TYPE_CHECKING:
@@ -222,6 +223,24 @@ class DataInfo:
         )
 
 
+def get_statistics(info: DataInfo) -> TargetStatistics | None:
+    """Return the target statistics, if the model reads any."""
+    return info.preprocess.statistics if isinstance(info.preprocess, TableEncoder) else None
+
+
+def replace_statistics(info: DataInfo, statistics: TargetStatistics | None) -> DataInfo:
+    """Return the description of a table with other target statistics, and without the counts of its values."""
+    assert isinstance(info.preprocess, TableEncoder)
+    encoder = replace(info.preprocess, statistics=statistics, value_counts=None)
+    return replace(info, preprocess=encoder, shape=encoder.shape)
+
+
+def encode_out_of_fold(info: DataInfo, stored: Array) -> Array:
+    """Convert the features of a fit's shards to network inputs that do not depend on their own labels."""
+    fitted = info.preprocess
+    return fitted(stored, out_of_fold=True) if isinstance(fitted, TableEncoder) else fitted(stored)
+
+
 def _parse_target_mean_and_std(stored: Any) -> TargetScale | None:
     """Parse the saved means and standard deviations of the regression targets.
 
@@ -239,4 +258,6 @@ def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
     for name in ("task", "target_center", "target_width", "ambiguous", "arguments"):
         if not fields[name]:
             del fields[name]  # which keeps the model readable by releases without these keys
+    if spec.target_statistics is None:
+        del fields["target_statistics"]
     return fields | {"columns": columns, "numbers": numbers}

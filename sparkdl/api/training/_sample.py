@@ -18,6 +18,7 @@ from sparkdl._typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle
+from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
 from sparkdl.nn import Model
 from sparkdl.train import MetricSet
@@ -106,13 +107,18 @@ def collect_samples(
 
 def read_first_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array]:
     """Return the network inputs and the targets of the first training rows, of which there may be fewer."""
+    return read_weighted_rows(shards, backend, count)[:2]
+
+
+def read_weighted_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array, Array]:
+    """Return the result of `read_first_rows` and the rows' sample weights."""
     info = shards.info
     read = partial(_read_first_rows, info.train_counts, count)
-    parts = sorted(
-        backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S)), key=lambda p: p[0]
-    )
-    x = np.concatenate([info.preprocess(rows.x) for _, rows in parts])
-    return x, np.concatenate([info._encode_stored_labels(rows.y) for _, rows in parts])
+    by_shard = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
+    parts = [rows for _, rows in sorted(by_shard, key=lambda part: part[0])]
+    x = np.concatenate([encode_out_of_fold(info, rows.x) for rows in parts])
+    y = np.concatenate([info._encode_stored_labels(rows.y) for rows in parts])
+    return x, y, np.concatenate([np.ones(len(rows.y)) if rows.w is None else rows.w for rows in parts])
 
 
 def _read_first_rows(counts: Sequence[int], count: int, handle: ShardHandle) -> list[tuple[int, RawRowArrays]]:
@@ -153,7 +159,8 @@ def _score(shard: Shard, index: Array, model: Model, params: Array, info: DataIn
     with np.errstate(all="ignore"):
         for start in range(0, len(index), step):
             x, y, w = shard.gather(index[start : start + step])
-            metrics.update(sums, model.predict_raw(params, info.preprocess(x)), info._encode_stored_labels(y), w)
+            z = model.predict_raw(params, encode_out_of_fold(info, x))
+            metrics.update(sums, z, info._encode_stored_labels(y), w)
     return sums
 
 

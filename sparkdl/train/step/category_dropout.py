@@ -8,6 +8,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.data.info import get_statistics
 from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.data.tabular.vocabulary import UNSEEN
 
@@ -23,15 +24,21 @@ class CategoryDropout:
 
     A column with an average of n rows per value has the rate a / (a + n), where a is `DataSpec.category_dropout`, as in
     word dropout (Kiperwasser and Goldberg 2016). The draws depend only on the seed, the epoch and the row's global
-    index, so they are the same for any number of workers.
+    index, so they are the same for any number of workers. A hidden value also loses its target statistics.
     """
 
     def __init__(self, info: DataInfo, seed: int) -> None:
         strength = info.spec.category_dropout
         encoder = info.preprocess
         rates = dict[int, float]()
+        self._statistics = get_statistics(info)
+        keyed = () if self._statistics is None else self._statistics.vocabularies
+        self._keyed = dict[str, int]()  # the position in `rates` of each column with target statistics
         for feature, at in encoder._iter_slices() if isinstance(encoder, TableEncoder) else ():
             values = 0 if feature._vocabulary is None else len(feature._vocabulary.values)
+            if feature.column.name in keyed and strength:
+                values = max(values, 1)
+                self._keyed[feature.column.name] = len(rates)
             if values and (strength or feature.column.origin):
                 rate = strength / (strength + info.train_rows / values) if strength else 0.0
                 lowest = MIN_COMPANION_RATE if feature.column.origin else MIN_RATE
@@ -52,6 +59,9 @@ class CategoryDropout:
         if len(row):
             dropped = row, self._columns[position]
             x[dropped] = np.minimum(x[dropped], UNSEEN)  # missing values and padding keep index 0
+        for name, own in self._keyed.items():
+            assert self._statistics is not None
+            self._statistics.hide(x, name, row[position == own])
 
 
 @lru_cache(maxsize=16)
