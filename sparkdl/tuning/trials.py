@@ -29,6 +29,7 @@ from sparkdl.codec import NotSerializableError
 from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
 from sparkdl.config.changes import SECTIONS
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.info import get_statistics
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
@@ -241,6 +242,8 @@ class TrialFactory:
             tables["model"] = dumped | {k: v for k, v in tables["model"].items() if k and k not in dumped}
         if isinstance(self.tune.sampler, Evolution) and isinstance(plan.fit_spec.info.shape, Inputs):
             encoding = _serialize_non_default_options("data", plan.fit_spec.info.spec)
+            if get_statistics(plan.fit_spec.info) is not None:
+                encoding["target_statistics"] = True
             tables["data"] = {key: encoding[key] for key in ENCODING_KEYS if key in encoding} | tables.get("data", {})
         if self.settings.model_preset is None or self._choose_search_metric(())[0] != self.monitored_metric:
             best = {"monitor": self.monitored_metric} | ({} if self.tune.mode == "auto" else {"mode": self.tune.mode})
