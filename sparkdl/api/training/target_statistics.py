@@ -20,7 +20,7 @@ from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training._sample import read_weighted_rows
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
-from sparkdl.data import Category, DataInfo, ShardHandle, ShardReader, TableEncoder, Time
+from sparkdl.data import Category, DataInfo, DataSpec, ShardHandle, ShardReader, TableEncoder, Time
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.stats.cell_sums import FOLD_BITS, GROUP_SHIFT, MAX_INDEX, CellSums, find_runs
 from sparkdl.data.tabular.target_statistics import CHUNK_CELLS, Targets, TargetStatistics
@@ -65,8 +65,8 @@ def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint
         return
     statistics = encoder.statistics
     if statistics is not None:
-        statistics = _add_keys(statistics, info)
-        statistics = statistics.with_totals(statistics.totals.unite(_count(statistics, shards, backend)))
+        assert start.known is not None
+        statistics = _update(statistics, start.known.spec, shards, backend)
     elif names := _choose_columns(info, encoder, start, is_default):
         statistics = _fit(names, shards, backend)
     if statistics is not None:
@@ -77,7 +77,7 @@ def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint
 def count_new_rows(info: DataInfo, rows: Any) -> DataInfo:
     """Return a model's data description with rows added to its target statistics, which must not contain them yet."""
     encoder = info.preprocess
-    if not isinstance(encoder, TableEncoder) or encoder.statistics is None:
+    if not isinstance(encoder, TableEncoder) or encoder.statistics is None or not _has_one_label(info):
         return info
     old = info.spec
     split: dict[str, Any] = {"key": old.key, "valid_fraction": old.valid_fraction, "valid_column": old.valid_column}
@@ -94,6 +94,27 @@ def count_new_rows(info: DataInfo, rows: Any) -> DataInfo:
     return replace_statistics(info, statistics.with_totals(totals))
 
 
+def _update(statistics: TargetStatistics, old: DataSpec, shards: Shards, backend: Backend) -> TargetStatistics:
+    """Bring the statistics of a model that was trained with `old` up to date with the rows that fine-tune it."""
+    info = shards.info
+    if not _has_one_label(info):
+        return statistics
+    statistics = _add_keys(statistics, info)
+    totals = _count(statistics, shards, backend)
+    if info.spec.label_columns == old.label_columns:
+        return statistics.with_totals(statistics.totals.unite(totals))
+    log.warning(
+        "the target statistics count only this fit's rows, because the label has changed. If it is the same "
+        "quantity, keep the label's name %r",
+        old.label_name,
+    )
+    return statistics.with_totals(totals)
+
+
+def _has_one_label(info: DataInfo) -> bool:
+    return find_named_task(info.spec) is None and math.prod(info.target_shape) == 1 and not info.spec.tags
+
+
 def _get_value_counts(info: DataInfo) -> Mapping[str, pa.Table]:
     return (info.preprocess.value_counts if isinstance(info.preprocess, TableEncoder) else None) or {}
 
@@ -104,8 +125,7 @@ def _choose_columns(info: DataInfo, encoder: TableEncoder, start: StartingPoint,
     is_wanted = is_default if spec.target_statistics is None else spec.target_statistics
     if not is_wanted or not _is_new_input_allowed(info, start):
         return []
-    has_one_label = find_named_task(spec) is None and math.prod(info.target_shape) == 1 and not spec.tags
-    if not has_one_label or any(column.is_variable_length for column in encoder.columns):
+    if not _has_one_label(info) or any(column.is_variable_length for column in encoder.columns):
         if spec.target_statistics:
             raise ConfigError(
                 "data.target_statistics needs a classification or regression with one label, and no text, image or "

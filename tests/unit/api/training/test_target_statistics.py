@@ -8,6 +8,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
+import tomllib
 
 import sparkdl
 from sparkdl import DataSpec
@@ -18,7 +19,7 @@ from sparkdl.data.info import get_statistics
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT
 from sparkdl.data.tabular.target_statistics import COUNT_SCALE, SMOOTHING
 from sparkdl.errors import ConfigError
-from sparkdl.samplers import GridSearch
+from sparkdl.samplers import Evolution, GridSearch
 from sparkdl.train import Callback
 from sparkdl.tuning import distill, ensemble, search
 from tests.support.lakes import Nights
@@ -244,6 +245,16 @@ def test_fine_tuning_learns_new_values_and_counts_no_row_twice(model, tmp_path):
     assert measure(tuned, later) < 0.3 * measure(model, later)
 
 
+def test_fine_tuning_never_mixes_the_sums_of_two_labels(model, tmp_path, caplog):
+    model.save(tmp_path / "model")
+    rows = ROWS[:500].assign(z=-ROWS["y"])
+    tuned = fit(rows, spec={"label": "z"}, weights=tmp_path / "model")
+    assert count_rows(tuned) == tuned.data.train_rows
+    assert "keep the label's name 'y'" in caplog.text
+    with pytest.raises(ConfigError, match="model does not fit the data"):
+        fit(rows, spec={"label": ["y", "z"]}, weights=tmp_path / "model")
+
+
 @pytest.mark.parametrize("setting", [None, False])
 @pytest.mark.parametrize("file", ["", "weights.safetensors"])
 def test_fine_tuning_keeps_the_inputs(tmp_path, setting, file):
@@ -260,6 +271,15 @@ def test_searches_and_students_use_them(model, tmp_path):
         assert search(ROWS, "tabular", spec, {"optimizer.lr": [0.01]}, **options).model.data.shape == model.data.shape
     student = distill(model, ROWS, "mlp", training={"epochs": 5}, workers=1).model
     assert measure(student, NEW) < 1.5 * measure(model, NEW)
+
+
+@pytest.mark.long
+def test_the_settings_of_an_evolved_network_keep_them():
+    spec = DataSpec(FEATURES, "y", task="regression")
+    result = search(ROWS, "tabular", spec, {}, sampler=Evolution(2, population=2), training=SHORT)
+    settings = tomllib.loads(result.to_toml())["data"]
+    del settings["numbers"]
+    assert fit(ROWS, "mlp", settings).data.shape.parts[-1] == result.model.data.shape.parts[-1]
 
 
 @pytest.mark.long
