@@ -12,17 +12,19 @@ from sparkdl.compiled.precision import has_bfloat16_instruction
 
 __all__ = ["KernelStatus", "kernel_status"]
 
+BFLOAT16_SUFFIX = "+bf16"
+
 
 class KernelStatus(NamedTuple):
     """The kernel implementation of one process. The counters cover the lifetime of the process.
 
     Attributes:
         path: "compiled" or "numpy".
-        cpu: The CPU type that kernels are compiled for, such as "znver4". Empty on the NumPy path.
+        cpu: The CPU type that kernels are compiled for, such as "znver3", or "znver5+bf16" if it has bfloat16
+            instructions. Empty on the NumPy path.
         problem: Why compiled kernels are unavailable, and the fix. Empty if they are in use or were turned off.
         loaded: Number of compiled kernels loaded so far. A kernel is loaded on its first call.
         compile_s: Seconds spent compiling kernels or waiting for another process to compile them.
-        has_bfloat16: Whether the CPU multiplies bfloat16 values, which the kernels otherwise emulate.
     """
 
     path: str
@@ -30,7 +32,11 @@ class KernelStatus(NamedTuple):
     problem: str = ""
     loaded: int = 0
     compile_s: float = 0.0
-    has_bfloat16: bool = False
+
+    @property
+    def has_bfloat16(self) -> bool:
+        """Whether the CPU multiplies bfloat16 values, which the kernels otherwise emulate."""
+        return self.cpu.endswith(BFLOAT16_SUFFIX)
 
     def __str__(self) -> str:
         return f"compiled ({self.cpu})" if self.path == "compiled" else "NumPy"
@@ -56,5 +62,5 @@ def kernel_status() -> KernelStatus:
 @functools.lru_cache(maxsize=1)
 def _describe_compiled_kernels(loaded: int) -> KernelStatus:
     """Workers report their status in every step, but it changes only when another kernel is loaded."""
-    seconds = sum(list(COMPILE_SECONDS.values()), 0.0)
-    return KernelStatus("compiled", cpu_name(), "", loaded, seconds, has_bfloat16_instruction())
+    cpu = cpu_name() + BFLOAT16_SUFFIX * has_bfloat16_instruction()
+    return KernelStatus("compiled", cpu, loaded=loaded, compile_s=sum(list(COMPILE_SECONDS.values()), 0.0))

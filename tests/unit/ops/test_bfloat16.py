@@ -124,10 +124,12 @@ def test_attention_over_long_sequences_uses_bfloat16():
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="compiles for x86")
 def test_a_cpu_with_the_instruction_gets_it_and_its_own_cache_entries(tmp_path):
     program = """
+from sparkdl.compiled import kernel_status
 from sparkdl.compiled.kernels import KERNELS
 from sparkdl.ops.fast import bfloat16
 (kernel,) = [k for k in KERNELS if k.function.__name__ == "_multiply_packed"]
 kernel.load_or_compile("float32")
+assert kernel_status().has_bfloat16
 print(kernel.cache.name, kernel.numba_dispatcher.inspect_asm(kernel.signature("float32")))
 """
     features = "+avx,+avx2,+fma,+avx512f,+avx512bw,+avx512dq,+avx512vl,+avx512bf16"
