@@ -49,7 +49,7 @@ class CellSums(NamedTuple):
         return cls(np.empty(0, np.int64), np.empty((0, 1 + targets)))
 
     def add(self, other: CellSums) -> CellSums:
-        """Return the sums of both. The cells of `other` may repeat, in any order."""
+        """Add the sums of `other` by cell. Its cells may repeat, in any order."""
         cells, sums, limit = self._concatenate(other)
         order = np.argsort(cells, kind="stable")
         starts = find_runs(cells[order])

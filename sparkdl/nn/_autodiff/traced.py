@@ -286,7 +286,7 @@ def _add_at(dx: Array, key: Any, dy: Array) -> None:
 
 
 def _has_few_distinct_indices(parts: tuple[Any, ...], shape: Shape, selected: int) -> bool:
-    """Return whether slices and integer arrays select each element at most once, if that is cheap to find out."""
+    """Return whether an index of slices and integer arrays has no duplicates. False if the check costs too much."""
     axes = [axis for axis, part in enumerate(parts) if not isinstance(part, slice)]
     if not all(isinstance(parts[axis], np.ndarray) and parts[axis].dtype.kind == "i" for axis in axes):
         return False

@@ -144,7 +144,7 @@ def _embedding_bag(
 
 
 def _sum_bags(table: Any, indices: Array, bounds: Array, is_mean: bool, weights: Any, padding_idx: int | None) -> Any:
-    """Sum or average the rows of each bag without gathering them. `bounds` rises from 0 to the number of indices."""
+    """Sum or average the embeddings of each bag. Bag n consists of `indices[bounds[n] : bounds[n + 1]]`."""
     _check_indices(indices, len(table), f"An embedding of {len(table)} rows")
     factors = np.ones(len(indices), table.dtype) if weights is None else weights.astype(table.dtype)
     if padding_idx is not None:

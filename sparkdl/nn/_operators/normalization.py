@@ -106,7 +106,7 @@ def _rms_norm(x: Any, normalized_shape: Sequence[int], weight: Any, eps: float |
 
 @register()
 def _scale_by_rms(x: Any, weight: Any, eps: Any, *, run: Run) -> Any:
-    """Compute `weight * (x * rsqrt(mean(x ** 2, -1) + eps))`, as Llama and T5 spell out their RMS normalization."""
+    """Compute `weight * (x * rsqrt(mean(x ** 2, -1) + eps))`, the RMS normalization of Llama and T5."""
     is_usual = np.shape(weight) == x.shape[-1:] and weight.dtype == x.dtype == run.dtype
     if is_usual and isinstance(eps, float) and eps > 0:
         return _rms_norm(x, x.shape[-1:], weight, eps, run=run)

@@ -1,4 +1,4 @@
-"""Replace groups of steps that spell out a known function by one operator with a fused kernel.
+"""Operator fusion by pattern matching: a subgraph such as a tanh GELU becomes one operator with a fused kernel.
 
 This happens when a graph is about to run, so stored graphs keep their steps. A pattern is an operator's name followed
 by patterns of its arguments. A list matches a tuple of arguments, a `Slot` matches anything, and other values match
@@ -39,7 +39,7 @@ RULES: tuple[tuple[Any, tuple[Any, ...]], ...] = (
 
 
 def replace_patterns(steps: Sequence[Step], results: Iterable[str]) -> tuple[Step, ...]:
-    """Return steps that compute the same results up to rounding."""
+    """Replace each subgraph that matches one of the `RULES` by its fused operator, and drop the unused steps."""
     by_name = {step.name: step for step in steps}
     replaced = tuple(_replace_step(step, by_name) for step in steps)
     if all(new is old for new, old in zip(replaced, steps, strict=True)):

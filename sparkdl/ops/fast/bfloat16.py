@@ -35,7 +35,7 @@ from sparkdl.ops.fast.blocking import (
 )
 from sparkdl.ops.fast.products import AVX512, TILE_ROWS, TILE_VECTORS
 
-# Portable machine code emulates the instruction, so a CPU that has it needs cache entries of its own.
+# Portable machine code emulates the instruction, so a CPU that has it needs separate cache entries.
 CACHE_VARIANT = "-native" if has_bfloat16_instruction() else ""
 
 LANES = 16

@@ -49,7 +49,7 @@ def locate_next_blocks(
 def queue_next_rows(
     a: Any, c: Any, i: int, height: int, rows: int, terms: int, cols: int, next_b_block: Any, queue: Any
 ) -> None:
-    """Queue prefetches of the `height` rows of a and c after those from row i, and of a share of b's next block."""
+    """Queue prefetches for the next `height` rows of a and c in c = a @ b, and for part of the next block of b."""
     pa, at, ak, next_block = a
     following = max(0, min(height, rows - i - height))
     start, ahead = (pa + (i + height) * at, following) if following else (next_block, min(height, rows))

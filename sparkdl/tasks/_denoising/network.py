@@ -272,7 +272,7 @@ class DenoisingLoss(nn.Loss):
 
     @property
     def tail_start(self) -> float:
-        """The magnitude beyond which a value adds to the error whatever the rest of its row."""
+        """The absolute z-score above which a value raises the anomaly score, regardless of the other columns."""
         return TAIL_START if self.detects else 0.0
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
@@ -326,7 +326,7 @@ class DenoisingLoss(nn.Loss):
         return restored, logits, clean, states.astype(np.intp)
 
     def _split_detections(self, z: Array) -> list[Array]:
-        """Return views (N, V) of a detector's logits and of the noise."""
+        """Slice from the outputs z the logits that each of V values is corrupted, and the added noise, both (N, V)."""
         return np.split(z[:, -2 * len(self.owners) :], 2, axis=1)
 
     def _compute_log_probabilities(self, logits: Array) -> Array:

@@ -76,7 +76,7 @@ class ResourceUsageByRank:
         self.kernels[rank] = status
 
     def report_bfloat16_emulation(self) -> bool:
-        """Warn if ranks emulate bfloat16. Return False while no rank is known to, and some have yet to report."""
+        """Warn if a rank emulates bfloat16. Return True once a warning was logged or all ranks have reported."""
         ranks = [rank for rank, status in enumerate(self.kernels) if status and not status.has_bfloat16]
         if ranks:
             log.warning(
