@@ -22,6 +22,7 @@ PYTHON_DESCRIPTORS = 16  # open in a Python worker or driver before a fit begins
 MAX_CLOCK_SKEW_S = 1.0  # more skew affects logs, TLS certificates and the detection of new partitions
 MIN_SPEED_RATIO = 0.75  # of the median speed
 INSTALL = "install the packages on every node, or ship them with `sparkdl submit --environment`"
+MIN_BFLOAT16_SPEEDUP = 1.25  # of a large product; a whole step gains less
 
 Unknown = tuple[str]  # the error message of a failed probe
 
@@ -39,6 +40,7 @@ class HostInfo(NamedTuple):
     memory_bytes: int | Unknown
     scratch: tuple[str, int] | Unknown
     max_open_files: int = sys.maxsize  # the hard limit, up to which a fit raises the soft one
+    bfloat16_speedup: float | Unknown = 0.0  # 0 without the instruction
 
 
 def check_hosts(
@@ -61,6 +63,7 @@ def check_hosts(
         _check_memory(host_infos, container_bytes),
         _check_scratch_folder(host_infos),
         _check_open_files(host_infos, driver),
+        _report_bfloat16(host_infos),
     ]
 
 
@@ -115,6 +118,18 @@ def _check_compiled_kernels(host_infos: Sequence[HostInfo]) -> CheckResult:
         return CheckResult("compiled kernels", "ok", "ready")
     value = f"{_format_probe_result(slow[0].kernels)} (on {_format_hosts(f.host for f in slow)})"
     return CheckResult("compiled kernels", "warning", value, "make numba available to the executors for full speed")
+
+
+def _report_bfloat16(host_infos: Sequence[HostInfo]) -> CheckResult:
+    """Say whether bfloat16 pays. The slowest host decides, because the others wait for it."""
+    speedups = [f.bfloat16_speedup if isinstance(f.bfloat16_speedup, float) else 0.0 for f in host_infos]
+    if not all(speedups):
+        hosts = _format_hosts(f.host for f, speedup in zip(host_infos, speedups, strict=True) if not speedup)
+        return CheckResult("bfloat16", "ok", f"does not pay: it would be emulated on {hosts}")
+    measured = f"matrix products are {min(speedups):.1f} times as fast as in float32"
+    if min(speedups) < MIN_BFLOAT16_SPEEDUP:
+        return CheckResult("bfloat16", "ok", f"does not pay: {measured}")
+    return CheckResult("bfloat16", "ok", f'{measured}; training.precision = "bfloat16" pays for wide networks')
 
 
 def _check_blas_thread_count(host_infos: Sequence[HostInfo], cpus: float) -> CheckResult:

@@ -34,6 +34,7 @@ def inspect_host(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
         "packages": {name: _call_or_describe_error(lambda name=name: _get_package_version(name)) for name in PACKAGES},  # type: ignore[misc]
         "sparkdl": _call_or_describe_error(_get_sparkdl_version),
         "kernels": _call_or_describe_error(_get_numba_kernel_status),
+        "bfloat16_speedup": _call_or_describe_error(_measure_bfloat16_speedup),
         "blas_threads": _call_or_describe_error(_count_blas_threads),
         "memory_bytes": _call_or_describe_error(available_memory),
         "scratch": _call_or_describe_error(_probe_scratch_folder),
@@ -69,6 +70,13 @@ def _get_numba_kernel_status() -> str:
     """Return "ready" if the numba-compiled kernels work on this host, or else the reason why they do not."""
     status = importlib.import_module("sparkdl.compiled").kernel_status()
     return "ready" if status.path == "compiled" else str(status.problem or "disabled by SPARKDL_COMPILED=0")
+
+
+def _measure_bfloat16_speedup() -> float:
+    """Return how many times as fast as in float32 a matrix product is, or 0 if bfloat16 would be emulated."""
+    if not importlib.import_module("sparkdl.compiled").kernel_status().has_bfloat16:
+        return 0.0
+    return float(importlib.import_module("sparkdl.ops.matmul").measure_bfloat16_speedup())
 
 
 def _count_blas_threads() -> int:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import timeit
+
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
-from sparkdl.compiled.precision import round_to_bfloat16, uses_bfloat16
+from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.compiled.precision import PRECISIONS, round_to_bfloat16, use_precision, uses_bfloat16
 from sparkdl.ops.norm import ROW_ELEMENTS, merge_pixels_into_rows, tile_channels
 
 __all__ = ["add_matmul", "matmul"]
@@ -29,6 +32,17 @@ def add_matmul(a: Array, b: Array, out: Array) -> Array:
     """Compute out += a @ b in place, for a (..., R, K), b (..., K, C) and out (..., R, C)."""
     out += _round_operand(a) @ _round_operand(b)
     return out
+
+
+def measure_bfloat16_speedup() -> float:
+    """Time the product of a typical dense layer on one core, and return the ratio of float32's time to bfloat16's."""
+    a = np.ones((256, 768), np.float32)
+    b = np.ones((768, 768), np.float32)
+    seconds = {}
+    for precision in PRECISIONS:
+        with use_precision(precision), single_threaded_blas():
+            seconds[precision] = min(timeit.repeat(lambda: matmul(a, b), number=1, repeat=20))
+    return seconds["float32"] / seconds["bfloat16"]
 
 
 def _round_operand(x: Array) -> Array:

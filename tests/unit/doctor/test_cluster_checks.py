@@ -100,3 +100,13 @@ def test_diagnosis_prints_one_line_per_check() -> None:
     assert str(results) == "ok       Java        21\nwarning  task slots  1 -> add some"
     assert results.is_ready_for_training
     assert not Diagnosis((CheckResult("Java", "error", "8"),)).is_ready_for_training
+
+
+@pytest.mark.parametrize(
+    ("speedup", "expected"),
+    [(1.7, "1.7 times as fast as in float32; training.precision"), (0.9, "does not pay: matrix"), (0.0, "emulated on")],
+)
+def test_the_slowest_host_decides_whether_bfloat16_pays(speedup: float, expected: str) -> None:
+    hosts = [HEALTHY._replace(bfloat16_speedup=1.9), HEALTHY._replace(host="b", bfloat16_speedup=speedup)]
+    (finding,) = [f for f in check_hosts(hosts, HEALTHY, 1, None) if f.check == "bfloat16"]
+    assert expected in finding.value

@@ -13,7 +13,7 @@ from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.precision import round_to_bfloat16, use_precision
 from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
 from sparkdl.ops.attention import attention
-from sparkdl.ops.matmul import add_matmul, matmul
+from sparkdl.ops.matmul import add_matmul, matmul, measure_bfloat16_speedup
 from sparkdl.ops.window import Window
 
 SAME = Window((3, 3), pads=((1, 1), (1, 1)))
@@ -118,6 +118,11 @@ def test_attention_over_long_sequences_uses_bfloat16():
         with use_precision("bfloat16"):
             attention(q, k, v, None, True, rounded)
     assert 1e-3 < measure_error(rounded, exact) < 1e-2
+
+
+@pytest.mark.long
+def test_the_speedup_can_be_measured():
+    assert isinstance(measure_bfloat16_speedup(), float)
 
 
 @pytest.mark.long

@@ -61,7 +61,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "tuning": {*RUNTIME, "dashboard", "api"},
     "ml": {*RUNTIME, "dashboard", "api", "tuning"},
     "lake": {*RUNTIME, "dashboard", "api", "ml", "tracking"},
-    "doctor": {"comm", "data", "backends"},
+    "doctor": {"ops", "comm", "data", "backends"},
     "planner": {*RUNTIME, "api", "doctor"},
     "cli": {*RUNTIME, "dashboard", "api", "tuning", "tracking", "ml", "lake", "doctor", "planner", "serve"},
     "__main__": {"cli", "config", "planner"},
