@@ -6,23 +6,23 @@ on time-major arrays, x (T, N, D) -> h (T, N, H), with a state that is a tuple o
 
 from __future__ import annotations
 
-import itertools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import check_positive
+from sparkdl.fields import POSITIVE, check_fields, check_positive
 from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import BlockwiseInitializer, GlorotUniform, Orthogonal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
+from sparkdl.nn.layers._time_segments import MemoryBudget, TimeSegment, plan_equal_segments, plan_segments
 from sparkdl.nn.layers._window import check_sequence_shape, find_unmasked_steps
 from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
 from sparkdl.ops.dropout import apply_dropout
@@ -34,6 +34,9 @@ __all__ = ["GRU", "LSTM", "Cell", "CellState", "ElmanCell", "GRUCell", "LSTMCell
 
 
 CellState = tuple[Array, ...]
+
+MB = 1 << 20
+WORKING_STATES = 6  # beside the saved ones: the states at both ends of a segment, their gradients, and copies
 
 
 @dataclass(frozen=True)
@@ -51,6 +54,7 @@ class Cell(ABC):
 
     gates = 1
     states = 1
+    activations = 1  # values per unit and time step that `forward` saves
 
     def declare_params(self, width: int) -> dict[str, ParamSpec]:
         """Declare the RNN cell's weights and biases. `width` is the number of input features."""
@@ -119,6 +123,7 @@ class LSTMCell(Cell):
 
     gates = 4
     states = 2
+    activations = 7
 
     def estimate_timestep_cost(self, width: int) -> Cost:
         gates = estimate_dot_product_cost(4 * self.units, width + self.units, self.bias)
@@ -146,6 +151,7 @@ class GRUCell(Cell):
     """The GRU cell, with gates in the order reset, update, candidate. The reset gate also scales the bias `bU`."""
 
     gates = 3
+    activations = 5
 
     def estimate_timestep_cost(self, width: int) -> Cost:
         h = self.units
@@ -230,22 +236,21 @@ class _SequenceInput(NamedTuple):
 
 
 class _TimeSegmentCache(NamedTuple):
-    """Values saved for backpropagation through the time steps [start, stop) of stacked RNN cells.
+    """What stacked RNN cells save for a segment: each one's initial state if it is recomputed, or else each cache."""
 
-    The initial states are always saved. Activations are saved unless the backward pass recomputes them.
-    """
-
-    start: int
-    stop: int
-    states: list[CellState]
-    caches: list[Any] | None
+    segment: TimeSegment
+    saved: list[Any]
 
 
 class _StackedRNNCache(NamedTuple):
-    """Values saved for the backward pass after running stacked RNN cells in one direction."""
+    """Values saved for the backward pass after running stacked RNN cells in one direction.
+
+    Under a memory budget, the backward pass empties `segments`, because it needs their memory.
+    """
 
     steps: _SequenceInput
     segments: list[_TimeSegmentCache]
+    budget: MemoryBudget | None
 
 
 @dataclass(frozen=True)
@@ -263,6 +268,7 @@ class _Recurrent(Layer):
     init: Initializer = GlorotUniform()
     recurrent_init: Initializer = Orthogonal()
     dropout: float = 0.0
+    memory_mb: float | None = field(default=None, kw_only=True, metadata=POSITIVE)
 
     def __post_init__(self) -> None:
         name = type(self).__name__
@@ -271,6 +277,8 @@ class _Recurrent(Layer):
         check_limit("layers", self.layers, MAX_BLOCKS)
         if self.truncate is not None:
             check_positive(name, "truncate", self.truncate)
+        if self.memory_mb is not None:
+            check_fields(self)
         Dropout(self.dropout)  # checks the rate
         if self.dropout and self.layers == 1:
             raise InvalidValueError(
@@ -324,15 +332,15 @@ class _Recurrent(Layer):
         seq = np.ascontiguousarray(x.transpose(1, 0, 2), W.dtype)
         mask = find_unmasked_steps(seq, self.mask_value)
         keep = None if mask is None else mask[:, :, None]
+        budget = self._divide_memory(seq) if ctx.train else None
         caches, last = [], []
         groups, between = self._group_layers_into_stacks(), (*seq.shape[:2], self._output_width)
         for i, group in enumerate(groups, 1):
             keep_outputs = self.return_sequences or i < len(groups)
             firsts = [name == "l0" for name in group[0]]
             kept = [None if first else draw_dropout_mask(self.dropout, between, ctx) for first in firsts]
-            runs = [
-                self._forward_stacked_layers(p, names, _SequenceInput(seq, keep, kept), keep_outputs) for names in group
-            ]
+            inputs = _SequenceInput(seq, keep, kept)
+            runs = [self._forward_stacked_layers(p, names, inputs, keep_outputs, budget) for names in group]
             if keep_outputs:
                 seq = runs[0][0] if len(runs) == 1 else np.concatenate([runs[0][0], runs[1][0][::-1]], axis=2)
             last = [state for _, state, _ in runs]
@@ -375,26 +383,81 @@ class _Recurrent(Layer):
             return [[[f"l{i}" for i in range(self.layers)]]]
         return [[[name] for name in self._list_names_per_direction(i)] for i in range(self.layers)]
 
+    def _divide_memory(self, x: Array) -> MemoryBudget | None:
+        """Return the share of `memory_mb` that each stack has in each direction, for the input x (T, N, D)."""
+        if self.memory_mb is None or not x.size:
+            return None
+        cell = self._cell
+        shares, depth = (2 * self.layers, 1) if self.bidirectional else (1, self.layers)
+        vector = x.shape[1] * self.units * x.itemsize
+        state = depth * cell.states * vector
+        # Masking or dropout copies each cell's input. The gradients of gates and outputs exist for one cell at a time.
+        copies = (self.mask_value is not None or self.dropout > 0) * (1 + self.bidirectional)
+        step = (depth * (cell.activations + copies) + cell.gates + 3 + copies) * vector
+        if self.truncate:
+            step += math.ceil(state / self.truncate)  # each cut repeats a state
+        budget = MemoryBudget(int(self.memory_mb * MB) // shares - WORKING_STATES * state, state, step)
+        if budget.free < budget.minimum:
+            needed = math.ceil(1000 * shares * (budget.minimum + WORKING_STATES * state) / MB) / 1000
+            raise InvalidValueError(
+                f"{type(self).__name__}(memory_mb={self.memory_mb:g}) cannot hold one time step of {x.shape[1]} rows. "
+                f"Raise memory_mb well above {needed:g}, or lower the batch size."
+            )
+        return budget
+
     def _forward_stacked_layers(
-        self, p: Params, cell_names: Sequence[str], inputs: _SequenceInput, keep_outputs: bool
+        self,
+        p: Params,
+        cell_names: Sequence[str],
+        inputs: _SequenceInput,
+        keep_outputs: bool,
+        budget: MemoryBudget | None,
     ) -> tuple[Array, Array, _StackedRNNCache]:
         """Run stacked RNN cells in one direction. Return the outputs, the final hidden state and the cache.
 
-        The outputs (T, N, H) are in processing order, which is reversed for the backward direction.
-
-        If `keep_outputs` is False, only the outputs of the last range of time steps are returned.
+        The outputs (T, N, H) are in processing order, which is reversed for the backward direction. They are undefined
+        if `keep_outputs` is False.
         """
         if cell_names[0].endswith("_reverse"):
             inputs = inputs.slice_time(slice(None, None, -1))
             inputs = inputs._replace(x=inputs.x.copy())
+        if budget is None and (self.recompute or self.memory_mb):
+            plan = plan_equal_segments(len(inputs.x), self.truncate)
+        else:
+            plan = plan_segments(0, len(inputs.x), self.truncate, budget)
         states = [self._cell.zero_state(inputs.x.shape[1], inputs.x.dtype) for _ in cell_names]
-        ys, segments = list[Array](), []
-        for start, stop in self._split_time_segments(len(inputs.x)):
-            initial_states = states
-            y, states, caches = self._forward_time_segment(p, cell_names, inputs.slice_time(slice(start, stop)), states)
-            ys = [*ys, y] if keep_outputs else [y]
-            segments.append(_TimeSegmentCache(start, stop, initial_states, None if self.recompute else caches))
-        return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _StackedRNNCache(inputs, segments)
+        ys = list[Array]()
+        states, segments = self._forward_segments(p, cell_names, inputs, plan, states, ys if keep_outputs else None)
+        y = inputs.x if not ys else ys[0] if len(ys) == 1 else np.concatenate(ys)
+        return y, states[-1][0], _StackedRNNCache(inputs, segments, budget)
+
+    def _forward_segments(
+        self,
+        p: Params,
+        cell_names: Sequence[str],
+        inputs: _SequenceInput,
+        plan: Sequence[TimeSegment],
+        states: list[CellState],
+        outputs: list[Array] | None = None,
+    ) -> tuple[list[CellState], list[_TimeSegmentCache]]:
+        """Run consecutive segments, appending to `outputs`. Return the final states and what each segment saves."""
+
+        def run(steps: slice, initial: list[CellState]) -> tuple[list[CellState], list[Any]]:
+            y, final, caches = self._forward_time_segment(p, cell_names, inputs.slice_time(steps), initial)
+            if outputs is not None:
+                outputs.append(y)
+            return final, caches
+
+        segments = []
+        for segment in plan:
+            if segment.is_recomputed:
+                saved = states
+                for steps in segment.split_into_runs():
+                    states = run(steps, states)[0]
+            else:
+                states, saved = run(slice(segment.start, segment.stop), states)
+            segments.append(_TimeSegmentCache(segment, saved))
+        return states, segments
 
     def _backprop_stacked_layers(
         self,
@@ -418,18 +481,26 @@ class _Recurrent(Layer):
             dstates[-1] = (dfinal_hidden, *dstates[-1][1:])
         if dy is None:
             dy = np.broadcast_to(np.zeros((), x.dtype), (*x.shape[:2], self.units))
-        for start, stop, states, caches in reversed(cache.segments):
+        pending = cache.segments if cache.budget else list(cache.segments)
+        if not pending:  # an earlier backward pass has emptied it
+            zeros = [cell.zero_state(x.shape[1], x.dtype) for _ in cell_names]
+            pending.append(_TimeSegmentCache(TimeSegment(0, len(x), True, cache.budget), zeros))
+        while pending:
+            (start, stop, is_recomputed, budget), saved = pending.pop()
+            if is_recomputed:
+                plan = plan_segments(start, stop, self.truncate, budget)
+                pending += self._forward_segments(p, cell_names, cache.steps, plan, saved)[1]
+                continue
             inputs, d = cache.steps.slice_time(slice(start, stop)), dy[start:stop]
-            if caches is None:
-                caches = self._forward_time_segment(p, cell_names, inputs, states)[2]
             for i in reversed(range(len(cell_names))):
                 masked_grad, name = d if inputs.keep is None else d * inputs.keep, cell_names[i]
                 d, dstates[i] = cell.backward(
-                    p[name], caches[i], masked_grad, dstates[i], inputs.keep, g[name], needs_input_grad or i > 0
+                    p[name], saved[i], masked_grad, dstates[i], inputs.keep, g[name], needs_input_grad or i > 0
                 )
                 d = _apply_dropout(d, inputs.kept[i], self.dropout)
             if needs_input_grad:
                 dxs.append(d)
+            del d, masked_grad  # before the next recomputation
             if self.truncate and start % self.truncate == 0:
                 dstates = [cell.zero_state(x.shape[1], x.dtype) for _ in cell_names]
         if not needs_input_grad:
@@ -448,16 +519,6 @@ class _Recurrent(Layer):
             final_states.append(end)
             caches.append(cache)
         return x, final_states, caches
-
-    def _split_time_segments(self, steps: int) -> list[tuple[int, int]]:
-        """Split a sequence's time steps into (start, stop) ranges that are backpropagated one at a time.
-
-        A range ends wherever truncated backpropagation through time cuts the gradient and, with activation
-        checkpointing (`recompute`), every sqrt(steps) time steps.
-        """
-        lengths = [self.truncate or steps, math.ceil(math.sqrt(steps)) if self.recompute else steps]
-        cuts = sorted({0, steps} | {at for length in lengths for at in range(0, steps, length)})
-        return list(itertools.pairwise(cuts))
 
 
 def _apply_dropout(x: Array, mask: Array | None, rate: float) -> Array:
@@ -484,6 +545,9 @@ class SimpleRNN(_Recurrent):
         init: Initializer for the weights.
         recurrent_init: Initializer for the recurrent weights U.
         dropout: Dropout rate between stacked layers.
+        memory_mb: Budget in MiB for the states and activations of one training pass. What does not fit is recomputed,
+            whatever `recompute` says (Gruslys et al. 2016). Dropout masks, input and output sequences (of each layer,
+            if bidirectional) and their gradients are extra.
     """
 
     @property
@@ -518,6 +582,9 @@ class GRU(_Recurrent):
         init: Initializer for the weights.
         recurrent_init: Initializer for the recurrent weights U, applied to each gate.
         dropout: Dropout rate between stacked layers.
+        memory_mb: Budget in MiB for the states and activations of one training pass. What does not fit is recomputed,
+            whatever `recompute` says (Gruslys et al. 2016). Dropout masks, input and output sequences (of each layer,
+            if bidirectional) and their gradients are extra.
     """
 
     @property
@@ -554,6 +621,9 @@ class LSTM(_Recurrent):
         init: Initializer for the weights.
         recurrent_init: Initializer for the recurrent weights U, applied to each gate.
         dropout: Dropout rate between stacked layers.
+        memory_mb: Budget in MiB for the states and activations of one training pass. What does not fit is recomputed,
+            whatever `recompute` says (Gruslys et al. 2016). Dropout masks, input and output sequences (of each layer,
+            if bidirectional) and their gradients are extra.
 
     Example:
         >>> LSTM(32, bidirectional=True, return_sequences=True).out_shape((20, 8))
