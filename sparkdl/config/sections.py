@@ -19,7 +19,7 @@ from sparkdl.config.retraining import (
 )
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval
+from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval, check_fields
 from sparkdl.limits import MAX_SIMULATED_STEPS, MAX_TRIALS, MAX_WORKERS, check_limit
 from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
@@ -268,6 +268,8 @@ class TuneConfig:
         timeout_s: Time in seconds after which a trial counts as failed.
         ensemble: Number of best trials whose predictions the final model averages.
         folder: Directory for the log of trials, from which an interrupted search resumes.
+        max_parameters: Most parameters of the final model. Larger trials are not trained.
+        max_operations: Most operations with which the final model predicts one row, as a limit on its latency.
     """
 
     space: Space = field(default_factory=Space)
@@ -279,6 +281,8 @@ class TuneConfig:
     timeout_s: Annotated[float, POSITIVE["within"]] = 3600.0
     ensemble: Count = 1
     folder: Path | None = None
+    max_parameters: float | None = field(default=None, kw_only=True, metadata=POSITIVE)
+    max_operations: float | None = field(default=None, kw_only=True, metadata=POSITIVE)
 
     def __post_init__(self) -> None:
         check_limit("tune.slots", self.slots, MAX_WORKERS, lowest=0)
@@ -286,6 +290,7 @@ class TuneConfig:
         check_limit("tune.ensemble", min(self.ensemble, MAX_TRIALS), MAX_TRIALS, lowest=1)
         if self.monitor is not None:
             get_metric_direction(self.monitor, self.mode)
+        check_fields(self)
 
 
 @dataclass(frozen=True)

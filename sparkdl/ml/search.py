@@ -24,6 +24,9 @@ from sparkdl.tuning import search
 
 __all__ = ["NeuralNetworkSearch", "NeuralNetworkSearchModel"]
 
+# Params that `search` names differently.
+ARGUMENTS = {"parallelism": "slots", "maxParameters": "max_parameters", "maxOperations": "max_operations"}
+
 
 def _serialize_search_space(value: Any) -> dict[str, Any]:
     """Validate a search space and convert it to JSON-serializable form."""
@@ -63,6 +66,10 @@ class _SearchParams(Params):
     folder = declare_param(
         "folder", "folder for trial records, from which a search can resume", TypeConverters.toString
     )
+    maxParameters = declare_param("maxParameters", "most parameters of the final model", TypeConverters.toFloat)
+    maxOperations = declare_param(
+        "maxOperations", "most operations with which the final model predicts one row", TypeConverters.toFloat
+    )
 
 
 add_param_getters(_SearchParams)
@@ -84,6 +91,8 @@ class NeuralNetworkSearch(_SearchParams, StagePersistenceMixin, Estimator["Neura
         parallelism: Number of concurrent trials. Defaults to filling all task slots.
         ensemble: Number of best trials to combine into the final model.
         folder: Folder for trial records, from which an interrupted search resumes.
+        maxParameters: Most parameters of the final model. Larger trials are not trained.
+        maxOperations: Most operations with which the final model predicts one row, as a limit on its latency.
     """
 
     __module__ = "sparkdl.ml"
@@ -104,6 +113,8 @@ class NeuralNetworkSearch(_SearchParams, StagePersistenceMixin, Estimator["Neura
         parallelism: int | None = None,
         ensemble: int | None = None,
         folder: str | None = None,
+        maxParameters: float | None = None,
+        maxOperations: float | None = None,
     ) -> None:
         super().__init__()
         self.estimator = estimator
@@ -132,12 +143,12 @@ class NeuralNetworkSearch(_SearchParams, StagePersistenceMixin, Estimator["Neura
         started = time.monotonic()
         if estimator is None or not self.isSet("space"):
             raise ConfigError("NeuralNetworkSearch requires both estimator and space. Pass them to the constructor.")
-        options: dict[str, Any] = {param.name: value for param, value in self.extractParamMap().items()}
+        options: dict[str, Any] = {
+            ARGUMENTS.get(param.name, param.name): value for param, value in self.extractParamMap().items()
+        }
         options["space"] = parse_search_space(options["space"], ConfigLocation(SOURCE, "space")).distributions
         if "sampler" in options:
             options["sampler"] = SCHEMA.convert(Sampler, options["sampler"], ConfigLocation(SOURCE, "sampler"))
-        if "parallelism" in options:
-            options["slots"] = options.pop("parallelism")
         dataset = match_column_case_to_params(estimator, dataset)
         with estimator.prepare_fit(dataset) as arguments:
             result = search(dataset, **{**arguments, "workers": arguments["workers"] or 1}, **options)

@@ -73,7 +73,7 @@ class SearchProblem:
         as_given: Whether the base configuration is complete, so that it can run as a baseline trial.
         layers: The initial network's layers as configuration dicts, for architecture search.
         work: Function from hyperparameter values to the operation count of one sample's forward pass, or to None
-            if the values give no valid network.
+            if the values give no valid network within the search's limits.
     """
 
     space: Space

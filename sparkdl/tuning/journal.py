@@ -21,6 +21,7 @@ from sparkdl.samplers import Trial
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
+from sparkdl.tuning._limits import UNITS
 from sparkdl.tuning.trial_job import StateFiles
 
 __all__ = ["TrialJournal", "TrialRecord", "rank_trials_by_best_record", "read_search_settings"]
@@ -155,7 +156,8 @@ class TrialJournal:
                 f"The search in {path} cannot be read: {e}. Choose another folder (tune.folder in a configuration "
                 "file)."
             ) from e
-        if other := describe_hyperparameter_changes(stored_settings, self._settings):
+        no_limits = dict.fromkeys(f"tune.{name}" for name in UNITS)  # so that adding or removing one is a change
+        if other := describe_hyperparameter_changes(no_limits | stored_settings, no_limits | self._settings):
             raise ConfigError(
                 f"{self._folder} holds another search: {'; '.join(other)}. "
                 "Choose another folder (tune.folder in a configuration file), or delete it."

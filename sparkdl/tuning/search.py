@@ -51,6 +51,7 @@ from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.train.interrupt import propagate_stop, stop_on_interrupt
 from sparkdl.tuning._arguments import pin_defaults_version, resolve_search
+from sparkdl.tuning._limits import OVER_LIMIT, SizeLimits
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.journal import TrialJournal, TrialRecord, read_search_settings
 from sparkdl.tuning.results import SearchResult, format_trial_line
@@ -89,6 +90,8 @@ def search(
     timeout_s: float = 3600.0,
     folder: str | os.PathLike[str] | None = None,
     ensemble: int = 1,
+    max_parameters: float | None = None,
+    max_operations: float | None = None,
     valid: TrainingData | None = None,
     classes: Sequence[Label] | None = None,
     weights: str | os.PathLike[str] | None = None,
@@ -116,6 +119,10 @@ def search(
         timeout_s: Time in seconds after which a trial counts as failed.
         folder: Directory for trial results and checkpoints, from which an interrupted search resumes.
         ensemble: Number of best trials whose predictions the returned model averages.
+        max_parameters: Most parameters of the returned model, with all its bags, ensemble members and pretrained
+            encoders. A trial that would exceed the limit is recorded as failed, without training.
+        max_operations: Likewise, the most operations to predict one row, as `nn.summary(model, cost=True)` counts
+            them. This limits the latency, but does not depend on the machine or its load.
         valid: Separate validation data.
         classes: All labels in index order, if the data may lack some.
         weights: Model directory, or safetensors, .pt or .pth file, with initial weights for every trial.
@@ -129,7 +136,7 @@ def search(
 
     Raises:
         ConfigError: If a key or value is invalid, or there is no validation data.
-        TrainingError: If all trials fail.
+        TrainingError: If all trials fail or exceed a limit.
         Cancelled: If the Spark jobs were cancelled. Its `result` holds the trials so far.
         Interrupted: On Ctrl-C. Its `result` holds the trials so far.
 
@@ -161,6 +168,8 @@ def search(
         timeout_s,
         ensemble,
         path,
+        max_parameters=max_parameters,
+        max_operations=max_operations,
     )
     options: dict[str, Any] = {"valid": valid, "classes": classes, "weights": weights, "freeze": freeze}
     return run_search(trial_settings, tune, data, master=backend, on_trial=on_trial, on_interrupt="raise", **options)
@@ -236,7 +245,7 @@ def run_search(
 
     Raises:
         ConfigError: If a key or value is invalid, or there is no validation data.
-        TrainingError: If all trials fail.
+        TrainingError: If all trials fail or exceed a limit.
     """
     with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
         settings, request = resolve_search(settings, tune, data, valid, classes)
@@ -354,7 +363,8 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         ADDS_STATISTICS: trial_factory.shard_cache.adds_statistics,
         FOLLOWS_FIT: trial_factory.follows_fit,
     }
-    return trial_factory.settings.to_json() | sampler | space | rest
+    limits = {f"tune.{name}": limit for name, limit in trial_factory._limits.limits.items()}
+    return trial_factory.settings.to_json() | sampler | space | rest | limits
 
 
 def _create_trial_executor(trial_factory: TrialFactory, backend: Backend, stack: ExitStack) -> TrialExecutor:
@@ -387,6 +397,18 @@ def _serialize_trial_weights_and_history(
     }
 
 
+def _combine_within_limits(models: Sequence[TrainedModel], limits: SizeLimits) -> TrainedModel:
+    """Average the ranked models. Drop the last ones if the layers that join them exceed a limit."""
+    members = [model for model in models if have_same_data_encoding(model.data, models[0].data)]
+    while members:
+        combined = ensemble(members)
+        if (excess := limits.describe_excess(combined.model, combined.data)) is None:
+            return combined
+        log.warning("the ensemble drops the worst of its %d members, because %s", len(members), excess)
+        members.pop()
+    return models[0]
+
+
 def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler) -> SearchResult | None:
     """Build the search result. Return None if the search stopped before any trial finished.
 
@@ -399,16 +421,17 @@ def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler)
         if stop_reason is not None:
             return None
         shown = "; ".join(f"trial {record.trial.number}: {record.error}" for record in records[:MAX_SHOWN_FAILURES])
+        if all((record.error or "").startswith(OVER_LIMIT) for record in records):
+            raise TrainingError(
+                f"None of the {len(records)} trials is within the limits. Search smaller networks, use fewer bags or "
+                f"ensemble members, or raise the limits. {shown}"
+            )
         raise TrainingError(f"All {len(records)} trials have failed. {shown}")
     models = [
         trial_factory.load_trained_model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best
     ]
     scheduler.journal.delete_unneeded_weights(best, search_finished=stop_reason is None)
-    model = (
-        models[0]
-        if len(models) == 1
-        else ensemble([m for m in models if have_same_data_encoding(m.data, models[0].data)])
-    )
+    model = models[0] if len(models) == 1 else _combine_within_limits(models, trial_factory._limits)
     if stop_reason is None:
         model = trial_factory._finish(model, best[0].values)
     settings = trial_factory.to_config_sections(best[0].values)

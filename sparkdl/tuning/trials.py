@@ -41,6 +41,7 @@ from sparkdl.strategies import Auto
 from sparkdl.tasks.registry import find_named_task
 from sparkdl.train import BestModel, FitSpec, History, Metric
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
+from sparkdl.tuning._limits import OVER_LIMIT, UNITS, SizeLimits
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import StateFiles, TrialJob, _find_best_epoch
@@ -134,6 +135,8 @@ class TrialFactory:
         tune = self.tune
         request = self._resolve(self.settings.with_overrides(trial.values))
         plan = plan_training(request, self._read(request))
+        if excess := self._describe_excess(plan):
+            raise ConfigError(f"{OVER_LIMIT}{excess}")
         if plan.workers < tune.workers:
             raise ConfigError(
                 f"A trial cannot use {tune.workers} workers: {plan.reason}. Set "
@@ -143,6 +146,15 @@ class TrialFactory:
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
         job = TrialJob(*fit, self.monitored_metric, tune.mode, trial.share, state, trial.share < 1, **common)
         return self._prepare_spec(request), job
+
+    @cached_property
+    def _limits(self) -> SizeLimits:
+        limits = {name: limit for name in UNITS if (limit := getattr(self.tune, name)) is not None}
+        return SizeLimits(limits, self.settings.format_option_name)
+
+    def _describe_excess(self, plan: FitPlan) -> str | None:
+        """Say which limits the final model would exceed if it were made of this trial's networks."""
+        return self._limits.describe_excess(plan.fit_spec.model, plan.fit_spec.info, plan.bags, self.tune.ensemble)
 
     def build_fit_spec(self, values: Values) -> FitSpec:
         """Build the training setup for a trial's hyperparameters. Raise TypeError if a model argument is missing."""
@@ -254,10 +266,11 @@ class TrialFactory:
 
     def _estimate_forward_pass_cost(self, values: Values) -> float | None:
         try:
-            model = self.build_fit_spec(values).model
+            plan, _ = self._plan(values)
         except ConfigError:
             return None
-        return float(model.net.estimate_cost(model.in_shape).work)
+        model = plan.fit_spec.model
+        return None if self._describe_excess(plan) else float(model.net.estimate_cost(model.in_shape).work)
 
 
 def _collect_config_sections(settings: TrialSettings, fit_spec: FitSpec) -> dict[str, Any]:
