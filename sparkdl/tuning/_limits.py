@@ -15,9 +15,8 @@ OVER_LIMIT = "not trained: "  # starts the error of a trial that exceeds a limit
 
 def measure_size(model: Model, info: DataInfo, copies: int = 1) -> dict[str, int]:
     """Count the parameters and operations of `copies` networks, and of the frozen encoders that they share."""
-    frozen = [
-        feature.kind.get_encoder() for feature in list_pretrained_features(info) if not feature.kind.is_fine_tuned
-    ]
+    kinds = [feature.kind for feature in list_pretrained_features(info)]
+    frozen = [kind.get_encoder() for kind in kinds if not kind.is_fine_tuned]
     costs = [encoder.net.estimate_cost(encoder.in_shape) for encoder in frozen]
     return {
         "max_parameters": copies * model.layout.num_parameters + sum(cost.parameters for cost in costs),

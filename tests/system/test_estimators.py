@@ -20,7 +20,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import tuning
-from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.errors import ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.ml import (
     NeuralNetworkClassificationModel,
     NeuralNetworkClassifier,
@@ -176,6 +176,8 @@ def test_a_search_is_a_stage_of_a_pipeline(income: DataFrame, tmp_path: Path) ->
     assert (loaded.getSpace(), loaded.estimator.getNetwork()) == (search.getSpace(), estimator.getNetwork())
     with pytest.raises(ConfigError, match=r"unknown key optimizer\.lrr; did you mean optimizer\.lr"):
         search.copy({search.space: {"optimizer.lrr": [1]}}).fit(income)
+    with pytest.raises(TrainingError, match=r"max_parameters = 5 and .* max_operations = 7"):
+        search.copy({search.maxParameters: 5, search.maxOperations: 7}).fit(income)
     with pytest.raises(ConfigError, match="requires both estimator and space"):
         NeuralNetworkSearch(estimator=estimator).fit(income)
 

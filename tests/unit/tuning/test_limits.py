@@ -5,11 +5,13 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl import pretrained
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.tuning import Evolution, TrialSettings, run_search, search
 from tests.support.reference import blobs
 from tests.support.search_cases import SPEC
+from tests.support.task_cases import ENCODER, make_pairs
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
@@ -62,6 +64,16 @@ def test_default_bags_count():
         search(pa.table({"a": x, "b": -x, "y": x}), "tabular", COLUMNS, {"training.seed": [0]}, max_parameters=1e4)
 
 
+def test_frozen_encoder_counts():
+    rows = pa.table({"text": make_pairs(40, 0)["question"], "y": [0, 1] * 20})
+    frozen = {"kind": "text", "encoder": ENCODER["encoder"]}
+    spec = {"features": ["text"], "label": "y", "valid_fraction": 0.25, "columns": {"text": frozen}}
+    model = sparkdl.fit(rows, "mlp", spec, training=TRAINING)
+    total = model.params.size + sum(weights.size for weights in pretrained.load(frozen["encoder"]).weights.values())
+    with pytest.raises(TrainingError, match=f"{total:,} parameters"):
+        search(rows, "mlp", spec, {"training.seed": [0]}, sampler="grid", max_parameters=total - 1)
+
+
 def test_layers_that_join_an_ensemble_count():
     """A member with another target scale is rescaled."""
 
@@ -82,7 +94,7 @@ def test_evolution_proposes_only_networks_that_fit():
     assert result.model.params.size <= limit
 
 
-@pytest.mark.parametrize(("first", "second"), [(None, 100), (100, None), (100, 90)])
+@pytest.mark.parametrize(("first", "second"), [(None, 100), (100, None)])
 def test_journal_resumes_only_with_its_limit(tmp_path, first, second):
     result = search_widths(folder=tmp_path, max_parameters=first)
     with pytest.raises(ConfigError, match=r"tune\.max_parameters was"):

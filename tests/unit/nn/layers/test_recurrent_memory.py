@@ -59,7 +59,7 @@ def test_plan_against_exhaustive_search(step_slots):
             runs = count_runs(0, steps, MemoryBudget(8 * slots, 8, 8 * step_slots))
             total, depth = search_exhaustively(steps, slots, step_slots)
             assert max(runs.values()) == depth
-            assert total <= runs.total() <= 1.15 * total
+            assert total <= runs.total() <= 1.1 * total
 
 
 @pytest.mark.parametrize(
