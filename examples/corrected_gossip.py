@@ -20,8 +20,7 @@ from sparkdl.comm.checker import check_allreduce
 from sparkdl.comm.schedules import Recv, ScheduleStep, Send, tree_reduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.nn import Array
-from sparkdl.simulate import SimulatedStrategy
-from sparkdl.strategies import AllReduce, PeerStrategy
+from sparkdl.strategies import PeerStrategy
 from sparkdl.train import StepResult, StepVector, apply_update
 
 DIGITS = Path(__file__).resolve().parents[1] / "data" / "digits"
@@ -73,9 +72,6 @@ class CorrectedGossip(PeerStrategy):
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         return GossipSteps(self.rounds, context)
-
-    def simulated(self, workers: int) -> SimulatedStrategy:
-        return AllReduce("tree").simulated(workers)  # the nearest model that the planner has
 
 
 class GossipSteps(WorkerSteps):

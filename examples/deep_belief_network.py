@@ -16,9 +16,8 @@ from safetensors.numpy import save_file
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.data import DataInfo
 from sparkdl.nn import Array, Params, Shape
-from sparkdl.tasks import Task, ValueDecoder, register_task
+from sparkdl.tasks import Task, register_task
 from sparkdl.train.metrics import MeanAbsoluteError
 
 DIGITS = Path(__file__).resolve().parents[1] / "data" / "digits"
@@ -77,9 +76,6 @@ class ContrastiveDivergence(Task):
     needs_label = False
     default_loss = Output()
     primary_metric = MeanAbsoluteError()
-
-    def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> ValueDecoder:
-        return ValueDecoder(shape)
 
 
 def fit_on_top(

@@ -17,11 +17,10 @@ import numpy as np
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.backends import Backend, Shards, TaskSlots
-from sparkdl.data import DataInfo, Placement, ShardHandle, ShardReader
+from sparkdl.backends import Backend, Shards
+from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.nn import Array, Params, Shape
-from sparkdl.simulate import SimulatedStrategy
-from sparkdl.strategies import Strategy, TreeAggregate
+from sparkdl.strategies import Strategy
 from sparkdl.train import MetricSet, StepResult, StepRunner, StepStats, TrainingLoop
 
 DIGITS = Path(__file__).resolve().parents[1] / "data" / "digits"
@@ -90,17 +89,8 @@ class Stacking(Strategy):
     steps: int = 20
     ridge: float = 0.01
 
-    def placement(self, workers: int) -> Placement:
-        return Placement.from_rank_count(workers)
-
-    def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
-        return self, workers
-
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         loop.fit(StackingSteps(self, loop, shards, backend))
-
-    def simulated(self, workers: int) -> SimulatedStrategy:
-        return TreeAggregate().simulated(workers)
 
 
 @dataclass

@@ -15,11 +15,9 @@ import numpy as np
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.comm import allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.nn import Array
-from sparkdl.simulate import SimulatedStrategy
-from sparkdl.strategies import AllReduce, PeerStrategy
+from sparkdl.strategies import PeerStrategy
 from sparkdl.train import StepResult, StepVector, apply_update
 
 DIGITS = Path(__file__).resolve().parents[1] / "data" / "digits"
@@ -56,9 +54,6 @@ class EvolutionStrategies(PeerStrategy):
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         return EvolutionSteps(self, context)
 
-    def simulated(self, workers: int) -> SimulatedStrategy:
-        return AllReduce().simulated(workers)  # the nearest model that the planner has
-
 
 class EvolutionSteps(WorkerSteps):
     """One worker's part of `EvolutionStrategies`, for networks without buffers such as batch statistics."""
@@ -66,9 +61,6 @@ class EvolutionSteps(WorkerSteps):
     def __init__(self, options: EvolutionStrategies, context: WorkerContext) -> None:
         super().__init__(context)
         self.options = options
-
-    def allreduce(self, vec: Array) -> None:
-        allreduce(self.context.comm, vec)
 
     def step(self, epoch: int, index: int) -> StepResult:
         task = self.context.task

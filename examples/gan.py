@@ -15,9 +15,8 @@ import pyarrow.parquet as pq
 
 import sparkdl
 from sparkdl import nn, optim
-from sparkdl.data import DataInfo
 from sparkdl.nn import Array, Params, Shape
-from sparkdl.tasks import Task, ValueDecoder, register_task
+from sparkdl.tasks import Task, register_task
 from sparkdl.train.metrics import MeanAbsoluteError
 
 DIGITS = Path(__file__).resolve().parents[1] / "data" / "digits"
@@ -77,9 +76,6 @@ class Adversarial(Task):
     needs_label = False
     default_loss = AdversarialLoss()
     primary_metric = MeanAbsoluteError()
-
-    def create_decoder(self, loss: nn.Loss, data: DataInfo, shape: Shape) -> ValueDecoder:
-        return ValueDecoder(shape)
 
 
 def draw(images: Array) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import math
 import time
-from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -16,7 +15,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgather, allgatherv, broadcast
+from sparkdl.comm import Transport, allgather, allgatherv, allreduce, broadcast
 from sparkdl.distributed.worker.groups import NewGroup
 from sparkdl.train import FitSpec, ShardWorker, StepRunner, TrainState
 from sparkdl.train.profiling.usage import ResourceUsage
@@ -109,9 +108,9 @@ class WorkerSteps(StepRunner):
     def __init__(self, context: WorkerContext) -> None:
         self.context = context
 
-    @abstractmethod
     def allreduce(self, vec: Array) -> None:
-        """Sum vec (n,) over all ranks, in place."""
+        """Sum vec (n,) over all ranks, in place. Metrics are reduced with it."""
+        allreduce(self.context.comm, vec)
 
     def close(self, error: BaseException | None = None) -> None:
         """Release threads and additional process groups. After an error, notify the ranks waiting in them."""

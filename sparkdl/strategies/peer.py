@@ -19,7 +19,6 @@ from sparkdl.comm import TransportOptions
 from sparkdl.comm._descriptors import reserve_descriptors
 from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.tls import _prepare_for_launch
-from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.driver.coordinator import Coordinator
 from sparkdl.distributed.driver.launch import LaunchMonitor
@@ -29,7 +28,6 @@ from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
 from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, check_fields
-from sparkdl.simulate import SimulatedStrategy
 from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.base import Strategy
@@ -101,9 +99,6 @@ class PeerStrategy(Strategy, ABC):
     def _traits(self) -> StrategyTraits:
         return StrategyTraits(state="one_optimizer", check=self.check)
 
-    @abstractmethod
-    def simulated(self, workers: int) -> SimulatedStrategy: ...
-
     def check(self, task: FitSpec, workers: int) -> None:  # an optional hook
         """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it.
 
@@ -143,9 +138,6 @@ class PeerStrategy(Strategy, ABC):
             The number of workers to start, or 0 if the cluster is too small.
         """
         return slots
-
-    def placement(self, workers: int) -> Placement:
-        return Placement.from_rank_count(workers)
 
     def create_fallback(self) -> FallbackStrategy:
         """Return the strategy that trains through the driver when the workers cannot run together."""

@@ -16,8 +16,8 @@ from statistics import median
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, TaskSlots
-from sparkdl.data import Placement, ShardHandle
+from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
+from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
 from sparkdl.strategies._deprecated import add_spare_property
@@ -70,12 +70,6 @@ class TreeAggregate(Strategy):
 
     def __post_init__(self) -> None:
         check_fields(self)
-
-    def placement(self, workers: int) -> Placement:
-        return Placement.from_rank_count(workers)
-
-    def plan(self, workers: int, slots: TaskSlots) -> tuple[TreeAggregate, int]:
-        return self, workers
 
     @property
     def _traits(self) -> StrategyTraits:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from abc import ABC, abstractmethod
+from abc import ABC
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
@@ -18,7 +18,7 @@ from sparkdl.nn import Layer, Loss, Quantile, Reduce, has_affine_output, unwrap_
 from sparkdl.nn.losses.basic import ElementwiseLoss
 from sparkdl.nn.losses.standardized import count_required_outputs, supports_standardized_targets
 from sparkdl.tasks._analysis import ErrorAnalysis, analyze_residuals
-from sparkdl.tasks._decoders import Decoder
+from sparkdl.tasks._decoders import Decoder, ValueDecoder, name_targets
 from sparkdl.tasks._scaling import scale_targets
 from sparkdl.tasks.lifecycle import TaskLifecycle
 from sparkdl.train import Metric, default_metrics
@@ -30,10 +30,11 @@ BISECTIONS = 16
 class Task(TaskLifecycle, ABC):
     """Base class for tasks, which decide what a label means.
 
-    A subclass sets `name`, `default_loss` and `primary_metric`, implements `create_decoder`, and is passed to
-    `register_task`. The other methods have defaults for real-valued targets; for class labels, subclass
-    `Classification`. A task has no state: whatever it learns from the data belongs in the `DataSpec` or the loss,
-    which are saved with the model.
+    A subclass sets `name`, `default_loss` and `primary_metric`, and is passed to `register_task`. The methods have
+    defaults for real-valued targets; for class labels, subclass `Classification`.
+
+    A task has no state: whatever it learns from the data belongs in the `DataSpec` or the loss, which are saved with
+    the model.
 
     Attributes:
         name: The value of `DataSpec.task` that selects the task. Saved models store it.
@@ -173,7 +174,6 @@ class Task(TaskLifecycle, ABC):
         """
         return loss
 
-    @abstractmethod
     def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
         """Create the object that turns a model's predictions into output columns.
 
@@ -183,8 +183,9 @@ class Task(TaskLifecycle, ABC):
             shape: Shape of one row's prediction.
 
         Returns:
-            The decoder of this model.
+            The decoder of this model. By default it outputs the predicted values.
         """
+        return ValueDecoder(shape, targets=name_targets(data.spec, shape))
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         """Compute the trivial prediction that uses no features, which a useful model must beat.

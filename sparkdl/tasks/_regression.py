@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from sparkdl._typing import Array, Shape
+from sparkdl._typing import Array
 from sparkdl.data import DataInfo
 from sparkdl.nn import MAE, MSE, Loss, unwrap_loss
 from sparkdl.tasks._base import Task
-from sparkdl.tasks._decoders import Decoder, ValueDecoder, name_targets
 from sparkdl.tasks._quantile import compute_weighted_quantiles
 from sparkdl.train.metrics import MeanSquaredError
 
@@ -19,9 +18,6 @@ class Regression(Task):
     name = "regression"
     default_loss = MSE()
     primary_metric = MeanSquaredError()
-
-    def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
-        return ValueDecoder(shape, targets=name_targets(data.spec, shape))
 
     def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
         if not isinstance(unwrap_loss(loss), MAE):

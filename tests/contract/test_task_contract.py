@@ -304,9 +304,6 @@ class Summing(Task):
     def make_targets(self, rows, spec):
         return pa.record_batch({"sum": pc.add(rows["x"], rows["z"])})
 
-    def create_decoder(self, loss, data, shape):
-        return TASKS["regression"].create_decoder(loss, data, shape)
-
 
 def test_a_task_without_a_label_makes_its_own_targets(monkeypatch, tmp_path):
     monkeypatch.setitem(TASKS, "summing", Summing())

@@ -247,3 +247,8 @@ class TestCorrectedGossip:
     def test_training_equals_the_tree_allreduce(self):
         strategies = (corrected_gossip.CorrectedGossip(), AllReduce("tree", bucket_mb=0))
         np.testing.assert_array_equal(*(fit(nn.Dense(3), 5, strategy=strategy).params for strategy in strategies))
+
+
+def test_strategy_without_a_performance_model_says_how_to_add_one():
+    with pytest.raises(ValueError, match=r"CorrectedGossip has no performance model. Define simulated"):
+        corrected_gossip.CorrectedGossip().simulated(2)
