@@ -10,6 +10,7 @@ came back would have to keep its state on disk.
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -32,7 +33,8 @@ class Message(NamedTuple):
     value: Assignment = NOTHING
 
 
-class Server(NamedTuple):
+@dataclass(frozen=True)
+class Server:
     """One server's state as a proposer, an acceptor and a learner. It owns the ballots equal to `rank` mod `size`."""
 
     rank: int
@@ -47,27 +49,27 @@ class Server(NamedTuple):
     def propose(self) -> tuple["Server", Message]:
         """Start a ballot above all that this server has seen."""
         ballot = (max(self.promised, self.ballot) // self.size + 1) * self.size + self.rank
-        return self._replace(ballot=ballot), Message(PREPARE, self.rank, ballot)
+        return replace(self, ballot=ballot), Message(PREPARE, self.rank, ballot)
 
     def receive(self, message: Message) -> tuple["Server", Message | None]:
         """Return the next state, and the reply if there is one."""
         kind, _, ballot, _, value = message
         if kind == PREPARE and ballot > self.promised:
-            return self._replace(promised=ballot), Message(PROMISE, self.rank, ballot, *self.accepted)
+            return replace(self, promised=ballot), Message(PROMISE, self.rank, ballot, *self.accepted)
         if kind == ACCEPT and ballot >= self.promised:
-            state = self._replace(promised=ballot, accepted=(ballot, value))
+            state = replace(self, promised=ballot, accepted=(ballot, value))
             return state, Message(ACCEPTED, self.rank, ballot, value=value)
         if kind != ACCEPTED and (kind, ballot) != (PROMISE, self.ballot):
             return self, None
-        state = self._replace(votes=self.votes | {message})
+        state = replace(self, votes=self.votes | {message})
         voters = [vote for vote in state.votes if (vote.kind, vote.ballot) == (kind, ballot)]
         if len(voters) <= self.size // 2:
             return state, None
         if kind == ACCEPTED:
-            return state._replace(decision=value), None
+            return replace(state, decision=value), None
         # Any two majorities overlap, so if a value has been chosen, it is the newest that these promises report.
         since, newest = max((vote.since, vote.value) for vote in voters)
-        state = state._replace(ballot=-1, promised=max(self.promised, ballot))
+        state = replace(state, ballot=-1, promised=max(self.promised, ballot))
         return state, Message(ACCEPT, self.rank, ballot, value=self.wish if since < 0 else newest)
 
 

@@ -10,6 +10,7 @@ of `mpirun` as --mpi_processes. The data must be a table with the columns "pixel
 
 import argparse
 import json
+import re
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -99,7 +100,7 @@ def add_schedulers(flags: argparse.Namespace, tables: dict[str, Any], notes: lis
     has_validation = bool({"valid", "valid_fraction"} & tables["data"].keys())
     schedule = tables["schedule"] = {"name": "constant"}
     for name in filter(None, flags.lr_schedulers.split(",")):
-        options = {key.removeprefix(f"{name}_"): value for key, value in vars(flags).items() if key.startswith(name)}
+        options = {key[len(name) + 1 :]: value for key, value in vars(flags).items() if key.startswith(name)}
         metric = options.get("metric", "")
         monitor = ("val_" if metric.startswith("val_") else "") + ("accuracy" if "accuracy" in metric else "loss")
         watch = {"monitor": monitor, "mode": "max" if "accuracy" in metric else "min"}
@@ -133,7 +134,7 @@ def translate(argv: Sequence[str]) -> str:
     data = {"train": flags.dataset_train_path, "features": ["pixels"], "label": "label", **DATASETS[flags.dataset]}
     data["test"] = flags.dataset_test_path
     data |= {"valid": data["test"]} if flags.test_as_validation else {"valid_fraction": flags.validation_split}
-    family = flags.model.removesuffix("_cifar10").removesuffix("_imagenet")
+    family = re.sub("_(cifar10|imagenet)$", "", flags.model)
     if flags.model not in MODELS:
         notes.append(f"the zoo's {family} may differ in details from PyDTNN's {flags.model}")
     training = {

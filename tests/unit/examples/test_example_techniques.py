@@ -3,6 +3,7 @@
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -152,7 +153,7 @@ class TestPaxos:
                 for rank, server in enumerate(servers):
                     after, reply = receive(server, message)
                     if after.ballot < 0:
-                        after = after._replace(votes=frozenset())  # they no longer matter
+                        after = replace(after, votes=frozenset())  # they no longer matter
                     state = ((*servers[:rank], after, *servers[rank + 1 :]), sent | {reply} if reply else sent)
                     if state not in seen:
                         seen.add(state)
