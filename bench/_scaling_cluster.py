@@ -23,10 +23,15 @@ from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.cost import LinkCost
+from sparkdl.data import ShardReader
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
+from sparkdl.optim.muon import Ranks
 from sparkdl.simulate import Cluster, ComputeTimeModel, simulate
-from sparkdl.strategies import AllReduce, TreeAggregate
-from sparkdl.train import Callback, FitSpec, TrainingLoop, TrainState
+from sparkdl.strategies import AllReduce
+from sparkdl.train import Callback, FitSpec, ShardWorker, StepResult, StepRunner, StepVector, TrainingLoop, TrainState
+from sparkdl.train.divided_muon import divide_orthogonalization, is_orthogonalization_divided
+from sparkdl.train.read_ahead import read_ahead
+from sparkdl.train.sparse._exchange import EmbeddingExchange
 
 CORES_PER_HOST = 16
 BETWEEN_HOSTS = LinkCost(alpha=100e-6, beta=8e-10, gamma=1e-10)  # 10 Gbit/s
@@ -56,6 +61,26 @@ class _StepTimer(Callback):
 
     def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         self.ends.append(time.perf_counter())
+
+
+class _TimedRank(StepRunner):
+    """The steps of rank 0 under `AllReduce`, without their communication. This rank has Muon's costliest matrix."""
+
+    def __init__(self, worker: ShardWorker, run: TrainState, workers: int) -> None:
+        self.worker = worker
+        self.run = run
+        self.read_s: list[float] = []
+        self._update_task = divide_orthogonalization(worker.task, Ranks(0, workers))
+        self._sums = StepVector.empty(worker.task.model.layout, run.params.dtype)
+
+    def step(self, epoch: int, index: int) -> StepResult:
+        self.read_s.append(read_ahead(self.worker, epoch, index))
+        exchange = EmbeddingExchange()
+        part, gradient, _ = self.worker._compute_step_gradient(exchange, self.run.params, epoch, index, self._sums)
+        return StepResult(gradient.apply(self._update_task, self.run), part.metrics, changed=part.rows)
+
+    def evaluate(self, params: np.ndarray) -> np.ndarray:
+        return self.worker.evaluate(params).metrics
 
 
 def load_problems(folder: Path) -> dict[str, tuple[Problem, int]]:
@@ -110,21 +135,28 @@ class Simulation:
         workload = measure_workload(plan.fit_spec, (), round(rows * self._row_bytes))
         worker_rows = math.ceil(workload.batch_size / plan.workers)
         timed_rows = min(worker_rows, math.ceil(LONGEST_STEP_S / workload.row_s))
-        seconds = self._time_steps(rows, timed_rows) * worker_rows / timed_rows
+        seconds, read_s = self._time_steps(rows, timed_rows, plan.workers)
+        seconds = seconds * worker_rows / timed_rows
+        read_s *= worker_rows / timed_rows
         if plan.workers == 1:
-            return float(seconds.mean())
+            return float(seconds.mean()) + read_s
         # Every step waits for its slowest worker, so the spread of the measured times matters.
         compute = ComputeTimeModel(float(seconds.mean()), "lognormal", float(seconds.std() / seconds.mean()))
         cluster = Cluster(plan.workers, BETWEEN_HOSTS, CORES_PER_HOST, WITHIN_HOST)
         allreduce = AllReduce(bucket_mb=0).simulated(plan.workers)  # the default algorithm, without overlap
-        step_s = simulate(allreduce, cluster, compute, workload.gradient_bytes).throughput.step_s
+        step_s = read_s + simulate(allreduce, cluster, compute, workload.gradient_bytes).throughput.step_s
+        if is_orthogonalization_divided(plan.fit_spec, plan.workers):
+            step_s += simulate(allreduce, cluster, ComputeTimeModel(1e-9), workload.matrix_bytes).throughput.step_s
         if getattr(plan.strategy, "sync_batch_norm", False):
             small_s = simulate(allreduce, cluster, ComputeTimeModel(1e-9), 1024).throughput.step_s
             step_s += 2 * workload.batch_norms * small_s
         return step_s
 
-    def _measure_steps(self, rows: int, worker_rows: int) -> np.ndarray:
-        """Time whole steps of one worker with `worker_rows` rows each: reading, both passes and the update."""
+    def _measure_steps(self, rows: int, worker_rows: int, workers: int = 1) -> tuple[np.ndarray, float]:
+        """Time the steps of the busiest of `workers` ranks, with `worker_rows` rows each.
+
+        Return the duration of each step, and the time per step of reading ahead, which all ranks do at the same time.
+        """
         dataset = self._dataset
         planned = self._plan(rows, 1).fit_spec
         workload = measure_workload(planned, (), round(rows * self._row_bytes))
@@ -140,9 +172,14 @@ class Simulation:
         task = self._with_sample_rows(planned, training)
         task, run, _ = dataset.start.initialize_training_state(task, dataset.backend, None)
         task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
+        (handle,) = dataset.shards.handles
+        rank = _TimedRank(ShardWorker(task, ShardReader(handle, task.info)), run, workers)
+        read_ahead(rank.worker, 0, 0)  # the first read opens the shard and builds the encoders' indexes
         timer = _StepTimer()
-        TreeAggregate().train(TrainingLoop(task, run, [timer]), dataset.shards, dataset.backend)
-        return np.diff(timer.ends[WARM_UP_STEPS - 1 :])
+        TrainingLoop(task, run, [timer]).fit(rank)
+        rank.worker.close()
+        seconds = np.diff(timer.ends) - rank.read_s[1:]
+        return seconds[WARM_UP_STEPS - 1 :], float(np.mean(rank.read_s))
 
     def _with_sample_rows(self, task: FitSpec, training: sparkdl.Training) -> FitSpec:
         info = replace(task.info, train_counts=self._info.train_counts, valid_counts=(0,))

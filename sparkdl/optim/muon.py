@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -40,6 +40,27 @@ class _MatrixRole(NamedTuple):
     depth: int
     hidden: bool
     outputs_first: bool = False  # PyTorch's order of axes
+
+
+class Ranks(NamedTuple):
+    """The ranks that divide the orthogonalization among them. `allreduce` sums a vector over all of them in place."""
+
+    rank: int = 0
+    size: int = 1
+    allreduce: Callable[[Array], None] | None = None
+
+
+class MatrixStack(NamedTuple):
+    """A parameter that Muon treats as a stack of matrices, with the `shape` (depth, rows, columns)."""
+
+    segment: Segment
+    shape: tuple[int, int, int]
+
+    @property
+    def costs(self) -> list[int]:
+        """The work of orthogonalizing each matrix, as its size times its shorter side."""
+        depth, rows, columns = self.shape
+        return [rows * columns * min(rows, columns)] * depth
 
 
 @dataclass(frozen=True)
@@ -84,7 +105,8 @@ class Muon(Rule):
     # The number of stacked matrices in each orthogonalized parameter. It is None until `_bind` supplies the network.
     _depths = cast("Mapping[str, int] | None", None)  # not annotated, since it is no configuration key
     _outputs_first = frozenset[str]()
-    _has_replicas = True
+    # Each matrix is orthogonalized by one of these ranks. If None, every replica orthogonalizes all matrices, exactly.
+    _ranks = cast("Ranks | None", None)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -96,35 +118,71 @@ class Muon(Rule):
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
+        self._prepare_step(grad, state, segments)(params, lr)
+
+    def _prepare_step(self, grad: Array, state: State, segments: Sequence[Segment]) -> Callable[[Array, float], None]:
+        """Orthogonalize the momentum, and return the function of (params, lr) that completes the step in place.
+
+        Preparing may communicate, and changes no state, so a rank can continue from its state if another rank fails.
+        """
+        stacks = self._list_matrices([segment for segment in segments if segment.stop <= grad.size])
+        bounds = np.cumsum([0, *(math.prod(stack.shape) for stack in stacks)])
+        flat = np.zeros(bounds[-1], grad.dtype)
+        directions = [flat[bounds[i] : bounds[i + 1]].reshape(stack.shape) for i, stack in enumerate(stacks)]
+        ranks = self._ranks or Ranks()
+        exact = self._ranks is None or grad.dtype == np.float64
+        owners = iter(_assign_matrices([cost for stack in stacks for cost in stack.costs], ranks.size))
+        for (at, shape), out in zip(stacks, directions, strict=True):
+            g = grad[at.start : at.stop].reshape(shape)
+            m = state["m"][at.start : at.stop].reshape(shape)
+            for i in range(shape[0]):
+                if next(owners) == ranks.rank:
+                    # The Nesterov momentum, in terms of m before this step.
+                    nesterov = g[i] * (1.0 - self.momentum**2)
+                    nesterov += m[i] * self.momentum**2
+                    out[i] = _orthogonalize(nesterov, self.eps, exact)
+        if ranks.allreduce is not None and flat.size:
+            ranks.allreduce(flat)
+        return partial(self._complete_step, grad, state, segments, list(zip(stacks, directions, strict=True)))
+
+    def _complete_step(
+        self,
+        grad: Array,
+        state: State,
+        segments: Sequence[Segment],
+        directions: Sequence[tuple[MatrixStack, Array]],
+        params: Array,
+        lr: float,
+    ) -> None:
+        """Move the matrices in their orthogonalized `directions`, and the other parameters by AdamW, in place."""
         t = increment_step(state)
         lr = float(lr)
         slots = {name: state[name] for name in self.state_vector_names}
         groups = _group_params_by_decay_and_lr(self._adamw, params.size, tuple(segments))
         done = 0
-        for segment in segments:
-            if segment.start < segment.stop <= params.size and (depth := self._count_matrices(segment)):
-                before = _restrict_groups(groups, done, segment.start)
-                decay_and_update_weights(self._adamw, params, grad, slots, before, lr, t)
-                self._update_matrices(params, grad, slots, lr, segment, depth)
-                done = segment.stop
+        for (at, shape), direction in directions:
+            before = _restrict_groups(groups, done, at.start)
+            decay_and_update_weights(self._adamw, params, grad, slots, before, lr, t)
+            w, g, m, v = (vec[at.start : at.stop] for vec in (params, grad, slots["m"], slots["v"]))
+            # The second moment is not used here. With it, AdamW can continue from this state, as in retraining.
+            update_moments(m, v, g, np.empty_like(w), self.momentum, self.beta2)
+            rate = lr * self.get_lr_multiplier(at)
+            if self.weight_decay and not self.is_exempt_from_decay(at):
+                w *= 1.0 - rate * self.weight_decay
+            direction *= rate * _UPDATE_RMS * math.sqrt(max(shape[1:]))
+            w -= direction.reshape(-1)
+            done = at.stop
         decay_and_update_weights(self._adamw, params, grad, slots, _restrict_groups(groups, done, params.size), lr, t)
 
-    def _update_matrices(self, params: Array, grad: Array, slots: State, lr: float, at: Segment, depth: int) -> None:
-        """Update one parameter, which is a stack of `depth` matrices, and its optimizer state in place."""
-        w, g, m, v = (vec[at.start : at.stop] for vec in (params, grad, slots["m"], slots["v"]))
-        scratch = np.empty_like(w)
-        # The second moment is not used here. With it, AdamW can continue from this state, as in retraining.
-        update_moments(m, v, g, scratch, self.momentum, self.beta2)
-        g *= 1.0 - self.momentum
-        g += np.multiply(m, self.momentum, out=scratch)
-        lr *= self.get_lr_multiplier(at)
-        if self.weight_decay and not self.is_exempt_from_decay(at):
-            w *= 1.0 - lr * self.weight_decay
-        shape = (1, at.shape[0], -1) if at.name in self._outputs_first else (depth, -1, at.shape[-1])
-        for matrix, direction in zip(w.reshape(shape), g.reshape(shape), strict=True):
-            update = _orthogonalize(direction, self.eps, exact=self._has_replicas)
-            update *= lr * _UPDATE_RMS * math.sqrt(max(matrix.shape))
-            matrix -= update
+    def _list_matrices(self, segments: Sequence[Segment]) -> list[MatrixStack]:
+        """List the parameters to orthogonalize."""
+        stacks = []
+        for at in segments:
+            size = at.stop - at.start
+            if size and (depth := self._count_matrices(at)):
+                rows = at.shape[0] if at.name in self._outputs_first else size // depth // at.shape[-1]
+                stacks.append(MatrixStack(at, (depth, rows, size // depth // rows)))
+        return stacks
 
     @cached_property
     def _adamw(self) -> AdamW:
@@ -152,11 +210,11 @@ class Muon(Rule):
         object.__setattr__(bound, "_outputs_first", frozenset(name for name in depths if roles[name].outputs_first))
         return bound
 
-    def _without_replicas(self) -> Muon:
-        """Return an equal optimizer for a single worker, which orthogonalizes faster because it need not be exact."""
-        alone = copy.copy(self)
-        object.__setattr__(alone, "_has_replicas", False)
-        return alone
+    def _divide_among(self, ranks: Ranks) -> Muon:
+        """Return an equal optimizer that orthogonalizes only the matrices of one rank, in the parameters' dtype."""
+        divided = copy.copy(self)
+        object.__setattr__(divided, "_ranks", ranks)
+        return divided
 
     def _count_matrices(self, segment: Segment) -> int:
         """Count the matrices to orthogonalize in a parameter. Without a network, any layer counts as hidden."""
@@ -169,6 +227,16 @@ class Muon(Rule):
             if fnmatchcase(name, pattern.removeprefix("!")):
                 return not pattern.startswith("!")
         return hidden and (not self.matrices or self.matrices[0].startswith("!"))
+
+
+def _assign_matrices(costs: Sequence[int], size: int) -> list[int]:
+    """Return the rank of each matrix. From the costliest on, each goes to the one of `size` ranks with least work."""
+    loads = [0] * min(size, len(costs))
+    owners = [0] * len(costs)
+    for i in sorted(range(len(costs)), key=lambda i: -costs[i]):
+        owners[i] = loads.index(min(loads))
+        loads[owners[i]] += costs[i]
+    return owners
 
 
 def _is_weight_name(name: str) -> bool:

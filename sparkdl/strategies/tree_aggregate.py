@@ -36,6 +36,7 @@ from sparkdl.train import (
     get_cached_shard_worker,
 )
 from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_enabled
+from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse._exchange import StepGradient
 
 __all__ = ["JobOverheadMonitor", "TreeAggregate", "choose_tree_depth", "evaluate_shard"]
@@ -142,6 +143,10 @@ class _TreeAggregateTrainer(StepRunner):
     evaluation_pace: AdaptiveTimeout
     fixed_cost: JobOverheadMonitor = field(default_factory=JobOverheadMonitor)
 
+    @functools.cached_property
+    def _update_task(self) -> FitSpec:
+        return divide_orthogonalization(self.loop.task)
+
     def step(self, epoch: int, index: int) -> StepResult:
         loop = self.loop
         started = time.perf_counter()
@@ -153,7 +158,7 @@ class _TreeAggregateTrainer(StepRunner):
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
         loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.time_phase("update"):
-            sums = _wrap_gradient(loop.task, part).apply(loop.task, loop.run)
+            sums = _wrap_gradient(loop.task, part).apply(self._update_task, loop.run)
         self.fixed_cost.record_step_time(
             time.perf_counter() - started, part.work_s, loop.task.total_steps - loop.run.step
         )

@@ -15,7 +15,8 @@ from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import ParameterSegment
-from sparkdl.optim import Optimizer
+from sparkdl.optim import Muon, Optimizer
+from sparkdl.optim.base import State
 from sparkdl.optim.blocks import divide_and_compute_norm
 from sparkdl.optim.clip import norm
 from sparkdl.optim.groups import GroupSchedule
@@ -129,19 +130,35 @@ def apply_update(
         mean = sums.average_gradient_in_place() if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm, current_norm=known_norm)
         accepted = check_finite_or_record_skip(task, run, sums.loss, grad_norm)
+    step = _prepare_step(task, run, mean, own) if accepted and mean is not None else None
     # `own.step` averages only the values that it updates.
     with nullcontext() if own.step else update_average(run.opt_state, run.params, run.step, task.training.ema_decay):
-        if accepted:
-            assert mean is not None
-            if own.step is None:
-                optimizer = get_optimizer_at(task, run.step, run.schedule_state)
-                optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
-            else:
-                own.step(mean, lr)
+        if step is not None:
+            step(run.params[own.where], lr)
             if sums.batch_norm_sums.size:
                 np.divide(sums.batch_norm_sums, sums.num_rows, out=run.params[sums.trainable :])
     run.step += 1
     return StepStats(sums.loss, sums.sample_weight_sum, sums.num_rows, lr, grad_norm)
+
+
+def _prepare_step(task: FitSpec, run: TrainState, mean: Array, own: ParameterShard) -> Callable[[Array, float], None]:
+    """Return the function of (params, lr) that updates the range `own`."""
+    if (own_step := own.step) is not None:
+        return lambda params, lr: own_step(mean, lr)
+    optimizer = get_optimizer_at(task, run.step, run.schedule_state)
+    return prepare_optimizer_step(optimizer, mean, run.opt_state, own.segments)
+
+
+def prepare_optimizer_step(
+    optimizer: Optimizer, grad: Array, state: State, segments: Sequence[ParameterSegment]
+) -> Callable[[Array, float], None]:
+    """Return the function of (params, lr) that runs one step of `optimizer`.
+
+    Any communication happens here, before the state changes, so that a rank's state is whole if another rank fails.
+    """
+    if type(optimizer) is Muon:  # a subclass may override `step`
+        return optimizer._prepare_step(grad, state, segments)
+    return lambda params, lr: optimizer.step(params, grad, state, lr, segments)
 
 
 def check_finite_or_record_skip(task: FitSpec, run: TrainState, loss: float, norm: float) -> bool:

@@ -30,7 +30,6 @@ from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.shards.reader import CHUNK_ROWS, Batch, _take_rows
 from sparkdl.nn._bags import join_bags, name_bag_parameter
-from sparkdl.optim import Muon
 from sparkdl.train import (
     INTERRUPTED,
     BestModel,
@@ -42,6 +41,7 @@ from sparkdl.train import (
     TrainingLoop,
     TrainState,
 )
+from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.interrupt import stop_on_interrupt
 from sparkdl.train.sparse._exchange import EmbeddingExchange
 from sparkdl.train.step.gradient import RowAssignment, ShardWorker
@@ -204,8 +204,7 @@ def _train_bag(work: _Work, number: int) -> _Bag:
     info = replace(task.info, train_counts=(len(train[1]),), valid_counts=(len(valid[1]),))
     seed = int(np.random.SeedSequence((task.training.seed, BAG_SEEDS, number)).generate_state(1)[0])
     task = replace(task, info=info, training=replace(task.training, seed=seed, virtual_workers=None, profile=False))
-    if isinstance(task.optimizer, Muon):
-        task = replace(task, optimizer=task.optimizer._without_replicas())
+    task = divide_orthogonalization(task)
     task, run, _ = StartingPoint({}).initialize_training_state(task, LocalBackend(), None, work.freeze)
     worker = ShardWorker(task, ShardReader._from_batches(info, train, valid), RowAssignment(0))
     callbacks = [*map(replace, work.callbacks), _StopWith(work.signals)]

@@ -22,9 +22,9 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import BatchNorm, Container, EmbeddingBag, Layer, Model
 from sparkdl.nn.layers.encoders import TextEncoder
 from sparkdl.nn.transforms.transfer import match_parameters
-from sparkdl.optim import Muon
 from sparkdl.simulate.cluster import ETHERNET, OPERATIONS_PER_S
 from sparkdl.train import FitSpec
+from sparkdl.train.divided_muon import does_dividing_pay, is_orthogonalization_divided, list_muon_matrices
 
 Exchange = Literal["threads", "host", "network", "driver", "rare"]  # how the workers combine gradients
 
@@ -56,11 +56,13 @@ class Workload:
         accumulate: Minibatches per update.
         row_s: Time of the forward and backward passes for one row.
         interpreter_s: Time of a minibatch that does not depend on its rows.
-        update_s: Time of the optimizer step, which every worker repeats.
+        update_s: Time of the optimizer step without orthogonalization, which every worker repeats.
         gradient_bytes: Size of the gradient that the workers combine.
         inference_s: Time of all validations, and of a teacher's predictions, on one worker.
         batch_norms: Number of layers that normalize with batch statistics.
         shard_bytes: Size of all shards on disk.
+        matrix_costs: For each matrix that Muon orthogonalizes, its size times its shorter side.
+        matrix_bytes: Size of those matrices if the ranks may divide them, and otherwise 0.
     """
 
     steps: int
@@ -73,6 +75,8 @@ class Workload:
     inference_s: float
     batch_norms: int
     shard_bytes: int
+    matrix_costs: tuple[int, ...] = ()
+    matrix_bytes: int = 0
 
     def estimate_fit_s(self, workers: int, exchange: Exchange, sync_batch_norm: bool = False) -> float:
         """Estimate the time from the first step to the last, plus the time to start more than one worker."""
@@ -87,7 +91,19 @@ class Workload:
         if sync_batch_norm:
             minibatch_s += 2 * self.batch_norms * _estimate_exchange_s(0, workers, exchange)
         exchange_s = _estimate_exchange_s(self.gradient_bytes, workers, exchange)
-        return self.accumulate * minibatch_s + exchange_s + self.update_s
+        return self.accumulate * minibatch_s + exchange_s + self.update_s + self._estimate_muon_s(workers, exchange)
+
+    def _estimate_muon_s(self, workers: int, exchange: Exchange) -> float:
+        """Estimate the time to orthogonalize all matrices. Divided matrices are in float32, which is twice as fast."""
+        total = sum(self.matrix_costs)
+        if not self.matrix_bytes or exchange == "rare":
+            return ORTHOGONALIZE_S * total
+        if workers == 1 or exchange == "driver":
+            return ORTHOGONALIZE_S * total / 2
+        if not does_dividing_pay(total, workers):
+            return ORTHOGONALIZE_S * total
+        busiest = max(total / workers, *self.matrix_costs)
+        return ORTHOGONALIZE_S * busiest / 2 + _estimate_exchange_s(self.matrix_bytes, workers, exchange)
 
 
 def estimate_start_s(workers: int, exchange: Exchange) -> float:
@@ -115,17 +131,21 @@ def measure_workload(task: FitSpec, freeze: Sequence[str], shard_bytes: int) -> 
     if task.teacher is not None:  # its predictions are cached unless the rows are augmented
         passes = training.epochs if training.augment else 1
         inference_s += passes * info.train_rows * _estimate_forward_s(task.teacher.model, row_bytes)
+    matrices = [stack for stack in list_muon_matrices(task) if stack.segment.name not in frozen]
+    matrix_values = sum(math.prod(stack.shape) for stack in matrices)
     return Workload(
         steps=task.total_steps,
         batch_size=batch_size,
         accumulate=training.accumulate,
         row_s=3 * forward_s + COLUMN_S * (columns + lookups),
         interpreter_s=STEP_S + LAYER_S * (len(layers) + columns),
-        update_s=UPDATE_S * updated + _estimate_orthogonalization_s(task, frozen),
+        update_s=UPDATE_S * updated,
         gradient_bytes=updated * np.dtype(training.dtype).itemsize,
         inference_s=inference_s,
         batch_norms=min(statistics, sum(isinstance(layer, BatchNorm) for layer, _ in layers)) + imported_batch_norms,
         shard_bytes=shard_bytes,
+        matrix_costs=tuple(cost for stack in matrices for cost in stack.costs),
+        matrix_bytes=matrix_values * np.dtype(training.dtype).itemsize if is_orthogonalization_divided(task, 1) else 0,
     )
 
 
@@ -176,14 +196,3 @@ def _count_updated_parameters(task: FitSpec, frozen: Collection[str], rows: int,
         share_by_name |= dict.fromkeys(table.names, min(1.0, lookups / table.size))
     segments = (s for s in task.model.layout.trainable_segments if s.name not in frozen)
     return sum((s.stop - s.start) * share_by_name.get(s.name, 1.0) for s in segments)
-
-
-def _estimate_orthogonalization_s(task: FitSpec, frozen: Collection[str]) -> float:
-    if not isinstance(task.optimizer, Muon):
-        return 0.0
-    seconds = 0.0
-    for segment in task.model.layout.trainable_segments:
-        if segment.name not in frozen and (count := task.optimizer._count_matrices(segment)):
-            size = segment.stop - segment.start
-            seconds += ORTHOGONALIZE_S * size * min(segment.shape[-1], size / count / segment.shape[-1])
-    return seconds

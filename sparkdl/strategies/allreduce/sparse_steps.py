@@ -21,6 +21,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps, gather_rank_
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
+from sparkdl.optim.muon import Ranks
 from sparkdl.strategies.allreduce.sharded_embeddings import (
     RoundRobinEmbeddingSharding,
     ShardedEmbeddingLookup,
@@ -28,6 +29,7 @@ from sparkdl.strategies.allreduce.sharded_embeddings import (
     _write_rows,
 )
 from sparkdl.train import StepResult
+from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse._exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
@@ -54,6 +56,8 @@ class _BaseEmbeddingTrainer(WorkerSteps, EmbeddingExchange):
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(context)
         self._reducer = create_reducer(algorithm, context)
+        ranks = Ranks(context.comm.rank, context.comm.size, self.allreduce)
+        self._update_task = divide_orthogonalization(context.task, ranks)
         context.worker.exchange = CommunicationHooks(allreduce=self.allreduce if sync_batch_norm else None)
 
     def allreduce(self, vec: Array) -> None:
@@ -71,7 +75,7 @@ class _BaseEmbeddingTrainer(WorkerSteps, EmbeddingExchange):
         sent = time.perf_counter()
         total = self.reduce_gradient(own)
         exposed_s = pull_s + time.perf_counter() - sent
-        summary = total.apply(context.task, context.run)
+        summary = total.apply(self._update_task, context.run)
         context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
         context.stop_if_requested(total.sums.num_stop_requests)
         assert total.working is not None

@@ -29,6 +29,7 @@ from sparkdl.distributed.reduce.sharded_optimizer import ShardedOptimizerStep
 from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.fields import NON_NEGATIVE
 from sparkdl.nn import CommunicationHooks
+from sparkdl.optim.muon import Ranks
 from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.allreduce.deterministic_steps import VirtualWorkerTrainer
 from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
@@ -37,6 +38,7 @@ from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import FitSpec, StepResult, StepStats, StepVector, apply_update
+from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.read_ahead import read_ahead
 
 __all__ = ["AllReduce"]
@@ -164,6 +166,7 @@ class _AllReduceTrainer(WorkerSteps):
             layout, self._reducer.allocate_shared_zeros(StepVector.compute_buffer_length(layout), dtype)
         )
         self._reductions = ReductionThread(self.allreduce, context.comm.interrupt)
+        self._update_task = task
         self._sharded: ShardedOptimizerStep | None = None
         self._compressed: CompressedGradientReducer | None = None
         self._buckets: GradientBucketReducer | None = None
@@ -180,6 +183,8 @@ class _AllReduceTrainer(WorkerSteps):
         elif strategy.shard_optimizer:
             self._sharded = ShardedOptimizerStep(task, context.run, context.comm, self.allreduce)
         else:
+            ranks = Ranks(context.comm.rank, context.comm.size, self.allreduce)
+            self._update_task = divide_orthogonalization(task, ranks)
             self._bucket_size = BucketSizeTuner(strategy.bucket_mb, context, context.comm)
             self._rebuild_buckets(self._bucket_size.nbytes)
 
@@ -231,7 +236,7 @@ class _AllReduceTrainer(WorkerSteps):
         else:
             self.allreduce(sums.values)
         exposed_s = time.perf_counter() - started
-        return apply_update(context.task, context.run, sums, mean), exposed_s
+        return apply_update(self._update_task, context.run, sums, mean), exposed_s
 
     def _allreduce_blocking(self, sums: Array) -> None:
         """Allreduce batch normalization sums in place, after any queued gradient buckets, and wait for the result."""

@@ -26,7 +26,7 @@ from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.state import TrainState
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
-from sparkdl.train.update import ParameterShard, StepStats, apply_update, get_optimizer_at
+from sparkdl.train.update import ParameterShard, StepStats, apply_update, get_optimizer_at, prepare_optimizer_step
 
 __all__ = ["EmbeddingWorkingSet"]
 
@@ -184,6 +184,7 @@ class EmbeddingWorkingSet:
         """Run the optimizer on one parameter range at a time, so that only the selected embedding rows are copied."""
         optimizer = get_optimizer_at(task, run.step, run.schedule_state)
         slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
+        prepared = []
         for local, full, rows in self._parameter_ranges_to_copy:
             views = [_view_parameter_range(vec, full) for vec in (run.params, *slots.values())]
             pieces = views if rows is None else [view[rows] for view in views]
@@ -191,8 +192,11 @@ class EmbeddingWorkingSet:
             state = dict(zip(slots, moments, strict=True), t=run.opt_state["t"].copy())
             inside = [s for s in self.layout.segments if local.start <= s.start < local.stop]
             segments = [s._replace(start=s.start - local.start, stop=s.stop - local.start) for s in inside]
+            step = prepare_optimizer_step(optimizer, mean_grad[local.start : local.stop], state, segments)
+            prepared.append((step, state, params, views, pieces, rows))
+        for step, state, params, views, pieces, rows in prepared:
             with update_average(state, params, run.step, task.training.ema_decay):
-                optimizer.step(params, mean_grad[local.start : local.stop], state, lr, segments)
+                step(params, lr)
             if rows is not None:
                 for view, piece in zip(views, pieces, strict=True):
                     view[rows] = piece

@@ -133,7 +133,7 @@ def _scale_for_n_grams(small: Rule, batch_size: int, model: Model) -> Optimizer:
 
 
 def _scale_for_networks(small: Rule, batch_size: int, model: Model) -> Optimizer:
-    """Use Muon, unless orthogonalizing the matrices would take a large share of each step. Every worker repeats it."""
+    """Use Muon, unless orthogonalizing the matrices would take a large share of each step."""
     shapes = [s.shape for s in model.layout.trainable_segments if len(s.shape) > 1 and _is_weight_name(s.name)]
     size = sum(math.prod(shape) * min(shape[-1], math.prod(shape[:-1])) for shape in shapes)
     work = batch_size * model.net.estimate_cost(model.in_shape).work
