@@ -22,7 +22,7 @@ from pyspark.sql import types as T
 
 from sparkdl._typing import Shape
 from sparkdl.data.spark._jobs import ConnectJobTracker, SparkJobTracker
-from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.columns import quote_name
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation
 from sparkdl.data.spark.session import is_connect_session, use_driver_python
 
@@ -113,7 +113,7 @@ class InputPlan:
     @cached_property
     def _selected(self) -> DataFrame:
         # A new DataFrame, because Spark keeps the first plan of each, even if the user caches the rows later.
-        return self.df.select(*map(quote_column, self.columns)) if self.pruned else self.df.select("*")
+        return self.df.select(*map(quote_name, self.columns)) if self.pruned else self.df.select("*")
 
     @cached_property
     def row_bytes(self) -> int:

@@ -15,7 +15,7 @@ from pyspark.sql import functions as F
 
 from sparkdl._typing import Shape
 from sparkdl.data.spark._input_plan import LISTED_BYTES, ROW_GROUP_BYTES, TASK_ROW_BYTES, InputPlan, explain
-from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, quote_column
+from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, quote_name
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.parquet_scan import ParquetRowRanges, PyArrowParquetScan, count_rows_per_partition
 from sparkdl.data.spark.session import get_default_parallelism, is_connect_session
@@ -79,7 +79,7 @@ def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableRead
     plan = InputPlan(df, names, spec.shape)
     slots = _count_slots(df.sparkSession)
     tasks = _round_to_tasks(plan.work, slots)
-    columns = [quote_column(name) for name in names]
+    columns = [quote_name(name) for name in names]
     numbered = df.select(*columns, F.monotonically_increasing_id().alias(POSITION))
     partitions = plan.partitions
     if has_expensive_rows(spec):

@@ -35,10 +35,11 @@ TableReader = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]  # 
 def select_columns_as_arrays(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
     """Select columns for transfer to Python, combining numeric columns of the same type into array columns.
 
-    The results are named c0, c1, ..., because mapInArrow rejects some column names.
+    The results are named c0, c1, ...
     """
-    columns, groups = combine_columns_into_arrays(df, names)
-    return df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns))), groups
+    groups = _group_by_numeric_type(df, names)
+    quoted = [[quote_name(names[index]) for index in group] for group in groups]
+    return select_numbered(df, [group[0] if len(group) == 1 else F.array(*group) for group in quoted]), groups
 
 
 def prepare_arrow_transfer(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader]:
@@ -55,14 +56,18 @@ def combine_columns_into_arrays(df: DataFrame, names: Sequence[str]) -> tuple[li
 
     Return the new columns and, for each new column, the positions in `names` of the columns that it contains.
     """
+    groups = _group_by_numeric_type(df, names)
+    quoted = [[quote_name(names[index]) for index in group] for group in groups]
+    return [F.col(group[0]) if len(group) == 1 else F.array(*group) for group in quoted], groups
+
+
+def _group_by_numeric_type(df: DataFrame, names: Sequence[str]) -> Groups:
     by_type: dict[DataType | int, list[int]] = {}
     for index, name in enumerate(names):
         kind = df.schema[name].dataType
         is_numeric = isinstance(kind, NumericType | BooleanType)
         by_type.setdefault(kind if is_numeric else index, []).append(index)
-    groups = tuple(map(tuple, by_type.values()))
-    columns = [[quote_column(names[index]) for index in group] for group in groups]
-    return [group[0] if len(group) == 1 else F.array(*group) for group in columns], groups
+    return tuple(map(tuple, by_type.values()))
 
 
 def split_arrays_into_columns(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.RecordBatch:
@@ -126,4 +131,14 @@ def _murmur3(numbers: Array) -> Array:
 
 def quote_column(name: str) -> Column:
     """Refer to a column by its literal name, which may contain dots or backticks."""
-    return F.col("`" + name.replace("`", "``") + "`")
+    return F.col(quote_name(name))
+
+
+def quote_name(name: str) -> str:
+    """Quote a column's literal name for `select`. A name needs far fewer calls to the JVM than a `Column`."""
+    return "`" + name.replace("`", "``") + "`"
+
+
+def select_numbered(df: DataFrame, columns: Sequence[Column | str]) -> DataFrame:
+    """Select columns or quoted names as c0, c1, ..., because mapInArrow rejects some column names."""
+    return df.select(*columns).toDF(*(f"c{i}" for i in range(len(columns))))

@@ -25,7 +25,7 @@ from pyspark.sql.types import ArrayType, BinaryType, BooleanType, DataType, Nume
 
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.files import find_row_group_midpoint, read_parquet_batches
-from sparkdl.data.spark.columns import TableReader, quote_column
+from sparkdl.data.spark.columns import TableReader, quote_name
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.data.stats.invalid_rows import PARTITION_ROWS, POSITION
@@ -159,7 +159,7 @@ def try_build_pyarrow_scan(df: DataFrame, names: Sequence[str]) -> PyArrowParque
     if is_connect_session(df.sparkSession):  # the physical plan is not accessible
         return None
     try:
-        wanted = df.select(*(quote_column(name) for name in df.columns if name in set(names)))
+        wanted = df.select(*(quote_name(name) for name in df.columns if name in set(names)))
         scan = _find_unfiltered_parquet_scan(wanted)
         partitions = None if scan is None else _list_byte_ranges_per_partition(scan)
     except SPARK_ERRORS:  # different Spark internals, a restricted session, or an invalid plan

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark._waits import watch_jobs
-from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.columns import quote_name, select_numbered
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.tabular._string_columns import Findings, examine_batches
@@ -45,14 +45,13 @@ def detect_text_and_sparse_columns(
         name: detect_text_or_sparse_vector(pa.chunked_array([values]), missing_markers)
         for name, values in (sample or partial(_sample_strings, df))(strings).items()
     }
-    with _reading(df, [field.name for field in fields if field.dataType.simpleString() == "vector"]) as source:
-        for field in fields:
-            known_size = field.metadata.get("ml_attr", {}).get("num_attrs", MIN_SPARSE_SIZE)
-            if field.dataType.simpleString() == "vector" and known_size >= MIN_SPARSE_SIZE:
-                with watch_jobs(df.sparkSession, "sample the data"):
-                    rows = source.select(quote_column(field.name).alias("vector")).dropna().take(VECTOR_ROWS)
-                size = max((len(vector) for (vector,) in rows if hasattr(vector, "indices")), default=0)
-                kinds[field.name] = SparseVector(size) if size >= MIN_SPARSE_SIZE else None
+    for field in fields:
+        known_size = field.metadata.get("ml_attr", {}).get("num_attrs", MIN_SPARSE_SIZE)
+        if field.dataType.simpleString() == "vector" and known_size >= MIN_SPARSE_SIZE:
+            with _reading(df, [field.name]) as source, watch_jobs(df.sparkSession, "sample the data"):
+                rows = source.dropna().take(VECTOR_ROWS)
+            size = max((len(vector) for (vector,) in rows if hasattr(vector, "indices")), default=0)
+            kinds[field.name] = SparseVector(size) if size >= MIN_SPARSE_SIZE else None
     return {name: kind for name, kind in kinds.items() if kind is not None}
 
 
@@ -65,27 +64,23 @@ def _sample_strings(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
 
 
 def _sample_strings_in_one_job(df: DataFrame, names: Sequence[str]) -> dict[str, pa.Array]:
-    columns = (
-        F.substring(quote_column(name).cast("string"), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(names)
-    )
+    cut = (f"substring(cast(c{i} as string), 1, {MAX_CHARS})" for i in range(len(names)))
     with _reading(df, names) as source, watch_jobs(df.sparkSession, "sample the data"):
-        rows = source.select(*columns).take(SAMPLE_ROWS)
+        rows = source.selectExpr(*cut).take(SAMPLE_ROWS)
     return {name: pa.array([row[i] for row in rows], pa.string()) for i, name in enumerate(names)}
 
 
 def _read_first_row(df: DataFrame, names: Sequence[str]) -> dict[str, object]:
     """Return the first row in which none of the named columns is null, or {} if there is none."""
-    columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))
     with _reading(df, names) as source, watch_jobs(df.sparkSession, "sample the data"):
-        rows = source.select(*columns).dropna().take(1)
+        rows = source.dropna().take(1)
     return dict(zip(names, rows[0], strict=True)) if rows else {}
 
 
 def sample_lengths(df: DataFrame, names: Sequence[str], rows: int) -> list[list[int]]:
     """Return the lengths of the named list columns in the first rows in which none of them is null."""
-    columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))
     with _reading(df, names) as source, watch_jobs(df.sparkSession, "sample the data"):
-        lengths = source.select(*columns).dropna().select(*(F.size(f"c{i}") for i in range(len(names))))
+        lengths = source.dropna().select(*(F.size(f"c{i}") for i in range(len(names))))
         return [list(row) for row in lengths.take(rows)]
 
 
@@ -94,15 +89,14 @@ def measure_longest_list(df: DataFrame, name: str) -> int:
     if not any(column == name and dtype.startswith("array") for column, dtype in df.dtypes):
         return 0
     with _reading(df, [name]) as source, watch_jobs(df.sparkSession, "measure the labels"):
-        return int(source.select(F.max(F.size(quote_column(name)))).collect()[0][0] or 0)
+        return int(source.select(F.max(F.size("c0"))).collect()[0][0] or 0)
 
 
 def _examine_strings(df: DataFrame, names: Sequence[str], missing: Sequence[str]) -> dict[str, Findings]:
     """Find out in one job which number and time formats fit all rows of the named string columns."""
-    columns = (quote_column(name).alias(f"c{i}") for i, name in enumerate(names))
     task = partial(_examine_partition, list(names), missing)
     with _reading(df, names) as source, watch_jobs(df.sparkSession, "find the formats of string columns"):
-        found = source.select(*columns).mapInArrow(task, "name string, finding array<string>, count long")
+        found = source.mapInArrow(task, "name string, finding array<string>, count long")
         rows = found.groupBy("name", "finding").sum("count").collect()  # instead of rows for every partition
     findings: dict[str, Findings] = {name: Counter() for name in names}
     for name, finding, count in rows:
@@ -125,10 +119,11 @@ def _examine_partition(
 
 @contextmanager
 def _reading(df: DataFrame, names: Sequence[str]) -> Iterator[DataFrame]:
-    """Yield the DataFrame from which to read the named columns, and convert Spark's errors."""
+    """Yield a DataFrame of the named columns as c0, c1, ..., and convert Spark's errors."""
     use_driver_python(df.sparkSession)
     is_small = bool(names) and InputPlan(df, names).is_small_rdd
     try:
-        yield df.coalesce(1) if is_small else df  # spares starting a Python worker per partition
+        source = df.coalesce(1) if is_small else df  # spares starting a Python worker per partition
+        yield select_numbered(source, [quote_name(name) for name in names])
     except SPARK_ERRORS as e:
         raise convert_ingest_error(e) from e
