@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, features_to_array, resolve_column_storage
+from sparkdl.data.info import get_statistics
 from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
@@ -304,9 +305,12 @@ class Scorer:
 
     def find_unseen_categories(self, x: Array) -> dict[str, Array]:
         """For each categorical feature, return a mask (N,) of the encoded rows with an out-of-vocabulary value."""
-        return {
-            name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in self.categorical_input_slices.items()
-        }
+        slices = self.categorical_input_slices
+        masks = {name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in slices.items()}
+        if (statistics := get_statistics(self.data)) is not None:  # they know values that are too rare to embed
+            for name in masks.keys() & statistics.vocabularies.keys():
+                masks[name] &= statistics.find_unseen(x, name)
+        return masks
 
     def _preprocess_in_chunks(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
         """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time.

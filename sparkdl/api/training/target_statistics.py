@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl import limits
 from sparkdl._typing import Array
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training._sample import read_weighted_rows
@@ -123,7 +124,11 @@ def _choose_columns(info: DataInfo, encoder: TableEncoder, start: StartingPoint,
     """List the columns that get statistics, those with the most values first."""
     spec = info.spec
     is_wanted = is_default if spec.target_statistics is None else spec.target_statistics
-    if not is_wanted or not _is_new_input_allowed(info, start):
+    if not is_wanted:
+        return []
+    if not _is_new_input_allowed(info, start):
+        if spec.target_statistics and not (start.known and start.known.spec.target_statistics):
+            log.warning("data.target_statistics has no effect, since fine-tuning adds no inputs. Train from scratch")
         return []
     if not _has_one_label(info) or any(column.is_variable_length for column in encoder.columns):
         if spec.target_statistics:
@@ -136,7 +141,10 @@ def _choose_columns(info: DataInfo, encoder: TableEncoder, start: StartingPoint,
     counts = {name: table for name, table in _get_value_counts(info).items() if name in plain}
     rows = {name: table["count"].to_numpy() for name, table in counts.items() if _has_many_short_values(table)}
     repeated = [name for name, n in rows.items() if n[n > 1].sum() >= MIN_SHARE * info.train_rows]
-    return sorted(repeated, key=lambda name: -len(rows[name]))
+    names = sorted(repeated, key=lambda name: -len(rows[name]))
+    embedded = sum(f._vocabulary.values.nbytes for f in encoder.features if f._vocabulary)
+    totals = itertools.accumulate(counts[name]["value"][:MAX_KEYS].nbytes for name in names)
+    return [name for name, total in zip(names, totals, strict=True) if embedded + total <= limits.MAX_VOCABULARY_BYTES]
 
 
 def _is_new_input_allowed(info: DataInfo, start: StartingPoint) -> bool:

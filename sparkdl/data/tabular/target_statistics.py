@@ -19,7 +19,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data.stats import cell_sums
 from sparkdl.data.stats.cell_sums import FOLD_BITS, FOLD_MASK, QUANTUM, CellSums, find_runs
-from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
+from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN, Vocabulary
 from sparkdl.inputs import Input
 
 INPUT_NAME = "target:statistics"
@@ -108,6 +108,11 @@ class TargetStatistics:
         at = np.where(difference == 0, at, np.where(difference <= FOLD_MASK, fallback[at], 0))
         width = self.input_spec.width - self._key_width
         x[:, -width:] = values[at.T].reshape(len(x), width)
+
+    def find_unseen(self, x: Array, name: str) -> Array:
+        """Return a mask (N,) of the encoded rows x (N, width) whose value in one column has no key."""
+        position = 1 + list(self.vocabularies).index(name) - self.input_spec.width
+        return np.asarray(np.rint(x[:, position] / KEY_SCALE) == UNSEEN)
 
     def hide(self, x: Array, name: str, rows: Array) -> None:
         """Give some rows of x (N, width) the statistics of an unseen value in one column, in place."""

@@ -309,3 +309,27 @@ def test_spark_and_the_estimator_give_the_same_statistics(spark, model):
     np.testing.assert_allclose(scored["prediction"], model.predict(scored).ravel(), atol=1e-4)
     stage = NeuralNetworkRegressor(featuresCol=FEATURES, labelCol="y", network="tabular", maxIter=1, numWorkers=1)
     assert stage.fit(df).trained.data.shape == model.data.shape
+
+
+def test_a_value_with_statistics_but_no_embedding_is_not_reported_as_unseen():
+    rows = draw(1, 3000).assign(user=lambda rows: [f"u{i // 2}" if i < 2900 else f"once{i}" for i in range(len(rows))])
+    model = fit(rows, spec={"target_statistics": True, "valid_fraction": 0.0, "min_category_count": 2})
+    assert "once2950" not in model.data.preprocess.features[0].vocabulary.values.to_pylist()
+    scored = rows.iloc[:4].assign(user=["u1", "once2950", "stranger", None])
+    assert model.measure_unseen_categories(scored)["user"] == 0.25
+
+
+def test_fine_tuning_warns_that_it_cannot_add_statistics(tmp_path, caplog):
+    fit(ROWS, spec={"target_statistics": False}).save(tmp_path / "model")
+    tuned = fit(ROWS, spec={"target_statistics": True}, weights=tmp_path / "model")
+    assert get_statistics(tuned.data) is None
+    assert "data.target_statistics has no effect" in caplog.text
+
+
+def test_the_keys_count_against_the_limit_of_the_vocabularies(monkeypatch):
+    encoder = fit(ROWS, spec={"target_statistics": True}).data.preprocess
+    assert list(encoder.statistics.vocabularies) == ["user", "item_id"]
+    embedded = sum(f._vocabulary.values.nbytes for f in encoder.features if f._vocabulary)
+    limit = embedded + encoder.statistics.vocabularies["user"].values.nbytes + 200
+    monkeypatch.setattr(sparkdl.limits, "MAX_VOCABULARY_BYTES", limit)
+    assert list(get_statistics(fit(ROWS, spec={"target_statistics": True}).data).vocabularies) == ["user"]
