@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from sparkdl.credentials import _add_site_patterns
+from sparkdl.spark_settings import read_setting
 
 DISK_KEY = "spark.io.encryption.enabled"
 NETWORK_KEYS = (
@@ -49,7 +50,7 @@ _applied: list[tuple[Security, Mapping[str, str]]] = []
 def read_security(spark: Any) -> Security:
     """Return the requirements of a classic or Spark Connect session, and start to apply its redaction patterns."""
     if spark not in _by_session:
-        _by_session[spark] = parse_security({key: _read_setting(spark, key) or "" for key in KEYS})
+        _by_session[spark] = parse_security({key: read_setting(spark, key) for key in KEYS})
     return _by_session[spark]
 
 
@@ -122,12 +123,3 @@ def _combine(*requirements: Security) -> Security:
 def _is_running(spark: Any) -> bool:
     context = vars(spark).get("_sc")
     return not spark.client.is_closed if context is None else context._jsc is not None
-
-
-def _read_setting(spark: Any, key: str) -> str | None:
-    try:
-        return spark.conf.get(key, None)  # type: ignore[no-any-return]
-    except Exception as e:
-        if "CONFIG_NOT_AVAILABLE" in str(e):  # managed platforms hide the settings that they control
-            return None
-        raise

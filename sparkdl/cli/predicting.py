@@ -28,6 +28,7 @@ from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 from sparkdl.data.stats.invalid_rows import POSITION
 from sparkdl.errors import ConfigError
 from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
+from sparkdl.lake._output.partitions import overwrite_partitions
 from sparkdl.storage.folders import replace_folder
 from sparkdl.tasks.registry import get_task
 
@@ -131,7 +132,7 @@ def _write_files(
         elif not files.exists(path):
             writer.save(path)
         elif output.partition_by:
-            writer.option("partitionOverwriteMode", "dynamic").mode("overwrite").save(path)
+            overwrite_partitions(lambda: writer, files, path, len(output.partition_by))
         else:
             with replace_folder(files, path) as draft:
                 writer.save(draft)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any, Literal
 
-from pyspark.sql import Column, DataFrame, Observation, SparkSession
+from pyspark.sql import Column, DataFrame, DataFrameWriter, Observation, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, TimestampType
 
@@ -26,6 +26,7 @@ from sparkdl.data.spark.hadoop_fs import anchor_local_path, to_spark_url
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake._output.copies import CopiedColumns
 from sparkdl.lake._output.folders import require_earlier_predictions
+from sparkdl.lake._output.partitions import overwrite_partitions
 from sparkdl.lake._output.tables import TableOutput, find_table_output
 from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.partitions.manifest import Manifest
@@ -323,15 +324,19 @@ def _write_parquet(
 ) -> int:
     """Overwrite only the partitions that occur in `scored`, and return the number of rows written."""
     check_file_options(scored.sparkSession, "parquet", options, writing=True)
-    require_earlier_predictions(locate(scored.sparkSession, path), scored, [marker], [partition], value=value)
-    observation = Observation()
-    writer = (
-        scored.observe(observation, F.count(F.lit(1)).alias("rows")).write.partitionBy(partition).options(**options)
-    )
+    location = locate(scored.sparkSession, path)
+    require_earlier_predictions(location, scored, [marker], [partition], value=value)
+    observations = []
+
+    def create_writer() -> DataFrameWriter:
+        observations.append(Observation())  # each serves one attempt
+        counted = scored.observe(observations[-1], F.count(F.lit(1)).alias("rows"))
+        return counted.write.format("parquet").partitionBy(partition).options(**options)
+
     url = anchor_local_path(to_spark_url(path, scored.sparkSession), scored.sparkSession)
     with translate_spark_errors():
-        writer.mode("overwrite").option("partitionOverwriteMode", "dynamic").parquet(url)
-    return int(observation.get["rows"])
+        overwrite_partitions(create_writer, location.files, url, 1)
+    return int(observations[-1].get["rows"])
 
 
 def _predict_with_version_column(

@@ -9,8 +9,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
-from pyspark import StorageLevel
-
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
@@ -25,6 +23,7 @@ from sparkdl.api.training.recipes.selection import require_support
 from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.settings import Build, FitSettings, resolve_training_options
 from sparkdl.data import DataInfo, DataSpec, Text
+from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import Layer, unwrap_loss
 from sparkdl.strategies import Strategy, check_compatibility
@@ -161,8 +160,7 @@ def _list_token_columns(teacher: TrainedModel) -> list[str]:
 def _cache(rows: Any, cleanup: ExitStack) -> Any:
     """Keep a Spark DataFrame on disk, so that the teacher scores each row once."""
     if is_spark_frame(rows):
-        rows = rows.persist(StorageLevel.DISK_ONLY)
-        cleanup.callback(rows.unpersist)
+        return cleanup.enter_context(cache_rows(rows))
     return rows
 
 

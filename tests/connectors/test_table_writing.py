@@ -6,7 +6,7 @@ import pytest
 
 from sparkdl.cli.predicting import PredictionOutputOptions, write_predictions
 from sparkdl.errors import SparkdlError
-from sparkdl.lake.sources.spark_conf import _override_spark_setting
+from sparkdl.spark_settings import override_setting
 from tests.support.commands import read_files, require_success, run_command
 from tests.support.connectors import ROWS
 
@@ -33,10 +33,10 @@ def test_only_the_written_combinations_of_partition_values_are_replaced(spark, w
     out, table_format = warehouse / "grid" / writer, writer.removesuffix("lake")
     table = f"ice.grid.{writer}" if writer == "iceberg" else f"delta.`{out}`"
     earlier = f"SELECT *, 'earlier' prediction FROM ({grid})"
-    with _override_spark_setting(spark, "spark.sql.session.timeZone", "UTC"):
+    with override_setting(spark, "spark.sql.session.timeZone", "UTC"):
         spark.sql(f"CREATE TABLE {table} USING {table_format} PARTITIONED BY (t, s) AS {earlier}")
     zone = "UTC" if writer == "delta" else "America/New_York"  # Delta's connector itself confuses the two times
-    with _override_spark_setting(spark, "spark.sql.session.timeZone", zone):
+    with override_setting(spark, "spark.sql.session.timeZone", zone):
         for _ in range(2):  # the second write replaces files of the first
             options = DELTALAKE if writer == "deltalake" else {}
             write(spark, f"SELECT *, 'new' prediction FROM ({grid}) WHERE {written}", out, ("t", "s"), options=options)
@@ -150,3 +150,28 @@ def test_copy_of_an_iceberg_table_is_not_written(spark, warehouse, tmp_path):
     copy = shutil.copytree(warehouse / "db/original", tmp_path / "copy")
     with pytest.raises(SparkdlError, match=r"copy of .*db/original"):
         write(spark, EARLIER, copy)
+
+
+def test_a_whole_delta_table_is_replaced_in_a_session_with_dynamic_overwrite(spark, tmp_path):
+    table = f"delta.`{tmp_path / 'out'}`"
+    spark.sql(f"CREATE TABLE {table} USING delta PARTITIONED BY (day) AS {EARLIER}")
+    with override_setting(spark, "spark.sql.sources.partitionOverwriteMode", "dynamic"):
+        write(spark, f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 1", tmp_path / "out")
+    assert count_by_prediction(spark, table) == {False: 100}
+
+
+def test_delta_partitions_are_replaced_where_dynamic_overwrite_is_disabled(spark, tmp_path):
+    table = f"delta.`{tmp_path / 'out'}`"
+    spark.sql(f"CREATE TABLE {table} USING delta PARTITIONED BY (day) AS {EARLIER}")
+    with override_setting(spark, "spark.databricks.delta.dynamicPartitionOverwrite.enabled", "false"):
+        write(spark, f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 1", tmp_path / "out", ["day"])
+    assert count_by_prediction(spark, table) == {True: 200, False: 100}
+
+
+def test_types_are_checked_where_the_assignment_policy_is_fixed(spark, monkeypatch):
+    monkeypatch.setattr("sparkdl.spark_settings.change_setting", lambda *_: False)
+    spark.sql("CREATE TABLE fixed_policy USING delta AS SELECT 1L x, 1 prediction")
+    with pytest.raises(SparkdlError, match="'prediction' has type double, and the table stores int"):
+        write(spark, "SELECT 2 x, 0.5D prediction", "fixed_policy")
+    write(spark, "SELECT 2 x, 3 prediction", "fixed_policy")
+    assert [tuple(row) for row in spark.table("fixed_policy").collect()] == [(2, 3)]

@@ -14,7 +14,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import build_partition_filter
-from sparkdl.lake.sources.spark_conf import _override_spark_setting
+from sparkdl.spark_settings import override_setting
 from sparkdl.versions import to_arrow
 from tests.conftest import DRAW
 
@@ -105,7 +105,7 @@ def test_timestamp_partitions_do_not_depend_on_the_session_time_zone(spark, tmp_
     daily.append(rows)
     hourly.append(rows)
     delta = {"partition": "ts", "path": str(tmp_path / "delta"), "format": "delta"}
-    with _override_spark_setting(spark, "spark.sql.session.timeZone", "America/New_York"):
+    with override_setting(spark, "spark.sql.session.timeZone", "America/New_York"):
         for lake, value, expected in (
             (LakeConfig(**delta, type="timestamp"), "2024-03-10 02:30:00", [2]),
             (LakeConfig(**delta), "2024-03-10", [2, 3]),

@@ -6,13 +6,11 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
-from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
@@ -29,6 +27,7 @@ from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_data
 from sparkdl.data.spark.vector_metadata import check_ml_attributes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import fuse_for_inference
+from sparkdl.spark_settings import change_setting, read_setting
 
 __all__ = [
     "count_unseen_categories",
@@ -95,7 +94,7 @@ def count_unseen_categories(df: DataFrame, scorer: Scorer) -> tuple[list[int], i
 
 def is_case_sensitive(spark: SparkSession) -> bool:
     """Return the session's `spark.sql.caseSensitive` setting."""
-    return str(spark.conf.get("spark.sql.caseSensitive")).lower() == "true"
+    return read_setting(spark, "spark.sql.caseSensitive").lower() == "true"
 
 
 def match_column_name_case(columns: Sequence[str], reference_names: Iterable[str], case_sensitive: bool) -> list[str]:
@@ -146,13 +145,12 @@ def _enable_batch_splitting_for_large_outputs(spark: SparkSession, scorer: Score
     The columnar UDF operator of recent Spark versions keeps a full input batch's results on the JVM heap, however the
     UDF splits them. It can only be disabled for the whole session, which does not change any query's result.
     """
-    batch_rows = int(spark.conf.get("spark.sql.execution.arrow.maxRecordsPerBatch", "10000") or 0)
+    batch_rows = int(read_setting(spark, "spark.sql.execution.arrow.maxRecordsPerBatch", "10000"))
     row_bytes = 8 * scorer.output_width * sum(field.dataType == VECTOR for field in scorer.schema)
     if not row_bytes or 0 < batch_rows * row_bytes <= CHUNK_BYTES:
         return False
     log.info("Setting %s to false, because predictions take %d bytes per row", COLUMNAR_INPUT, row_bytes)
-    with suppress(PySparkException):  # managed platforms may reject settings
-        spark.conf.set(COLUMNAR_INPUT, "false")
+    change_setting(spark, COLUMNAR_INPUT, "false")
     return True
 
 

@@ -16,6 +16,7 @@ from sparkdl.data._tables.opening import is_table_name, open_storage_from_option
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem, to_spark_url
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import ConfigError
+from sparkdl.spark_settings import read_setting
 from sparkdl.storage._location import Location
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.filesystems import is_remote
@@ -52,7 +53,7 @@ def is_in_catalog_namespace(spark: SparkSession, path: str) -> bool:
     if "." not in name or not is_table_name(name) or get_session_filesystem(path, spark).exists(path):
         return False
     qualifier = re.sub(r"\.?(\w+|`[^`]+`)$", "", name)
-    if spark.conf.get(f"spark.sql.catalog.{qualifier.partition('.')[0].strip('`')}", None):
+    if read_setting(spark, f"spark.sql.catalog.{qualifier.partition('.')[0].strip('`')}"):
         return True
     try:
         return spark.catalog.databaseExists(qualifier)

@@ -47,6 +47,7 @@ from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.hadoop_fs import HadoopFiles
 from sparkdl.data.spark.session import get_default_parallelism, is_connect_session, use_driver_python
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.spark_settings import change_setting, read_setting
 from sparkdl.storage._hadoop_settings import WRITE_OPTIONS, read_store_settings
 from sparkdl.storage.filesystems import OBJECT_SCHEMES
 from sparkdl.versions import from_arrow_type, to_arrow_schema
@@ -70,7 +71,7 @@ PYICEBERG_NAMES = {
 def has_connector(spark: SparkSession, table_format: str) -> bool:
     """Return whether the session can read and write a table format itself."""
     if table_format == "delta" and find_spec("deltalake"):  # the jar alone is not usable without these settings
-        settings = " ".join(spark.conf.get(key, None) or "" for key in DELTA_SESSION_KEYS)
+        settings = " ".join(read_setting(spark, key, hidden="delta") for key in DELTA_SESSION_KEYS)
         if "delta" not in settings.lower():
             return False
     try:
@@ -162,7 +163,11 @@ def name_hadoop_table(spark: SparkSession, url: str) -> str:
     """
     warehouse, name = posixpath.split(url)
     catalog = f"sparkdl_{zlib.crc32(warehouse.encode()):08x}"
-    spark.conf.set(f"spark.sql.catalog.{catalog}", "org.apache.iceberg.spark.SparkCatalog")
+    if not change_setting(spark, f"spark.sql.catalog.{catalog}", "org.apache.iceberg.spark.SparkCatalog"):
+        raise ConfigError(
+            f"Writing the Iceberg table at {redact_text(url)} needs a Spark catalog, which this session may not add. "
+            "Pass the table's name in one of the session's catalogs."
+        )
     for key, value in {"type": "hadoop", "warehouse": warehouse, "cache-enabled": "false"}.items():
         spark.conf.set(f"spark.sql.catalog.{catalog}.{key}", value)
     return f"{catalog}.`{name.replace('`', '``')}`"

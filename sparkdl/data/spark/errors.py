@@ -16,6 +16,7 @@ except ImportError:  # Spark Connect clients may lack py4j
 
 from sparkdl.data.spark.session import get_worker_python, is_connect_session
 from sparkdl.errors import Cancelled, DataError, TrainingError
+from sparkdl.spark_settings import read_setting
 
 __all__ = ["SPARK_ENDED", "SPARK_ERRORS", "convert_ingest_error", "summarize_error"]
 
@@ -84,7 +85,8 @@ def summarize_error(error: BaseException) -> str:
 
 def _describe_scratch_dir() -> str:
     session = SparkSession.getActiveSession()
-    return "" if session is None else f" (now {session.conf.get('spark.local.dir', tempfile.gettempdir())})"
+    folder = "" if session is None else read_setting(session, "spark.local.dir", tempfile.gettempdir(), hidden="")
+    return f" (now {folder})" if folder else ""
 
 
 def convert_ingest_error(error: Exception) -> Exception:

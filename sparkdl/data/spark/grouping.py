@@ -9,7 +9,7 @@ from pyspark.sql import DataFrame
 
 from sparkdl.data.spark._input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
 from sparkdl.data.spark._parallelism import _count_slots
-from sparkdl.data.spark.errors import SPARK_ERRORS
+from sparkdl.spark_settings import read_setting
 
 SPLIT_WORK = ROW_GROUP_BYTES // TASK_FILE_BYTES  # in one of the splits in which Spark reads large files
 
@@ -29,12 +29,8 @@ def gather_groups(df: DataFrame, keys: Sequence[str]) -> DataFrame:
 
 def _read_shuffle_partitions(df: DataFrame) -> int:
     """Return Spark's limit, or 0 if the platform manages it."""
-    try:
-        return int(df.sparkSession.conf.get("spark.sql.shuffle.partitions") or 0)
-    except ValueError:  # such as "auto"
-        return 0
-    except SPARK_ERRORS:
-        return 0
+    limit = read_setting(df.sparkSession, "spark.sql.shuffle.partitions", "200", hidden="auto")
+    return int(limit) if limit.isdecimal() else 0
 
 
 def _count_useful_tasks(df: DataFrame, limit: int) -> int:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import itertools
 import json
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -29,6 +30,7 @@ from sparkdl.data.spark._statistics import NODES, create_tree_node, get_direct_l
 from sparkdl.data.spark._waits import WaitMonitor, watch_jobs
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.data.spark.session import count_task_slots, fail_if_no_executors, is_connect_session
+from sparkdl.data.spark.snapshots import checkpoint_locally
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
 
@@ -45,6 +47,8 @@ __all__ = [
     "shard_handle_to_arrow",
     "shard_handles_from_arrow",
 ]
+
+log = logging.getLogger(__name__)
 
 # Only the first row of a shard has its handle. `size` is the length of all its pieces of statistics.
 HANDLES = StructType(
@@ -182,13 +186,15 @@ class ShardLocationDataFrame:
     """Caches the locations of the shard files in a locally checkpointed DataFrame, for Spark Connect.
 
     `persist` is unreliable here: UDFs are pickled again for every job, and different bytes miss the cache. A checkpoint
-    has no lineage, so `invalidate_cache` must be called after an executor is lost.
+    has no lineage, so `invalidate_cache` must be called after an executor is lost. If the server refuses checkpoints,
+    the client keeps the locations. Spark then cannot run a task next to its shard, so the executors must share a disk.
     """
 
     def __init__(self, written: DataFrame, *, shards: int = 1) -> None:
         self.written = written
         self._shards = shards
         self._checkpoint: DataFrame | None = None
+        self._on_client: tuple[ShardHandle, ...] = ()  # with their statistics, if the server has no checkpoints
 
     @property
     def frame(self) -> DataFrame:
@@ -201,17 +207,33 @@ class ShardLocationDataFrame:
     def write_from(self, equivalent: DataFrame) -> None:
         """Write the shards with a cheaper query that gives the same rows. Lost shards are rewritten by `written`."""
         with watch_jobs(equivalent.sparkSession, "regroup the data"):
-            self._checkpoint = equivalent.localCheckpoint()
+            self._checkpoint = self._keep(equivalent)
 
     def _ensure_checkpoint(self) -> DataFrame:
         if self._checkpoint is None:
             with watch_jobs(self.written.sparkSession, "prepare the data"):
-                self._checkpoint = self.written.localCheckpoint()
+                self._checkpoint = self._keep(self.written)
         return self._checkpoint
 
+    def _keep(self, query: DataFrame) -> DataFrame:
+        """Run a query that writes the shards, and return a DataFrame that lists them without writing them again."""
+        if (checkpoint := checkpoint_locally(query)) is not None:
+            return checkpoint
+        log.warning(
+            "The Spark Connect server refuses localCheckpoint, so tasks may not run next to their data. "
+            "Training works only if all executors share one machine."
+        )
+        self._on_client = tuple(sorted(shard_handles_from_arrow(query.toArrow().to_batches())))
+        locations = F.array(*(F.lit(json.dumps(handle[:3])) for handle in self._on_client))
+        parts = query.sparkSession.range(0, len(self._on_client), 1, len(self._on_client))
+        return parts.select(F.get(locations, F.col("id").cast("int")).alias("handle"))
+
     def write(self) -> tuple[ShardHandle, ...]:
+        checkpoint = self._ensure_checkpoint()
+        if self._on_client:
+            return self._on_client
         is_small = F.col("size") <= get_direct_limit(F.spark_partition_id(), self._shards)
-        sent = self._ensure_checkpoint().select("handle", F.when(is_small, F.col("stats")).otherwise(""))
+        sent = checkpoint.select("handle", F.when(is_small, F.col("stats")).otherwise(""))
         with watch_jobs(sent.sparkSession, "locate the data shards"):
             handles = tuple(sorted(shard_handles_from_arrow(sent.toArrow().to_batches())))
         return _add_withheld_statistics(handles, self._merge_statistics)

@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 
 from sparkdl.data.spark._jobs import SparkJobTracker, add_job_tag, count_task_slots, is_connect_session
 from sparkdl.data.spark._waits import WaitMonitor, watch_jobs
+from sparkdl.spark_settings import change_setting, read_setting
 
 if TYPE_CHECKING:
     from pyspark import SparkConf, SparkContext
@@ -62,7 +63,7 @@ def use_driver_python(spark: SparkSession) -> None:
         return
     if is_connect_session(spark):  # only a server that this process has started is sure to be on this machine
         if "SPARK_LOCAL_REMOTE" in os.environ and not get_worker_python(spark):
-            spark.conf.set(RUNTIME_PYTHON_KEY, sys.executable)
+            change_setting(spark, RUNTIME_PYTHON_KEY, sys.executable)
         return
     context: Any = spark.sparkContext
     if str(context.master).startswith("local") and not get_startup_conf(context).get(STARTUP_PYTHON_KEY):
@@ -71,7 +72,6 @@ def use_driver_python(spark: SparkSession) -> None:
 
 def get_worker_python(spark: SparkSession) -> str:
     """Return the interpreter configured for the session's Python workers, or "" if it is unknown."""
-    named = spark.conf.get(RUNTIME_PYTHON_KEY, "") or (
-        spark.conf.get(STARTUP_PYTHON_KEY, "") if is_connect_session(spark) else ""
-    )
-    return str(named or ("" if is_connect_session(spark) else spark.sparkContext.pythonExec))
+    if named := read_setting(spark, RUNTIME_PYTHON_KEY):
+        return named
+    return read_setting(spark, STARTUP_PYTHON_KEY) if is_connect_session(spark) else str(spark.sparkContext.pythonExec)

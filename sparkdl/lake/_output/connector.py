@@ -7,11 +7,13 @@ from operator import and_, or_
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import StringType, StructField, TimestampType
+from pyspark.sql.types import StringType, StructField, StructType, TimestampType
 
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.errors import ConfigError
-from sparkdl.lake.sources.spark_conf import _override_spark_setting
+from sparkdl.errors import ConfigError, DataError
+from sparkdl.spark_settings import override_setting
+
+WIDENINGS = (("tinyint", "smallint", "int", "bigint"), ("float", "double"))
 
 
 def write_delta_path(rows: DataFrame, url: str, partition_by: Sequence[str], options: Mapping[str, str]) -> None:
@@ -20,8 +22,8 @@ def write_delta_path(rows: DataFrame, url: str, partition_by: Sequence[str], opt
     `options` has lower-case names. With `replacewhere`, that condition selects the rows to replace.
     """
     defaults = {} if "overwriteschema" in options else {"mergeschema": "true"}
-    if partition_by and "replacewhere" not in options:
-        defaults["partitionoverwritemode"] = "dynamic"
+    if "replacewhere" not in options:  # stated either way, because the session's mode would apply otherwise
+        defaults["partitionoverwritemode"] = "dynamic" if partition_by else "static"
     writer = rows.write.format("delta").options(**defaults | dict(options)).mode("overwrite")
     (writer.partitionBy(*partition_by) if partition_by else writer).save(url)
 
@@ -51,8 +53,23 @@ def write_named_table(
     rows = rows.select("*", *(F.lit(None).cast(field.dataType).alias(field.name) for field in missing))
     defaults = {"mergeschema": "true"} if table_format == "delta" else {}
     # Spark's default policy would round probabilities to fit an integer column.
-    with _override_spark_setting(spark, "spark.sql.storeAssignmentPolicy", "STRICT"):
+    with override_setting(spark, "spark.sql.storeAssignmentPolicy", "STRICT") as is_strict:
+        if not is_strict:
+            _require_lossless_types(rows, spark.table(name).schema, name)
         rows.writeTo(name).options(**defaults | dict(options)).overwrite(condition)
+
+
+def _require_lossless_types(rows: DataFrame, schema: StructType, name: str) -> None:
+    """Raise DataError unless each column has the table's type, or a narrower numeric type of the same kind."""
+    stored = {field.name.lower(): field.dataType.simpleString() for field in schema}
+    for column, own in rows.dtypes:
+        wanted = stored.get(column.lower(), own)
+        is_widened = any(own in types and wanted in types[types.index(own) :] for types in WIDENINGS)
+        if own != wanted and not is_widened:
+            raise DataError(
+                f"The rows do not fit {name}, which is unchanged: column {column!r} has type {own}, and the table "
+                f"stores {wanted}. Change the table's column, or write to a new table."
+            )
 
 
 def _replace_empty_strings(rows: DataFrame, columns: Sequence[str]) -> DataFrame:

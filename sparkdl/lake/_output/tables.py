@@ -37,10 +37,11 @@ from sparkdl.data.spark._tables import (
     resolve_for_deltalake,
 )
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.errors import summarize_error
+from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake._output.connector import write_delta_path, write_named_table
 from sparkdl.lake._output.delta import DeltaWriter, find_unwritable_features, is_removable
+from sparkdl.lake._output.partitions import REFUSED_OVERWRITE
 from sparkdl.storage._location import Location
 
 TABLE_FORMATS = ("delta", "iceberg")
@@ -126,14 +127,24 @@ class TableOutput:
             self._require_existing_columns(rows)
         with translate_spark_errors():
             try:
-                if isinstance(self.target, Location) and self.format == "delta":
-                    write_delta_path(rows, to_url(self.spark, self.target.path), partition_by, options)
-                else:
+                if not self._write_delta_path(rows, partition_by, options):
                     source = input_rows if input_rows is not None and {*partition_by} <= {*input_rows.columns} else rows
                     partitions = source.select(*map(quote_column, partition_by))
                     write_named_table(rows, self._get_name(), self.format, partitions, options)
             except AnalysisException as e:
                 raise DataError(f"The rows do not fit {self.target}, which is unchanged: {summarize_error(e)}") from e
+
+    def _write_delta_path(self, rows: DataFrame, partition_by: Sequence[str], options: Mapping[str, str]) -> bool:
+        """Write a Delta table by its path. Return False for other tables, or if Spark refuses a dynamic overwrite."""
+        if not (isinstance(self.target, Location) and self.format == "delta"):
+            return False
+        try:
+            write_delta_path(rows, to_url(self.spark, self.target.path), partition_by, options)
+        except SPARK_ERRORS as e:
+            if REFUSED_OVERWRITE.search(str(e)):
+                return False
+            raise
+        return True
 
     def _require_existing_columns(self, rows: DataFrame) -> None:
         """Raise ConfigError if `rows` has columns that the table lacks. Iceberg would add them in a separate commit."""

@@ -6,11 +6,11 @@ import logging
 import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from pyspark import StorageLevel
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
@@ -20,6 +20,7 @@ from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
+from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions._rows import add_partition_values
 from sparkdl.lake.partitions.manifest import Manifest
@@ -78,7 +79,7 @@ class LakeTable:
                 )
         use_driver_python(spark)
         self._source = open_source(spark, config.lake, self._columns, spec=spec)
-        self._cached: list[DataFrame] = []
+        self._cleanup = ExitStack()
         # Fingerprints are comparable only over the same columns, so each starts with a hash of the column names.
         self._hashed_columns = sorted({*spec.required_columns} - {config.lake.partition})
         self._fingerprint_prefix = f"{zlib.crc32(repr(self._hashed_columns).encode()):08x}:"
@@ -186,8 +187,7 @@ class LakeTable:
         return self
 
     def __exit__(self, *_: object) -> None:
-        while self._cached:
-            self._cached.pop().unpersist()
+        self._cleanup.close()
         self._source.close()
 
     def _open_selected_partitions(
@@ -214,7 +214,8 @@ class LakeTable:
             self._build_partition_filter(window.older) & self._build_holdout_filter(rest)
         )
         rest = rest.where(self._build_partition_filter(complete) | sampled).select(*map(quote_column, self._columns))
-        self._cached += [df.persist(StorageLevel.DISK_ONLY) for df in (fresh, rest)]
+        fresh = self._cleanup.enter_context(cache_rows(fresh))
+        rest = self._cleanup.enter_context(cache_rows(rest))
         rows = fresh.select(*map(quote_column, self._columns)).unionByName(rest)
         return fresh, lambda values: rows.where(self._build_partition_filter(values))
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Collection
+from contextlib import ExitStack
 from dataclasses import replace
 
+from pyspark import StorageLevel
 from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
@@ -16,6 +18,7 @@ from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark._tables import convert_catalog_error, read_catalog_table
 from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.snapshots import cache_rows
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.sources.base import LakeSource
@@ -27,6 +30,7 @@ from sparkdl.lake.sources.expressions import (
 )
 from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.sources.spark_conf import allow_coalescing_cached_partitions
+from sparkdl.spark_settings import read_setting
 
 __all__ = ["QuerySource"]
 
@@ -52,7 +56,7 @@ def escape_sql_braces(spark: SparkSession, sql: str, has_lake: bool) -> str:
         if opening := re.match("""[rR]?['"]""", token):
             # Spark deletes an undefined ${name}. Splitting the literal hides it, since adjacent literals are joined.
             for name in re.findall(r"\$\{([^\s}]+)\}", token):
-                if ":" not in name and spark.conf.get(name, None) is None:
+                if ":" not in name and not read_setting(spark, name):
                     token = token.replace(f"${{{name}}}", f"${token[-1]} {opening[0]}{{{name}}}")
         if has_lake:  # Queries stored by 0.1.0 had to double the braces of a regex quantifier or character class.
             token = re.sub(r"\{(\{\d+,?\d*\})\}|(?<=\\[pP])\{(\{\w+\})\}", r"\1\2", token)
@@ -74,6 +78,7 @@ class QuerySource:
         self._lake = lake
         self._base = base
         self._cache: tuple[Manifest, DataFrame] | None = None
+        self._cleanup = ExitStack()
 
     def list_partitions(self, until: str) -> Manifest:
         """List the partitions whose value, such as a date, is at most `until`, with their row counts and hashes."""
@@ -110,8 +115,7 @@ class QuerySource:
         return self._select_rows_in_range(manifest)
 
     def close(self) -> None:
-        if self._cache is not None and self._lake.sql is not None:
-            self._cache[1].unpersist()
+        self._cleanup.close()
         self._cache = None
 
     def _select_rows_with_cache(self, manifest: Manifest) -> DataFrame:
@@ -122,7 +126,7 @@ class QuerySource:
             df = self._select_rows_in_range(limits)
             if self._lake.sql is not None:
                 with allow_coalescing_cached_partitions(self._spark):
-                    df.persist()
+                    df = self._cleanup.enter_context(cache_rows(df, StorageLevel.MEMORY_AND_DISK_DESER))
             self._cache = limits, df
         return self._cache[1]
 

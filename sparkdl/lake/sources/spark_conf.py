@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pyspark.sql import SparkSession
 
 from sparkdl.data.spark.session import get_default_parallelism
+from sparkdl.spark_settings import override_setting
 
 __all__ = ["allow_coalescing_cached_partitions", "limit_listing_tasks"]
 
@@ -16,22 +17,12 @@ __all__ = ["allow_coalescing_cached_partitions", "limit_listing_tasks"]
 def limit_listing_tasks(spark: SparkSession) -> Iterator[None]:
     """Limit the number of tasks that look up files. Spark's default of one task per file takes 20 ms a file."""
     tasks = 4 * get_default_parallelism(spark)
-    with _override_spark_setting(spark, "spark.sql.sources.parallelPartitionDiscovery.parallelism", str(tasks)):
+    with override_setting(spark, "spark.sql.sources.parallelPartitionDiscovery.parallelism", str(tasks)):
         yield
 
 
 @contextmanager
 def allow_coalescing_cached_partitions(spark: SparkSession) -> Iterator[None]:
     """Let adaptive execution coalesce the partitions of a DataFrame that is persisted in this context."""
-    with _override_spark_setting(spark, "spark.sql.optimizer.canChangeCachedPlanOutputPartitioning", "true"):
+    with override_setting(spark, "spark.sql.optimizer.canChangeCachedPlanOutputPartitioning", "true"):
         yield
-
-
-@contextmanager
-def _override_spark_setting(spark: SparkSession, key: str, value: str) -> Iterator[None]:
-    before = spark.conf.get(key)
-    spark.conf.set(key, value)
-    try:
-        yield
-    finally:
-        spark.conf.set(key, str(before))

@@ -41,6 +41,7 @@ from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.handles import ShardLocationDataFrame, shard_handles_from_arrow
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.errors import InvalidValueError
+from sparkdl.spark_settings import read_setting
 from sparkdl.versions import check_connect_supported
 
 __all__ = ["ConnectBackend", "parse_size"]
@@ -72,7 +73,7 @@ class ConnectBackend(BaseSparkBackend):
     @property
     def max_result_bytes(self) -> int | None:
         """The server's `spark.driver.maxResultSize` in bytes, or None if unlimited."""
-        return parse_size(self._spark.conf.get("spark.driver.maxResultSize", "1g") or "1g") or None
+        return parse_size(read_setting(self._spark, "spark.driver.maxResultSize", "1g")) or None
 
     def broadcast_value(self, value: T) -> ConnectBroadcastValue[T]:
         # A job may refer to all enclosed values.
@@ -114,7 +115,7 @@ class ConnectBackend(BaseSparkBackend):
     @property
     def is_running(self) -> bool:
         try:
-            return bool(self._spark.conf.get("spark.master", "unknown"))  # a round trip to the server
+            return bool(read_setting(self._spark, "spark.master", "unknown"))  # a round trip to the server
         except SPARK_ENDED:
             return False
 
@@ -122,7 +123,7 @@ class ConnectBackend(BaseSparkBackend):
     def driver_host(self) -> str:
         """The address of this machine that executors are most likely to reach."""
         server = str(self._spark.client.host).strip("[]")
-        configured = str(self._spark.conf.get("spark.driver.host", None) or server).strip("[]")
+        configured = read_setting(self._spark, "spark.driver.host", server).strip("[]")
         if _is_local_host(server) and _is_local_host(configured):
             return configured
         try:
@@ -132,7 +133,7 @@ class ConnectBackend(BaseSparkBackend):
 
     def slots(self) -> TaskSlots:
         """Run a small Spark job to find how many tasks can run concurrently and whether they can reach this client."""
-        conf = self._spark.conf
+        get_setting = partial(read_setting, self._spark)
         host = self.driver_host
         with listen(TransportOptions(route_to=host)) as listener, watch_jobs(self._spark, "count the task slots"):
             address = host, int(listener.getsockname()[1])
@@ -141,9 +142,9 @@ class ConnectBackend(BaseSparkBackend):
                 .mapInArrow(partial(_probe_driver_reachability, address), REACHED)
                 .toArrow()
             )
-        cpus = _read_task_cpus(conf.get)
+        cpus = _read_task_cpus(get_setting)
         unreached = "" if all(probes["reached"].to_pylist()) else host
-        return estimate_task_capacity(max(1, probes.num_rows // cpus), conf.get)._replace(unreached=unreached)
+        return estimate_task_capacity(max(1, probes.num_rows // cpus), get_setting)._replace(unreached=unreached)
 
     def poll_slot_count(self) -> None:
         """Return None, because Spark Connect cannot count task slots during training.
@@ -163,7 +164,8 @@ class ConnectBackend(BaseSparkBackend):
             if not is_missing_shard(e):
                 raise translate_spark_error(e) from e
             self.rebuild_shards(shards, missing=True)
-        barrier = not uses_dynamic_allocation(self._spark.conf.get)
+        # Spark refuses a barrier stage under dynamic allocation, so a hidden setting counts as enabled.
+        barrier = not uses_dynamic_allocation(partial(read_setting, self._spark, hidden="true"))
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
         writes_shards = self._missed_shard and not barrier
         frame = shards.kept.written if writes_shards else shards.kept.frame
