@@ -16,11 +16,12 @@ REFUSED_SETTING = re.compile("CONFIG_NOT_AVAILABLE|CANNOT_MODIFY_CONFIG")
 def read_setting(spark: Any, key: str, default: str = "", *, hidden: str | None = None) -> str:
     """Return a setting, or `default` if it is unset. For a hidden setting, return `hidden` if given, else `default`."""
     try:
-        return spark.conf.get(key, None) or default
+        value = spark.conf.get(key, None)
     except Exception as e:  # this module does not import PySpark
         if REFUSED_SETTING.search(str(e)):
             return default if hidden is None else hidden
         raise
+    return default if value is None else str(value)
 
 
 def change_setting(spark: Any, key: str, value: str) -> bool:

@@ -32,7 +32,8 @@ PART_FILE = re.compile(r"([^/]+=[^/]*/)*part-\d+[-\w]*(\.\w+)*(?<!\.bak)")
 # Markers, checksums and the remains of interrupted writes. None holds committed rows.
 BOOKKEEPING = re.compile(
     r"([^/]+=[^/]*/)*(_SUCCESS|_(common_)?metadata|_(started|committed)_\w+|\.[^/]+\.crc|[^/]*_\$folder\$|\.DS_Store"
-    r"|\.gitkeep|(_temporary|\.spark-staging-[^/]+|scored-[0-9a-f]{32})/.*)"
+    r"|\.gitkeep|(_temporary|\.spark(dl)?-staging-[^/]+|scored-[0-9a-f]{32})/.*"
+    r"|\.[^/=]+=[^/]*\.(lock(\.alive)?|(new|old)-[0-9a-f]{8}/.*))"  # from replacing a partition's folder
 )
 # Names of the files by which schedulers and file managers mark a folder.
 _STATES = "done|ready|success|ok|completed?|finished|keep|placeholder|flag|marker|trigger"

@@ -168,6 +168,18 @@ def test_delta_partitions_are_replaced_where_dynamic_overwrite_is_disabled(spark
     assert count_by_prediction(spark, table) == {True: 200, False: 100}
 
 
+def test_a_refused_dynamic_option_does_not_replace_the_whole_table(spark, tmp_path):
+    table = f"delta.`{tmp_path / 'out'}`"
+    spark.sql(f"CREATE TABLE {table} USING delta PARTITIONED BY (day) AS {EARLIER}")
+    query = f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 1"
+    with (
+        override_setting(spark, "spark.databricks.delta.dynamicPartitionOverwrite.enabled", "false"),
+        pytest.raises(SparkdlError),
+    ):
+        write(spark, query, tmp_path / "out", options={"partitionOverwriteMode": "dynamic"})
+    assert count_by_prediction(spark, table) == {True: 300}
+
+
 def test_types_are_checked_where_the_assignment_policy_is_fixed(spark, monkeypatch):
     monkeypatch.setattr("sparkdl.spark_settings.change_setting", lambda *_: False)
     spark.sql("CREATE TABLE fixed_policy USING delta AS SELECT 1L x, 1 prediction")

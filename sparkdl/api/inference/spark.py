@@ -6,11 +6,13 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
+from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
@@ -27,7 +29,7 @@ from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_data
 from sparkdl.data.spark.vector_metadata import check_ml_attributes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import fuse_for_inference
-from sparkdl.spark_settings import change_setting, read_setting
+from sparkdl.spark_settings import read_setting
 
 __all__ = [
     "count_unseen_categories",
@@ -150,7 +152,8 @@ def _enable_batch_splitting_for_large_outputs(spark: SparkSession, scorer: Score
     if not row_bytes or 0 < batch_rows * row_bytes <= CHUNK_BYTES:
         return False
     log.info("Setting %s to false, because predictions take %d bytes per row", COLUMNAR_INPUT, row_bytes)
-    change_setting(spark, COLUMNAR_INPUT, "false")
+    with suppress(PySparkException):  # only an optimization, so any refusal is ignored
+        spark.conf.set(COLUMNAR_INPUT, "false")
     return True
 
 

@@ -111,8 +111,7 @@ class TargetStatistics:
 
     def find_unseen(self, x: Array, name: str) -> Array:
         """Return a mask (N,) of the encoded rows x (N, width) whose value in one column has no key."""
-        position = 1 + list(self.vocabularies).index(name) - self.input_spec.width
-        return np.asarray(np.rint(x[:, position] / KEY_SCALE) == UNSEEN)
+        return np.asarray(np.rint(x[:, self.key_positions[name]] / KEY_SCALE) == UNSEEN)
 
     def hide(self, x: Array, name: str, rows: Array) -> None:
         """Give some rows of x (N, width) the statistics of an unseen value in one column, in place."""

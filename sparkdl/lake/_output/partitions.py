@@ -9,7 +9,9 @@ from collections.abc import Callable, Iterator
 
 from pyspark.sql import DataFrameWriter
 
+from sparkdl.credentials import redact_text
 from sparkdl.data.spark.errors import SPARK_ERRORS
+from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.folders import replace_folder
 
@@ -34,6 +36,11 @@ def overwrite_partitions(create_writer: Callable[[], DataFrameWriter], files: Fi
     draft = posixpath.join(url, f".sparkdl-staging-{secrets.token_hex(4)}")
     try:
         create_writer().option("partitionOverwriteMode", "static").mode("error").save(draft)
+        if not files.exists(draft):
+            raise ConfigError(
+                f"Spark refuses a dynamic partition overwrite, and this process cannot see {redact_text(draft)} to "
+                "move the partitions itself. Delete that folder, and write to a table or to storage that both reach."
+            )
         for partition in list(_iter_partitions(files, draft, depth)):
             target = posixpath.join(url, partition)
             files.mkdirs(posixpath.dirname(target))

@@ -141,7 +141,8 @@ class TableOutput:
         try:
             write_delta_path(rows, to_url(self.spark, self.target.path), partition_by, options)
         except SPARK_ERRORS as e:
-            if REFUSED_OVERWRITE.search(str(e)):
+            # If the user's options select the rows, a condition on `partition_by` would replace other ones.
+            if partition_by and "replacewhere" not in options and REFUSED_OVERWRITE.search(str(e)):
                 return False
             raise
         return True

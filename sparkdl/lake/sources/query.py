@@ -44,6 +44,7 @@ SQL_TOKEN = re.compile(
     r"""--[^\n]*|/\*.*?\*/|`[^`]*`|\b[rR]'[^']*'|\b[rR]"[^"]*"|'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|\{lake\}|[{}]""",
     re.S,
 )
+UNDEFINED = "<undefined>"  # unlike "", which a variable may be
 
 
 def escape_sql_braces(spark: SparkSession, sql: str, has_lake: bool) -> str:
@@ -56,7 +57,7 @@ def escape_sql_braces(spark: SparkSession, sql: str, has_lake: bool) -> str:
         if opening := re.match("""[rR]?['"]""", token):
             # Spark deletes an undefined ${name}. Splitting the literal hides it, since adjacent literals are joined.
             for name in re.findall(r"\$\{([^\s}]+)\}", token):
-                if ":" not in name and not read_setting(spark, name):
+                if ":" not in name and read_setting(spark, name, UNDEFINED) == UNDEFINED:
                     token = token.replace(f"${{{name}}}", f"${token[-1]} {opening[0]}{{{name}}}")
         if has_lake:  # Queries stored by 0.1.0 had to double the braces of a regex quantifier or character class.
             token = re.sub(r"\{(\{\d+,?\d*\})\}|(?<=\\[pP])\{(\{\w+\})\}", r"\1\2", token)
