@@ -65,6 +65,16 @@ def _no_dashboard() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _no_failed_kernels() -> Iterator[None]:
+    """Fail if a kernel did not compile, because the later tests would pass on NumPy."""
+    from sparkdl.compiled import dispatch
+
+    yield
+    if dispatch._failures:
+        raise dispatch._failures[0]
+
+
 @pytest.fixture(scope="session")
 def spark_settings() -> dict[str, str]:
     """Further settings of the shared Spark session, which a folder of tests may override."""

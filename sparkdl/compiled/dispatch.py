@@ -3,6 +3,9 @@
 numba kernels are used whenever numba can be imported, unless SPARKDL_COMPILED=0. The two implementations agree only up
 to rounding, so the choice never depends on the cache: a missing kernel is compiled before its first call, and a first
 run gives the same result as every later run.
+
+If numba fails on a kernel, the process uses NumPy from that call on. The call is repeated, so a compiled function must
+not modify its arguments before its last kernel is loaded.
 """
 
 from __future__ import annotations
@@ -14,12 +17,14 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import ModuleType
 from typing import ParamSpec, TypeVar
 
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl.compiled.fingerprint import hash_all_kernels
+from sparkdl.compiled.fingerprint import hash_all_kernels, hash_compile_target
+from sparkdl.compiled.jit import KernelError
 from sparkdl.errors import InvalidValueError
 
 __all__ = [
@@ -37,6 +42,7 @@ R = TypeVar("R")
 log = logging.getLogger(__name__)
 _override: bool | None = None  # set by `use_compiled_kernels`
 _numpy_threads: set[int] = set()  # set by `use_numpy_in_thread`
+_failures: list[KernelError] = []  # set by `abandon_kernels`
 
 
 def are_kernels_enabled(dtype: DTypeLike = "float32") -> bool:
@@ -71,7 +77,7 @@ def use_compiled_kernels(on: bool) -> Iterator[None]:
     """Turn compiled kernels on or off inside a `with` block, for all threads of this process.
 
     Args:
-        on: True to use numba kernels, False to use NumPy.
+        on: True to use numba kernels, False to use NumPy. With True, a kernel that does not compile raises an error.
 
     Raises:
         ModuleNotFoundError: If `on` is True and numba is not installed.
@@ -113,21 +119,44 @@ def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """
 
     def decorate(fallback: Callable[P, R]) -> Callable[P, R]:
-        get_compiled = functools.cache(lambda: getattr(importlib.import_module(module), fallback.__name__))
+        get_compiled = functools.cache(lambda: getattr(import_kernels(module), fallback.__name__))
 
         @functools.wraps(fallback)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             if _numpy_threads and threading.get_ident() in _numpy_threads:
                 return fallback(*args, **kwargs)
-            if _are_kernels_active_by_default() if _override is None else _override:  # inlined: this runs very often
-                result: R = get_compiled()(*args, **kwargs)
-                if result is not NotImplemented:
-                    return result
+            # This runs very often, so `_are_kernels_active` is inlined.
+            if (_are_kernels_usable() and not _failures) if _override is None else _override:
+                try:
+                    result: R = get_compiled()(*args, **kwargs)
+                    if result is not NotImplemented:
+                        return result
+                except KernelError as error:
+                    abandon_kernels(error)
             return fallback(*args, **kwargs)
 
         return call
 
     return decorate
+
+
+def import_kernels(module: str) -> ModuleType:
+    """Import a module of kernels. Raise `KernelError` if it is sparkdl's, and numba cannot define them."""
+    try:
+        return importlib.import_module(module)
+    except Exception as error:
+        if not module.startswith("sparkdl."):
+            raise
+        raise KernelError.from_cause(f"the kernels of {module}", error) from error
+
+
+def abandon_kernels(error: KernelError) -> None:
+    """Switch this process to NumPy with one warning. Inside `use_compiled_kernels(True)`, raise `error` instead."""
+    if _override:
+        raise error
+    _failures.append(error)
+    if _failures[0] is error:
+        _warn_of_fallback(str(error))
 
 
 def are_kernels_requested() -> bool:
@@ -142,9 +171,13 @@ def are_kernels_requested() -> bool:
     return setting != "0"
 
 
-@functools.cache
 def diagnose_numba() -> str:
     """Explain why numba is unusable in this process and how to fix it. Return "" if numba is usable."""
+    return str(_failures[0]) if _failures else _diagnose_import()
+
+
+@functools.cache
+def _diagnose_import() -> str:
     try:
         import numba
     except Exception as error:  # a mismatched NumPy or LLVM raises more than ImportError
@@ -153,19 +186,27 @@ def diagnose_numba() -> str:
         return f"numba failed to import ({error}). Run `pip install --upgrade numba`."
     if getattr(numba.config, "DISABLE_JIT", False):
         return "NUMBA_DISABLE_JIT is set. Remove it from the environment."
+    try:
+        hash_compile_target()  # uses numba's internals, as the choice of algorithms does outside any kernel
+    except Exception as error:
+        return str(KernelError.from_cause("its description of the CPU", error))
     return ""
 
 
 def _are_kernels_active() -> bool:
     if threading.get_ident() in _numpy_threads:
         return False
-    return _are_kernels_active_by_default() if _override is None else _override
+    return (_are_kernels_usable() and not _failures) if _override is None else _override
 
 
 @functools.cache
-def _are_kernels_active_by_default() -> bool:
+def _are_kernels_usable() -> bool:
     if not are_kernels_requested():
         return False
     if problem := diagnose_numba():
-        log.warning("Using the slower NumPy kernels: %s Set SPARKDL_COMPILED=0 to silence this warning.", problem)
+        _warn_of_fallback(problem)
     return not problem
+
+
+def _warn_of_fallback(problem: str) -> None:
+    log.warning("Using the slower NumPy kernels: %s Set SPARKDL_COMPILED=0 to silence this warning.", problem)

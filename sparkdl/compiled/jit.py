@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from sparkdl.compiled.cache import KernelCache, hold_compile_lock
@@ -17,6 +18,18 @@ log = logging.getLogger(__name__)
 
 # For each kernel and signature loaded by this process, the time it waited for compilation; 0 for a cache hit.
 COMPILE_SECONDS: dict[tuple[str, tuple[Any, ...]], float] = {}
+
+
+class KernelError(TrainingError):
+    """numba could not import, compile or load one of sparkdl's kernels, so that kernel has not run."""
+
+    @classmethod
+    def from_cause(cls, subject: str, cause: Exception) -> KernelError:
+        """Describe the failure of `subject`, such as a kernel or a module."""
+        return cls(
+            f"numba could not compile or load {subject} ({type(cause).__name__}). Upgrade sparkdl, or install another "
+            "version of numba."
+        )
 
 
 def create_dispatcher(
@@ -33,21 +46,34 @@ def create_dispatcher(
     import numba
 
     options["no_cfunc_wrapper"] = True  # unused, and takes time to compile
-    dispatcher: Any = numba.njit(**options)(function)
-    # This hook scans sys.path, including Spark's jars, for numba plugins. The compiler does so itself if it runs.
-    dispatcher._compilation_chain_init_hook = lambda: None
-    load_or_compile = dispatcher.compile
+    with _report_failure(cache):
+        dispatcher: Any = numba.njit(**options)(function)
+        # This hook scans sys.path, including Spark's jars, for numba plugins. The compiler does so itself if it runs.
+        dispatcher._compilation_chain_init_hook = lambda: None
+        load_or_compile = dispatcher.compile
     if cache is not None:
         dispatcher._cache = cache
         load_or_compile = functools.partial(_load_or_compile_with_lock, load_or_compile, cache)
 
     def prepare_and_compile(signature: tuple[Any, ...]) -> Any:
-        if prepare is not None:
-            prepare(signature)
-        return load_or_compile(signature)
+        with _report_failure(cache):
+            if prepare is not None:
+                prepare(signature)
+            return load_or_compile(signature)
 
     dispatcher.compile = prepare_and_compile
     return dispatcher
+
+
+@contextmanager
+def _report_failure(cache: KernelCache | None) -> Iterator[None]:
+    """Convert numba's errors to `KernelError`. A user's kernel, which has no cache, keeps the compiler's error."""
+    try:
+        yield
+    except Exception as error:
+        if cache is None or isinstance(error, KernelError):
+            raise
+        raise KernelError.from_cause(f"the kernel {cache.name}", error) from error
 
 
 def _load_or_compile_with_lock(
@@ -55,19 +81,12 @@ def _load_or_compile_with_lock(
 ) -> Any:
     """Load a kernel. On a cache miss one process compiles it, while the others wait and then load the result."""
     start, cached = time.perf_counter(), cache.read(signature) is not None
-    try:
-        if cached:
+    if cached:
+        entry_point = load_or_compile(signature)
+    else:
+        _log_first_compilation()
+        with hold_compile_lock(cache.name):
             entry_point = load_or_compile(signature)
-        else:
-            _log_first_compilation()
-            with hold_compile_lock(cache.name):
-                entry_point = load_or_compile(signature)
-    except Exception as error:
-        # Falling back to NumPy here is unsafe: callers have already chosen algorithms that rely on compiled kernels.
-        raise TrainingError(
-            f"numba could not compile or load the kernel {cache.name} ({type(error).__name__}). Upgrade numba, or set "
-            "SPARKDL_COMPILED=0 to use NumPy kernels (on Spark, also spark.executorEnv.SPARKDL_COMPILED=0)."
-        ) from error
     COMPILE_SECONDS.setdefault((cache.name, signature), 0.0 if cached else time.perf_counter() - start)
     return entry_point
 

@@ -18,6 +18,8 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.compiled import are_kernels_enabled
+from sparkdl.compiled.dispatch import abandon_kernels, import_kernels
+from sparkdl.compiled.jit import KernelError
 from sparkdl.data.io.normalize import NUMBER, normalize_string_array
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
 from sparkdl.data.tabular._decimals import find_scale
@@ -50,11 +52,12 @@ def _hash_strings(texts: pa.Array) -> Array:
     raw = np.frombuffer(data, np.uint8) if data is not None else np.empty(0, np.uint8)
     lengths = np.diff(ends)
     if ends[-1] - ends[0] >= max(COMPILED_BYTES, LONG_BYTES * len(texts)) and are_kernels_enabled():
-        from sparkdl.data.tabular._hash_kernel import hash_strings_into  # imports numba
-
         hashes = np.empty(len(texts), np.int64)
-        hash_strings_into(raw[None], ends, hashes)
-        return hashes.view(np.uint64)
+        try:
+            import_kernels("sparkdl.data.tabular._hash_kernel").hash_strings_into(raw[None], ends, hashes)
+            return hashes.view(np.uint64)
+        except KernelError as error:
+            abandon_kernels(error)
     codes = mix64(lengths.astype(np.uint64) * GOLDEN)
     starts, active = ends[:-1].copy(), np.arange(len(texts))
     while len(active := active[lengths[active] > 0]):

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real2, Real3, float32_kernel, inline
+from sparkdl.compiled import Real1, Real2, Real3, float32_kernel, get_entry_point, inline
 from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.compiled.simd import (
     count_lanes,
@@ -72,8 +72,9 @@ def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Ar
     """Run one LSTM step in place, given the input and recurrent projections G and a (N, 4 H)."""
     if not _can_use_recurrent_kernel(G, a, c, new_c, squashed, h):
         return NotImplemented
+    run = get_entry_point(_run_lstm_step, G.dtype)  # may fail, and NumPy then needs G unchanged
     G += a
-    return _run_lstm_step(G, c, new_c, squashed, h)
+    return run(G, c, new_c, squashed, h)
 
 
 def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array, dG: Array) -> Any:

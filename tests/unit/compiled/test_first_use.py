@@ -103,6 +103,7 @@ def test_concurrent_processes_compile_only_the_needed_kernel_and_only_once(run: 
 @pytest.mark.versions
 def test_first_fit_and_predictions_are_bitwise_identical_to_later_ones(run: RunProgram) -> None:
     cold, warm = run(FIT), run(FIT)
+    assert (cold["path"], cold["log"]) == ("compiled", "")
     assert cold["compiled"] == cold["loaded"] == warm["loaded"] > 0
     assert (warm["compiled"], warm["compile_s"]) == (0, 0)
     assert cold["result"] == warm["result"]
@@ -163,6 +164,9 @@ def test_command_compiles_both_dtypes(run: RunProgram) -> None:
         ("sys.modules['numba'] = None", "pip install numba"),
         ("sys.modules['llvmlite'] = None", "pip install --upgrade numba"),
         ("os.environ['NUMBA_DISABLE_JIT'] = '1'", "NUMBA_DISABLE_JIT is set"),
+        ("import numba.core.codegen as c; del c.get_host_cpu_features", "description of the CPU"),
+        ("import numba.extending as e; del e.lower_builtin", "the kernels of sparkdl.ops.fast.norm"),
+        ("import numba.core.compiler as c; c.compile_extra = None", "the kernel sparkdl.ops.fast.norm._sum_columns"),
     ],
 )
 def test_unusable_numba_warns_once_and_falls_back_to_numpy(run: RunProgram, setup: str, fix: str) -> None:

@@ -129,7 +129,7 @@ def test_lock_times_out_and_is_released() -> None:
 
 
 def test_compiler_failure_names_the_kernel_and_the_fix() -> None:
-    with pytest.raises(TrainingError, match=r"kernel example .*SPARKDL_COMPILED=0"):
+    with pytest.raises(TrainingError, match=r"kernel example .*another version of numba"):
         create_dispatcher(lambda x: x.missing, KernelCache("example"))(1)
 
 
