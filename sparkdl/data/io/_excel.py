@@ -5,14 +5,17 @@ from __future__ import annotations
 import csv
 import io
 import re
+import string
 from collections.abc import Sequence
 from datetime import date, datetime, time
 from typing import Any, NamedTuple
+from xml.etree.ElementTree import ParseError
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data.io._warnings import get_reader_logger
+from sparkdl.data.io._workbook_xml import find_uncalculated_formulas, has_opendocument_merges
 from sparkdl.errors import ConfigError, DataError, _require_package
 
 log = get_reader_logger(__name__)
@@ -20,6 +23,8 @@ log = get_reader_logger(__name__)
 MAX_EXACT_INTEGER = 2**53
 # The point in 1.234 could be taken for a thousands separator, unlike that in 1.2340.
 THREE_DECIMALS = r"-?[1-9]\d{0,2}\.\d{3}"
+
+CellRange = tuple[tuple[int, int], tuple[int, int]]  # the row and column of its first and last cell
 
 
 class CellTypes(NamedTuple):
@@ -58,15 +63,71 @@ def convert_workbook_to_csv(content: bytes, name: str, sheet: str | None) -> tup
                 log.warning("%s has the sheets %s. Only the first is read; the option sheet selects one", name, filled)
         elif sheet not in workbook.sheet_names:
             raise ConfigError(f"The option sheet must be one of {workbook.sheet_names} for {name}; got {sheet!r}.")
-        rows = workbook.get_sheet_by_name(sheet).to_python(skip_empty_area=False)
-    except calamine.CalamineError as error:
+        cells = workbook.get_sheet_by_name(sheet)
+        rows = cells.to_python(skip_empty_area=False)
+        formulas = find_uncalculated_formulas(content, sheet)
+    except (calamine.CalamineError, ParseError) as error:
         raise DataError(
             f"{name} cannot be read as an Excel workbook ({error}). Remove any password, or export the sheet as CSV."
         ) from error
+    _clear_formulas(rows, formulas, name)
+    _fill_merged_cells(rows, cells.merged_cell_ranges or (), name)
+    if has_opendocument_merges(content):
+        log.warning("%s has merged cells, whose values are read only in their first rows. Save it as .xlsx", name)
     text = io.StringIO()
     columns = list(zip(*rows, strict=True))
     csv.writer(text, quoting=csv.QUOTE_ALL).writerows(zip(*map(_format_column, columns), strict=True))
     return text.getvalue().encode(), _find_cell_types(columns)
+
+
+def _clear_formulas(rows: list[list[Any]], references: Sequence[str], name: str) -> None:
+    """Empty the cells of formulas that were never calculated, in place."""
+    if not references:
+        return
+    log.warning(
+        "%s has %d formula(s) that were never calculated, the first in cell %s. They are read as missing values. "
+        "Recalculate and save the workbook in a spreadsheet program",
+        name,
+        len(references),
+        references[0],
+    )
+    columns = {_name_column(position): position for position in range(len(rows[0]) if rows else 0)}
+    for reference in references:
+        letters = reference.rstrip(string.digits)
+        if letters in columns and 0 < (number := int(reference[len(letters) :])) <= len(rows):
+            rows[number - 1][columns[letters]] = ""
+
+
+def _fill_merged_cells(rows: list[list[Any]], ranges: Sequence[CellRange], name: str) -> None:
+    """Copy the value of each merged range to its further rows, in place. Only its first column gets the value."""
+    if not ranges:
+        return
+    counts = [len(row) - row.count("") for row in rows]
+    ranges = [((r, c), end) for (r, c), end in ranges if r < len(rows) and c < len(rows[r]) and rows[r][c] != ""]
+    # A title or a note is alone in its row.
+    wide = sorted((top, left) for (top, left), (_, right) in ranges if right > left and counts[top] > 1)
+    if wide:
+        log.warning(
+            "%s has cells that are merged across columns, the first at %s. Only the first column gets the value. If "
+            "the header has several rows, give each column its own name in the last one",
+            name,
+            f"{_name_column(wide[0][1])}{wide[0][0] + 1}",
+        )
+    first_row = next((i for i, count in enumerate(counts) if count > 1), None)
+    upper_header = first_row if wide and wide[0][0] == first_row else None
+    for (top, left), (bottom, _) in ranges:
+        # An empty row only makes the row above it taller.
+        below = [row for i, row in enumerate(rows[top + 1 : bottom + 1], top + 1) if counts[i]]
+        for row in below:
+            row[left] = rows[top][left]
+        if below and top == upper_header:
+            rows[top][left] = ""
+
+
+def _name_column(position: int) -> str:
+    """Return the letters of a column, such as "A" for 0 and "AA" for 26."""
+    quotient, remainder = divmod(position, 26)
+    return (_name_column(quotient - 1) if quotient else "") + string.ascii_uppercase[remainder]
 
 
 def _find_cell_types(columns: Sequence[Sequence[Any]]) -> CellTypes:

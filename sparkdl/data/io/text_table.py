@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, dropwhile
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -276,6 +276,7 @@ class CsvJsonReader:
     ) -> None:
         """Record in `result` which number, date and boolean formats parse all values of each selected column."""
         selected = None if self.columns is None else set(self.columns)
+        codes: dict[str, str] = {}
         for batch in batches:
             for position, (column, values) in enumerate(zip(batch.schema, batch.columns, strict=True)):
                 profile = result.profiles.setdefault(column.name, ColumnTypeCandidates())
@@ -287,8 +288,23 @@ class CsvJsonReader:
                     profile._spellings |= find_spellings(self._restore_text(values, position, cells))
                     if position in cells.text:
                         profile._spellings |= {"text cell"}
+                if position in cells.text and profile.candidates and (code := self._find_code(column.name, values)):
+                    codes.setdefault(column.name, code)
             if self.format == "csv" and batch.num_rows and _ends_with_totals_row(batch):
                 result.state.warnings.add("seems to have a totals row, which is read as data. Remove that row.")
+        result.state.warnings |= {
+            f"has text cells such as {code!r} in column {name!r}, which are read as numbers. If they are codes, list "
+            "the column in data.text."
+            for name, code in codes.items()
+            if result.profiles[name].candidates
+        }
+
+    def _find_code(self, name: str, texts: pa.Array) -> str | None:
+        """Return a value such as "007" or "12E3" that a number would lose, unless the column's type is given."""
+        if self.inference.roles.get(name, self.inference.default_role) not in ("any", "code"):
+            return None
+        codes = texts.filter(pc.match_substring_regex(texts, r"^(0\d+|\d+[eE]\d+)$"))
+        return codes[0].as_py() if len(codes) and name not in self._known_formats else None
 
     def _merge_candidate_column_types(self, results: Sequence[SchemaScanResult]) -> dict[str, ColumnTypeCandidates]:
         profiles = {name: ColumnTypeCandidates() for name in dict.fromkeys(n for r in results for n in r.layout.names)}
@@ -319,8 +335,9 @@ class CsvJsonReader:
 
 
 def _ends_with_totals_row(batch: pa.RecordBatch) -> bool:
-    first = str(batch.column(0)[-1].as_py())
-    return bool(re.fullmatch(r"(?i)(grand )?totals?:?|sum", first)) and any(not c[-1].is_valid for c in batch.columns)
+    columns = list(dropwhile(lambda column: column.null_count == len(column), batch.columns))  # an indented table
+    first = str(columns[0][-1].as_py()) if columns else ""
+    return bool(re.fullmatch(r"(?i)(grand )?totals?:?|sum", first)) and any(not c[-1].is_valid for c in columns)
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,51 @@
+"""What the XML of a workbook says about its cells, and calamine does not report."""
+
+from __future__ import annotations
+
+import io
+import posixpath
+import re
+import zipfile
+from xml.etree import ElementTree
+
+# A regular expression, because an XML parser would take longer than reading the sheet.
+FORMULA_CELL = re.compile(
+    rb"<(?:\w+:)?c\b(?P<attributes>[^<>]*)>\s*<(?:\w+:)?f\b[^<>]*(?:/>|>[^<]*</(?:\w+:)?f>)"
+    rb"\s*(?:<(?:\w+:)?v\b[^<>/]*>(?P<value>[^<]*))?"
+)
+ODS_MERGE = re.compile(rb'number-rows-spanned="(?!1")')
+
+
+def find_uncalculated_formulas(content: bytes, sheet: str) -> list[str]:
+    """Return the cells, such as "B2", whose formulas have no result. Only .xlsx and .xlsm files are examined."""
+    if (workbook := _read_member(content, "xl/workbook.xml")) is None:
+        return []
+    root = ElementTree.fromstring(workbook)
+    formulas = list(FORMULA_CELL.finditer(_read_member(content, _locate_sheet(content, root, sheet)) or b""))
+    # XlsxWriter stores 0 for every result, and asks the spreadsheet program to calculate them.
+    is_stale = any(each.get("fullCalcOnLoad") in ("1", "true") for each in root.iterfind("{*}calcPr"))
+    if not is_stale or any(cell["value"] not in (None, b"", b"0") for cell in formulas):
+        formulas = [cell for cell in formulas if not cell["value"] and not re.search(rb'\bt="\w*[sS]tr', cell[0])]
+    references = (re.search(rb'\br="([A-Z]+\d+)"', cell["attributes"]) for cell in formulas)
+    return [reference[1].decode() if reference else "?" for reference in references]
+
+
+def has_opendocument_merges(content: bytes) -> bool:
+    """Return whether any sheet of an .ods file has a cell that spans several rows."""
+    return ODS_MERGE.search(_read_member(content, "content.xml") or b"") is not None
+
+
+def _locate_sheet(content: bytes, workbook: ElementTree.Element, sheet: str) -> str:
+    """Return the archive member that holds a sheet."""
+    entries = (each.attrib for each in workbook.iterfind("{*}sheets/{*}sheet") if each.get("name") == sheet)
+    ids = [value for entry in entries for key, value in entry.items() if key.endswith("}id")]
+    relations = ElementTree.fromstring(_read_member(content, "xl/_rels/workbook.xml.rels") or b"")
+    target = next((each.get("Target", "") for each in relations if each.get("Id") in ids), "")
+    return posixpath.normpath(posixpath.join("/xl", target)).lstrip("/")
+
+
+def _read_member(content: bytes, name: str) -> bytes | None:
+    if content[:2] != b"PK":  # the binary format of .xls files
+        return None
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        return archive.read(name) if name in archive.namelist() else None

@@ -1,0 +1,89 @@
+"""Workbooks as people make them: merged cells, formulas, codes, and tables that do not start in A1."""
+
+import openpyxl
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from sparkdl.data import read_path
+from tests.unit.data.io.test_packed_files import WORKBOOKS
+
+SHOPS = pd.DataFrame({"region": ["north", "north", "north", "south"], "shop": [1, 2, 3, 1], "x": [0.5, 1.5, 2.5, 3.5]})
+SHOP_ROWS = SHOPS.to_numpy().tolist()
+
+
+def read_columns(path, **arguments):
+    return pa.Table.from_batches(read_path(path, **arguments)).to_pydict()
+
+
+@pytest.fixture
+def write(tmp_path):
+    def write_sheet(rows, merged=()):
+        workbook = openpyxl.Workbook()
+        for row in rows:
+            workbook.active.append(row)
+        for cells in merged:
+            workbook.active.merge_cells(cells)
+        workbook.save(tmp_path / "a.xlsx")
+        return tmp_path / "a.xlsx"
+
+    return write_sheet
+
+
+@pytest.mark.parametrize("corner", [{}, {"startrow": 3, "startcol": 2}], ids=str)
+def test_a_merged_cell_gives_its_value_to_each_row(tmp_path, caplog, corner):
+    SHOPS.set_index(["region", "shop"]).to_excel(tmp_path / "a.xlsx", **corner)
+    assert read_columns(tmp_path / "a.xlsx") == SHOPS.to_dict("list")
+    assert not caplog.text
+
+
+def test_merges_that_only_arrange_the_page_add_no_rows_and_no_header(write, caplog):
+    rows = [["Report"], ["a", "b", "c"], [], [1, 2, 3], [], [4, 5, 6]]
+    merged = ["A1:C1", *(f"{column}{row}:{column}{row + 1}" for column in "ABC" for row in (2, 4, 6))]
+    assert read_columns(write(rows, merged)) == {"a": [1, 4], "b": [2, 5], "c": [3, 6]}
+    assert "merged" not in caplog.text
+
+
+def test_a_header_of_two_rows_is_read_from_the_second(write, caplog):
+    path = write([["id", "sales", None, "y"], [None, "min", "max"], [1, 2, 3, 4]], ["A1:A2", "B1:C1", "D1:D2"])
+    assert read_columns(path) == {"id": [1], "min": [2], "max": [3], "y": [4]}
+    assert read_columns(path, columns=["id", "y"]) == {"id": [1], "y": [4]}
+    assert "across columns, the first at B1" in caplog.text
+
+
+def test_merged_cells_of_opendocument_are_reported(caplog):
+    read_columns(WORKBOOKS / "merged.ods")
+    assert "merged cells" in caplog.text
+    caplog.clear()
+    read_columns(WORKBOOKS / "a.ods")
+    assert not caplog.text
+
+
+def test_formulas_without_results_are_reported(write, caplog):
+    assert read_columns(write([["n", "x"], [1, 2], [2, "=A3*2"], [3, "=A4*2"]]))["x"] == [2, None, None]
+    assert "2 formula(s) that were never calculated, the first in cell B3" in caplog.text
+
+
+@pytest.mark.parametrize(("name", "values"), [("placeholders", [7, None, None]), ("results", [7, 0, 2])])
+def test_the_zeros_that_xlsxwriter_stores_are_not_results(name, values, caplog):
+    assert read_columns(WORKBOOKS / f"formula_{name}.xlsx")["x"] == values
+    assert ("formula(s)" in caplog.text) == (None in values)
+
+
+@pytest.mark.parametrize("indent", [1, 3])
+@pytest.mark.parametrize("width", [2, 3])
+def test_an_indented_table_is_found_below_its_title(write, caplog, indent, width):
+    rows = [[], ["Report"], [], list(SHOPS), *SHOP_ROWS, ["Total"]]
+    columns = read_columns(write([[None] * indent + row[:width] for row in rows]))
+    assert list(columns) == list(SHOPS)[:width]
+    assert columns["shop"] == [1, 2, 3, 1, None]
+    assert "totals row" in caplog.text
+
+
+@pytest.mark.parametrize(("cells", "warns"), [(["007", "7"], True), (["12E3", "5"], True), (["7", "0.5"], False)])
+def test_text_cells_that_lose_their_spelling_are_reported(write, caplog, cells, warns):
+    path = write([["code", "n"], *([cell, 1] for cell in cells)])
+    assert read_columns(path, text=["code"])["code"] == cells
+    assert not caplog.text
+    assert read_columns(path)["code"] == [*map(float, cells)]
+    assert (f"{cells[0]!r} in column 'code'" in caplog.text) == warns
