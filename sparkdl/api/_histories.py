@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from typing import Any
 
 import pyarrow as pa
 
+from sparkdl.api.frames import convert_frame, is_instance
 from sparkdl.api.sources import is_spark_frame, to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.schema import require_columns_exactly_once
@@ -19,6 +19,7 @@ def open_ids(ids: Any, column: str) -> Frame | None:
     """Return a frame's column, or a collection of ids, as a Spark DataFrame or an Arrow table with only that column."""
     if ids is None:
         return None
+    ids = convert_frame(ids)
     if is_spark_frame(ids):
         require_columns_exactly_once([column], ids.columns)
         return select_columns(ids, [column])
@@ -37,5 +38,4 @@ def open_ids(ids: Any, column: str) -> Frame | None:
 
 def convert_like(result: Frame, data: Any) -> Any:
     """Convert a result to pandas if `data` was a pandas DataFrame."""
-    is_pandas = isinstance(data, getattr(sys.modules.get("pandas"), "DataFrame", ()))
-    return result.to_pandas() if is_pandas else result
+    return result.to_pandas() if is_instance(data, "pandas", "DataFrame") else result

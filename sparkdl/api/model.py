@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -16,6 +17,7 @@ import numpy as np
 from sparkdl._typing import Array, Label
 from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
 from sparkdl.api._histories import convert_like, open_ids
+from sparkdl.api.frames import convert_frame
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
@@ -33,6 +35,7 @@ from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.quantize import quantize_model
+from sparkdl.storage.markers import SYSTEM_FILE
 from sparkdl.storage.records import stringify_non_finite
 from sparkdl.tasks import Task
 from sparkdl.tasks._forecasting.task import Forecasting
@@ -110,7 +113,7 @@ class TrainedModel:
         """Predict class probabilities or regression values in this process, without Spark.
 
         Args:
-            x: Rows with the feature columns: a pandas DataFrame, a pyarrow Table, a file or folder path, a dict of
+            x: Rows with the feature columns: a pandas, Arrow, Polars or DuckDB frame, a file or folder path, a dict of
                 columns, or a list of dicts. Models trained on numeric arrays also take an array of shape
                 (N, *sample_shape), or (N, D) with flattened samples. A dict of single values is one row, and has the
                 lowest latency.
@@ -297,11 +300,10 @@ class TrainedModel:
                 output column already exists.
         """
         check_choice("transform", "output_types", output_types, ("ml", "plain"))
+        kind = f"{type(df).__module__.partition('.')[0]}.{type(df).__name__}"
+        df = convert_frame(df)
         if not is_spark_frame(df):
-            raise DataError(
-                "transform takes a Spark DataFrame; got a "
-                f"{type(df).__module__.partition('.')[0]}.{type(df).__name__}. Call predict for rows outside Spark."
-            )
+            raise DataError(f"transform takes a Spark DataFrame; got a {kind}. Call predict for rows outside Spark.")
         from sparkdl.api.inference.spark import transform
 
         outputs = OutputColumns(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
@@ -315,22 +317,23 @@ class TrainedModel:
         """Forecast the steps that follow the last value of each series. The series need not have been trained on.
 
         Args:
-            data: The past rows, with the columns of the model's `TimeSeries`: a Spark or pandas DataFrame, a pyarrow
-                Table or a path.
+            data: The past rows, with the columns of the model's `TimeSeries`: a frame or a path, as for `fit`.
             quantiles: Levels from 0.001 to 0.999. Each adds a column, such as "p10" for 0.1 and "p97_5" for 0.975.
             future: The series, the time and the `future` columns for the steps to forecast, on Spark if `data` is.
                 Alternatively, append those rows to `data` with a null target.
             mean: Whether to add the column "mean". Unlike medians, means can be summed, also for rarely sold items.
 
         Returns:
-            A row per series and step, with the median in "prediction". It is the same kind of frame as `data`, or a
-                pyarrow Table for a path.
+            A row per series and step, with the median in "prediction". It is a Spark or pandas DataFrame if `data` is
+                one, and otherwise a pyarrow Table.
 
         Raises:
             ConfigError: If the model is not a forecaster, or a quantile is out of range.
             DataError: If a series has a duplicate or irregular time, no value, or lacks a future value. On Spark, this
                 surfaces when the result is computed.
         """
+        data = convert_frame(data)
+        future = convert_frame(future)
         if future is not None and is_spark_frame(future) != is_spark_frame(data):
             raise ConfigError("data and future must both be Spark DataFrames, or neither. Convert one of them.")
         return self._apply_task(Forecasting, "forecast", data, quantiles=quantiles, future=future, mean=mean)
@@ -348,8 +351,8 @@ class TrainedModel:
         """List the best items for each user, given their events. The users need not have been trained on.
 
         Args:
-            data: Events with the columns of the model's `Interactions`: a Spark or pandas DataFrame, a pyarrow Table or
-                a path. Unknown and null items are ignored, and a user without others gets the most popular items.
+            data: Events with the columns of the model's `Interactions`: a frame or a path, as for `fit`.
+                Unknown and null items are ignored, and a user without others gets the most popular items.
             k: Length of a list.
             users: A list of ids or a frame with the user column, to serve these users instead of those in `data`.
             items: A list of ids or a frame with the item column, to list only these items.
@@ -358,8 +361,8 @@ class TrainedModel:
                 Defaults to the model's `Interactions.approximate`.
 
         Returns:
-            The user column and "recommendations", a list of (item, score) with the best first. It is the same kind of
-                frame as `data`, or a pyarrow Table for a path.
+            The user column and "recommendations", a list of (item, score) with the best first. It is a Spark or
+                pandas DataFrame if `data` is one, and otherwise a pyarrow Table.
 
         Raises:
             ConfigError: If the model is not a recommender, or k is below 1.
@@ -368,6 +371,7 @@ class TrainedModel:
         """
         spec = self._require_task(Recommendation, "recommend").source
         options = {"users": open_ids(users, spec.user), "items": open_ids(items, spec.item), "approximate": approximate}
+        data = convert_frame(data)
         return self._apply_task(Recommendation, "recommend", data, k=k, exclude_seen=exclude_seen, **options)
 
     def evaluate_recommendations(self, data: Dataset, later: Dataset, k: int = 10) -> dict[str, Any]:
@@ -387,6 +391,8 @@ class TrainedModel:
             DataError: If the events are invalid, or `later` has none.
         """
         task = self._require_task(Recommendation, "evaluate_recommendations")
+        data = convert_frame(data)
+        later = convert_frame(later)
         return task.evaluate(self._network, task.open_frame(data), task.open_frame(later), k)
 
     def similar_items(self, items: Any = None, k: int = 10, *, approximate: bool | None = None) -> Any:
@@ -406,7 +412,7 @@ class TrainedModel:
         """
         task = self._require_task(Recommendation, "similar_items")
         result = task.find_similar_items(self._network, open_ids(items, task.source.item), k, approximate)
-        return result if is_spark_frame(items) else result.to_pandas()
+        return result if is_spark_frame(result) else result.to_pandas()
 
     def item_embeddings(self, items: Any = None) -> Any:
         """Return a recommender's item embeddings as a table.
@@ -423,7 +429,7 @@ class TrainedModel:
         """
         task = self._require_task(Recommendation, "item_embeddings")
         result = task.embed_items(self._network, open_ids(items, task.source.item))
-        return result if is_spark_frame(items) else result.to_pandas()
+        return result if is_spark_frame(result) else result.to_pandas()
 
     @property
     def _task(self) -> Task:
@@ -466,7 +472,7 @@ class TrainedModel:
         Raises:
             DataError: If a feature is missing or invalid, or `column` already exists.
         """
-        return embeddings.embed(self._to_layers("embed")._scorer, data, column, output_types)
+        return embeddings.embed(self._to_layers("embed")._scorer, convert_frame(data), column, output_types)
 
     def reconstruct(self, data: DataFrame | Features) -> Any:
         """Restore rows from their embeddings with an autoencoder. Missing values get an estimate.
@@ -482,7 +488,7 @@ class TrainedModel:
             ConfigError: If the network is not "autoencoder".
             DataError: If a feature is missing or invalid.
         """
-        return embeddings.reconstruct(self._scorer, data)
+        return embeddings.reconstruct(self._scorer, convert_frame(data))
 
     def get_encoder(self, column: str | None = None) -> Encoder:
         """Return the pretrained encoder of a text or image column, with the weights that this model uses.
@@ -523,7 +529,7 @@ class TrainedModel:
         """Measure how often categories fall outside the training vocabulary. This does not run the network.
 
         Args:
-            data: A Spark or pandas DataFrame, a pyarrow Table or a path. Labels are not required.
+            data: A frame or a path, as for `fit`. Labels are not required.
 
         Returns:
             For each categorical feature that is not hashed, the fraction of rows with an unseen value.
@@ -533,6 +539,7 @@ class TrainedModel:
         )
         if not (names := scorer.categorical_input_slices):
             return {}
+        data = convert_frame(data)
         if is_spark_frame(data):
             from sparkdl.api.inference.spark import count_unseen_categories
 
@@ -586,7 +593,7 @@ class TrainedModel:
         """Compute the loss and the model's metrics on labelled data.
 
         Args:
-            data: A Spark or pandas DataFrame, a pyarrow Table or a path.
+            data: A frame or a path, as for `fit`.
             workers: Number of parallel workers. 0 uses all task slots or cores.
             label: For an anomaly detector or an autoencoder, the column that marks known anomalies, if it differs from
                 the label in training. If it marks some rows, the metrics include "auc" and "average_precision".
@@ -606,7 +613,7 @@ class TrainedModel:
         if label is not None:
             return self._with_label(label).evaluate(data, workers)
         task = self._task
-        rows = task.open_frame(data)
+        rows = task.open_frame(convert_frame(data))
         scorer = Scorer(self.model, self.params, self.data)
         metrics = task._list_evaluation_metrics(self.metrics, self.data)
         return task.evaluate_frame(self._network, rows) or evaluate(scorer, rows, metrics, workers)
@@ -652,7 +659,7 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.importance import permutation_importance
 
-        return permutation_importance(self._scorer, data, metric, repeats, rows, seed, workers)
+        return permutation_importance(self._scorer, convert_frame(data), metric, repeats, rows, seed, workers)
 
     def calibration(self, data: Dataset, workers: int = 0) -> Calibration:
         """Compute a binary classifier's calibration curve and its precision and recall by threshold.
@@ -669,7 +676,7 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.calibration import compute_calibration
 
-        return compute_calibration(self._scorer, data, workers)
+        return compute_calibration(self._scorer, convert_frame(data), workers)
 
     def report(self, data: Dataset | None = None) -> ModelReport:
         """Build a self-contained HTML report of the model and its training.
@@ -686,6 +693,7 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.report import build_report
 
+        data = convert_frame(data)
         outcome = self._describe_outcome()
         evaluation = None if data is None else self._task.describe_frame(self._network, data, self.evaluate)
         if evaluation is not None:
@@ -931,8 +939,8 @@ def is_occupied_by_non_model(path: str, allowed_names: Collection[str] = ()) -> 
         return location.files.exists(path)
     if location.is_model:
         return False
-    names = set(location.entries)
-    known = {*FILES, *allowed_names, ".DS_Store", ".gitkeep"}
+    names = {name for name in location.entries if not re.fullmatch(SYSTEM_FILE, name)}
+    known = {*FILES, *allowed_names, ".gitkeep"}
     hidden_prefixes = tuple(f".{name}." for name in known)  # checksums and temporary files
     return any(not name.startswith(hidden_prefixes) for name in names - known)
 

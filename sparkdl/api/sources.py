@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._stopping import StopRequest, use_stop_request
+from sparkdl.api.frames import is_instance
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
@@ -59,7 +59,7 @@ Refine = Callable[[DataSpec, Detect], DataSpec]
 
 def is_spark_frame(data: object) -> TypeGuard[DataFrame]:
     """Return whether `data` is a Spark DataFrame, without importing PySpark."""
-    return isinstance(data, getattr(sys.modules.get("pyspark.sql"), "DataFrame", ()))
+    return is_instance(data, "pyspark.sql", "DataFrame")
 
 
 def supervise(data: object) -> AbstractContextManager[StopRequest]:

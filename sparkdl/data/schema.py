@@ -372,7 +372,7 @@ def _max_float(dtype: str) -> float:
 def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     """Choose how to read and store the targets: one column, several columns, or a list column for multi-label."""
     if spec._target_maker is not None:
-        no_rows = pa.RecordBatch.from_pylist([], pa.schema(map(schema.field, spec.required_columns)))
+        no_rows = pa.record_batch({name: pa.nulls(0, schema.field(name).type) for name in spec.required_columns})
         made = tuple(spec._target_maker.make_targets(no_rows, spec).schema.names)
         field = StorageField(made, "scalars", "float64", (len(made),), largest=_max_float(spec.dtype))
         if not spec._target_maker._copies_features:

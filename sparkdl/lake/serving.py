@@ -14,6 +14,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, TimestampType
 
 from sparkdl.api import TrainedModel, load
+from sparkdl.api.frames import convert_frame
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config import LakeConfig
 from sparkdl.config.retraining import DataQualityChecksConfig
@@ -110,7 +111,7 @@ class ServedModel:
             ConfigError: If no version is in production.
             DataError: If `df` lacks a feature or already has a `model_version` column.
         """
-        return _predict_with_version_column(df, *self.load_production_model(), self._options)
+        return _predict_with_version_column(convert_frame(df), *self.load_production_model(), self._options)
 
 
 def score_partition(
@@ -166,7 +167,7 @@ def score_partition(
     waits = watch_jobs(spark, "score the partition", long_tasks=True)
     table = find_table_output(spark, str(out), form, options or {})
     task = get_task(model.data, model.model.loss)
-    score_options = served._options | ({} if future is None else {"future": future})
+    score_options = served._options | ({} if future is None else {"future": convert_frame(future)})
     task.check_score_options(score_options)
     column = task.name_output_partition(config.partition)
     copies = CopiedColumns.find(spark, table, str(out), form, [column])

@@ -17,6 +17,7 @@ from pyspark.sql import DataFrame
 from typing_extensions import Self
 
 from sparkdl.api import TrainedModel, fit
+from sparkdl.api.frames import convert_frame
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.spark import rename_inputs_to_training_names, transform
 from sparkdl.api.inspection.attributions import Explainer
@@ -142,6 +143,7 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
             Values by metric name.
         """
         info = self.trained.data
+        dataset = convert_frame(dataset)
         if is_spark_frame(dataset):
             dataset = rename_inputs_to_training_names(
                 dataset, info, info.evaluation_spec.required_columns, self._map_training_columns_to_current_names()

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 
 from sparkdl._text import format_table
+from sparkdl.api.frames import ArrowStream, convert_frame
 from sparkdl.api.sources import create_backend
 from sparkdl.api.training._workload import estimate_start_s
 from sparkdl.api.training.plan import FitPlan, _drop_conflicting_defaults
@@ -210,10 +211,10 @@ class TrainingPlan:
 
 def plan(
     config: Config | str | Path,
-    data: DataFrame | pa.Table | str | Path | None = None,
+    data: DataFrame | ArrowStream | str | Path | None = None,
     *,
     workers: Sequence[int] = (),
-    valid: DataFrame | pa.Table | str | Path | None = None,
+    valid: DataFrame | ArrowStream | str | Path | None = None,
 ) -> TrainingPlan:
     """Predict the epoch time of each feasible strategy by worker count, and recommend one.
 
@@ -245,6 +246,8 @@ def plan(
         'allreduce'
     """
     config = config if isinstance(config, Config) else load(config)
+    data = convert_frame(data)
+    valid = convert_frame(valid)
     spark = get_session(data)
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))

@@ -14,6 +14,7 @@ from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, to_local_path
 from sparkdl.storage.filesystems import is_remote
+from sparkdl.storage.markers import SYSTEM_FILE
 
 Kind = Literal["missing", "table", "inside_table", "model", "file", "empty", "part_files", "other_files"]
 
@@ -31,14 +32,14 @@ TABLE_LOGS = {
 PART_FILE = re.compile(r"([^/]+=[^/]*/)*part-\d+[-\w]*(\.\w+)*(?<!\.bak)")
 # Markers, checksums and the remains of interrupted writes. None holds committed rows.
 BOOKKEEPING = re.compile(
-    r"([^/]+=[^/]*/)*(_SUCCESS|_(common_)?metadata|_(started|committed)_\w+|\.[^/]+\.crc|[^/]*_\$folder\$|\.DS_Store"
-    r"|\.gitkeep|(_temporary|\.spark-staging-[^/]+|scored-[0-9a-f]{32})/.*)"
+    r"([^/]+=[^/]*/)*(_SUCCESS|_(common_)?metadata|_(started|committed)_\w+|\.[^/]+\.crc|[^/]*_\$folder\$|\.gitkeep"
+    rf"|{SYSTEM_FILE}|(_temporary|\.spark-staging-[^/]+|scored-[0-9a-f]{{32}})/.*)"
 )
 # Names of the files by which schedulers and file managers mark a folder.
 _STATES = "done|ready|success|ok|completed?|finished|keep|placeholder|flag|marker|trigger"
 EMPTY_MARKER = re.compile(rf"(?i)[_.].*|[^.]*|(.*[-_.])?({_STATES})([-_.].*)?")
 # These may hold a time, a run id or display settings.
-SMALL_MARKER = re.compile(rf"(?i)[_.]({_STATES})(\.(txt|flag|marker))?|\._.+|desktop\.ini")
+SMALL_MARKER = re.compile(rf"(?i)[_.]({_STATES})(\.(txt|flag|marker))?|\._.+")
 MAX_MARKER_BYTES = 4096
 
 

@@ -13,6 +13,7 @@ from pyspark import StorageLevel
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._text import format_table
+from sparkdl.api.frames import convert_frame
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, is_spark_frame, supervise
 from sparkdl.api.training._bags import warn_of_seen_validation_rows
@@ -110,6 +111,8 @@ def distill(
     training = replace(resolve_training_options(training), dtype=teacher.data.spec.dtype)
     fit_settings = FitSettings(net, training=training, **{"loss": loss} | settings)
     options: dict[str, Any] = {"strategy": strategy, "workers": workers, "backend": backend}
+    data = convert_frame(data)
+    valid = convert_frame(valid)
     with supervise(data) as stop, ExitStack() as cached:
         is_unlabelled = lacks_labels(teacher, data)
         if is_unlabelled and valid is None and not _list_token_columns(teacher):

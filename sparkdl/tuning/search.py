@@ -18,6 +18,7 @@ from pyspark.sql import DataFrame
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._typing import Label
+from sparkdl.api.frames import convert_frame
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, supervise
 from sparkdl.api.training.dataset import choose_defaults_version, choose_inference
@@ -238,6 +239,8 @@ def run_search(
         ConfigError: If a key or value is invalid, or there is no validation data.
         TrainingError: If all trials fail.
     """
+    data = convert_frame(data)
+    valid = convert_frame(valid)
     with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
         settings, request = resolve_search(settings, tune, data, valid, classes)
         backend = create_backend(data, tune.workers, master)

@@ -19,10 +19,11 @@ from sparkdl.tasks.registry import choose_task
 
 if TYPE_CHECKING:
     import pandas as pd
-    import pyarrow as pa
     from pyspark.sql import DataFrame
 
-TrainingData: TypeAlias = "DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str]"
+    from sparkdl.api.frames import ArrowStream
+
+TrainingData: TypeAlias = "DataFrame | pd.DataFrame | ArrowStream | str | os.PathLike[str]"
 
 
 class ShardCache:

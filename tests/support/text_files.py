@@ -72,7 +72,7 @@ REJECTED = {
     "sheet.csv": (b"%PDF-1.7\n", "is a PDF document"),
     "empty.csv": (b"", "is empty"),
     "broken.jsonl": (b'{"a": 1}\n{"a": 2,}\n', r"broken\.jsonl, line 2: invalid JSON"),
-    "columns.json": (FRAME.to_json().encode(), 'one per column.*orient="records"'),
+    "columns.json": (FRAME.to_json(date_format="iso").encode(), 'one per column.*orient="records"'),
     "null.jsonl": (b'null\n{"a": 1}\n', "line 1: .*must be an object"),
     "deep.jsonl": (b'{"a":' + b"[" * 50_000 + b"]" * 50_000 + b"}\n", "line 1: .*nest"),
 }

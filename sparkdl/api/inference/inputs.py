@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.api.frames import ArrowStream, convert_frame
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import DataInfo
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from pyspark.sql import DataFrame
 
-    LocalData: TypeAlias = pa.Table | pd.DataFrame | str | os.PathLike[str]
+    LocalData: TypeAlias = pa.Table | pd.DataFrame | ArrowStream | str | os.PathLike[str]
     Dataset: TypeAlias = LocalData | DataFrame
     Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
 
@@ -31,6 +32,7 @@ __all__ = ["convert_prediction_input"]
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
     """Convert the input of `predict` to Arrow batches if it has named columns, and otherwise to a NumPy array."""
+    x = convert_frame(x)
     if is_spark_frame(x):
         raise ConfigError("predict runs in this process and cannot read a Spark DataFrame. Call transform(df) instead.")
     if isinstance(x, Mapping) or (isinstance(x, list | tuple) and x and isinstance(x[0], Mapping)):

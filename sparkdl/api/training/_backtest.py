@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from sparkdl.api._histories import convert_like
+from sparkdl.api.frames import convert_frame
 from sparkdl.api.training.fit import fit
 from sparkdl.errors import ConfigError
 from sparkdl.tasks._forecasting.spec import TimeSeries
@@ -33,7 +34,7 @@ def backtest(
     One forecaster is trained on the rows up to the first cutoff, so no value after a cutoff influences its forecast.
 
     Args:
-        data: A Spark or pandas DataFrame, a pyarrow Table or a path.
+        data: A frame or a path, as for `fit`.
         spec: The columns and the horizon.
         cutoffs: Number of cutoffs. The last lies one horizon before the latest value in `data`.
         step: Steps between cutoffs. Defaults to the horizon.
@@ -44,7 +45,7 @@ def backtest(
         **arguments: Further arguments of `fit`, such as training and workers.
 
     Returns:
-        A row per series, cutoff and step that has a value, in the same kind of frame as `data`. The further columns are
+        A row per series, cutoff and step that has a value, in a frame like that of `forecast`. The further columns are
             "cutoff", "actual", "prediction", the simple forecasts "seasonal_naive", "last_value" and "trend", and
             "scale", the denominator of MASE.
 
@@ -59,6 +60,7 @@ def backtest(
         if not isinstance(value, int | np.integer) or value < 1:
             raise ConfigError(f"backtest({name}=...) must be a whole number of at least 1; got {value!r}.")
     levels = name_levels(quantiles, mean)
+    data = convert_frame(data)
     rows = Forecasting(spec).open_long_rows(data)
     spec = spec.long
     whole = Forecasting(spec).fit_state(rows, None)  # only places the cutoffs

@@ -15,6 +15,7 @@ from typing_extensions import Never
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
+from sparkdl.api.frames import convert_frame
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, supervise
 from sparkdl.api.training.dataset import read_data
@@ -56,10 +57,7 @@ from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.train.interrupt import propagate_stop
 
 if TYPE_CHECKING:
-    import pandas as pd
-    import pyarrow as pa
-    from pyspark.sql import DataFrame
-
+    from sparkdl.api.inference.inputs import Dataset
     from sparkdl.nn.onnx import ImportedNetwork
 
 __all__ = ["explain_unsupported_keywords", "fit", "train_on_shards"]
@@ -106,11 +104,11 @@ ARGUMENT_HINTS = {
 
 @explain_unsupported_keywords(ARGUMENT_HINTS)
 def fit(
-    data: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str],
+    data: Dataset,
     net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset | ImportedNetwork,
     spec: DataSpec | HistorySpec | Mapping[str, Any],
     *,
-    valid: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str] | None = None,
+    valid: Dataset | None = None,
     classes: Sequence[Label] | None = None,
     loss: LossArgument = None,
     optimizer: Optimizer | TorchOptimizer | str | Mapping[str, Any] | None = None,
@@ -135,7 +133,8 @@ def fit(
     `loss="mse"` or `training={"epochs": 5}`.
 
     Args:
-        data: A Spark DataFrame. A pandas DataFrame, a pyarrow Table or a file path trains without Spark.
+        data: A Spark or pandas-on-Spark DataFrame. A path, a pandas DataFrame, or any frame that exports an Arrow
+            stream, as those of PyArrow, Polars and DuckDB do, trains without Spark.
         net: A layer that outputs logits or regression values, a list of layers, a function `(input_shape, outputs) ->
             Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
             chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
@@ -188,6 +187,8 @@ def fit(
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
+    data = convert_frame(data)
+    valid = convert_frame(valid)
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
     converted = convert_torch_optimization(net, given)
     rules = converted["optimizer"], converted["schedule"]

@@ -59,6 +59,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage._location import EMPTY_MARKER, Location, find_nested_table
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import arrow_filesystem, is_remote, open_filesystem
+from sparkdl.storage.markers import is_hidden
 
 __all__ = [
     "FileDataset",
@@ -504,9 +505,9 @@ def _list_files(path: str, declared_format: str | None) -> list[_DataFile]:
     files = [
         _DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
         for parts, full_path in relative
-        if not any(map(_is_hidden, parts[:-1])) and not re.fullmatch(NEVER_DATA, parts[-1])
+        if not any(map(is_hidden, parts[:-1])) and not re.fullmatch(NEVER_DATA, parts[-1])
     ]
-    visible = [file for file in files if not _is_hidden(file.path.rpartition("/")[2])]
+    visible = [file for file in files if not is_hidden(file.path.rpartition("/")[2])]
     # Cameras write names such as _DSC0001.JPG.
     photos = [file for file in files if re.search(r"/_[^/=]*$", file.path) and IMAGE_NAME.fullmatch(file.path)]
     has_photos = not visible or any(IMAGE_NAME.fullmatch(file.path) for file in visible)
@@ -517,10 +518,6 @@ def _list_files(path: str, declared_format: str | None) -> list[_DataFile]:
     if not files:
         raise DataError(f"{name} is a folder without files to read. Check the data path.")
     return files
-
-
-def _is_hidden(name: str) -> bool:
-    return name.startswith(".") or (name.startswith("_") and "=" not in name) or name.endswith("_$folder$")
 
 
 @contextmanager

@@ -46,6 +46,6 @@ def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
     if isinstance(data, pa.RecordBatch):
         return pa.Table.from_batches([data])
     raise ConfigError(
-        "The data must be a Spark DataFrame, a pyarrow Table, a pandas DataFrame, or the path of Parquet, CSV or JSON "
-        f"Lines files; got {type(data).__name__}."
+        "The data must be a Spark DataFrame, a pandas DataFrame, a frame that exports an Arrow stream (PyArrow, "
+        f"Polars, DuckDB), or a path; got {type(data).__name__}."
     )

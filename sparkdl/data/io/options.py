@@ -13,6 +13,7 @@ from sparkdl.credentials import redact
 from sparkdl.data.io._warnings import get_reader_logger
 from sparkdl.data.io.values import date_pattern_to_regex
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.storage.markers import SYSTEM_FILE
 
 log = get_reader_logger(__name__)
 
@@ -21,7 +22,7 @@ FORMAT_NAMES = {"csv": "csv", "tsv": "csv", "json": "json", "jsonl": "json", "nd
 EXTENSIONS = {**FORMAT_NAMES, "tab": "csv", "psv": "csv", "parquet": "parquet", "orc": "orc", "avro": "avro"}
 COMPRESSIONS = {"gz": "gzip", "bz2": "bz2", "zst": "zstd"}
 # Names of files that accompany data.
-NEVER_DATA = r"(?i:(readme|licen[cs]e|notice)(\.(txt|rst|html))?|thumbs\.db|desktop\.ini|.*\.(md|crc))"
+NEVER_DATA = rf"(?i:(readme|licen[cs]e|notice)(\.(txt|rst|html))?|{SYSTEM_FILE}|.*\.(md|crc))"
 # Names of files that editors, merge tools and unfinished copies leave behind.
 BACKUP_NAME = re.compile(
     r"(?i)(.*~|#.*#|~\$.*|.*\.(bak|backup|bkp|old|orig|rej|save|sw[op]|te?mp)([._-]?\d[\d._-]*)?"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import posixpath
 import re
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -261,10 +262,20 @@ def _read_self_describing_format(
     Partition columns that are declared as text stay strings, so that a folder `zip=01067` keeps its leading zero.
     """
     source = spark.read.format(reader.format).options(**options)
-    rows = source.load(paths[0] if len(paths) == 1 else paths)
+    load = partial(source.load, paths[0] if len(paths) == 1 else paths)
     if reader.format not in COLUMNAR_FORMATS:
-        return rows
-    uris = rows.inputFiles()
+        return load()
+    try:
+        rows = load()
+        uris = rows.inputFiles()
+        pattern = _build_data_file_glob(uris, options)
+    except SPARK_ERRORS:  # Spark may have looked for the schema in a README
+        if not (pattern := _build_data_file_glob(_load_raw_lines(spark, paths, options).inputFiles(), options)):
+            raise
+    if pattern:
+        source.option("pathGlobFilter", pattern)
+        rows = load()
+        uris = rows.inputFiles()
     _reject_tables_below(spark, paths, uris, declared_format)
     _reject_backup_files(_find_backup_files(uris, paths), f"{reader.format} reader")
     text_columns = reader._list_text_partitions(parse_partitions(unquote(uri).split("/")[:-1]) for uri in uris)
@@ -274,6 +285,17 @@ def _read_self_describing_format(
     text &= set(_load_raw_lines(spark, paths, options).columns)
     fields = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in rows.schema]
     return source.schema(T.StructType(fields)).load(paths)
+
+
+def _build_data_file_glob(uris: Sequence[str], options: Mapping[str, Any]) -> str | None:
+    """Return a filter of extensions that leaves out files such as a README, if one is needed and exists."""
+    names = {unquote(uri.rpartition("/")[2]) for uri in uris}
+    others = {name for name in names if re.fullmatch(NEVER_DATA, name)}
+    if not others or others == names or "pathglobfilter" in map(str.lower, options):
+        return None
+    extensions = {posixpath.splitext(name)[1] for name in names - others}
+    is_distinct = all(each[1:].isalnum() for each in extensions) and not any(n.endswith((*extensions,)) for n in others)
+    return f"*{{{','.join(sorted(extensions))}}}" if is_distinct else None
 
 
 def _load_raw_lines(spark: SparkSession, paths: list[str], options: Mapping[str, Any]) -> DataFrame:
@@ -307,7 +329,7 @@ def _parse_csv_or_json_lines(
         F.col(LINE).cast("binary").alias("line"),
     )
     file_names = {uri.rpartition("/")[2] for uri in file_uris}
-    accompanying = [file for file in file_names if len(file_names) > 1 and re.fullmatch(NEVER_DATA, file)]
+    accompanying = [file for file in file_names if len(file_names) > 1 and re.fullmatch(NEVER_DATA, unquote(file))]
     if skipped := accompanying + [uri.rpartition("/")[2] for uri in backup_uris]:
         lines = lines.where(~F.substring_index("uri", "/", -1).isin(skipped))
     uris: dict[str, str] = {}

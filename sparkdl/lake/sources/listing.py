@@ -21,6 +21,7 @@ from sparkdl.errors import DataError
 from sparkdl.lake.sources.base import LakeFile
 from sparkdl.storage._location import TABLE_LOGS, TableRoot, find_nested_table
 from sparkdl.storage.files import to_local_path
+from sparkdl.storage.markers import is_hidden
 
 __all__ = ["BINARY_FORMATS", "escape_glob", "list_files"]
 
@@ -109,6 +110,4 @@ def _is_data_file(path: str, format: str) -> bool:
 
 
 def _is_hidden(name: str) -> bool:
-    return (
-        name.startswith(".") or (name.startswith("_") and "=" not in name) or name.endswith(("._COPYING_", "_$folder$"))
-    )
+    return is_hidden(name) or name.endswith("._COPYING_")

@@ -2,6 +2,7 @@
 
 import json
 
+import pandas as pd
 import pyarrow as pa
 import pytest
 
@@ -58,3 +59,31 @@ def test_multiline_option_reads_an_indented_json_object(tmp_path):
     (tmp_path / "a.json").write_text(json.dumps({"x": 1, "y": "a"}, indent=2))
     rows = read_path(DataFiles(tmp_path / "a.json", options={"multiLine": True}))
     assert pa.Table.from_batches(rows).to_pylist() == [{"x": 1, "y": "a"}]
+
+
+SYSTEM_FILES = ("Thumbs.db", "ehthumbs.db", "Desktop.ini", ".DS_Store", "._a.csv", "a.csv\uf03aZone.Identifier")
+
+
+def write_beside_system_files(folder, suffix, names):
+    rows = pd.DataFrame({"x": [1, 2]})
+    getattr(rows, f"to_{suffix}")(folder / f"a.{suffix}", index=False)
+    for name in names:
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text("[ZoneTransfer]\nZoneId=3\n")
+
+
+@pytest.mark.parametrize("suffix", ["csv", "parquet"])
+def test_system_files_are_not_data(tmp_path, suffix, caplog):
+    others = ("a.csv:Zone.Identifier", "Icon\r", "$RECYCLE.BIN/$R1.csv", "@eaDir/a.csv@SynoEAStream")
+    write_beside_system_files(tmp_path, suffix, (*SYSTEM_FILES, *others))
+    assert pa.Table.from_batches(read_path(tmp_path)).to_pydict() == {"x": [1, 2]}
+    assert not caplog.text
+
+
+@pytest.mark.versions
+@pytest.mark.parametrize(("suffix", "names"), [("csv", SYSTEM_FILES), ("parquet", SYSTEM_FILES), ("parquet", ["z.md"])])
+def test_system_files_are_not_data_on_spark(spark, tmp_path, suffix, names):
+    from sparkdl.data.spark.files import read_files
+
+    write_beside_system_files(tmp_path, suffix, names)
+    assert [row.asDict() for row in read_files(spark, tmp_path).collect()] == [{"x": 1}, {"x": 2}]

@@ -1,0 +1,98 @@
+"""Conversion of other libraries' frames to an Arrow table or a Spark DataFrame.
+
+Each public function converts its frames first and only once, because a stream cannot be read twice.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any, Protocol
+
+import pyarrow as pa
+
+from sparkdl.data.io.arrow import is_list
+from sparkdl.errors import DataError
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+
+INDEX_LEVEL = "__sparkdl_index"
+# These export streams too, but Spark's rows must stay on the executors, and pandas has indexes and Python objects.
+NATIVE_TYPES = (("pyspark.sql", "DataFrame"), ("pandas", "DataFrame"), ("pandas", "Series"))
+VIEW_TYPES = {pa.string_view().id: pa.large_string(), pa.binary_view().id: pa.large_binary()}
+
+
+class ArrowStream(Protocol):
+    """A frame with Arrow's C stream interface, such as a Polars DataFrame or a DuckDB relation."""
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any: ...
+
+
+def is_instance(data: object, module: str, name: str) -> bool:
+    """Return whether `data` is an instance of a library's class, without importing the library."""
+    return isinstance(data, getattr(sys.modules.get(module), name, ()))
+
+
+def convert_frame(data: Any) -> Any:
+    """Read an Arrow stream into a table, and convert pandas-on-Spark to Spark. Return anything else unchanged.
+
+    Raises:
+        DataError: If the stream fails, or has a type that Arrow lacks.
+    """
+    if is_instance(data, "pyspark.pandas", "Series"):
+        data = data.to_frame()
+    if is_instance(data, "pyspark.pandas", "DataFrame"):
+        return _convert_pandas_on_spark(data)
+    if is_instance(data, "polars", "LazyFrame"):
+        data = data.collect()
+    if not hasattr(type(data), "__arrow_c_stream__") or any(is_instance(data, *each) for each in NATIVE_TYPES):
+        return data
+    table = data if isinstance(data, pa.Table) else _read_stream(data)
+    if table is None:
+        return data
+    for i, field in enumerate(table.schema):
+        if (plain := _replace_views(field.type)) != field.type:
+            table = table.set_column(i, field.with_type(plain), table.column(i).cast(plain))
+    return table
+
+
+def _read_stream(data: ArrowStream) -> pa.Table | None:
+    """Read all rows, or return None if the stream is a single column."""
+    try:
+        rows = pa.chunked_array(data)
+    except (pa.ArrowException, OSError) as e:
+        raise DataError(
+            f"The {type(data).__name__} cannot be read as Arrow data: {e}. Check its source, and cast or drop any "
+            "column of a type that Arrow lacks."
+        ) from e
+    if not pa.types.is_struct(rows.type):
+        return None
+    return pa.Table.from_batches(map(pa.RecordBatch.from_struct_array, rows.chunks), pa.schema(rows.type))
+
+
+def _replace_views(kind: pa.DataType) -> pa.DataType:
+    """Replace the view types that Polars exports, since PyArrow can neither filter nor take them."""
+    if pa.types.is_dictionary(kind):
+        return pa.dictionary(kind.index_type, _replace_views(kind.value_type), kind.ordered)
+    if pa.types.is_struct(kind):
+        return pa.struct([field.with_type(_replace_views(field.type)) for field in kind])
+    if is_list(kind) and (element := _replace_views(kind.value_type)) != kind.value_type:
+        return pa.large_list(element)
+    return VIEW_TYPES.get(kind.id, kind)
+
+
+def _convert_pandas_on_spark(frame: Any) -> DataFrame:
+    """Return the columns and the named index levels. A categorical, which Spark holds as codes, gets its values."""
+    from pyspark.sql import functions as F
+
+    from sparkdl.data.spark.columns import quote_column
+
+    is_kept = [isinstance(name, str) and name not in frame.columns for name in frame.index.names]
+    levels = [name if is_kept[i] else f"{INDEX_LEVEL}{i}" for i, name in enumerate(frame.index.names)]
+    rows: DataFrame = frame.spark.frame(levels)
+    dtypes = [*(frame.index.dtypes if len(levels) > 1 else [frame.index.dtype]), *frame.dtypes]
+    for name, dtype in zip(rows.columns, dtypes, strict=True):
+        if hasattr(dtype, "categories"):
+            values = F.array(*map(F.lit, dtype.categories.tolist() or [None]))
+            rows = rows.withColumn(name, F.get(values, quote_column(name)))
+    return rows.drop(*(name for name in levels if name.startswith(INDEX_LEVEL)))

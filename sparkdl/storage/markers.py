@@ -1,0 +1,14 @@
+"""Names of the files and folders that operating systems and file servers put beside data."""
+
+import re
+
+# WSL shows the download mark of a Windows file as another file, with a colon or its substitute in the name.
+SYSTEM_FILE = r"(?i:\.DS_Store|desktop\.ini|(eh)?thumbs\.db|Icon\r|[^/]*[:\uf03a](Zone\.Identifier|encryptable))"
+SYSTEM_FOLDER = re.compile(r"(?i)\$RECYCLE\.BIN|System Volume Information|lost\+found|@eaDir|#recycle|#snapshot")
+
+
+def is_hidden(name: str) -> bool:
+    """Return whether readers skip a file or folder: Spark's hidden names, and a system's own folders."""
+    if name.startswith(".") or (name.startswith("_") and "=" not in name) or name.endswith("_$folder$"):
+        return True
+    return SYSTEM_FOLDER.fullmatch(name) is not None
