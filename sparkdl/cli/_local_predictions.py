@@ -22,6 +22,7 @@ from sparkdl.cli._text_output import format_csv, format_json_lines
 from sparkdl.data.io._copies import map_copied_columns
 from sparkdl.data.io.arrow import _to_spark_compatible_type
 from sparkdl.data.io.files import FileDataset
+from sparkdl.data.io.options import detect_format
 from sparkdl.errors import DataError
 from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
 from sparkdl.storage.files import LocalFiles
@@ -41,6 +42,12 @@ def needs_spark_to_write(output: PredictionOutputOptions) -> bool:
     if "." in output.path and not os.path.exists(output.path) and may_name_table(output.path):
         return True
     return identify(output.path).table is not None
+
+
+def is_parquet_folder(path: str) -> bool:
+    """Return whether a path is a folder of Parquet files, and not a table."""
+    location = identify(path)
+    return location.table is None and detect_format(location.contents) == "parquet"
 
 
 def write_local_predictions(scorer: Scorer, files: FileDataset, output: PredictionOutputOptions) -> dict[str, float]:

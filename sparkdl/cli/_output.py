@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from sparkdl.api._filesystem import get_active_session, resolve_filesystem
+from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS, TEXT_FORMATS
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, make_temporary_path
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
     from sparkdl.lake._output.tables import TableOutput
 
 FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
+SEPARATORS = {"tsv": "\t", "tab": "\t", "psv": "|"}
 
 
 @dataclass(frozen=True)
@@ -66,6 +69,21 @@ class PredictionOutputOptions:
         ):
             raise ConfigError(f"{self.path} exists. Choose another output path, or pass --overwrite.")
         return table
+
+
+def parse_output_suffix(path: str) -> tuple[str, dict[str, str]] | None:
+    """Return the format and the writer options that a name such as "a.tsv.gz" implies, or None for a folder's name."""
+    stem, suffix = posixpath.splitext(path.lower())
+    options = {}
+    if codec := COMPRESSIONS.get(suffix[1:]):
+        options["compression"] = "bzip2" if codec == "bz2" else codec
+        suffix = posixpath.splitext(stem)[1]
+    file_format = "csv" if suffix == ".txt" else EXTENSIONS.get(suffix[1:])
+    if file_format is None or (codec and file_format not in TEXT_FORMATS):
+        return None
+    if suffix[1:] in SEPARATORS:
+        options["sep"] = SEPARATORS[suffix[1:]]
+    return file_format, options
 
 
 def select_output_columns(columns: Sequence[str], inputs: Sequence[str], output: PredictionOutputOptions) -> list[str]:

@@ -26,8 +26,8 @@ from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Explainer
 from sparkdl.cli._engine import has_url, is_spark_requested, needs_spark_to_read, open_for_model
 from sparkdl.cli._histories import predict_histories
-from sparkdl.cli._local_predictions import needs_spark_to_write, write_local_predictions
-from sparkdl.cli._output import FILES, PredictionOutputOptions
+from sparkdl.cli._local_predictions import is_parquet_folder, needs_spark_to_write, write_local_predictions
+from sparkdl.cli._output import FILES, PredictionOutputOptions, parse_output_suffix
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_key_value_option,
@@ -39,10 +39,12 @@ from sparkdl.cli.command import (
     parse_columns,
     start_session,
 )
+from sparkdl.credentials import redact
 from sparkdl.data import DataFiles
 from sparkdl.data._tables.options import SELECTORS
 from sparkdl.data.io._copies import CopyTarget, map_copied_columns
 from sparkdl.data.io._unpacking import NOT_ON_SPARK
+from sparkdl.data.io.options import merge_options
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
 
@@ -53,7 +55,8 @@ log = logging.getLogger(__name__)
 
 UNSEEN_COLUMN = "__sparkdl_unseen"
 INCREMENTAL_OPTIONS = ("readchangefeed", "start-snapshot-id")
-FILE_FORMATS = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json"}
+# Earlier releases wrote a Parquet folder for every other suffix.
+ORIGINAL_SUFFIXES = (".csv", ".parquet", ".jsonl")
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -79,7 +82,7 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(registry=None)
     parser.add_argument("model", help="model folder")
     parser.add_argument("data", metavar="in", help="file, folder or table with the feature columns used in training")
-    parser.add_argument("out", help="output file (.csv, .parquet or .jsonl), a folder to write in parallel, or a table")
+    parser.add_argument("out", help="output file, such as a.csv, a folder to write in parallel, or a table")
     add_reader_options(parser)
     parser.add_argument("--keep", type=parse_columns, metavar="A,B", help="input columns to copy (default: all)")
     parser.add_argument("--prediction", default="prediction", metavar="NAME", help="name of the prediction column")
@@ -152,20 +155,11 @@ def _score_files(args: argparse.Namespace) -> str:
             f"Predictions cannot be written as {extension} files; got {args.out}. Choose a folder, or a path that ends "
             "in .csv, .parquet or .json."
         )
-    inferred = None if args.output_format else FILE_FORMATS.get(extension)
-    output = PredictionOutputOptions(
-        args.out,
-        args.output_format or inferred or "parquet",
-        args.output_option,
-        args.keep,
-        args.partition_by,
-        args.overwrite,
-        single_file=inferred is not None and not args.partition_by,
-    )
+    output = _choose_output(args)
     on_spark = is_spark_requested(args.master) or has_url([args.model]) or needs_spark_to_write(output)
     unseen = None if on_spark else _score_without_spark(args, output)
     if unseen is None:
-        unseen = _score_on_spark(args, output)
+        unseen = _score_on_spark(args)
     for column, fraction in unseen.items():
         if fraction:
             log.warning(
@@ -174,6 +168,32 @@ def _score_files(args: argparse.Namespace) -> str:
                 100 * fraction,
             )
     return f"predictions: {args.out}"
+
+
+def _choose_output(args: argparse.Namespace, spark: SparkSession | None = None) -> PredictionOutputOptions:
+    """Choose the format by --output-format, or else by the suffix. Only Spark can look at a URL or a catalog."""
+    output = PredictionOutputOptions(
+        args.out, args.output_format or "parquet", args.output_option, args.keep, args.partition_by, args.overwrite
+    )
+    if args.output_format or (inferred := parse_output_suffix(args.out)) is None:
+        return output
+    if not args.out.lower().endswith(ORIGINAL_SUFFIXES) and _keeps_format(output, spark):
+        return output
+    file_format, options = inferred
+    options = merge_options(options, output.options)
+    return replace(output, format=file_format, options=options, single_file=not args.partition_by)
+
+
+def _keeps_format(output: PredictionOutputOptions, spark: SparkSession | None) -> bool:
+    """Return whether the output exists as a table or as a Parquet folder."""
+    if spark is not None and output._find_table(spark) is not None:
+        return True
+    is_url = has_url([output.path])
+    if (spark is None and is_url) or not is_parquet_folder(output.path):
+        return False
+    if spark is None or is_url:  # else the call without Spark has warned
+        log.warning("%s stays a Parquet folder. Delete it to get the format that its suffix names", redact(output.path))
+    return True
 
 
 def _score_without_spark(args: argparse.Namespace, output: PredictionOutputOptions) -> dict[str, float] | None:
@@ -194,13 +214,14 @@ def _score_without_spark(args: argparse.Namespace, output: PredictionOutputOptio
     return write_local_predictions(_create_scorer(args, model, files.schema.names, is_table=False), files, output)
 
 
-def _score_on_spark(args: argparse.Namespace, output: PredictionOutputOptions) -> dict[str, float]:
+def _score_on_spark(args: argparse.Namespace) -> dict[str, float]:
     from sparkdl.api.inference.spark import transform
     from sparkdl.cli.predicting import read_with_training_schema, write_predictions
     from sparkdl.data.spark._image_files import CONTENT_KEY
     from sparkdl.lake._output.copies import CopiedColumns
 
     spark = start_session("sparkdl predict", args.master)
+    output = _choose_output(args, spark)
     in_place = _is_in_place(args, spark)
     table = output._find_table(spark)
     is_table = table is not None or output.format.lower() not in FILES

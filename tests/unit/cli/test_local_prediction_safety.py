@@ -79,3 +79,40 @@ def test_a_workbook_is_no_output(workbook, options):
 def test_a_value_with_a_comma_stays_in_its_column():
     batch = pa.record_batch({"wait": [timedelta(days=1)], "prediction": ["b"]})
     assert list(csv.reader(format_csv(batch.schema, [batch], True)))[1] == ["1 day, 0:00:00", "b"]
+
+
+def test_system_files_do_not_stop_an_overwrite(predict, tmp_path):
+    (tmp_path / "model").mkdir()
+    for folder in ("in", "out", "model"):
+        for name in ("Thumbs.db", "a.csv:Zone.Identifier"):
+            (tmp_path / folder / name).write_bytes(bytes(5000))
+    require_success(*predict)
+    sparkdl.load(MODEL).save(tmp_path / "model", overwrite=True)
+    assert pq.read_table(tmp_path / "out").num_rows == 48
+
+
+@pytest.mark.parametrize("name", ["a.json", "a.NDJSON"])
+def test_a_json_suffix_gives_json_lines(predict, tmp_path, name):
+    for _ in ("create", "replace"):
+        require_success(*predict[:3], tmp_path / name, "--overwrite")
+    assert len(pd.read_json(tmp_path / name, lines=True)["prediction"]) == 48
+
+
+def test_a_parquet_folder_of_an_earlier_release_keeps_its_format(predict, tmp_path, caplog):
+    folder = (tmp_path / "out").rename(tmp_path / "out.json")
+    require_success(*predict[:3], folder, "--overwrite")
+    assert pq.read_table(folder).num_rows == 48
+    assert caplog.text.count("stays a Parquet folder") == 1
+
+
+def test_a_suffix_chooses_the_options_of_the_writer(spark, predict, tmp_path):
+    require_success(*predict[:3], tmp_path / "a.tsv.gz")
+    rows = pd.read_csv(tmp_path / "a.tsv.gz", sep="\t")
+    assert rows["prediction"].tolist() == pq.read_table(tmp_path / "out")["prediction"].to_pylist()
+
+
+def test_a_table_keeps_its_format_whatever_its_suffix(spark, predict, tmp_path):
+    table = tmp_path / "out.json"
+    require_success(*predict[:3], table, "--output-format", "delta")
+    require_success(*predict[:3], table, "--overwrite")
+    assert pytest.importorskip("deltalake").DeltaTable(table).version() == 1
