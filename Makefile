@@ -72,7 +72,7 @@ test-connectors: test-env ## test against Spark's Delta and Iceberg connectors; 
 test-platforms: test-env ## test on real clusters, schedulers and stores; needs root, Maven, micromamba, npm
 	@bash scripts/test_platforms.sh $(ARGS)
 
-test-versions: ## run selected tests on the oldest and newest supported Python and Spark
+test-versions: ## run selected tests on the oldest and newest supported dependencies
 	@$(ENSURE_JAVA)
 	@$(INSTALL)
 	@PYTHON=$(BIN)/python bash scripts/test_versions.sh $(ARGS)

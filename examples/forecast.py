@@ -9,7 +9,8 @@ rng = np.random.default_rng(0)
 days = pd.date_range("2024-01-01", periods=194)
 table = pd.MultiIndex.from_product([range(30), days], names=["store", "day"]).to_frame(index=False)
 table["promotion"] = rng.random(len(table)) < 0.15
-table["sales"] = rng.poisson((40 + 3 * table.store) * (1 + 0.4 * (table.day.dt.dayofweek >= 5) + 0.5 * table.promotion))
+is_weekend = table.day.dt.day_of_week >= 5
+table["sales"] = rng.poisson((40 + 3 * table.store) * (1 + 0.4 * is_weekend + 0.5 * table.promotion))
 sales = table[table.day < days[-14]]
 planned = table[table.day >= days[-14]].drop(columns="sales")
 

@@ -1,10 +1,13 @@
 #!/usr/bin/env bash
 # Run the tests marked `versions` in two environments, side by side:
 #   oldest  Python 3.10, with Spark 3.5 and the other pins of scripts/oldest-constraints.txt
-#   newest  the newest Python that Spark supports, with the newest Spark that pyproject.toml allows
+#   newest  the newest Python that Spark supports, with the newest releases of the packages in LATEST
 # ENVIRONMENTS=oldest selects one. OLDEST_PYTHON and NEWEST_PYTHON override the versions. Arguments go to pytest.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+
+# If their newest releases conflict, pip holds back the later package.
+LATEST='pyspark numba pandas pyarrow numpy'
 
 find_python() { # VERSION: print an interpreter from the PATH or pyenv, or else install one from conda-forge
   local python prefix=$PWD/.venv-python-$1
@@ -26,7 +29,7 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
     constraints=$(cat scripts/oldest-constraints.txt)
   else
     version=${NEWEST_PYTHON:-3.14}
-    constraints=$(grep -vE '^(pyspark|py4j)==' constraints.txt)
+    constraints=$(grep -vE "^(${LATEST// /|}|llvmlite|py4j)==" constraints.txt)
   fi
   local venv=$PWD/.venv-$name-$version
   if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
@@ -34,16 +37,19 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
     "$python" -m venv --clear --upgrade-deps "$venv" >/dev/null 2>&1
   fi
   echo "$constraints" >"$venv/constraints.txt"
+  # shellcheck disable=SC2086
   DIST_EXTRA_CONFIG=$PWD/scripts/wheels.cfg "$venv/bin/python" -m pip install -qq --no-compile --upgrade \
     --disable-pip-version-check --prefer-binary -c "$venv/constraints.txt" -e '.[delta,iceberg,image,onnx,plot]' \
-    pyspark obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' onnxruntime pytest pytest-timeout scipy
+    $LATEST duckdb polars obstore pyiceberg-core flask flask-cors hypothesis 'moto[s3]' onnxruntime pytest \
+    pytest-timeout scipy
   "$venv/bin/python" scripts/compile_pyspark_zip.py
-  "$venv/bin/python" -c 'import platform, pyspark; print("Python", platform.python_version(), "Spark", pyspark.__version__)'
+  { "$venv/bin/python" -V; "$venv/bin/python" -m pip freeze | grep -E "^(${LATEST// /|})=="; } | xargs
   # Old PySpark leaves sockets to the garbage collector, and calls deprecated functions of its own dependencies.
+  # New PySpark warns of pandas 3, even where it only passes Arrow batches.
   # shellcheck disable=SC2046
   PATH=$venv/bin:$PATH PYTHONDONTWRITEBYTECODE='' "$venv/bin/python" -m pytest -q -m versions -o cache_dir="$venv/pytest" \
     -W ignore::pytest.PytestUnraisableExceptionWarning -W 'ignore:distutils Version' -W 'ignore:The distutils' \
-    -W ignore:is_datetime64tz_dtype -W ignore:is_categorical_dtype \
+    -W ignore:is_datetime64tz_dtype -W ignore:is_categorical_dtype -W 'ignore:PySpark does not yet fully support pandas' \
     $(grep -rl --include='test_*.py' 'mark\.versions' tests | sort) "$@"
 }
 

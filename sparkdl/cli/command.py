@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -177,6 +178,8 @@ def start_session(name: str, master: str | None = None, *, _settings: Mapping[st
     from sparkdl.data.spark._waits import watch_jobs
     from sparkdl.data.spark.session import is_connect_session, use_driver_python
 
+    # PySpark gives this warning for Arrow functions too, which do not use pandas.
+    warnings.filterwarnings("ignore", "PySpark does not yet fully support pandas", FutureWarning)
     level = "WARN" if logging.getLogger().isEnabledFor(logging.INFO) else "OFF"
     settings = {"spark.app.name": name, **(_settings or {})} | ({} if master is None else {"spark.master": master})
     launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()

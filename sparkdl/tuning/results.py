@@ -78,7 +78,8 @@ class SearchResult:
             *self._searched_hyperparameter_names,
             "error",
         ]
-        return pd.DataFrame(rows, columns=names)
+        errors = pd.Series([r.error for r in self.records], dtype=object)  # pandas 3 would turn None into NaN
+        return pd.DataFrame(rows, columns=names).assign(error=errors)
 
     def to_toml(self) -> UnquotedReprString:
         """Format the best hyperparameters as TOML for a configuration file."""

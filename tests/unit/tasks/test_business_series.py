@@ -49,7 +49,7 @@ def model():
     [
         ("2023-11-27", lambda days: days.month == 12),
         ("2023-12-21", lambda days: (days.month == 12) & (days.day == 24)),
-        ("2023-11-19", lambda days: (days.month == 11) & (days.dayofweek == 3) & (days.day > 21) & (days.day < 29)),
+        ("2023-11-19", lambda days: (days.month == 11) & (days.day_of_week == 3) & (days.day > 21) & (days.day < 29)),
         ("2023-02-24", lambda days: days.is_month_end),
     ],
     ids=["December", "December 24", "fourth Thursday", "month end"],
@@ -111,7 +111,7 @@ def test_closed_hours_and_days_are_zero_but_random_gaps_are_not():
     rows = tabulate(hours, draw_noise(2, len(hours)))
 
     def is_open(times):
-        return times.dt.hour.between(9, 17) & (times.dt.dayofweek < 6)
+        return times.dt.hour.between(9, 17) & (times.dt.day_of_week < 6)
 
     rows = rows[np.where(rows.id == "s0", is_open(rows.t), np.random.default_rng(1).random(len(rows)) < 0.7)]
     result = fit(rows, replace(SPEC, horizon=48)).forecast(rows, quantiles=[0.9])
@@ -121,13 +121,13 @@ def test_closed_hours_and_days_are_zero_but_random_gaps_are_not():
 def test_a_weekday_without_transactions_is_zero_while_sales_grow():
     growing = draw_noise(3, 100) * np.linspace(1, 3, 100) ** 2
     rows = tabulate(DAYS, growing)
-    is_open = {"s0": DAYS.dayofweek != 5, "s1": np.random.default_rng(1).random(100) < 0.8, "s2": DAYS[0] == DAYS}
+    is_open = {"s0": DAYS.day_of_week != 5, "s1": np.random.default_rng(1).random(100) < 0.8, "s2": DAYS[0] == DAYS}
     rows = rows[np.concatenate([*is_open.values()])]
     spec = replace(SPEC, frequency="D", aggregate="sum")
     options = {"quantiles": [0.9], "mean": True}
     for result in fit(rows, spec).forecast(rows, **options), sparkdl.backtest(rows, spec, 2, **options, **BRIEFLY):
         active = result[result.id != "s2"]
-        is_closed = (active.id == "s0") & (active.t.dt.dayofweek == 5)
+        is_closed = (active.id == "s0") & (active.t.dt.day_of_week == 5)
         for name in ("prediction", "mean", "p90"):
             assert (active[name] == 0).tolist() == is_closed.tolist()
 

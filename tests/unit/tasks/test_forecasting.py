@@ -31,7 +31,7 @@ def make_sales(series=20, days=90, seed=0):
         [[f"s{i:02}" for i in range(series)], pd.date_range("2024-01-01", periods=days)], names=["id", "t"]
     ).to_frame(index=False)
     level = np.repeat(10.0 ** rng.uniform(0, 4, series), days)
-    return rows.assign(y=level * (3 + (rows.t.dt.dayofweek >= 5) + 0.2 * rng.normal(size=len(rows))))
+    return rows.assign(y=level * (3 + (rows.t.dt.day_of_week >= 5) + 0.2 * rng.normal(size=len(rows))))
 
 
 def prepare(rows, spec=SPEC):

@@ -219,7 +219,7 @@ def test_one_row_accepts_every_type_of_time(trained, others):
     same = [moment, aware, pd.Timestamp(moment), pd.Timestamp(aware), "2018-03-04", aware.isoformat()]
     same += [np.datetime64(moment, unit) for unit in ("ns", "s", "m", "h")] + [np.str_("2018-03-04 00:00")]
     same += [moment.date(), np.datetime64(moment, "D")]
-    missing = [None, np.nan, pd.NaT, pd.NA, np.datetime64("NaT"), ""]
+    missing = [None, np.nan, pd.NaT, pd.NA, np.datetime64("NaT", "ns"), ""]
     for values, column in ((same, [moment]), (missing, pd.to_datetime([None]))):
         expected = model.predict(pd.DataFrame({"t": column, **others}))
         for value in values:

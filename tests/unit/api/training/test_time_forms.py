@@ -14,6 +14,8 @@ import sparkdl
 from sparkdl.data import Time
 from sparkdl.errors import DataError
 
+pytestmark = pytest.mark.versions
+
 DAYS = pd.date_range("2024-01-01", periods=100)
 DATE = dt.date(2024, 3, 5)
 MIDNIGHT = dt.datetime(2024, 3, 5)
