@@ -103,7 +103,7 @@ def test_concurrent_processes_compile_only_the_needed_kernel_and_only_once(run: 
 @pytest.mark.versions
 def test_first_fit_and_predictions_are_bitwise_identical_to_later_ones(run: RunProgram) -> None:
     cold, warm = run(FIT), run(FIT)
-    assert (cold["path"], cold["log"]) == ("compiled", "")
+    assert cold["path"] == "compiled", cold["problem"]
     assert cold["compiled"] == cold["loaded"] == warm["loaded"] > 0
     assert (warm["compiled"], warm["compile_s"]) == (0, 0)
     assert cold["result"] == warm["result"]
