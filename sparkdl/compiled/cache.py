@@ -133,7 +133,8 @@ class KernelCache:
             with tempfile.TemporaryDirectory(dir=folder) as staging:
                 path = Path(staging, name)
                 path.write_bytes(_compute_checksum(folder / name, payload) + payload)
-                path.chmod(0o644)
+                with suppress(OSError):  # some mounts have fixed modes, which `read` checks
+                    path.chmod(0o644)
                 path.replace(folder / name)
         except OSError as error:
             _warn_not_cached(f"{folder}: {error.strerror}")

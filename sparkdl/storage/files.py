@@ -10,6 +10,7 @@ import re
 import secrets
 import shutil
 import stat
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple, Protocol
@@ -32,6 +33,11 @@ __all__ = [
 ]
 
 log = logging.getLogger(__name__)
+
+# How network and FUSE mounts decline an operation. Errors such as EIO and ENOSPC mean that data was lost.
+UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
+CANNOT_SYNC = (*UNSUPPORTED, errno.EINVAL, errno.EBADF)
+CANNOT_RENAME = (*UNSUPPORTED, errno.EXDEV)
 
 
 class FileInfo(NamedTuple):
@@ -174,7 +180,10 @@ class Files(Protocol):
 
 
 class LocalFiles:
-    """`Files` implementation for local paths and `file:` URLs. `write_bytes` and `rename` sync to disk."""
+    """`Files` implementation for local paths and `file:` URLs.
+
+    `write_bytes` and `rename` sync to disk and are atomic, as far as the mount supports that.
+    """
 
     def read_bytes(self, path: str) -> bytes:
         with open(_require_regular_file(to_local_path(path)), "rb") as f:
@@ -187,7 +196,11 @@ class LocalFiles:
         ancestor = os.path.abspath(to_local_path(path))
         while not os.path.exists(ancestor):
             ancestor = os.path.dirname(ancestor)
-        return shutil.disk_usage(ancestor).free
+        with _ignore_errors(UNSUPPORTED):
+            usage = shutil.disk_usage(ancestor)
+            if usage.total:  # FUSE reports zeros by default
+                return usage.free
+        return sys.maxsize
 
     def create(self, path: str, data: bytes) -> bool:
         target = to_local_path(path)
@@ -212,8 +225,9 @@ class LocalFiles:
             with _add_path_to_errors(target), open(temporary, "xb") as f:
                 f.write(data)
                 f.flush()
-                os.fsync(f.fileno())
-            os.replace(temporary, target)
+                with _ignore_errors(CANNOT_SYNC):
+                    os.fsync(f.fileno())
+            replace_file(temporary, target)
         except BaseException:
             with suppress(FileNotFoundError):
                 os.remove(temporary)
@@ -240,8 +254,52 @@ class LocalFiles:
     def rename(self, source: str, target: str) -> None:
         if self.exists(target):
             raise PathExistsError(f"Cannot rename {source}: {target} exists.")
-        os.rename(to_local_path(source), to_local_path(target))
-        _fsync_folder(os.path.dirname(to_local_path(target)) or ".")
+        source = to_local_path(source)
+        target = to_local_path(target)
+        try:
+            os.rename(source, target)
+        except OSError as e:
+            if e.errno not in CANNOT_RENAME:
+                raise
+            try:
+                _copy_instead_of_renaming(source, target)
+            except BaseException:
+                self.delete(target)
+                raise
+            self.delete(source)
+        _fsync_folder(os.path.dirname(target) or ".")
+
+
+def replace_file(source: str, target: str) -> None:
+    """Move a local file to `target`, which may exist. This is atomic if the mount can rename."""
+    try:
+        os.replace(source, target)
+    except OSError as e:
+        if e.errno not in CANNOT_RENAME:
+            raise
+        _copy_instead_of_renaming(source, target)
+        os.remove(source)
+
+
+def _copy_instead_of_renaming(source: str, target: str) -> None:
+    """Copy a file or folder. Unlike `shutil.copytree`, set no modes or times, which such mounts refuse too."""
+    _warn_no_rename()
+    if os.path.islink(source):
+        os.symlink(os.readlink(source), target)
+    elif os.path.isdir(source):
+        os.mkdir(target)
+        for name in sorted(os.listdir(source)):
+            _copy_instead_of_renaming(os.path.join(source, name), os.path.join(target, name))
+    else:
+        shutil.copyfile(source, target)
+
+
+@functools.cache
+def _warn_no_rename() -> None:
+    log.warning(
+        "An output is on a mount that cannot rename, so it is copied into place, and a killed job may leave it "
+        "incomplete. If the mount is an object store, use the store's URL instead."
+    )
 
 
 def list_folder(files: Files, path: str) -> list[str]:
@@ -304,8 +362,18 @@ def to_local_path(path: str) -> str:
 
 def _fsync_folder(folder: str) -> None:
     """Flush a folder's entries to disk, so that a rename survives a power failure."""
-    handle = os.open(folder, os.O_RDONLY)
+    with _ignore_errors((*CANNOT_SYNC, errno.EACCES, errno.EPERM)):  # a writable folder need not be readable
+        handle = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(handle)
+        finally:
+            os.close(handle)
+
+
+@contextmanager
+def _ignore_errors(errnos: tuple[int, ...]) -> Iterator[None]:
     try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
+        yield
+    except OSError as e:
+        if e.errno not in errnos:
+            raise

@@ -24,7 +24,7 @@ from sparkdl.cli.command import create_parser, parse_columns
 from sparkdl.compiled.fingerprint import _list_portable_settings, cpu_name
 from sparkdl.errors import ConfigError
 from sparkdl.storage._location import Location
-from sparkdl.storage.files import LocalFiles
+from sparkdl.storage.files import LocalFiles, replace_file
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.versions import _list_spark_requirements
 
@@ -78,7 +78,7 @@ def run(args: argparse.Namespace) -> int:
         _announce(f"writing {target}")
         environment.write_archive(Path(staging, target.name))
         _check_output(args.output, args.overwrite)  # it may have appeared in the meantime
-        os.replace(Path(staging, target.name), target)
+        replace_file(os.path.join(staging, target.name), str(target))
         packed = environment.list_versions()
         glibc = environment.find_minimum_glibc()
     system = interpreter.platform + (f" with glibc {glibc} or newer" if glibc else "")
