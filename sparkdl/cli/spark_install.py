@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
+import shlex
 import shutil
 from importlib.util import find_spec
 from pathlib import Path
+from string import Template
 
 from sparkdl.errors import ConfigError
 
 __all__ = ["find_conf_folder", "find_spark_submit", "read_spark_defaults"]
+
+log = logging.getLogger(__name__)
+
+MAX_WRAPPERS = 4  # in a chain
+MAX_WRAPPER_BYTES = 1 << 16
+UNKNOWN = "$?"  # the value of a variable that only running the wrapper would tell
 
 
 def find_spark_submit() -> Path:
@@ -35,7 +44,72 @@ def find_spark_submit() -> Path:
 
 def find_conf_folder() -> Path:
     """Return Spark's configuration folder, which may not exist."""
-    return Path(os.environ.get("SPARK_CONF_DIR") or find_spark_submit().resolve().parent.parent / "conf")
+    if folder := os.environ.get("SPARK_CONF_DIR"):
+        return Path(folder)
+    home, variables = _follow_wrappers()
+    return Path(variables.get("SPARK_CONF_DIR") or home / "conf")
+
+
+def find_spark_home() -> Path:
+    """Return the installation that spark-submit starts, also if spark-submit is a distribution's wrapper script."""
+    return _follow_wrappers()[0]
+
+
+def check_spark_submit() -> None:
+    """Warn if spark-submit hides the site's defaults, which a submission must extend instead of replacing.
+
+    Raises:
+        ConfigError: If there is no spark-submit.
+    """
+    script = find_spark_submit()
+    if not script.is_file():
+        raise ConfigError("spark-submit is neither on the PATH nor in the pyspark package. Set SPARK_HOME.")
+    folder = find_conf_folder()
+    if not folder.is_dir() and ("$" in str(folder) or not (find_spark_home() / "jars").is_dir()):
+        log.warning(
+            "Cannot tell which Spark defaults %s uses, so the site's master is not seen and its lists of shipped files "
+            "may be replaced. Set SPARK_HOME or SPARK_CONF_DIR.",
+            script,
+        )
+
+
+def _follow_wrappers() -> tuple[Path, dict[str, str]]:
+    """Return the installation at the end of the chain of wrappers, as far as it is known, and their variables.
+
+    The scripts are read instead of run, because commands that need no Spark ask too.
+    """
+    script = find_spark_submit().resolve()
+    variables = dict(os.environ)
+    for _ in range(MAX_WRAPPERS):
+        if (script.parent.parent / "jars").is_dir():
+            break
+        words = _read_shell_words(script, variables)
+        paths = (Path(word) for word in words if re.fullmatch(r"/.*/spark-(submit|class)", word))
+        targets = {path.resolve() for path in paths if os.path.isfile(path)} - {script}
+        if len(targets) != 1:
+            break
+        (script,) = targets
+    return script.parent.parent, variables
+
+
+def _read_shell_words(script: Path, variables: dict[str, str]) -> list[str]:
+    """Return the words of a shell script with variables expanded, and add its assignments to `variables` in place."""
+    try:
+        with script.open(encoding="utf-8") as file:
+            text = re.sub(r"(?m)(^|\s)#.*|\\\n", " ", file.read(MAX_WRAPPER_BYTES))
+        words = shlex.split(text.replace(";", " "))
+    except (OSError, ValueError):  # not a script
+        return []
+    assigned: dict[str, str] = {}
+    expanded = []
+    for word in words:
+        with_defaults = re.sub(r"\$\{(\w+):?[-=]([^{}]*)\}", lambda match: variables.get(match[1]) or match[2], word)
+        expanded.append(Template(with_defaults).safe_substitute(variables))
+        name, equals, value = expanded[-1].partition("=")
+        if equals and name.isidentifier():
+            # Two different values mean that the script branches.
+            variables[name] = value if assigned.setdefault(name, value) == value else UNKNOWN
+    return expanded
 
 
 def read_spark_defaults(path: str | None = None) -> dict[str, str]:

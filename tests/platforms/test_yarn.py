@@ -6,6 +6,7 @@ An application costs up to a minute, so each makes several checks, and they run 
 from __future__ import annotations
 
 import datetime
+import json
 import os
 import re
 import shlex
@@ -50,12 +51,14 @@ output = { model = "/models/encoded" }
 [data]
 train = "hdfs:///data/texts.csv"
 features = ["a", "b"]
-label = "label"
 columns.a = { kind = "text", encoder = "encoder" }
 columns.b = { kind = "text", encoder = "hdfs:///data/encoder" }
 """
+# The driver finds this column only if its arguments survive YARN's substitutions and the container's shell.
+LABEL = "{{USER}} <CPS> <LOG_DIR> $HOME `true` \\ 'a' \"b\" %41 \u00e9"
+SET_LABEL = shlex.quote(f"--set=data.label={json.dumps(LABEL, ensure_ascii=False)}")
 BACKGROUND = {
-    "threads": f"{SUBMIT} --conf spark.yarn.appMasterEnv.HOME=/proc/none train encode.toml",
+    "threads": f"{SUBMIT} --conf spark.yarn.appMasterEnv.HOME=/proc/none train encode.toml {SET_LABEL}",
     "retrain": f"{SUBMIT} retrain retrain.toml --from 2013-01-04 --to 2013-01-05",
     "no libraries": f"{SUBMIT} --conf spark.pyspark.python=./bare/python doctor",
 }
@@ -91,7 +94,7 @@ def write_data(folder: Path) -> None:
     """Write the income data, texts, an encoder, and a Delta table of five days. The last is nearly empty."""
     shutil.copytree(ROOT / "data/income", folder / "income")
     texts = ["good day", "bad night"] * 20
-    pd.DataFrame({"a": texts, "b": texts, "label": [1, 0] * 20}).to_csv(folder / "texts.csv", index=False)
+    pd.DataFrame({"a": texts, "b": texts, LABEL: [1, 0] * 20}).to_csv(folder / "texts.csv", index=False)
     shutil.copytree(GOLDEN / "bert", folder / "encoder")
     days = [datetime.date(2013, 1, day) for day in range(1, 6)]
     parts = [pd.read_parquet(ROOT / f"data/flights/day={day}").assign(day=day) for day in days]

@@ -11,7 +11,7 @@ from pathlib import Path
 import sparkdl
 from sparkdl import versions
 from sparkdl._text import format_suggestion
-from sparkdl.cli.spark_install import find_spark_submit
+from sparkdl.cli.spark_install import find_spark_home
 from sparkdl.errors import ConfigError
 
 DISTRIBUTION = "sparkdl-train"
@@ -76,7 +76,7 @@ def choose_spark_version(requested: str | None) -> str:
         ConfigError: If the version is malformed or cannot be found.
     """
     if requested is None:
-        home = find_spark_submit().resolve().parent.parent
+        home = find_spark_home()
         jar = next(home.glob("jars/spark-core_*.jar"), None)
         if jar is None:
             raise ConfigError(f"Cannot tell the Spark version of {home}. Pass the cluster's, as in --spark 3.5.5.")

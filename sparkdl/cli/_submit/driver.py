@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
+from urllib.parse import quote, unquote
 
 YARN_LIMIT = 16_384  # the ResourceManager stores the diagnostics of thousands of applications
 KUBERNETES_LIMIT = 4096
@@ -40,6 +41,20 @@ CLUSTER_FAILURE = re.compile(
 )
 
 Write = tuple[str, str]  # "stdout" or "stderr", and the text
+
+
+def encode_argument(word: str) -> str:
+    """Percent-encode an argument of the driver, so that it arrives unchanged.
+
+    YARN replaces `{{`, `}}` and names such as `<CPS>` in a container's command. It then runs the command inside double
+    quotes, where Spark's escaping misses backticks and backslashes. Kubernetes replaces `$(NAME)` and `$$`.
+    """
+    return quote(word, safe="/:=,@+*[]", errors="surrogateescape")
+
+
+def decode_argument(word: str) -> str:
+    """Invert `encode_argument`."""
+    return unquote(word, errors="surrogateescape")
 
 
 def format_outcome(code: int, writes: Iterable[Write], limit: int) -> str:
@@ -212,6 +227,7 @@ def _find_member(members: Any, name: str) -> Any:
 
 def run_driver(module: str) -> int:
     """Run the command that `module` implements and return its exit code. The outcome is reported when Python exits."""
+    sys.argv[1:] = map(decode_argument, sys.argv[1:])
     driver = _Driver()
     atexit.register(driver.report)  # the first handler runs last, after the command's own cleanup
     driver.run(module)

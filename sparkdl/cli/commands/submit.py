@@ -30,7 +30,7 @@ from sparkdl.cli._submit import driver
 from sparkdl.cli._submit.outcome import ClusterLog, build_logging_env_vars
 from sparkdl.cli._submit.shipping import ENVIRONMENT, locate_environment, merge_shipped_files, zip_package
 from sparkdl.cli.command import add_key_value_option, build_quiet_jvm_env_vars, create_parser
-from sparkdl.cli.spark_install import find_spark_submit, read_spark_defaults
+from sparkdl.cli.spark_install import check_spark_submit, find_spark_submit, read_spark_defaults
 from sparkdl.config import find_relative_paths, load
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data._tables.opening import is_table_name
@@ -78,6 +78,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Write the files to ship to a temporary folder, run spark-submit and return the command's exit code."""
+    check_spark_submit()
     properties = _read_spark_properties(args)
     parse_security(properties)  # applies the site's redaction patterns
     redact(args.conf, "options")  # registers the values that they match, so that messages mask them
@@ -86,7 +87,7 @@ def run(args: argparse.Namespace) -> int:
     try:
         command = build_command(args, staging)
         if args.dry_run or args.verbose:
-            print(shlex.join(map(redact_text, command)), flush=True)
+            print(_format_command(command, len(args.command) if _is_cluster_mode(properties) else 0), flush=True)
         keep = args.dry_run
         if args.dry_run:
             return 0
@@ -141,7 +142,15 @@ def build_command(args: argparse.Namespace, staging_dir: Path) -> list[str]:
     flags += shipped.items()
     flags += [("--conf", f"{key}={value}") for key, value in (conf | overrides).items()]
     words = [word for flag, value in flags if value for word in (flag, value)]
-    return [str(find_spark_submit()), *words, *args.passthrough, str(launcher), *command]
+    arguments = map(driver.encode_argument, command) if cluster_mode else command
+    return [str(find_spark_submit()), *words, *args.passthrough, str(launcher), *arguments]
+
+
+def _format_command(command: list[str], num_encoded: int) -> str:
+    """Quote a command for a shell and mask its credentials. Its last `num_encoded` words are percent-encoded."""
+    start = len(command) - num_encoded
+    masked = (redact_text(driver.decode_argument(word)) for word in command[start:])
+    return shlex.join([*map(redact_text, command[:start]), *map(driver.encode_argument, masked)])
 
 
 def _build_cluster_launcher(name: str) -> str:

@@ -15,7 +15,10 @@ import pytest
 import sparkdl
 from sparkdl import credentials
 from sparkdl.__main__ import main
+from sparkdl.cli._packing.requirements import choose_spark_version
+from sparkdl.cli._submit.driver import decode_argument
 from sparkdl.cli.commands.submit import build_command, parse_args
+from sparkdl.cli.spark_install import read_spark_defaults
 from sparkdl.errors import ConfigError
 from tests.support.spark_processes import ROOT, environment
 
@@ -121,6 +124,59 @@ def test_invalid_job_is_rejected_before_submission(
     assert not list(Path().glob("sparkdl-submit-*"))
 
 
+def test_cluster_mode_arguments_hold_nothing_that_yarn_or_kubernetes_rewrites() -> None:
+    arguments = ["predict", "/m", "/a b/\u00e9\udcff%41", "/out", "--option", "x={{A}}<CPS>$(B)$$`c`\\'\"\n"]
+    sent = build(f"{YARN} --no-package {shlex.join(arguments)}")[-len(arguments) :]
+    assert re.fullmatch(r"[-\w/=%]+", "".join(sent), re.ASCII)
+    assert list(map(decode_argument, sent)) == arguments
+    assert build(f"--no-package {shlex.join(arguments)}")[-len(arguments) :] == arguments
+
+
+def test_dry_run_masks_credentials_in_encoded_arguments(capsys: pytest.CaptureFixture[str]) -> None:
+    option = 'data.options={password="made up$1"}'
+    train = ["train", "--data", "/a.csv", "--label", "y", "--output", "/m", "--set", option]
+    assert main(["submit", "--dry-run", "--no-package", *YARN.split(), *train]) == 0
+    assert re.search(r"password=(%22)?\*\*\*(%22)?%7D'?$", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "master"),
+    [
+        ('# it\'s not /old/bin/spark-submit\nexec ROOT/spark/bin/spark-submit "$@"', "yarn"),
+        ('export SPARK_HOME="${SPARK_HOME:-ROOT/spark}"; exec "$SPARK_HOME"/bin/spark-submit "$@"', "yarn"),
+        ('exec ROOT/next/spark-submit "$@"', "yarn"),
+        ('SPARK_CONF_DIR=ROOT/etc \\\n  exec ROOT/spark/bin/spark-submit "$@"', "k8s"),
+        ('exec "$(locate-spark)/bin/spark-submit" "$@"', None),
+        ('SPARK_CONF_DIR=$(locate-conf) exec ROOT/spark/bin/spark-submit "$@"', None),
+        ('if [ "$V" = 2 ]; then H=/two; else H=ROOT/spark; fi; exec $H/bin/spark-submit "$@"', None),
+    ],
+    ids=["literal", "variable", "chain", "own-conf", "computed", "computed-conf", "branches"],
+)
+def test_site_defaults_are_found_behind_a_wrapper_or_a_warning_says_so(
+    wrapper: str, master: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    contents = {
+        "bin/spark-submit": wrapper,
+        "next/spark-submit": 'exec ROOT/spark/bin/spark-submit "$@"',
+        "spark/bin/spark-submit": "",
+        "spark/jars/spark-core_2.13-4.0.1.jar": "",
+        "spark/conf/spark-defaults.conf": "spark.master yarn",
+        "etc/spark-defaults.conf": "spark.master k8s",
+    }
+    for name, text in contents.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(f"#!/bin/sh\n{text}\n".replace("ROOT", str(tmp_path)))
+        Path(name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    for name in ("SPARK_HOME", "SPARK_CONF_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    assert main(["submit", "--dry-run", "--no-package", "doctor"]) == 0
+    assert build("--no-package doctor")[0] == str(tmp_path / "bin/spark-submit")
+    assert read_spark_defaults().get("spark.master") == master
+    assert ("Set SPARK_HOME" in caplog.text) == (master is None)
+    assert master is None or choose_spark_version(None) == "4.0.1"
+
+
 def test_dry_run_masks_credentials(capsys: pytest.CaptureFixture[str]) -> None:
     assert (
         main(["submit", "--dry-run", "--no-package", "--conf", "spark.hadoop.fs.s3a.secret.key=made-up-1", "doctor"])
@@ -155,7 +211,7 @@ def test_documented_cluster_recipes_build() -> None:
 def test_cluster_mode_driver_needs_only_the_shipped_files(tmp_path: Path) -> None:
     """Copies the files into an empty working directory, as YARN and Kubernetes do, and runs the driver there."""
     keys = [f"data.{split}={ROOT}/data/wine/{split}.parquet" for split in ("train", "test")]
-    keys += [f"output.model={tmp_path}/model", "training.backend=threads", "training.epochs=1"]
+    keys += [f"output.model={tmp_path}/{{{{model}}}}", "training.backend=threads", "training.epochs=1"]
     command = build(f"{YARN} train config.toml " + shlex.join(f"--set={key}" for key in keys))
     launcher, *arguments = command[command.index("train") - 1 :]
     Path("container").mkdir()
@@ -164,5 +220,5 @@ def test_cluster_mode_driver_needs_only_the_shipped_files(tmp_path: Path) -> Non
     Path("config.toml").unlink()
     env = environment(PYTHONPATH="sparkdl.zip")
     subprocess.run([sys.executable, Path(launcher).name, *arguments], cwd="container", env=env, check=True, timeout=500)
-    assert len(sparkdl.load(str(tmp_path / "model")).classes) == 3
-    assert (tmp_path / "model/report.html").exists()
+    assert len(sparkdl.load(str(tmp_path / "{{model}}")).classes) == 3
+    assert (tmp_path / "{{model}}/report.html").exists()
