@@ -45,6 +45,10 @@ from_pypi() { # PACKAGE==VERSION...: into env/, for packages whose requirements 
   env/bin/uv pip install --quiet --python env/bin/python "$@"
 }
 
+as_wheels() { # PACKAGE==VERSION...: without their dependencies, for tests that install them
+  DIST_EXTRA_CONFIG=$project/scripts/wheels.cfg "$project/.venv/bin/python" -m pip wheel -qq --no-deps "$@"
+}
+
 downloads=()
 download() { # FOLDER COMMAND...: run the command in that folder, in the background, unless it has succeeded there before
   local folder=$SPARKDL_PLATFORM_TOOLS/$1
@@ -71,6 +75,7 @@ download servers from_conda kubernetes-server=1.34.3 kubernetes-client=1.34.3 et
 MAVEN_OPTS=-XX:TieredStopAtLevel=4 download connectors from_maven org.apache.hadoop:hadoop-{aws,azure}:3.5.0
 download azurite from_npm azurite@3.35.0
 download airflow from_pypi apache-airflow-core==3.3.2 apache-airflow-providers-standard==1.21.0
+download clients as_wheels pyspark-client==4.3.0 pyspark==4.1.4 py4j==0.10.9.9
 for pid in "${downloads[@]}"; do wait "$pid"; done
 
 # A test that runs pip enters this machine's network through the descriptor.

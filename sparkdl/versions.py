@@ -45,11 +45,13 @@ FIRST_UNSUPPORTED_SPARK = (5, 0)
 
 
 def check_supported_versions() -> None:
-    """Check that the Python and PySpark versions are supported. PySpark is optional and is not imported.
+    """Check the operating system and the Python and PySpark versions. PySpark is optional and is not imported.
 
     Raises:
-        MissingDependencyError: If either version is unsupported. This is an ImportError.
+        MissingDependencyError: If one of them is unsupported. This is an ImportError.
     """
+    if sys.platform == "win32":
+        raise MissingDependencyError("sparkdl requires Linux or macOS, but this is Windows. Install it in WSL 2.")
     interpreter = f"{sys.executable or 'the interpreter'} on {os.uname().nodename}"
     if sys.version_info[:2] < PYTHON:
         raise MissingDependencyError(

@@ -42,7 +42,8 @@ UNGUARDED = 64  # exit code of a child whose main script lacks the `__main__` gu
 PRELOADED = ["sparkdl.strategies", "sparkdl.api.training.fit"]  # imported once, by the fork server
 IN_FILE_BYTES = 16 << 20  # arrays of at least this size are passed as files
 RANK_DESCRIPTORS = 3  # on the driver: two pipes to the process, and its connection
-THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")  # BLAS thread limits
+# BLAS thread limits. Apple's Accelerate reads only the second, and the other libraries also read the first.
+THREADS = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 
 class ProcessBackend(LocalBackend):
@@ -176,7 +177,8 @@ class _WorkerProcesses:
 def new_process(target: Callable[..., None], args: tuple[Any, ...], name: str) -> BaseProcess:
     """Create an unstarted daemon process that is forked from the shared fork server."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(PRELOADED)
+    # On macOS, system libraries such as NumPy's BLAS may crash after a fork if they were used before it.
+    context.set_forkserver_preload([] if sys.platform == "darwin" else PRELOADED)
     _start_fork_server()
     return context.Process(target=target, args=args, name=name, daemon=True)
 
@@ -186,7 +188,8 @@ def _start_fork_server() -> None:
 
     Otherwise every process would start one BLAS thread per core and oversubscribe the machine.
     """
-    added = {} if any(name in os.environ for name in THREADS) else {THREADS[0]: "1"}
+    is_limited = any(name in os.environ for name in THREADS)
+    added = {} if is_limited else dict.fromkeys(THREADS[:2], "1")
     os.environ.update(added)
     try:
         forkserver.ensure_running()

@@ -172,6 +172,7 @@ def build_quiet_jvm_env_vars() -> dict[str, str]:
 
 def start_session(name: str, master: str | None = None, *, _settings: Mapping[str, str] | None = None) -> SparkSession:
     """Get or create the Spark session of a command. Spark runs locally unless a master is configured."""
+    import pyspark
     from pyspark.sql import SparkSession
 
     from sparkdl.data.spark._waits import watch_jobs
@@ -182,6 +183,11 @@ def start_session(name: str, master: str | None = None, *, _settings: Mapping[st
     launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()
     is_new = SparkSession.getActiveSession() is None
     if is_new and not launched:  # this process starts the JVM
+        if not hasattr(pyspark, "SparkContext"):
+            raise ConfigError(
+                "This command needs Spark, but the installed PySpark is only a Spark Connect client. "
+                "Set SPARK_REMOTE to the server's URL, such as sc://cluster:15002."
+            )
         os.environ.update(build_quiet_jvm_env_vars())
         # PySpark's default, "pyspark-shell", would turn on a progress bar that overwrites ours.
         settings["spark.ui.showConsoleProgress"] = "false"

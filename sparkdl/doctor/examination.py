@@ -16,6 +16,7 @@ from sparkdl.data.spark.session import is_connect_session
 from sparkdl.doctor.checks import HostInfo, check_hosts, check_network
 from sparkdl.doctor.findings import CheckResult, Diagnosis
 from sparkdl.doctor.host import inspect_host
+from sparkdl.doctor.installation import check_pyspark_installation
 from sparkdl.doctor.tasks import (
     count_running_tasks,
     get_task_memory_limit,
@@ -51,7 +52,7 @@ def check_cluster_readiness(
     if is_connect_session(spark):
         raise ConfigError("Cluster checks do not work over Spark Connect. Run `sparkdl submit doctor` on the cluster.")
     context, backend = spark.sparkContext, SparkBackend(spark)
-    findings = [*_check_java_and_spark_versions(context)]
+    findings = [*check_pyspark_installation(), *_check_java_and_spark_versions(context)]
     slots = wait_for_slots(backend, workers)
     findings.append(CheckResult("dynamic allocation", "ok", "on" if slots.dynamic else "off"))
     if slots.dynamic:  # executors start on demand

@@ -7,26 +7,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession
 
 from sparkdl.backends.rendezvous import select_interface_toward_driver
-from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config import Config, MeasuredNetworkSpeeds, NetworkLinkConfig
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.doctor.checks import find_min_task_memory
 from sparkdl.doctor.network import NetworkProbeResult
-from sparkdl.doctor.tasks import (
-    count_running_tasks,
-    get_task_memory_limit,
-    inspect_executors,
-    run_in_spark_tasks,
-    run_network_probe,
-    task_cpus,
-    wait_for_slots,
-)
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn import Sequential
 from sparkdl.planner.conditions import ClusterProfile
@@ -56,6 +45,18 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
         TrainingError: If tasks cannot run or cannot reach each other.
         ConfigError: If the model cannot be benchmarked, or one of its layers does not fit a task's memory.
     """
+    # The Connect-only client package cannot import these.
+    from sparkdl.backends.spark.classic.backend import SparkBackend
+    from sparkdl.doctor.tasks import (
+        count_running_tasks,
+        get_task_memory_limit,
+        inspect_executors,
+        run_in_spark_tasks,
+        run_network_probe,
+        task_cpus,
+        wait_for_slots,
+    )
+
     context = spark.sparkContext
     backend = SparkBackend(spark)
     slots = wait_for_slots(backend, config.training.workers)
@@ -93,7 +94,7 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
         slots.capacity if slots.dynamic else tasks,
         slots.dynamic,
         task_cpus(context),
-        _time_empty_job(context, tasks),
+        _time_empty_job(partial(run_in_spark_tasks, context, _run_empty_task, tasks)),
         memory_bytes,
     )
 
@@ -144,12 +145,12 @@ def _to_network_speed_config(cost: LinkCost) -> NetworkLinkConfig:
     return NetworkLinkConfig(cost.alpha * 1e6, 8e-9 / cost.beta, cost.gamma)
 
 
-def _time_empty_job(context: SparkContext, tasks: int) -> float:
+def _time_empty_job(run_job: Callable[[], object]) -> float:
     """Return the duration of the fastest of several empty Spark jobs. The first ones warm up the JVM."""
     laps = []
     for _ in range(JOBS):
         start = time.perf_counter()
-        run_in_spark_tasks(context, _run_empty_task, tasks)
+        run_job()
         laps.append(time.perf_counter() - start)
     return min(laps)
 

@@ -12,13 +12,15 @@ import re
 import subprocess
 import threading
 from collections.abc import Sequence
-
-from pyspark.sql import SparkSession
+from typing import TYPE_CHECKING
 
 from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
 from sparkdl.config import load
-from sparkdl.data.spark.errors import SPARK_ENDED, summarize_error
-from sparkdl.doctor import CheckResult, Diagnosis, check_cluster_readiness
+from sparkdl.doctor import CheckResult, Diagnosis
+from sparkdl.doctor.installation import check_pyspark_installation
+
+if TYPE_CHECKING:  # PySpark is imported only after its installation has been checked
+    from pyspark.sql import SparkSession
 
 START_TIMEOUT_S = 90.0
 MIN_JAVA = 17
@@ -48,19 +50,37 @@ def run(args: argparse.Namespace) -> int:
 
 def _diagnose(args: argparse.Namespace) -> tuple[str, int]:
     """Run the cluster checks. Return their results as text, and the exit code."""
+    diagnosis = _check_client() or _check_cluster(args)
+    text = json.dumps(diagnosis.to_json(), indent=1) if args.json else str(diagnosis)
+    return text, 0 if diagnosis.is_ready_for_training else 1
+
+
+def _check_client() -> Diagnosis | None:
+    """Return the diagnosis of a PySpark that is broken or only a Spark Connect client, and otherwise None."""
+    installation = Diagnosis(tuple(check_pyspark_installation()))
+    if not installation.is_ready_for_training:
+        return installation
+    if [finding.status for finding in installation.findings] == ["ok"] and "PYSPARK_GATEWAY_PORT" not in os.environ:
+        remedy = "run `sparkdl submit doctor` on the cluster"
+        unchecked = CheckResult("Spark", "warning", "a Spark Connect client cannot check the cluster", remedy)
+        return Diagnosis((*installation.findings, unchecked))
+    return None
+
+
+def _check_cluster(args: argparse.Namespace) -> Diagnosis:
+    from sparkdl.data.spark.errors import SPARK_ENDED
+    from sparkdl.doctor import check_cluster_readiness
+
     config = load(args.conf, args.set, args.allow_code) if args.conf else None
     master = getattr(args, "master", None)  # the job script of 0.1.0 has no such option
     spark = _try_start_spark_session(master)
     if isinstance(spark, CheckResult):
-        diagnosis = Diagnosis((spark,))
-    else:
-        workers = args.workers or (config.training.workers if config else 0)
-        try:
-            diagnosis = check_cluster_readiness(spark, workers, getattr(config and config.strategy, "network", None))
-        except SPARK_ENDED as e:
-            diagnosis = Diagnosis((_describe_spark_failure(e, master),))
-    text = json.dumps(diagnosis.to_json(), indent=1) if args.json else str(diagnosis)
-    return text, 0 if diagnosis.is_ready_for_training else 1
+        return Diagnosis((spark,))
+    workers = args.workers or (config.training.workers if config else 0)
+    try:
+        return check_cluster_readiness(spark, workers, getattr(config and config.strategy, "network", None))
+    except SPARK_ENDED as e:
+        return Diagnosis((_describe_spark_failure(e, master),))
 
 
 def _try_start_spark_session(master: str | None) -> SparkSession | CheckResult:
@@ -84,6 +104,8 @@ def _try_start_spark_session(master: str | None) -> SparkSession | CheckResult:
 
 
 def _describe_spark_failure(error: Exception, master: str | None) -> CheckResult:
+    from sparkdl.data.spark.errors import summarize_error
+
     remedy = f"check that {master or 'spark.master'} is correct, running and reachable from this machine"
     return CheckResult("Spark", "error", " ".join(summarize_error(error).split()), remedy)
 

@@ -170,8 +170,9 @@ class TlsStream(Stream):
 def wrap_socket(sock: socket.socket, tls: Tls | None, server_name: str | None) -> Stream:
     """Wrap a socket in a non-blocking stream. `server_name` is None on the listening side."""
     sock.setblocking(False)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if hasattr(socket, "TCP_KEEPIDLE"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
+    with suppress(OSError):  # macOS refuses options once the peer has reset the connection; the first read reports that
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if hasattr(socket, "TCP_KEEPIDLE"):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
     return PlainStream(sock) if tls is None else TlsStream(sock, tls, server_name)

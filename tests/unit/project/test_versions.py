@@ -51,6 +51,11 @@ def test_old_python_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
         versions.check_supported_versions()
 
 
+def test_windows_is_rejected_before_any_posix_module_is_imported() -> None:
+    hide = "import os, sys; del os.uname; sys.modules.update(fcntl=None, resource=None); sys.platform = 'win32'"
+    assert "Install it in WSL 2" in run_python(f"{hide}; import sparkdl")
+
+
 def test_oldest_environment_pins_the_declared_lower_bounds() -> None:
     project = versions.tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
@@ -71,7 +76,7 @@ def test_oldest_environment_pins_the_declared_lower_bounds() -> None:
 def test_backend_imports_without_the_other_backends_library(
     missing: str, backend: str, environment: dict[str, str]
 ) -> None:
-    code = f"from sparkdl import fit, load; import sparkdl.cli.job, sparkdl.backends.spark.{backend}.backend"
+    code = f"from sparkdl import fit, load, plan; import sparkdl.cli.job, sparkdl.backends.spark.{backend}.backend"
     assert run_python(f"import sys; sys.modules[{missing!r}] = None; {code}", **environment) == ""
 
 
