@@ -37,7 +37,7 @@ DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incuba
 # Many containers set this variable, which adds seconds of bytecode compilation to every worker's startup.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help env test-env run test test-long test-notebooks test-connectors test-platforms test-versions check format docs bench dist clean
+.PHONY: help env test-env run test test-long test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/\1\t\2/' | expand -t 16
@@ -71,6 +71,10 @@ test-connectors: test-env ## test against Spark's Delta and Iceberg connectors; 
 
 test-platforms: test-env ## test on real clusters, schedulers and stores; needs root, Maven, micromamba, npm
 	@bash scripts/test_platforms.sh $(ARGS)
+
+test-arm: ## test kernels and small fits on an emulated ARM processor; needs Debian 12
+	@$(INSTALL)
+	@bash scripts/test_arm.sh $(ARGS)
 
 test-versions: ## run selected tests on the oldest and newest supported Python and Spark
 	@$(ENSURE_JAVA)

@@ -9,7 +9,7 @@ import pytest
 from tests.support.spark_processes import ROOT
 
 ALWAYS = ["run", "test", "check", "test-long"]
-CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms"]
+CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms", "test-arm"]
 # The real targets take an hour, and include this test.
 MAKEFILE = f"""
 {" ".join([*ALWAYS, *CONDITIONAL])}:
