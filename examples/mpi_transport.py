@@ -77,9 +77,6 @@ class MPITransport(Transport):
         self.poll(lambda: any(self.comm.iprobe(peer, HEADER) for peer in peers) or time.monotonic() >= end)
         return next((peer for peer in peers if self.comm.iprobe(peer, HEADER)), None)
 
-    def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> None:
-        return None
-
     def abort(self, reason: str) -> None:
         if self.failure is None:
             self.failure = f"rank {self.rank} failed: {reason}"

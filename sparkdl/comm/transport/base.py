@@ -119,7 +119,6 @@ class Transport(ABC):
                 from that peer raises CommError.
         """
 
-    @abstractmethod
     def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
         """Return the shared memory (arena) that a subset of the ranks uses for collectives.
 
@@ -127,8 +126,9 @@ class Transport(ABC):
             ranks: The ranks of the subset, which must include this rank.
 
         Returns:
-            This rank's view of the memory, or None if the transport does not support shared memory.
+            This rank's view of the memory, or None if the transport has no shared memory, which is the default.
         """
+        return None
 
     @abstractmethod
     def abort(self, reason: str) -> None:
