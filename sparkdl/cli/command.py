@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -172,16 +173,24 @@ def build_quiet_jvm_env_vars() -> dict[str, str]:
 
 def start_session(name: str, master: str | None = None, *, _settings: Mapping[str, str] | None = None) -> SparkSession:
     """Get or create the Spark session of a command. Spark runs locally unless a master is configured."""
+    import pyspark
     from pyspark.sql import SparkSession
 
     from sparkdl.data.spark._waits import watch_jobs
     from sparkdl.data.spark.session import is_connect_session, use_driver_python
 
+    # PySpark gives this warning for Arrow functions too, which do not use pandas.
+    warnings.filterwarnings("ignore", "PySpark does not yet fully support pandas", FutureWarning)
     level = "WARN" if logging.getLogger().isEnabledFor(logging.INFO) else "OFF"
     settings = {"spark.app.name": name, **(_settings or {})} | ({} if master is None else {"spark.master": master})
     launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()
     is_new = SparkSession.getActiveSession() is None
     if is_new and not launched:  # this process starts the JVM
+        if not hasattr(pyspark, "SparkContext"):
+            raise ConfigError(
+                "This command needs Spark, but the installed PySpark is only a Spark Connect client. "
+                "Set SPARK_REMOTE to the server's URL, such as sc://cluster:15002."
+            )
         os.environ.update(build_quiet_jvm_env_vars())
         # PySpark's default, "pyspark-shell", would turn on a progress bar that overwrites ours.
         settings["spark.ui.showConsoleProgress"] = "false"
