@@ -14,7 +14,7 @@ from pyspark import SparkContext, cloudpickle
 
 from sparkdl import resources
 from sparkdl.backends.base import TaskSlots
-from sparkdl.backends.spark.allocation import _read_task_cpus, uses_dynamic_allocation
+from sparkdl.backends.spark.allocation import read_task_cpus, uses_dynamic_allocation
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.errors import translate_spark_error
@@ -126,7 +126,7 @@ def count_running_tasks(context: SparkContext) -> int:
 
 def task_cpus(context: SparkContext) -> float:
     """Return the number of cores per task (spark.task.cpus), as an int if it is whole."""
-    cpus = _read_task_cpus(context.getConf().get)
+    cpus = read_task_cpus(context.getConf().get)
     return int(cpus) if cpus.denominator == 1 else float(cpus)
 
 
@@ -140,5 +140,5 @@ def get_task_memory_limit(context: SparkContext) -> int | None:
     heap = megabytes(conf.get("spark.executor.memory", "1g"))
     default_overhead = max(OVERHEAD_MB, float(conf.get("spark.executor.memoryOverheadFactor", factor) or factor) * heap)
     overhead = megabytes(conf.get("spark.executor.memoryOverhead", f"{int(default_overhead)}m"))
-    tasks = max(1, int(conf.get("spark.executor.cores", "1") or 1) // _read_task_cpus(conf.get))
+    tasks = max(1, int(conf.get("spark.executor.cores", "1") or 1) // read_task_cpus(conf.get))
     return int(overhead + megabytes(conf.get("spark.executor.pyspark.memory", "0"))) * (1 << 20) // tasks

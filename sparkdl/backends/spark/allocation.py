@@ -22,7 +22,7 @@ def uses_dynamic_allocation(get_setting: GetSetting) -> bool:
     return not local and str(get_setting("spark.dynamicAllocation.enabled", "false")).strip().lower() == "true"
 
 
-def _read_task_cpus(get_setting: GetSetting) -> Fraction:
+def read_task_cpus(get_setting: GetSetting) -> Fraction:
     """Return spark.task.cpus, which may be fractional. It is exact, so that one core has ten slots of 0.1."""
     return Fraction(str(get_setting("spark.task.cpus", "1") or 1))
 
@@ -43,7 +43,7 @@ def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskS
     def read_int_setting(key: str) -> int:
         return int(get_setting(f"spark.{key}", "0") or 0)
 
-    task_cpus = _read_task_cpus(get_setting)
+    task_cpus = read_task_cpus(get_setting)
     per_executor = max(1, read_int_setting("executor.cores") // task_cpus)
     standalone = master.startswith(("spark://", "local-cluster"))
     limits = [read_int_setting("cores.max") // task_cpus] if standalone else []

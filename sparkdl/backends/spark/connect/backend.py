@@ -20,7 +20,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots
-from sparkdl.backends.spark.allocation import _read_task_cpus, estimate_task_capacity, uses_dynamic_allocation
+from sparkdl.backends.spark.allocation import estimate_task_capacity, read_task_cpus, uses_dynamic_allocation
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.connect.jobs import ConnectJobTracker, ConnectTrainingJob
 from sparkdl.backends.spark.connect.values import (
@@ -142,7 +142,7 @@ class ConnectBackend(BaseSparkBackend):
                 .mapInArrow(partial(_probe_driver_reachability, address), REACHED)
                 .toArrow()
             )
-        cpus = _read_task_cpus(get_setting)
+        cpus = read_task_cpus(get_setting)
         unreached = "" if all(probes["reached"].to_pylist()) else host
         return estimate_task_capacity(max(1, probes.num_rows // cpus), get_setting)._replace(unreached=unreached)
 
