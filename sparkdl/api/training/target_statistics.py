@@ -55,7 +55,9 @@ Baseline = Callable[[Array], Array]  # predicts the targets (N, C) of encoded ro
 def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint, is_default: bool) -> None:
     """Fit the target statistics of a new model, or update those of a fine-tuned one, in `shards.info`.
 
-    `is_default` says whether a new model gets them if `DataSpec.target_statistics` is not set.
+    `is_default` says whether a new model gets them if `DataSpec.target_statistics` is not set. It then gets them if,
+    in some column, values with 2 to 49 rows make up a tenth of the rows and explain 2 % of the label's variance beyond
+    a linear model of the numeric columns.
 
     Raises:
         ConfigError: If they are requested for labels or columns that cannot have them.
