@@ -157,7 +157,11 @@ def _list_lost_periods(spec: TimeSeries, grid: Frequency, origin: Times) -> Arra
 
 
 def _find_end(cells: Array, counts: Array, max_missing: float) -> int:
-    """Return the last complete period, given the number of rows in each part of the recent ones."""
+    """Return the last complete period, given the number of rows in each part of the recent ones.
+
+    The last period is incomplete if `MIN_LONGER_PERIODS` of the earlier ones have later rows than it has, and these are
+    over the share `max_missing` of their rows.
+    """
     if not len(cells):
         return NEVER
     last, reached = divmod(int(cells.max()), PARTS)
