@@ -26,7 +26,7 @@ class Auto(Strategy):
     A step costs milliseconds with allreduce, and tenths of a second with tree aggregation, which runs a Spark job per
     step. Allreduce needs a task slot for every worker at once (on fixed or dynamically allocated executors), and
     executors that can connect to each other and to the driver. Otherwise the fit uses tree aggregation. Threads of one
-    process always use tree aggregation, which has no overhead there.
+    process use tree aggregation, which has no overhead there, unless they must synchronize batch normalization.
     """
 
     def placement(self, workers: int) -> Placement:
