@@ -137,7 +137,7 @@ class CheckpointConfig:
         folder: Checkpoint directory. None disables checkpoints.
         every_steps: Interval between checkpoints in optimizer steps. 0 disables this trigger.
         every_epochs: Interval between checkpoints in epochs. 0 disables this trigger.
-        keep_last: Number of most recent checkpoints to keep.
+        keep_last: Number of most recent checkpoints to keep. If some are incremental, as many full ones are kept.
         keep_best: A metric, such as "val_loss", whose best checkpoint is also kept.
         mode: Whether "min" or "max" of `keep_best` is better. "auto" infers it from the metric's name.
         resume: "auto" resumes from the newest checkpoint in `folder`, "never" starts from scratch, and a path resumes
