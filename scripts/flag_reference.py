@@ -90,15 +90,31 @@ def _quote_code(match: re.Match[str]) -> str:
     return f"`{match[0]}`" if match[1] else match[0]
 
 
+def format_shared_flags(title: str, flags: Sequence[str]) -> str:
+    """Format the sentence that refers to an earlier command for the meaning of these flags."""
+    anchor = title.replace(" ", "-")
+    names = ", ".join(f"`{flag}`" for flag in flags)
+    return f"As in [`{title.removeprefix('sparkdl ')}`](#{anchor}): {names}.\n"
+
+
 def render_page() -> str:
-    """Return the text of the page."""
+    """Return the text of the page. A flag that means the same in several commands is described under the first."""
     lines = [INTRODUCTION]
+    first_titles: dict[str, str] = {}
     for title, summary, parser in list_parsers():
         lines += [f"## `{title}`\n", f"{summary}\n", "| Argument | Meaning |", "|---|---|"]
+        shared_flags: dict[str, list[str]] = {}
         for action in sorted(parser._actions, key=lambda action: bool(action.option_strings)):
-            if action.dest not in ("help", "verbose") and action.help != argparse.SUPPRESS:
-                lines.append(f"| {format_argument(action)} | {format_help(action)} |")
+            if action.dest in ("help", "verbose") or action.help == argparse.SUPPRESS:
+                continue
+            row = f"| {format_argument(action)} | {format_help(action)} |"
+            first_title = first_titles.setdefault(row, title)
+            if action.option_strings and first_title != title:
+                shared_flags.setdefault(first_title, []).append(action.option_strings[-1])
+            else:
+                lines.append(row)
         lines.append("")
+        lines += [format_shared_flags(first_title, flags) for first_title, flags in shared_flags.items()]
     return "\n".join(lines)
 
 

@@ -94,4 +94,5 @@ def test_flag_reference_has_the_flags_of_the_help(command: str, capsys: pytest.C
     page = flag_reference.PAGE.read_text(encoding="utf-8")
     section = page.partition(f"## `sparkdl {command.removesuffix('=x')}`\n")[2].partition("\n## ")[0]
     in_page = set(re.findall(r"(?m)^\| (?:`-\w[ A-Z]*`, )?`(--[\w-]+)", section))
-    assert in_page | {"--help", "--verbose"} == in_help
+    shared = set(re.findall(r"--[\w-]+", " ".join(re.findall(r"(?m)^As in .*\): (.*)", section))))
+    assert in_page | shared | {"--help", "--verbose"} == in_help
