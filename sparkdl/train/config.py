@@ -66,6 +66,9 @@ class Training:
         ema_decay: Decay per update of an exponential moving average of the weights, such as 0.99. Validation and the
             trained model then use the average. Update t uses at most (1 - 1/t)^4. 0 turns averaging off. None leaves
             the choice to the defaults, which average the weights of bagged and some large-batch "tabular" models.
+            The average includes BatchNorm's statistics, and takes one more copy of the parameters in memory and in
+            checkpoints, or two with sparse updates. In a callback, `run.params` holds the raw weights, and
+            `run.copy_model_params()` returns the average.
         microbatch_size: Most rows that a worker passes through the network at once, which bounds its memory for any
             batch size. Batch normalization uses the statistics of each microbatch. The large-batch defaults set it.
         verify_import: Whether to compare an imported PyTorch module with the original on a few training rows, and to

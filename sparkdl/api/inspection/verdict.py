@@ -17,6 +17,10 @@ class Verdict:
     """Compares a trained model with a baseline that ignores the features. Available as `model.verdict`, and printable.
 
     The baseline is the task's constant prediction, such as the class frequencies or the mean of the training rows.
+    Interrupted fits have no verdict, and neither do the results of `quantized` and `ensemble`, which see no data.
+
+    A verdict costs at most one job, which reads from each split up to 250,000 labels and the features of up to 5,000
+    rows. If no epoch measured the returned model, that job also scores it on up to 20,000 rows.
 
     Attributes:
         split: "valid" if the metrics are those of the validation rows, or "train" if the fit had none.
@@ -24,8 +28,12 @@ class Verdict:
         sample_rows: Number of those rows that the baseline was scored on.
         metrics: The model's loss and scalar metrics, by name.
         baseline: The same values for the baseline. Empty if the loss does not compare predictions with targets.
-        beats_baseline: Whether the model is better by more than chance explains. None without a baseline.
-        leaks: Feature columns that nearly determine the label on their own.
+        beats_baseline: Whether the model is better by more than chance explains. On n rows, the loss or the task's
+            primary metric must be lower by a share of 6/n (at least 0.1%, at most 10%), or the accuracy or the AUC
+            higher by 1.5/sqrt(n). None without a baseline.
+        leaks: Feature columns that nearly determine the label on their own: predicting a row's label from another
+            row with the same or an adjacent value removes 95% of the error of guessing, and 75% on the validation rows.
+            The check covers numbers, categories and times in models with several columns.
         warnings: The warnings that the fit logged about these findings.
         bags: If above 1, the model averages this many networks, and `metrics` are those of the first one, because the
             others trained on its validation rows. The whole model usually scores better.
