@@ -13,7 +13,9 @@ def from_torch(module: Any, *examples: Any) -> OperatorGraph:
     """Import a PyTorch module as a network that trains and predicts without PyTorch.
 
     The module is captured with `torch.export` in training and in evaluation mode, and is not modified. If the module is
-    in training mode, its submodules that are in evaluation mode stay there.
+    in training mode, its submodules that are in evaluation mode stay there. An override of `train()` or `eval()`
+    applies; if it merges an adapter, the trained model's `state_dict()` has the unmerged weights. Parameters that get
+    no gradient, as under `no_grad`, are frozen. Non-persistent buffers are updated and saved.
 
     Args:
         module: A `torch.nn.Module` that returns one tensor, or a tuple, list or dict of tensors.

@@ -95,6 +95,10 @@ def from_onnx(
     literal constants, masks and values derived from shapes stay fixed. A weight that several nodes use stays one
     parameter; if they use it in different ways, such as transposed, the network is an `OperatorGraph`.
 
+    Dropout nodes in training mode and BatchNormalization nodes become `Dropout` and `BatchNorm` layers. The input bias
+    and the recurrent bias of a recurrent layer are imported as their sum. In a file that PyTorch did not write, a
+    one-element initializer in an arithmetic node is trained only if its name marks it as a parameter, such as `bias`.
+
     `fit` accepts the result, or its `net`, and starts from the imported weights.
 
     Args:
