@@ -8,6 +8,8 @@ retains freed memory as a worker does, and uses compiled kernels if they are rea
 PyTorch uses fused optimizers and the fastest of its modes: eager in either memory format, torch.compile, and bfloat16
 autocast if the CPU has bfloat16 instructions. Compiling takes minutes, so the result is cached in out/torch-compile.
 Memory is the peak above the level after both libraries are imported, compared with PyTorch's most frugal mode.
+The share of the peak rate counts six operations per multiply-add of a direct forward pass. The peak rate is timed in
+turns with each network.
 
 --imported instead compares PyTorch modules, imported with `nn.from_torch`, with their native versions.
 
