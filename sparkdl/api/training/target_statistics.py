@@ -24,6 +24,7 @@ from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import Category, DataInfo, DataSpec, ShardHandle, ShardReader, TableEncoder, Time
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.stats.cell_sums import FOLD_BITS, GROUP_SHIFT, MAX_INDEX, CellSums, find_runs
+from sparkdl.data.tabular.encoder import measure_vocabularies
 from sparkdl.data.tabular.target_statistics import CHUNK_CELLS, Targets, TargetStatistics
 from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
 from sparkdl.errors import ConfigError, DataError
@@ -144,7 +145,7 @@ def _choose_columns(info: DataInfo, encoder: TableEncoder, start: StartingPoint,
     rows = {name: table["count"].to_numpy() for name, table in counts.items() if _has_many_short_values(table)}
     repeated = [name for name, n in rows.items() if n[n > 1].sum() >= MIN_SHARE * info.train_rows]
     names = sorted(repeated, key=lambda name: -len(rows[name]))
-    embedded = sum(f._vocabulary.values.nbytes for f in encoder.features if f._vocabulary)
+    embedded = sum(measure_vocabularies(encoder.features).values())
     totals = itertools.accumulate(counts[name]["value"][:MAX_KEYS].nbytes for name in names)
     return [name for name, total in zip(names, totals, strict=True) if embedded + total <= limits.MAX_VOCABULARY_BYTES]
 

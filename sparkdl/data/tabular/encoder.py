@@ -105,7 +105,7 @@ class TableEncoder:
                 features.append(previous)
             if own.counts is not None and features[-1]._vocabulary is not None:
                 value_counts[column.name] = own.counts
-        check_vocabulary_bytes({f.column.name: f._vocabulary.values.nbytes for f in features if f._vocabulary})
+        check_vocabulary_bytes(measure_vocabularies(features))
         statistics = None if initial_encoder is None else initial_encoder.statistics
         return cls(tuple(features), statistics=statistics, value_counts=value_counts)
 
@@ -270,6 +270,11 @@ class TableEncoder:
 
 
 Preparation = Preprocess | TableEncoder  # converts stored rows to network inputs
+
+
+def measure_vocabularies(features: Sequence[Feature]) -> dict[str, int]:
+    """Return the bytes of each feature's vocabulary, by column name."""
+    return {f.column.name: f._vocabulary.values.nbytes for f in features if f._vocabulary}
 
 
 def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None) -> RowStorageSpec:
