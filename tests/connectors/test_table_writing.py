@@ -152,18 +152,22 @@ def test_copy_of_an_iceberg_table_is_not_written(spark, warehouse, tmp_path):
         write(spark, EARLIER, copy)
 
 
-def test_a_whole_delta_table_is_replaced_in_a_session_with_dynamic_overwrite(spark, tmp_path):
+def test_a_session_with_dynamic_overwrite_keeps_other_partitions_and_warns(spark, tmp_path, caplog):
     table = f"delta.`{tmp_path / 'out'}`"
     spark.sql(f"CREATE TABLE {table} USING delta PARTITIONED BY (day) AS {EARLIER}")
     with override_setting(spark, "spark.sql.sources.partitionOverwriteMode", "dynamic"):
         write(spark, f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 1", tmp_path / "out")
+        assert count_by_prediction(spark, table) == {True: 200, False: 100}
+        assert "partitionOverwriteMode=static" in caplog.text
+        static = {"partitionOverwriteMode": "static"}
+        write(spark, f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 1", tmp_path / "out", options=static)
     assert count_by_prediction(spark, table) == {False: 100}
 
 
 def test_delta_partitions_are_replaced_where_dynamic_overwrite_is_disabled(spark, tmp_path):
     table = f"delta.`{tmp_path / 'out'}`"
-    spark.sql(f"CREATE TABLE {table} USING delta PARTITIONED BY (day) AS {EARLIER}")
     with override_setting(spark, "spark.databricks.delta.dynamicPartitionOverwrite.enabled", "false"):
+        write(spark, EARLIER, tmp_path / "out", ["day"], "delta")
         write(spark, f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 1", tmp_path / "out", ["day"])
     assert count_by_prediction(spark, table) == {True: 200, False: 100}
 

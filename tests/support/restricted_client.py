@@ -116,8 +116,8 @@ def train(rows, **options):
     return sparkdl.fit(rows, NET, SPEC, optimizer={"name": "adam", "lr": 0.3}, training=TRAINING, workers=2, **options)
 
 
-def retrain(spark, folder):
-    """Retrain on a query twice, score a partition twice, and return the outcomes."""
+def retrain(spark, proxy, folder):
+    """Retrain on a query with and then without checkpoints, score both partitions, and return the outcomes."""
     config = from_dict(
         {
             "data": {"features": ["x"], "label": "y"},
@@ -129,7 +129,9 @@ def retrain(spark, folder):
             "registry": {"path": str(folder / "registry"), "name": "m"},
         }
     )
-    outcomes = [lake.retrain(config, day, spark=spark).decision for day in ("2", "3")]
+    outcomes = [lake.retrain(config, "2", spark=spark).decision]
+    proxy.has_checkpoints = False
+    outcomes.append(lake.retrain(config, "3", spark=spark).decision)
     served = lake.ServedModel(lake.Registry.at(str(folder / "registry"), "m"))
     counts = [score_partition(served, day, str(folder / "scored"), spark=spark)[1] for day in ("2", "3")]
     return {"outcomes": outcomes, "counts": counts, "stored": spark.read.parquet(str(folder / "scored")).count()}
@@ -166,13 +168,12 @@ def run_restricted(spark, proxy, folder):
     spark.conf.set("spark.sql.shuffle.partitions", "2")
     spark.sql(ROWS).write.partitionBy("day").parquet(str(folder / "lake"))
     rows = spark.read.parquet(str(folder / "lake"))
+    np.save(folder / "tree_aggregate.npy", train(rows, strategy="tree_aggregate").params)
+    results = {"retrain": retrain(spark, proxy, folder)}
     model = train(rows)
     np.save(folder / "allreduce.npy", model.params)
-    results = {"right": model.transform(rows).where("prediction = y").count()}
-    results["retrain"] = retrain(spark, folder)
+    results["right"] = model.transform(rows).where("prediction = y").count()
     results["overwritten"] = overwrite(spark, folder)
-    proxy.has_checkpoints = False
-    np.save(folder / "tree_aggregate.npy", train(rows, strategy="tree_aggregate").params)
     results["refused"] = sorted(proxy.refused)
     (folder / "results.json").write_text(json.dumps(results))
 

@@ -47,7 +47,7 @@ def test_transform_scores_all_rows(results):
 
 
 def test_retraining_promotes_and_keeps_both_scored_partitions(results):
-    assert results["retrain"]["outcomes"][0] == "promoted"
+    assert results["retrain"]["outcomes"] == ["promoted", "promoted"]
     assert results["retrain"]["counts"] == [200, 200]
     assert results["retrain"]["stored"] == 400
 
@@ -58,4 +58,4 @@ def test_only_the_written_partitions_are_replaced(folder, results):
 
 
 def test_a_fit_without_checkpoints_warns(folder):
-    assert (folder / "client.log").read_text().count("refuses localCheckpoint") == 1
+    assert "refuses localCheckpoint" in (folder / "client.log").read_text()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from operator import and_, or_
 
@@ -11,8 +12,11 @@ from pyspark.sql.types import StringType, StructField, StructType, TimestampType
 
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.spark_settings import override_setting
+from sparkdl.spark_settings import override_setting, read_setting
 
+log = logging.getLogger(__name__)
+
+OVERWRITE_MODE = "spark.sql.sources.partitionOverwriteMode"
 WIDENINGS = (("tinyint", "smallint", "int", "bigint"), ("float", "double"))
 
 
@@ -22,10 +26,20 @@ def write_delta_path(rows: DataFrame, url: str, partition_by: Sequence[str], opt
     `options` has lower-case names. With `replacewhere`, that condition selects the rows to replace.
     """
     defaults = {} if "overwriteschema" in options else {"mergeschema": "true"}
-    if "replacewhere" not in options:  # stated either way, because the session's mode would apply otherwise
-        defaults["partitionoverwritemode"] = "dynamic" if partition_by else "static"
+    if partition_by and "replacewhere" not in options:
+        defaults["partitionoverwritemode"] = "dynamic"
+    elif not options.keys() & {"replacewhere", "partitionoverwritemode"} and _overwrites_dynamically(rows):
+        log.warning(
+            "%s is dynamic in this session, so a partitioned table keeps the partitions that the new rows lack. To "
+            "replace all rows, pass the output option partitionOverwriteMode=static.",
+            OVERWRITE_MODE,
+        )
     writer = rows.write.format("delta").options(**defaults | dict(options)).mode("overwrite")
     (writer.partitionBy(*partition_by) if partition_by else writer).save(url)
+
+
+def _overwrites_dynamically(rows: DataFrame) -> bool:
+    return read_setting(rows.sparkSession, OVERWRITE_MODE).lower() == "dynamic"
 
 
 def write_named_table(
