@@ -46,8 +46,14 @@ def has_bfloat16_instruction() -> bool:
 
 
 def round_to_bfloat16(x: Array) -> Array:
-    """Round float32 values to the nearest bfloat16 values, with ties to even. Subnormal results become 0."""
+    """Return the nearest bfloat16 values as float32, with ties to even. Other types are converted to float32 first."""
+    x = np.asarray(x, np.float32)
     bits = x.view(np.uint32)
-    rounded = ((bits + 0x7FFF + (bits >> 16 & 1)) & 0xFFFF0000).view(np.float32)
-    rounded[np.abs(rounded) < np.finfo(np.float32).tiny] = 0
-    return np.where(np.isnan(x), x, rounded)
+    upper = np.asarray(bits >> 16)
+    upper &= 1
+    upper += bits
+    upper += 0x7FFF
+    upper &= 0xFFFF0000
+    rounded = upper.view(np.float32)
+    np.copyto(rounded, x, where=np.isnan(x))  # the carry can turn a NaN into 0 or infinity
+    return rounded

@@ -46,4 +46,8 @@ def measure_bfloat16_speedup() -> float:
 
 
 def _round_operand(x: Array) -> Array:
-    return round_to_bfloat16(x) if uses_bfloat16(x.dtype) else x
+    if not uses_bfloat16(x.dtype):
+        return x
+    rounded = round_to_bfloat16(x)
+    rounded[np.abs(rounded) < np.finfo(np.float32).tiny] = 0  # the instruction reads subnormal numbers as 0
+    return rounded

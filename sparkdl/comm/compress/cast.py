@@ -13,6 +13,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, NoErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, reshape_to_blocks, split_leading_values
+from sparkdl.compiled.precision import round_to_bfloat16
 from sparkdl.fields import COUNT
 
 __all__ = ["BFloat16", "Float16", "Int8", "Uncompressed"]
@@ -103,10 +104,7 @@ class BFloat16(Compressor):
         return 2 * size
 
     def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        bits = np.clip(v, -BFLOAT16_MAX, BFLOAT16_MAX).astype(np.float32).view(np.uint32)
-        odd = (bits >> np.uint32(16)) & np.uint32(1)
-        bits += odd
-        bits += np.uint32(0x7FFF)
+        bits = round_to_bfloat16(np.clip(v, -BFLOAT16_MAX, BFLOAT16_MAX)).view(np.uint32)
         return concat_bytes((bits >> np.uint32(16)).astype(np.uint16))
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:

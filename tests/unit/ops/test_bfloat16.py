@@ -66,6 +66,12 @@ def test_sums_have_the_bits_that_define_the_instruction():
         np.testing.assert_array_equal(matmul(a[5:6], b[:, 70:]), expected[5:6, 70:])
 
 
+def test_rounding_itself_keeps_subnormal_numbers_and_takes_any_float():
+    given = np.array([0x00418000, 0x80008001, 0x7FFFFFFF], np.uint32).view(np.float32)
+    assert round_to_bfloat16(given).view(np.uint32).tolist() == [0x00420000, 0x80010000, 0x7FFFFFFF]
+    assert round_to_bfloat16(np.array(1 + 3 * 2**-8)) == np.float32(1 + 2**-6)
+
+
 def test_operands_round_to_even_and_keep_special_values(bfloat16):
     given = [0x3F808000, 0x3F818000, 0x3F808001, 0x7F7FFFFF, 0xFF800000, 0x7FFFFFFF, 0x7F800001, 0x00400000]
     x = np.array(given, np.uint32).view(np.float32)[:, None]
