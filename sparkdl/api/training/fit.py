@@ -54,6 +54,7 @@ from sparkdl.train import (
 )
 from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.train.interrupt import propagate_stop
+from sparkdl.train.step.allocator import release_freed_memory
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -196,6 +197,9 @@ def fit(
     display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
 
     def announce(fit_spec: FitSpec, run: TrainState) -> None:
+        if request.module is not None:  # this fit made the import, and `run` has the weights now
+            request.module.release_initial_values()
+            release_freed_memory()
         display.collector.record_fit_metadata(fit_spec, run.settings)
         if on_start is not None:
             on_start(fit_spec)

@@ -41,14 +41,15 @@ class ImportedModule:
         graph: The network.
         outputs: What the module returns, with tensors that hold no data.
         own_loss: The graph of the loss that the module computes from the labels, if it does.
-        copy: A copy of the module at the time of the import.
+        copy: A copy of the module at the time of the import, with zeros for the parameters that are trained.
         takes_channels_first: Whether the rows are images (H, W, C), which the module takes as (C, H, W).
     """
 
     def __init__(self, imported: Imported, outputs: Any) -> None:
         self.outputs = outputs
         self.own_loss = imported.loss
-        self.copy = copy_module(imported.source.module)
+        trained = {key for v in imported.graph.variables if v.role == "parameter" for key in v.keys}
+        self.copy = copy_module(imported.source.module, omitted=trained)
         self.takes_channels_first = False
         self._imported = imported
         self._function: Any = None
@@ -65,6 +66,10 @@ class ImportedModule:
             self._function = given if given is not loss and to_standard_loss(given) is None else None
             if len(self.graph.outputs) > 1:
                 self._imported = train_only_outputs(self._imported, loss._list_differentiated_outputs())
+
+    def release_initial_values(self) -> None:
+        """Free the weights that the network starts at, in place. It must not be initialized or verified afterwards."""
+        vars(self.graph)["_initial_values"].clear()
 
     def verify(self, loss: Loss, read_rows: Callable[[int], tuple[Array, Array]], splits_batches: bool) -> None:
         """Compare the import with the module on the first rows (x, y) that `read_rows` returns, once.
@@ -90,12 +95,18 @@ class ImportedModule:
         self._is_verified = True
 
 
-def copy_module(module: Any) -> Any:
-    """Deep-copy a module, including one that keeps computed tensors as attributes, as `weight_norm` does."""
+def copy_module(module: Any, *, omitted: Collection[str] = ()) -> Any:
+    """Deep-copy a module, including one that keeps computed tensors as attributes, as `weight_norm` does.
+
+    The parameters named in `omitted` become zeros that take no memory until the result is copied again.
+    """
     with LOCK:
         values = tree_leaves([vars(part) for part in module.modules()])
-        computed = {id(v): v.detach().clone() for v in values if isinstance(v, torch.Tensor) and not v.is_leaf}
-        return copy.deepcopy(module, computed)
+        copies = {id(v): v.detach().clone() for v in values if isinstance(v, torch.Tensor) and not v.is_leaf}
+        for name, p in module.named_parameters():
+            if name in omitted and type(p) is torch.nn.Parameter and p.is_contiguous():
+                copies[id(p)] = torch.nn.Parameter(p.new_zeros(()).expand(p.shape), p.requires_grad)
+        return copy.deepcopy(module, copies)
 
 
 def load_trained_state(module: Any, state: Mapping[str, Any], unsaved: Mapping[str, Array]) -> Any:

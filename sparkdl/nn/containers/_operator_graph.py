@@ -191,7 +191,7 @@ class OperatorGraph(Layer):
     def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         values = vars(self).get("_initial_values", {})
         return {
-            v.name: ParamSpec(v.shape, partial(_initialize, v.name, values.get(v.name)), v.role == "parameter")
+            v.name: ParamSpec(v.shape, partial(_initialize, v.name, values), v.role == "parameter")
             for v in self.variables
             if not v.data
         }
@@ -331,10 +331,10 @@ def _cast(value: Array, dtype: Any) -> Array:
     return np.asarray(np.rint(value) if is_counter else value, dtype)
 
 
-def _initialize(name: str, value: Array | None, rng: np.random.Generator, shape: Shape) -> Array:
+def _initialize(name: str, values: Mapping[str, Array], rng: np.random.Generator, shape: Shape) -> Array:
     """Return the imported value. A network that was rebuilt without its values gets PyTorch's usual initialization."""
-    if value is not None:
-        return value
+    if name in values:
+        return values[name]
     if len(shape) > 1:
         return rng.uniform(-1, 1, shape) / math.sqrt(math.prod(shape[1:]) or 1)
     return np.full(shape, float(name.endswith(("weight", "running_var"))))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import io
 import os
 import pickle
@@ -29,6 +30,7 @@ from sparkdl.config import from_dict  # noqa: E402
 from sparkdl.data import Tensor  # noqa: E402
 from sparkdl.errors import ConfigError, DataError  # noqa: E402
 from sparkdl.lake.registry.store import Registry  # noqa: E402
+from sparkdl.nn.containers._operator_graph import OperatorGraph  # noqa: E402
 from sparkdl.storage.files import LocalFiles  # noqa: E402
 from sparkdl.train._matrices import bind_to_model  # noqa: E402
 from sparkdl.tuning import fit_ensemble, search  # noqa: E402
@@ -112,6 +114,26 @@ def test_two_steps_match_pytorch_and_leave_the_module_unchanged(strategy):
     np.testing.assert_allclose(model.predict(ROWS)[:, 0], model.to_torch()(*inputs).sigmoid().detach(), atol=1e-6)
     assert "auc" in model.evaluate(ROWS)
     assert not vars(model.model.net)["_initial_values"]
+
+
+def test_training_holds_no_further_copy_of_the_weights():
+    module = Net(hidden=1237)
+    module.encoder[0].bias.requires_grad_(False)
+    copies = []
+
+    class CountCopies(sparkdl.Callback):
+        def step_end(self, run, logs):
+            graphs = [each for each in gc.get_objects() if type(each) is OperatorGraph]
+            initial = [value for graph in graphs for value in vars(graph).get("_initial_values", {}).values()]
+            copies.append(sum(1237 in value.shape for value in initial))
+
+    model = fit(module, callbacks=[CountCopies()], training={"epochs": 1})
+    assert set(copies) == {0}
+    assert model._module.head.weight.untyped_storage().nbytes() == 4
+    trained = model.to_torch()
+    assert all(p.is_contiguous() for p in trained.parameters())
+    assert [p.requires_grad for p in trained.parameters()] == [p.requires_grad for p in module.parameters()]
+    np.testing.assert_allclose(model.predict(ROWS), trained(torch.tensor(X)).softmax(1).detach(), atol=1e-5)
 
 
 @pytest.mark.parametrize("strategy", ["model_averaging", "gossip", "parameter_server", "hogwild", "lbfgs"])
