@@ -132,6 +132,20 @@ def silu_grad(x: Array, s: Array, dy: Array) -> Array:
     return dx
 
 
+@dispatch_to("sparkdl.ops.fast.activation")
+def gate_by_silu(x: Array, values: Array) -> Array:
+    """Compute y = silu(x) values, the gate of SwiGLU (Shazeer 2020)."""
+    y: Array = silu(x)[0] * values
+    return y
+
+
+@dispatch_to("sparkdl.ops.fast.activation")
+def gate_by_silu_grad(x: Array, values: Array, dy: Array) -> tuple[Array, Array]:
+    """Compute the gradients of `gate_by_silu` for x and the values. The sigmoid is computed again, to save memory."""
+    gate, s = silu(x)
+    return silu_grad(x, s, dy * values), dy * gate
+
+
 def log_sigmoid(x: Array) -> Array:
     """Compute y = log(1 / (1 + e^-x)) = -log(1 + e^-x)."""
     return -softplus(-x)

@@ -27,3 +27,11 @@ def embed_grad(dtable: Array, at: Array, drows: Array) -> None:
     ordered = at[order]
     starts = np.flatnonzero(np.concatenate(([True], ordered[1:] != ordered[:-1])))
     dtable[ordered[starts]] += np.add.reduceat(drows[order], starts, axis=0)
+
+
+@dispatch_to("sparkdl.ops.fast.embedding")
+def scatter_columns(dy: Array, at: Array, width: int) -> Array:
+    """Compute the gradient (N, width) of `x.take(at, axis=1)` from dy (N, M), for indices `at` in 0..width-1."""
+    dx = np.zeros((width, len(dy)), dy.dtype)
+    embed_grad(dx, at, dy.T)
+    return dx.T

@@ -97,6 +97,7 @@ def group_norm_grad(
     return dx, dgamma, dbeta
 
 
+@dispatch_to("sparkdl.ops.fast.layer_norm")
 def rms_norm(x: Array, gamma: Array, eps: float) -> tuple[Array, Array]:
     """Normalize the rows of x (R, D). Return y = gamma x inv and inv = 1 / sqrt(mean(x^2) + eps) (R, 1)."""
     y, inv = np.empty_like(x), np.empty((len(x), 1), x.dtype)
@@ -108,6 +109,7 @@ def rms_norm(x: Array, gamma: Array, eps: float) -> tuple[Array, Array]:
     return y, inv
 
 
+@dispatch_to("sparkdl.ops.fast.layer_norm")
 def rms_norm_grad(x: Array, dy: Array, gamma: Array, inv: Array) -> tuple[Array, Array]:
     """Return the RMS norm gradients dx (R, D) and dgamma (D,).
 

@@ -161,6 +161,25 @@ def silu_grad(x: Array, s: Array, dy: Array) -> Any:
     return dx
 
 
+def gate_by_silu(x: Array, values: Array) -> Any:
+    """Compute y = silu(x) values."""
+    if not x.dtype == values.dtype == np.float32 or x.shape != values.shape:
+        return NotImplemented
+    y = allocate_aligned(x.shape, x.dtype)
+    _compute_silu_gate(x.ravel(), values.ravel(), y.reshape(-1))
+    return y
+
+
+def gate_by_silu_grad(x: Array, values: Array, dy: Array) -> Any:
+    """Compute the gradients of `gate_by_silu` for x and the values."""
+    if not x.dtype == values.dtype == dy.dtype == np.float32 or not x.shape == values.shape == dy.shape:
+        return NotImplemented
+    dx = allocate_aligned(x.shape, x.dtype)
+    dvalues = allocate_aligned(x.shape, x.dtype)
+    _compute_silu_gate_grad(x.ravel(), values.ravel(), dy.ravel(), dx.reshape(-1), dvalues.reshape(-1))
+    return dx, dvalues
+
+
 @kernel
 def _compute_relu(x: Real1, y: Real1) -> None:
     zero = fill_vector(x, 0)
@@ -244,6 +263,24 @@ def _compute_silu_grad(x: Real1, sigmoid_x: Real1, dy: Real1, dx: Real1) -> None
     prefer_widest_vectors(x)
     for i in range(x.size):
         dx[i] = dy[i] * sigmoid_x[i] * (ONE + x[i] * (ONE - sigmoid_x[i]))
+
+
+@float32_kernel
+def _compute_silu_gate(x: Real1, values: Real1, y: Real1) -> None:
+    prefer_widest_vectors(x)
+    for i in range(x.size):
+        y[i] = x[i] * elementary.sigmoid(x[i]) * values[i]
+
+
+@float32_kernel
+def _compute_silu_gate_grad(x: Real1, values: Real1, dy: Real1, dx: Real1, dvalues: Real1) -> None:
+    prefer_widest_vectors(x)
+    for i in range(x.size):
+        v = x[i]
+        s = elementary.sigmoid(v)
+        d = dy[i] * s
+        dx[i] = d * values[i] * (ONE + v * (ONE - s))
+        dvalues[i] = d * v
 
 
 @float32_kernel

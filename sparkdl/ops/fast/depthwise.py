@@ -1,7 +1,7 @@
-"""A numba kernel for depthwise convolution and both of its gradients, vectorized over channels.
+"""Numba kernels for depthwise convolution and both of its gradients, vectorized over channels.
 
 Along each image axis, a convolution relates an input position, a filter position and an output position. Each of the
-three results sums the products of two of these arrays for every position in the third, so one kernel computes them all
+three results sums the products of two of these arrays for every position in the third, so the kernels compute them
 from index tables. The tables leave out the padding. The usual 3x3 filters have faster kernels of their own.
 """
 
@@ -15,7 +15,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import Index2, Real1, Real4, kernel, supports_dtypes
 from sparkdl.compiled.simd import count_lanes, get_pointer
-from sparkdl.compiled.tiles import BYTES, build_tile_intrinsic
+from sparkdl.compiled.tiles import BYTES, build_row_loop_intrinsic, build_tile_intrinsic
 from sparkdl.ops.fast._depthwise3x3 import add_filter_grad_3x3, convolve_3x3
 from sparkdl.ops.fast.products import AVX512
 from sparkdl.ops.scratch import allocate_aligned
@@ -24,9 +24,14 @@ from sparkdl.ops.window import Pair, Window
 __all__ = ["depthwise_conv2d", "depthwise_grad_data", "depthwise_grad_weights"]
 
 INPUT, FILTER, OUTPUT = range(3)
+# The size of a tile, whose images share each load of the filter.
+IMAGES = 4
+VECTORS = 2 if AVX512 else 1
 
 _sum_four_vectors, _sum_two_vectors = (build_tile_intrinsic(1, n, whole=True, lanewise=True) for n in (4, 2))
 _sum_masked_vector = build_tile_intrinsic(1, 1, lanewise=True)
+_filter_whole_vectors = build_row_loop_intrinsic((IMAGES, 1), VECTORS, whole=True, lanewise=True)
+_filter_masked_vector = build_row_loop_intrinsic((IMAGES, 1), 1, lanewise=True)
 
 
 def depthwise_conv2d(x: Array, filters: Array, win: Window) -> Any:
@@ -69,7 +74,10 @@ def _compute_output_or_grad(a: Array, b: Array, size: Pair, win: Window, roles: 
         convolve_3x3(a, np.ascontiguousarray(b[0, ::-1, ::-1]), 1, 2 - top, 2 - left, out)
     else:
         rows, cols = (_list_operand_indices_per_output(size, win, axis, roles) for axis in range(2))
-        _sum_channelwise_products(a, b, rows, cols, int(over_batch), np.zeros(a.shape[3], a.dtype), out)
+        if over_batch:
+            _add_filter_grad(a, b, rows, cols, out)
+        else:
+            _apply_filter(a, b, rows, cols, np.zeros(a.shape[3], a.dtype), out)
     return out[0] if over_batch else out
 
 
@@ -92,28 +100,56 @@ def _list_operand_indices_per_output(size: Pair, win: Window, axis: int, roles: 
 
 
 @kernel
-def _sum_channelwise_products(
-    a: Real4, b: Real4, row_terms: Index2, col_terms: Index2, over_batch: int, zeros: Real1, out: Real4
-) -> None:
-    (n, a_height, a_width, c), (_, b_height, b_width, _), lanes = a.shape, b.shape, count_lanes(a)
-    for image in range(n):  # one partial sum per image limits the rounding error of the filter gradient
-        result = get_pointer(out) + (0 if over_batch else image * len(row_terms) * len(col_terms) * c)
-        for h in range(len(row_terms)):
-            row = get_pointer(row_terms) + 5 * h
-            a_row = get_pointer(a) + (image * a_height + row[1]) * a_width * c
-            b_row = get_pointer(b) + (image * over_batch * b_height + row[2]) * b_width * c
-            for w in range(len(col_terms)):
-                col, addend, k = get_pointer(col_terms) + 5 * w, result if over_batch else get_pointer(zeros), 0
-                while k < c:
-                    left = (a_row, col[1] * c + k, 0, row[3] * a_width * c, col[3] * c)
-                    right, terms = (b_row, col[2] * c + k, row[4] * b_width * c, col[4] * c), (row[0], col[0])
-                    if c - k >= 4 * lanes:
-                        _sum_four_vectors(left, right, (result, k, 0), (addend, k, 0), terms, c - k)
-                        k += 4 * lanes
-                    elif c - k >= 2 * lanes:
-                        _sum_two_vectors(left, right, (result, k, 0), (addend, k, 0), terms, c - k)
-                        k += 2 * lanes
+def _apply_filter(a: Real4, b: Real4, row_terms: Index2, col_terms: Index2, zeros: Real1, out: Real4) -> None:
+    n, height, width, c = a.shape
+    lanes = count_lanes(a)
+    a_size = height * width * c
+    out_size = len(row_terms) * len(col_terms) * c
+    addend = (get_pointer(zeros), 0, 0)
+    for image in range(0, n, IMAGES):
+        images = min(IMAGES, n - image)
+        k = 0
+        while k < c:  # a few channels of the filter and of the images stay in the L1 cache
+            is_whole = c - k >= VECTORS * lanes
+            for h in range(len(row_terms)):
+                row = get_pointer(row_terms) + 5 * h
+                a_row = get_pointer(a) + (image * a_size + row[1] * width * c + k)
+                b_row = get_pointer(b) + (row[2] * b.shape[2] * c + k)
+                for w in range(len(col_terms)):
+                    col = get_pointer(col_terms) + 5 * w
+                    left = (a_row, col[1] * c, a_size, row[3] * width * c, col[3] * c)
+                    right = (b_row, col[2] * c, row[4] * b.shape[2] * c, col[4] * c)
+                    result = (get_pointer(out), image * out_size + (h * len(col_terms) + w) * c + k, out_size)
+                    if is_whole:
+                        _filter_whole_vectors(left, right, result, addend, (row[0], col[0]), images, c - k)
                     else:
-                        _sum_masked_vector(left, right, (result, k, 0), (addend, k, 0), terms, c - k)
-                        k += lanes
-                result += c
+                        _filter_masked_vector(left, right, result, addend, (row[0], col[0]), images, c - k)
+            k += VECTORS * lanes if is_whole else lanes
+
+
+@kernel
+def _add_filter_grad(x: Real4, dy: Real4, row_terms: Index2, col_terms: Index2, out: Real4) -> None:
+    n, height, width, c = x.shape
+    lanes = count_lanes(x)
+    for image in range(n):  # one partial sum per image limits the rounding error
+        k = 0
+        while k < c:
+            vectors = 4 if c - k >= 4 * lanes else 2 if c - k >= 2 * lanes else 1
+            for h in range(len(row_terms)):
+                row = get_pointer(row_terms) + 5 * h
+                x_row = get_pointer(x) + ((image * height + row[1]) * width * c + k)
+                dy_row = get_pointer(dy) + ((image * dy.shape[1] + row[2]) * dy.shape[2] * c + k)
+                for w in range(len(col_terms)):
+                    col = get_pointer(col_terms) + 5 * w
+                    if not row[0] * col[0]:  # in a small image, this tap meets only padding
+                        continue
+                    left = (x_row, col[1] * c, 0, row[3] * width * c, col[3] * c)
+                    right = (dy_row, col[2] * c, row[4] * dy.shape[2] * c, col[4] * c)
+                    total = (get_pointer(out), (h * len(col_terms) + w) * c + k, 0)
+                    if vectors == 4:
+                        _sum_four_vectors(left, right, total, total, (row[0], col[0]), c - k)
+                    elif vectors == 2:
+                        _sum_two_vectors(left, right, total, total, (row[0], col[0]), c - k)
+                    else:
+                        _sum_masked_vector(left, right, total, total, (row[0], col[0]), c - k)
+            k += vectors * lanes

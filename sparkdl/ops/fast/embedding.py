@@ -22,6 +22,15 @@ def embed_grad(dtable: Array, at: Array, drows: Array) -> Any:
     return None
 
 
+def scatter_columns(dy: Array, at: Array, width: int) -> Any:
+    """Compute the gradient (N, width) of `x.take(at, axis=1)`, one row at a time."""
+    if not supports_dtypes(dy):
+        return NotImplemented
+    dx = np.empty((len(dy), width), dy.dtype)
+    _scatter_columns(np.ascontiguousarray(dy), np.ascontiguousarray(at, np.int64), dx)
+    return dx
+
+
 def embed_columns(columns: ColumnTables, x: Array, y: Array) -> Any:
     """Look up the indices in the input rows x, and write the embeddings into the output rows y."""
     return _visit_tables(columns, x, y, backward=False) if y.flags.c_contiguous else NotImplemented
@@ -68,3 +77,14 @@ def _accumulate_embedding_grad(dtable: Real2, indices: Index1, drows: Real2) -> 
         target, row = dtable[indices[m]], drows[m]
         for k in range(len(row)):
             target[k] += row[k]
+
+
+@kernel
+def _scatter_columns(dy: Real2, at: Index1, dx: Real2) -> None:
+    for n in range(len(dy)):
+        source = get_pointer(dy) + n * len(at)
+        target = get_pointer(dx) + n * dx.shape[1]
+        for k in range(dx.shape[1]):
+            target[k] = 0
+        for m in range(len(at)):
+            target[at[m]] += source[m]

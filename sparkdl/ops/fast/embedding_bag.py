@@ -7,9 +7,20 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Index1, Real1, Real2, kernel, supports_dtypes
+from sparkdl.compiled import Index1, Real1, Real2, inline, kernel, supports_dtypes
+from sparkdl.compiled.simd import (
+    count_lanes,
+    fill_vector,
+    get_pointer,
+    load_vector,
+    multiply_add,
+    prefetch,
+    store_vector,
+)
 
 __all__ = ["sum_bags", "sum_bags_grad"]
+
+AHEAD = 16  # entries between the current row and the prefetched one
 
 
 def sum_bags(table: Array, offsets: Array, indices: Array, weights: Array) -> Any:
@@ -30,23 +41,39 @@ def sum_bags_grad(dtable: Array, offsets: Array, indices: Array, weights: Array,
     return None
 
 
+@inline
+def _prefetch_row(table: Any, indices: Any, m: int) -> None:
+    """Start loading the table's row for an entry that follows entry m."""
+    width = table.shape[1]
+    row = get_pointer(table) + indices[min(m + AHEAD, len(indices) - 1)] * width
+    for k in range(0, width, count_lanes(table)):
+        prefetch(row + k)
+    prefetch(row + (width - 1))
+
+
+@inline
+def _add_scaled(target: Any, source: Any, weight: Any, width: int) -> None:
+    factor = fill_vector(target, weight)
+    for k in range(0, width, count_lanes(target)):
+        total = multiply_add(factor, load_vector(source + k, width - k), load_vector(target + k, width - k))
+        store_vector(target + k, total, width - k)
+
+
 @kernel
 def _sum_embeddings_per_bag(table: Real2, offsets: Index1, indices: Index1, weights: Real1, y: Real2) -> None:
+    width = table.shape[1]
     for n in range(len(y)):
-        target = y[n]
         for m in range(offsets[n], offsets[n + 1]):
-            row, weight = table[indices[m]], weights[m]
-            if weight != 0:
-                for k in range(len(row)):
-                    target[k] += weight * row[k]
+            _prefetch_row(table, indices, m)
+            if weights[m] != 0:
+                _add_scaled(get_pointer(y) + n * width, get_pointer(table) + indices[m] * width, weights[m], width)
 
 
 @kernel
 def _accumulate_embedding_grad(dtable: Real2, offsets: Index1, indices: Index1, weights: Real1, dy: Real2) -> None:
+    width = dtable.shape[1]
     for n in range(len(dy)):
-        row = dy[n]
         for m in range(offsets[n], offsets[n + 1]):
-            target, weight = dtable[indices[m]], weights[m]
-            if weight != 0:
-                for k in range(len(row)):
-                    target[k] += weight * row[k]
+            _prefetch_row(dtable, indices, m)
+            if weights[m] != 0:
+                _add_scaled(get_pointer(dtable) + indices[m] * width, get_pointer(dy) + n * width, weights[m], width)

@@ -6,21 +6,45 @@ import math
 from typing import Any
 
 import numpy as np
+from numpy.polynomial import chebyshev
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, float32_kernel, inline, kernel, supports_dtypes
-from sparkdl.compiled.simd import prefer_widest_vectors
-from sparkdl.ops.fast.elementary import HALF, ONE, TWO, exp, tanh
-from sparkdl.ops.gelu import CUBIC, FLOAT32_DEGREE, MIN_T, SLOPE, fit_erfc_coefficients
+from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
+from sparkdl.compiled.simd import (
+    _divide_vectors,
+    count_lanes,
+    fill_vector,
+    get_pointer,
+    load_vector,
+    multiply_add,
+    prefer_widest_vectors,
+    prefetch,
+    select_if_greater,
+    store_vector,
+)
+from sparkdl.ops.fast.elementary import HALF, ONE, _exp_of_vector, exp, tanh
+from sparkdl.ops.gelu import CUBIC, MIN_T, SLOPE
 from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad", "gelu_with_derivative"]
 
 ROOT_HALF, DENSITY = np.float32(math.sqrt(0.5)), np.float32(1 / math.sqrt(2 * math.pi))
-T_FLOOR, SCALE = np.float32(MIN_T), np.float32(2 / (1 - MIN_T))
 LINEAR_TERM, CUBIC_TERM = np.float32(SLOPE), np.float32(SLOPE * CUBIC)
-SHIFT = np.float32((1 + MIN_T) / (1 - MIN_T))
-COEFFICIENTS = np.array(fit_erfc_coefficients(FLOAT32_DEGREE), np.float32)
+AHEAD = 512  # elements between the current position and the prefetched one
+DEGREE = 8  # gives a relative error of 6e-8
+
+
+def _fit_tail_polynomial() -> Array:
+    """Fit Q in cdf(-|x|) = exp(-x^2 / 2) t Q(t), with t as in `sparkdl.ops.gelu`. The highest power comes first.
+
+    This form shares its only exponential with the density.
+    """
+    t = MIN_T + (chebyshev.chebpts1(DEGREE + 1) + 1) * (1 - MIN_T) / 2
+    values = [math.exp(z * z) * math.erfc(z) / (2 * s) for z, s in zip(2 / t - 2, t, strict=True)]
+    return np.polyfit(t - 0.5, values, DEGREE).astype(np.float32)
+
+
+COEFFICIENTS = _fit_tail_polynomial()  # of powers of t - 1/2
 
 
 def gelu(x: Array) -> Any:
@@ -65,44 +89,40 @@ def _gelu_in_place(x: Array, derivative: Array | None) -> Any:
         return NotImplemented
     flat = x.reshape(-1)
     saved = flat[:0] if derivative is None else derivative.reshape(-1)
-    return _compute_gelu(flat, COEFFICIENTS, 1, saved)
+    return _compute_gelu(flat, COEFFICIENTS, 1, flat, saved)
 
 
 def _call_gelu_kernel(x: Array, derivative: bool) -> Any:
     if x.dtype != np.float32:
         return NotImplemented
     y, saved = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
-    y[...] = x
-    _compute_gelu(y.reshape(-1), COEFFICIENTS, int(derivative), saved.reshape(-1))
+    _compute_gelu(x.ravel(), COEFFICIENTS, int(derivative), y.reshape(-1), saved.reshape(-1))
     return y, saved
 
 
-@inline
-def _compute_normal_cdf(v: Any, p: Any) -> Any:
-    z = abs(v) * ROOT_HALF
-    t = TWO / (TWO + z)
-    u = max(t, T_FLOOR) * SCALE - SHIFT
-    e = (((p[0] * u + p[1]) * u + p[2]) * u + p[3]) * u + p[4]
-    e = ((((e * u + p[5]) * u + p[6]) * u + p[7]) * u + p[8]) * u + p[9]
-    tail = exp(e - z * z) * t * HALF
-    return tail if v < 0 else ONE - tail
-
-
 @float32_kernel
-def _compute_gelu(x: Real1, coefficients: Real1, derivative: int, saved: Real1) -> None:
-    """Replace x by GELU(x). A non-empty `saved` receives the derivative if requested, or else the normal CDF."""
-    prefer_widest_vectors(x)
-    c = coefficients
-    p = c[0], c[1], c[2], c[3], c[4], c[5], c[6], c[7], c[8], c[9]
-    if not saved.size:
-        for i in range(x.size):
-            x[i] *= _compute_normal_cdf(x[i], p)
-        return
-    for i in range(x.size):
-        v = x[i]
-        probability = _compute_normal_cdf(v, p)
-        saved[i] = probability + v * exp(-HALF * v * v) * DENSITY if derivative else probability
-        x[i] = v * probability
+def _compute_gelu(x: Real1, coefficients: Real1, derivative: int, y: Real1, saved: Real1) -> None:
+    """Write GELU(x) to y, which may be x. A non-empty `saved` gets the derivative if requested, or else the CDF."""
+    zero = fill_vector(x, 0)
+    one = fill_vector(x, 1)
+    half = fill_vector(x, 0.5)
+    for i in range(0, x.size, count_lanes(x)):
+        prefetch(get_pointer(x) + (i + AHEAD))
+        prefetch(get_pointer(y) + (i + AHEAD))
+        v = load_vector(get_pointer(x) + i, x.size - i)
+        size = select_if_greater(zero, v, zero - v, v)
+        t = _divide_vectors(one, multiply_add(size, fill_vector(x, ROOT_HALF * HALF), one))
+        q = fill_vector(x, coefficients[0])
+        for k in range(1, DEGREE + 1):
+            q = multiply_add(q, t - half, fill_vector(x, coefficients[k]))
+        bell = _exp_of_vector(v * v * (zero - half))
+        tail = q * t * bell
+        cdf = select_if_greater(zero, v, tail, one - tail)
+        store_vector(get_pointer(y) + i, v * cdf, x.size - i)
+        if saved.size:
+            prefetch(get_pointer(saved) + (i + AHEAD))
+            slope = multiply_add(v * fill_vector(x, DENSITY), bell, cdf)
+            store_vector(get_pointer(saved) + i, slope if derivative else cdf, x.size - i)
 
 
 @float32_kernel

@@ -1,4 +1,4 @@
-"""Numba kernels for layer and group normalization, which process one cache-resident row or sample at a time."""
+"""Numba kernels for layer, RMS and group normalization, which process one cache-resident row or sample at a time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Double2, Real, Real1, Real2, Real3, inline, kernel, supports_dtypes
+from sparkdl.compiled import Double1, Double2, Real, Real1, Real2, Real3, inline, kernel, supports_dtypes
 from sparkdl.ops.norm import ROW_ELEMENTS, sum_merged_pixels, tile_channels
 from sparkdl.ops.scratch import allocate_aligned
 
@@ -33,6 +33,26 @@ def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) 
     dx, sums = allocate_aligned(x.shape, x.dtype), np.zeros((2, x.shape[1]))
     _compute_layer_norm_grad(np.ascontiguousarray(x), np.ascontiguousarray(dy), gamma, mean, inv, dx, sums)
     return dx, sums[0].astype(x.dtype), sums[1].astype(x.dtype)
+
+
+def rms_norm(x: Array, gamma: Array, eps: float) -> Any:
+    """Apply RMS normalization to the rows of x. Return the output and each row's 1 / RMS."""
+    if not supports_dtypes(x, gamma) or gamma.shape != x.shape[1:]:
+        return NotImplemented
+    y = allocate_aligned(x.shape, x.dtype)
+    inv = np.empty((len(x), 1), x.dtype)
+    _compute_rms_norm(np.ascontiguousarray(x), np.ascontiguousarray(gamma), x.dtype.type(eps), y, inv)
+    return y, inv
+
+
+def rms_norm_grad(x: Array, dy: Array, gamma: Array, inv: Array) -> Any:
+    """Return the gradients of RMS normalization for the input and the scale gamma."""
+    if not supports_dtypes(x, dy, gamma, inv) or gamma.shape != x.shape[1:]:
+        return NotImplemented
+    dx = allocate_aligned(x.shape, x.dtype)
+    dgamma = np.zeros(x.shape[1])
+    _compute_rms_norm_grad(*map(np.ascontiguousarray, (x, dy, gamma, inv)), dx, dgamma)
+    return dx, dgamma.astype(x.dtype)
 
 
 def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> Any:
@@ -114,6 +134,44 @@ def _compute_layer_norm_grad(
         for c in range(width):
             param_grads[0, c] += dgamma[c]
             param_grads[1, c] += dbeta[c]
+
+
+@kernel
+def _compute_rms_norm(x: Real2, gamma: Real1, eps: Real, y: Real2, inv_rms: Real2) -> None:
+    rows, width = x.shape
+    for r in range(rows):
+        row = x[r]
+        out = y[r]
+        square = x.dtype.type(0)
+        for c in range(width):
+            square += row[c] * row[c]
+        scale = x.dtype.type(1) / np.sqrt(square / x.dtype.type(width) + eps)
+        inv_rms[r, 0] = scale
+        for c in range(width):
+            out[c] = row[c] * scale * gamma[c]
+
+
+@kernel
+def _compute_rms_norm_grad(x: Real2, dy: Real2, gamma: Real1, inv_rms: Real2, dx: Real2, dgamma: Double1) -> None:
+    rows, width = x.shape
+    partial = np.empty(width, x.dtype)
+    for start in range(0, rows, ROWS):
+        partial[:] = 0
+        for r in range(start, min(start + ROWS, rows)):
+            row = x[r]
+            d = dy[r]
+            out = dx[r]
+            scale = inv_rms[r, 0]
+            total = x.dtype.type(0)
+            for c in range(width):
+                product = d[c] * (row[c] * scale)
+                partial[c] += product
+                total += product * gamma[c]
+            slope = total * scale / x.dtype.type(width)
+            for c in range(width):
+                out[c] = (d[c] * gamma[c] - row[c] * slope) * scale
+        for c in range(width):
+            dgamma[c] += partial[c]
 
 
 @inline

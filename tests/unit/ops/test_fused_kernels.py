@@ -15,7 +15,9 @@ from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.inputs import Input, Inputs
+from sparkdl.ops.activation import gate_by_silu, gate_by_silu_grad
 from sparkdl.ops.attention import attention, attention_grad
+from sparkdl.ops.embedding import scatter_columns
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.optim.blocks import divide_and_compute_norm
 
@@ -32,6 +34,8 @@ LAYERS = {
     "unpadded": (nn.Conv2D(130, 3, 2, algorithm="unpadded"), (3, 4, 140)),
     "depthwise": (nn.Conv2D(115, 3, groups=115), (5, 7, 115)),
     "depthwise-strided": (nn.Conv2D(40, 5, (2, 3), dilation=2, groups=40), (11, 13, 40)),
+    "depthwise-tiny-image": (nn.Conv2D(115, 7, groups=115), (2, 3, 115)),
+    "rms-norm": (nn.RMSNorm(), (11, 37)),
     "depthwise-3x3": (nn.Conv2D(24, 3, groups=24), (11, 9, 24)),
     "depthwise-3x3-strided": (nn.Conv2D(40, 3, 2, groups=40), (8, 7, 40)),
     "depthwise-3x3-unpadded": (nn.Conv2D(16, 3, padding=0, groups=16), (4, 70, 16)),
@@ -93,6 +97,18 @@ def test_attention_matches_numpy(queries, keys, width, causal):
         return P, out, *grads
 
     assert_kernels_match_numpy(compute)
+
+
+def test_silu_gate_matches_numpy():
+    x, values, dy = 30 * draw(3, 5, 37)
+    assert_kernels_match_numpy(lambda: (gate_by_silu(x, values), *gate_by_silu_grad(x, values, dy)), 1e-6)
+
+
+def test_scattering_columns_adds_duplicates():
+    dy = draw(5, 4)
+    at = np.array([2, 0, 2, 5])
+    assert_kernels_match_numpy(lambda: [scatter_columns(dy, at, 7)])
+    np.testing.assert_allclose(scatter_columns(dy, at, 7), dy @ np.eye(7)[at], atol=1e-6)
 
 
 @pytest.mark.parametrize("dim", [3, 16, 37])

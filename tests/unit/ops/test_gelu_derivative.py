@@ -20,3 +20,11 @@ def test_gelu_derivative_matches_the_formula(compiled, dtype, tolerance):
         np.testing.assert_allclose(gelu_grad(x, cdf, np.ones_like(x)), expected, atol=tolerance)
     np.testing.assert_allclose(derivative, expected, atol=tolerance)
     assert y.tobytes() == inference_y.tobytes()  # activation checkpointing runs both and relies on this
+
+
+@pytest.mark.parametrize("compiled", [False, True])
+def test_the_lower_tail_keeps_its_relative_accuracy(compiled):
+    x = np.arange(-12, 0, 1 / 64, dtype=np.float32)
+    with use_compiled_kernels(compiled):
+        _, cdf = gelu(x)
+    np.testing.assert_allclose(cdf, [math.erfc(-v / 2**0.5) / 2 for v in x.tolist()], rtol=2e-5)
