@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
+from sparkdl._typing import Array, Shape
 from sparkdl.nn._autodiff.passes import is_buffer, iter_parameters, map_parameters
-from sparkdl.nn._autodiff.traced import Traced, record_jointly, stop_gradient
+from sparkdl.nn._autodiff.traced import Traced, invert_permutation, record_jointly, stop_gradient
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Layer, Params
+
+Order = Callable[[int], Shape] | None  # the axes of a transpose, given their number
 
 
 def apply_layer(layer: Layer, p: Params, x: Any, ctx: Ctx) -> Any:
@@ -28,6 +31,11 @@ def apply_layer(layer: Layer, p: Params, x: Any, ctx: Ctx) -> Any:
     Returns:
         The output of the layer.
     """
+    return apply_transposed(layer, p, x, ctx, None)
+
+
+def apply_transposed(layer: Layer, p: Params, x: Any, ctx: Ctx, order: Order) -> Any:
+    """Apply a layer to `x.transpose(order(x.ndim))`, and undo that transpose on the result, as one traced operation."""
     entries = list(iter_parameters(p))
     inputs = [x, *(value for _, value, _ in entries)]
     values = [stop_gradient(value) for value in inputs[1:]]
@@ -35,7 +43,8 @@ def apply_layer(layer: Layer, p: Params, x: Any, ctx: Ctx) -> Any:
     if ctx.clock is not None or ctx.exchange.ready is not None or ctx.exchange.outer is not None:
         # The calling layer is the one that is timed, and whose gradients become ready.
         ctx = replace(ctx, clock=None, exchange=replace(ctx.exchange, ready=None, outer=None))
-    y, cache = layer.forward(plain, stop_gradient(x), ctx)
+    y, cache = layer.forward(plain, reorder_axes(stop_gradient(x), order), ctx)
+    y = restore_axes(y, order)
     traced = next((value for value in inputs if isinstance(value, Traced)), None)
     if traced is None:
         return y
@@ -48,11 +57,22 @@ def apply_layer(layer: Layer, p: Params, x: Any, ctx: Ctx) -> Any:
         for grad, need, has_update in zip(grads, needs[1:], buffers, strict=True):
             grad.flags.writeable = need or has_update  # a read-only gradient marks a frozen parameter
         g = Gradients(map_parameters(plain, iter(grads)))
-        dx = layer.backward(plain, cache, np.ascontiguousarray(dys[0]), g, ctx.for_sublayer("", needs[0]))
+        dy = np.ascontiguousarray(reorder_axes(dys[0], order))
+        dx = layer.backward(plain, cache, dy, g, ctx.for_sublayer("", needs[0]))
         zero_untouched_gradients(g)
         for value, grad, has_update in zip(values, grads, buffers, strict=True):
             if has_update and rows:
                 updates.setdefault(id(value), []).append(grad / rows)
-        return [dx, *grads]
+        return [restore_axes(dx, order) if needs[0] else None, *grads]
 
     return record_jointly([y], inputs, backward)[0]
+
+
+def reorder_axes(x: Array, order: Order) -> Array:
+    """Return a view of x with its axes in the given order."""
+    return x if order is None else x.transpose(order(x.ndim))
+
+
+def restore_axes(x: Array, order: Order) -> Array:
+    """Undo `reorder_axes`."""
+    return x if order is None else x.transpose(invert_permutation(order(x.ndim)))

@@ -74,6 +74,12 @@ def _concatenate(arrays: Sequence[Any], axis: int | None = 0) -> Any:
     return record_jointly([y], arrays, lambda dys, _: np.split(dys[0], ends[:-1], axis))[0]
 
 
+def _stack(arrays: Sequence[Any], axis: int = 0) -> Any:
+    arrays = list(arrays)
+    y = np.stack([stop_gradient(x) for x in arrays], axis)
+    return record_jointly([y], arrays, lambda dys, _: list(np.moveaxis(dys[0], axis, 0)))[0]
+
+
 def _split(function: Any, x: Any, indices_or_sections: Any, axis: int = 0) -> list[Any]:
     lengths = [part.shape[axis] for part in function(x.value, indices_or_sections, axis)]
     before = (slice(None),) * (axis % x.ndim)
@@ -107,7 +113,7 @@ RULES |= {
     np.transpose: lambda x, axes=None: x.transpose(axes),
     np.broadcast_to: lambda x, shape: record(np.broadcast_to(x.value, shape), (x, pass_through)),
     np.concatenate: _concatenate,
-    np.stack: lambda arrays, axis=0: _concatenate([np.expand_dims(x, axis) for x in arrays], axis),
+    np.stack: _stack,
     np.hstack: lambda arrays: _concatenate([np.atleast_1d(x) for x in arrays], int(np.ndim(arrays[0]) > 1)),
     np.vstack: lambda arrays: _concatenate([np.atleast_2d(x) for x in arrays]),
     np.column_stack: lambda arrays: _concatenate([x[:, None] if x.ndim == 1 else x for x in arrays], 1),

@@ -131,7 +131,16 @@ def _matmul(a: Any, b: Any) -> Any:
     if u.ndim > 2 and v.ndim == 2:  # one product, instead of a sum of one per sample for the gradient of b
         rows = np.reshape(a, (math.prod(u.shape[:-1]), u.shape[-1]))
         return (rows @ b).reshape(*u.shape[:-1], v.shape[1])
-    return record(u @ v, (a, lambda dy: dy @ v.swapaxes(-1, -2)), (b, lambda dy: u.swapaxes(-1, -2) @ dy))
+    # NumPy computes x @ x.T with the BLAS's symmetric product, which is slow for stacks of small matrices.
+    is_symmetric = u.ndim > 2 and u.shape[-2] == v.shape[-1] and u.ctypes.data == v.ctypes.data
+    y = u @ (v.copy("K") if is_symmetric else v)
+
+    def differentiate_right(dy: Array) -> Any:
+        if v.strides[-2] < v.strides[-1]:  # the gradient of a transposed view gets the same memory order
+            return (dy.swapaxes(-1, -2) @ u).swapaxes(-1, -2)
+        return u.swapaxes(-1, -2) @ dy
+
+    return record(y, (a, lambda dy: dy @ v.swapaxes(-1, -2)), (b, differentiate_right))
 
 
 def _tensordot(a: Any, b: Any, axes: Any = 2) -> Any:

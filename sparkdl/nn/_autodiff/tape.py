@@ -63,9 +63,14 @@ class Tape:
             _, _, parents, backward, outputs = nodes[index]
             if backward is None:
                 continue
-            dys = [g.array if isinstance(g, LazilyZeroedGradient) else g for g in grads[index : index + outputs]]
-            if all(dy is None for dy in dys):
-                continue
+            if outputs == 1:  # the usual case, spelled out for speed
+                if (dy := grads[index]) is None:
+                    continue
+                dys = [dy.array if type(dy) is LazilyZeroedGradient else dy]
+            else:
+                dys = [g.array if type(g) is LazilyZeroedGradient else g for g in grads[index : index + outputs]]
+                if all(dy is None for dy in dys):
+                    continue
             grads[index : index + outputs] = [None] * outputs
             needs = [needed[parent] for parent in parents]
             for parent, is_needed, dx in zip(parents, needs, backward(dys, needs), strict=True):

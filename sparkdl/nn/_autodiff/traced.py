@@ -6,6 +6,7 @@ arrays. Backward functions hold plain arrays only, so that a tape is freed witho
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -185,7 +186,7 @@ class Traced:
         order = axes[0] if len(axes) == 1 and not isinstance(axes[0], int) else axes or None
         if order is None:
             return record(self.value.transpose(), (self, np.transpose))
-        inverse = invert_permutation([axis % self.ndim for axis in order])
+        inverse = invert_permutation(tuple(order))
         return record(self.value.transpose(order), (self, lambda dy: dy.transpose(inverse)))
 
     def astype(self, dtype: Any, *, copy: bool = True) -> Any:
@@ -219,9 +220,10 @@ def pass_through(dy: Array) -> Array:
     return dy
 
 
-def invert_permutation(order: Sequence[int]) -> Shape:
+@functools.lru_cache(maxsize=1024)
+def invert_permutation(order: Shape) -> Shape:
     """Return the axes that undo a transpose by `order`."""
-    return tuple(sorted(range(len(order)), key=order.__getitem__))
+    return tuple(sorted(range(len(order)), key=lambda i: order[i] % len(order)))
 
 
 def record(y: Any, *rules: tuple[Any, Callable[[Array], Any]]) -> Any:

@@ -8,15 +8,17 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl.compiled.precision import round_to_bfloat16
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.layers import apply_layer
-from sparkdl.nn._autodiff.traced import invert_permutation, pass_through, record, stop_gradient
+from sparkdl.nn._autodiff.layers import apply_layer, apply_transposed
+from sparkdl.nn._autodiff.traced import pass_through, record, record_jointly, stop_gradient
 from sparkdl.nn._operators.registry import OPERATORS, Run, find_memory_order, register
 from sparkdl.nn.containers._fusion import _ReLUInPlace
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers import activation
 from sparkdl.nn.layers.elementwise import HardSwish
 from sparkdl.ops import elementwise, gamma
+from sparkdl.ops.activation import gate_by_silu, gate_by_silu_grad
 from sparkdl.ops.rotary import rotate_halves, rotate_halves_grad
 from sparkdl.ops.softmax import gather_log_softmax, gather_log_softmax_grad
 
@@ -69,7 +71,7 @@ def _activate(layer: Layer, x: Any, run: Run) -> Any:
     if stop_gradient(x).flags.c_contiguous:
         return apply_layer(layer, {}, x, run.ctx)
     order = find_memory_order(x)
-    return apply_layer(layer, {}, x.transpose(order), run.ctx).transpose(invert_permutation(order))
+    return apply_transposed(layer, {}, x, run.ctx, lambda _: order)
 
 
 def _make_unary(function: Any) -> Callable[..., Any]:
@@ -264,6 +266,18 @@ def _hardswish(x: Any, *, run: Run) -> Any:
 
 
 @register()
+def _gate_by_silu(x: Any, other: Any, *, run: Run) -> Any:
+    """Compute `silu(x) * other`."""
+    gate = stop_gradient(x)
+    values = stop_gradient(other)
+    is_alike = isinstance(values, np.ndarray) and values.shape == gate.shape and values.dtype == gate.dtype == run.dtype
+    if not is_alike or not gate.ndim or gate.strides[-1] != gate.itemsize:
+        return OPERATORS["silu"](x, run=run) * other
+    y = gate_by_silu(gate, values)
+    return record_jointly([y], [x, other], lambda dys, _: gate_by_silu_grad(gate, values, dys[0]))[0]
+
+
+@register()
 def _rotate_halves(x: Any, cos: Any, sin: Any, half: int) -> Any:
     """Compute `x * cos + cat([-x[:, :, :, half:], x[:, :, :, :half]], -1) * sin`."""
     has_fixed_angles = all(isinstance(each, np.ndarray) and each.dtype == x.dtype for each in (cos, sin))
@@ -310,11 +324,7 @@ def _to(x: Any, dtype: str | None, *, run: Run) -> Any:
 def _round_to(x: Any, dtype: str) -> Any:
     """Round to the nearest "float16" or "bfloat16", and keep the type."""
     value = np.asarray(stop_gradient(x))
-    if dtype == "float16":
-        rounded = value.astype(np.float16)
-    else:  # the upper half of a float32, with ties to even
-        bits = value.astype(np.float32).view(np.uint32)
-        rounded = np.asarray((bits + 0x7FFF + (bits >> 16 & 1)) & 0xFFFF0000, np.uint32).view(np.float32)
+    rounded = value.astype(np.float16) if dtype == "float16" else round_to_bfloat16(value)
     return record(rounded.astype(value.dtype), (x, pass_through))
 
 

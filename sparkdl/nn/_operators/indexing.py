@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,8 +12,10 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn._autodiff.traced import assign, pass_through, record, stop_gradient
 from sparkdl.nn._operators.registry import register
-from sparkdl.ops.embedding import embed, embed_grad
+from sparkdl.ops.embedding import embed, embed_grad, scatter_columns
 from sparkdl.ops.embedding_bag import sum_bags, sum_bags_grad
+
+MIN_ROWS = 16  # from which numbering the elements of one row costs little
 
 
 def _to_key(indices: Sequence[Any]) -> tuple[Any, ...]:
@@ -43,7 +46,26 @@ def _check_indices(indices: Array, size: int, subject: str) -> None:
 @register("unsafe_index")
 def _index(x: Any, indices: Sequence[Any]) -> Any:
     key = _to_key(indices)
+    first = sum(index is None for index in indices)
+    is_trailing = 0 < first < len(key) == x.ndim and all(index is None for index in indices[:first])
+    if is_trailing and math.prod(x.shape[:first]) >= MIN_ROWS and stop_gradient(x).flags.c_contiguous:
+        return _take_columns(x, first, key[first:])
     return x[key[0] if len(key) == 1 else key]
+
+
+def _take_columns(x: Any, first: int, key: tuple[Any, ...]) -> Any:
+    """Index the axes from `first` on. All rows of the earlier axes share one list of positions."""
+    shape = x.shape
+    rows = math.prod(shape[:first])
+    width = math.prod(shape[first:])
+    positions = np.arange(width).reshape(shape[first:])[key]
+    at = positions.flatten()
+    y = stop_gradient(x).reshape(rows, width).take(at, axis=1).reshape(shape[:first] + positions.shape)
+
+    def scatter(dy: Array) -> Array:
+        return scatter_columns(dy.reshape(rows, len(at)), at, width).reshape(shape)
+
+    return record(y, (x, scatter))
 
 
 @register()

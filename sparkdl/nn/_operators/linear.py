@@ -9,17 +9,18 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Shape
 from sparkdl.compiled.precision import uses_bfloat16
-from sparkdl.nn._autodiff.layers import apply_layer
+from sparkdl.nn._autodiff.layers import Order, apply_layer, reorder_axes, restore_axes
 from sparkdl.nn._autodiff.passes import ParamTree
-from sparkdl.nn._autodiff.traced import invert_permutation, record, record_jointly, stop_gradient
+from sparkdl.nn._autodiff.traced import pass_through, record, record_jointly, stop_gradient
 from sparkdl.nn._operators.registry import (
     OPERATORS,
     Run,
     apply_channels_last,
     expand_option,
     find_memory_order,
+    move_channels_last,
     register,
 )
 from sparkdl.nn.gradients import add_gradient, add_product_to_gradient, get_unwritten_array
@@ -64,10 +65,11 @@ def _layer(
 def _linear(x: Any, weight: Any, bias: Any) -> Any:
     if weight.ndim == 1 or (bias is not None and bias.shape != weight.shape[:1]):
         return x @ weight.T + (0 if bias is None else bias)
+    if stop_gradient(x).flags.c_contiguous:
+        return _multiply_rows(x, weight, bias)
+    # An array such as (T, N, D) over batch-first memory needs no copy this way.
     order = (*(axis for axis in find_memory_order(x) if axis != x.ndim - 1), x.ndim - 1)
-    if order != tuple(range(x.ndim)):  # such as (T, N, D) over batch-first memory, which needs no copy this way
-        return _multiply_rows(x.transpose(order), weight, bias).transpose(invert_permutation(order))
-    return _multiply_rows(x, weight, bias)
+    return _multiply_rows(x, weight, bias, order=lambda _: order)
 
 
 @register()
@@ -78,24 +80,25 @@ def _dense(x: Array, W: Any, bias: Array | None) -> Array:
     return y if bias is None else y + bias
 
 
-def _multiply_rows(x: Any, weight: Any, bias: Any, *, is_transposed: bool = True) -> Any:
-    """Compute x W + b for x (..., D), with the kernels of `Dense`. `weight` is W (D, units) or its transpose.
+def _multiply_rows(x: Any, weight: Any, bias: Any, *, is_transposed: bool = True, order: Order = None) -> Any:
+    """Compute x W + b with the kernels of `Dense`, for an x whose axes in `order` are (..., D).
 
-    Further axes of `weight` have the length 1, as in a pointwise convolution.
+    `weight` is W (D, units) or its transpose. Its further axes have the length 1, as in a pointwise convolution.
     """
     W = stop_gradient(weight).reshape(weight.shape[:2])
     W = W.T if is_transposed else W
-    leading = x.shape[:-1]
-    rows = np.ascontiguousarray(stop_gradient(x), W.dtype).reshape(math.prod(leading), len(W))
+    value = reorder_axes(stop_gradient(x), order)
+    leading = value.shape[:-1]
+    rows = np.ascontiguousarray(value, W.dtype).reshape(math.prod(leading), len(W))
 
     def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
-        dy = np.ascontiguousarray(dys[0]).reshape(len(rows), W.shape[1])
-        dx = matmul(dy, W.T).reshape(*leading, len(W)) if needs[0] else None
+        dy = np.ascontiguousarray(reorder_axes(dys[0], order)).reshape(len(rows), W.shape[1])
+        dx = restore_axes(matmul(dy, W.T).reshape(*leading, len(W)), order) if needs[0] else None
         factors = (dy.T, rows) if is_transposed else (rows.T, dy)
         return [dx, lambda total: add_product_to_gradient(total, *factors), channel_sum(dy) if needs[2] else None]
 
     y = matmul(rows, W, bias=stop_gradient(bias)).reshape(*leading, W.shape[1])
-    return record_jointly([y], [x, weight, bias], backward)[0]
+    return record_jointly([restore_axes(y, order)], [x, weight, bias], backward)[0]
 
 
 @register()
@@ -244,8 +247,8 @@ def _build_convolution(cls: Any, axes: int, filters: int, groups: int, bias: boo
 
 
 def _convolve(layer: Layer, x: Any, W: Any, bias: Any, run: Run) -> Any:
-    """Apply a convolution with the channels-last weights W to x, whose batch axis is optional."""
-    p = {"W": record(np.ascontiguousarray(stop_gradient(W)), (W, lambda dW: dW))}
+    """Apply a convolution with the contiguous channels-last weights W to x, whose batch axis is optional."""
+    p = {"W": W}
     if bias is not None:
         p["b"] = bias
     if x.ndim < W.ndim:
@@ -255,14 +258,18 @@ def _convolve(layer: Layer, x: Any, W: Any, bias: Any, run: Run) -> Any:
 
 @register("conv1d", "conv3d")
 def _conv2d(x: Any, weight: Any, bias: Any, stride: Any, padding: Any, dilation: Any, groups: int, *, run: Run) -> Any:
-    axes = weight.ndim - 2
-    window = {"kernel": weight.shape[2:], "stride": stride, "padding": padding, "dilation": dilation}
-    layer = _build_convolution(CONVOLUTIONS[axes], axes, len(weight), groups, bias is not None, **window)
-    is_pointwise = groups == 1 and {*weight.shape[2:], *np.ravel(stride)} == {1} and set(np.ravel(padding)) == {0}
-    if is_pointwise and x.ndim == weight.ndim and x.shape[1] == weight.shape[1]:
-        pixels = x.transpose(0, *range(2, x.ndim), 1)
-        return _multiply_rows(pixels, weight, bias).transpose(0, -1, *range(1, x.ndim - 1))
+    filters, channels, *kernel = weight.shape
+    window = {"kernel": tuple(kernel), "stride": stride, "padding": padding, "dilation": dilation}
+    is_pointwise = groups == 1 and _is_pointwise(tuple(kernel), stride, padding)
+    if is_pointwise and x.ndim == weight.ndim and x.shape[1] == channels:
+        return _multiply_rows(x, weight, bias, order=move_channels_last)
+    layer = _build_convolution(CONVOLUTIONS[len(kernel)], len(kernel), filters, groups, bias is not None, **window)
     return _convolve(layer, x, _to_channels_last(weight), bias, run)
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_pointwise(kernel: Shape, stride: Any, padding: Any) -> bool:
+    return {*kernel, *np.ravel(stride)} == {1} and set(np.ravel(padding)) == {0}
 
 
 def _to_channels_last(weight: Any) -> Any:
@@ -306,4 +313,4 @@ def _conv_transpose2d(
     layer = _build_convolution(cls, axes, filters, groups, bias is not None, kernel=tuple(kernel), **window)
     grouped = weight.reshape(groups, channels // groups, group_filters, *kernel)
     W = grouped.transpose(*range(3, 3 + axes), 1, 0, 2).reshape(*kernel, channels // groups, filters)
-    return _convolve(layer, x, W, bias, run)
+    return _convolve(layer, x, record(np.ascontiguousarray(stop_gradient(W)), (W, pass_through)), bias, run)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Sequence
 from dataclasses import replace
@@ -9,12 +10,17 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.nn._autodiff.layers import apply_layer
+from sparkdl.nn._autodiff.layers import apply_layer, reorder_axes, restore_axes
 from sparkdl.nn._autodiff.traced import record_jointly, stop_gradient
-from sparkdl.nn._operators.registry import Run, apply_channels_last, register
+from sparkdl.nn._operators.registry import Run, apply_channels_last, move_channels_last, register
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
 from sparkdl.nn.layers.normalization import BatchNorm
+
+
+@functools.lru_cache(maxsize=1024)
+def _build_layer(cls: Any, *args: Any) -> Any:
+    return cls(*args)
 
 
 def _fill_affine(weight: Any, bias: Any, size: int, run: Run) -> dict[str, Any]:
@@ -44,23 +50,23 @@ def _batch_norm(
     p = {name: stop_gradient(value) for name, value in affine.items()}
     p["mean"] = np.zeros(channels, run.dtype) if running_mean is None else stop_gradient(running_mean)
     p["var"] = np.ones(channels, run.dtype) if running_var is None else stop_gradient(running_var)
-    layer = BatchNorm(1 - momentum, eps)
+    layer = _build_layer(BatchNorm, 1 - momentum, eps)
     ctx = run.ctx if run.ctx.train == training else replace(run.ctx, train=training)
-    last = x.transpose(0, *range(2, x.ndim), 1)
-    y, cache = layer.fused_forward(p, stop_gradient(last), ctx, bool(relu))
+    y, cache = layer.fused_forward(p, reorder_axes(stop_gradient(x), move_channels_last), ctx, bool(relu))
 
     def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
-        g = {name: np.zeros_like(value) for name, value in p.items()}
-        dx = layer.fused_backward(p, cache, dys[0], g, ctx.for_sublayer("", needs[0]), bool(relu))
-        return [dx, g["gamma"], g["beta"]]
+        dy = reorder_axes(dys[0], move_channels_last)
+        dx, dgamma, dbeta = layer._compute_gradients(p, cache, dy, ctx.for_sublayer("", needs[0]), bool(relu))
+        return [restore_axes(dx, move_channels_last), dgamma, dbeta]
 
-    (y,) = record_jointly([y], [last, *affine.values()], backward)
-    return [y.transpose(0, x.ndim - 1, *range(1, x.ndim - 1)), *cache.running]
+    (y,) = record_jointly([restore_axes(y, move_channels_last)], [x, *affine.values()], backward)
+    return [y, *cache.running]
 
 
 @register()
 def _group_norm(x: Any, num_groups: int, weight: Any, bias: Any, eps: float, *, run: Run) -> Any:
-    return apply_channels_last(GroupNorm(num_groups, eps), _fill_affine(weight, bias, x.shape[1], run), x, run.ctx)
+    layer = _build_layer(GroupNorm, num_groups, eps)
+    return apply_channels_last(layer, _fill_affine(weight, bias, x.shape[1], run), x, run.ctx)
 
 
 @register()
@@ -95,13 +101,15 @@ def _normalize_last_axes(layer: Layer, p: dict[str, Any], x: Any, run: Run) -> A
 
 @register()
 def _layer_norm(x: Any, normalized_shape: Sequence[int], weight: Any, bias: Any, eps: float, *, run: Run) -> Any:
-    return _normalize_last_axes(LayerNorm(eps), _fill_affine(weight, bias, math.prod(normalized_shape), run), x, run)
+    layer = _build_layer(LayerNorm, eps)
+    return _normalize_last_axes(layer, _fill_affine(weight, bias, math.prod(normalized_shape), run), x, run)
 
 
 @register()
 def _rms_norm(x: Any, normalized_shape: Sequence[int], weight: Any, eps: float | None, *, run: Run) -> Any:
     gamma = _fill_affine(weight, None, math.prod(normalized_shape), run)["gamma"]
-    return _normalize_last_axes(RMSNorm(eps or float(np.finfo(run.dtype).eps)), {"gamma": gamma}, x, run)
+    layer = _build_layer(RMSNorm, eps or float(np.finfo(run.dtype).eps))
+    return _normalize_last_axes(layer, {"gamma": gamma}, x, run)
 
 
 @register()

@@ -8,11 +8,12 @@ themselves. A replacement must handle all arguments that the steps do, if only b
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from sparkdl.nn._operators.program import REFERENCE, Step, remove_unused_steps
+from sparkdl.nn._operators.program import REFERENCE, Step, iter_references, remove_unused_steps
 
 
 @dataclass(frozen=True)
@@ -34,14 +35,18 @@ RULES: tuple[tuple[Any, tuple[Any, ...]], ...] = (
     (("mul", ("mul", X, 0.5), _TANH), ("gelu", X, "tanh")),
     (("mul", W, ("to", ("mul", X, _RECIPROCAL_RMS), "float")), ("scale_by_rms", X, W, EPS)),
     (("add", ("mul", X, Y), ("mul", _TURNED, W), 1), ("rotate_halves", X, Y, W, HALF)),
+    (("mul", ("silu", X), Y), ("gate_by_silu", X, Y)),
+    (("mul", Y, ("silu", X)), ("gate_by_silu", X, Y)),
     (("gather", ("log_softmax", X, DIM), AXIS, Y), ("gather_log_softmax", X, DIM, AXIS, Y)),
 )
 
 
-def replace_patterns(steps: Sequence[Step], results: Iterable[str]) -> tuple[Step, ...]:
+def replace_patterns(steps: Sequence[Step], results: Sequence[str]) -> tuple[Step, ...]:
     """Replace each subgraph that matches one of the `RULES` by its fused operator, and drop the unused steps."""
-    by_name = {step.name: step for step in steps}
-    replaced = tuple(_replace_step(step, by_name) for step in steps)
+    # A value with another reader would be computed twice.
+    uses = Counter([*results, *(name for step in steps for name in iter_references(step.args))])
+    inner = {step.name: step for step in steps if uses[step.name] == 1}
+    replaced = tuple(_replace_step(step, inner) for step in steps)
     if all(new is old for new, old in zip(replaced, steps, strict=True)):
         return replaced
     return remove_unused_steps(replaced, results)
@@ -50,7 +55,7 @@ def replace_patterns(steps: Sequence[Step], results: Iterable[str]) -> tuple[Ste
 def _replace_step(step: Step, steps: Mapping[str, Step]) -> Step:
     for pattern, (operator, *args) in RULES:
         found: dict[Slot, Any] = {}
-        if step.operator == pattern[0] and _match(pattern, REFERENCE + step.name, steps, found):
+        if step.operator == pattern[0] and _match(list(pattern[1:]), step.args, steps, found):
             return Step(step.name, operator, tuple(found.get(arg, arg) for arg in args))
     return step
 

@@ -151,7 +151,7 @@ class Interpreter:
                 if (found := getattr(y, "dtype", dtype)) != dtype and found.kind == "f" and not _is_double(args):
                     y = y.astype(dtype)
                 elif type(y) is list and dtype != np.float64 and _is_double(y) and not _is_double(args):
-                    y = [part.astype(dtype) if part.dtype.kind == "f" else part for part in y]
+                    y = [part.astype(dtype, copy=False) if part.dtype.kind == "f" else part for part in y]
                 values[name] = y
                 for dead in released:
                     del values[dead]

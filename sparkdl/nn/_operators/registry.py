@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn._autodiff.layers import apply_layer
+from sparkdl.nn._autodiff.layers import apply_transposed
 from sparkdl.nn._autodiff.traced import stop_gradient
 from sparkdl.nn.layer import Ctx, Layer, Params
 
@@ -53,14 +53,18 @@ def find_memory_order(x: Any) -> Shape:
     return tuple(sorted(range(len(strides)), key=lambda axis: -abs(strides[axis])))
 
 
+def move_channels_last(ndim: int) -> Shape:
+    """Return the axes that transpose (N, C, ...) to (N, ..., C)."""
+    return (0, *range(2, ndim), 1)
+
+
 def apply_channels_last(layer: Layer, p: Params, x: Any, ctx: Ctx) -> Any:
     """Apply a channels-last layer to x (N, C, ...).
 
     The result is a transposed view. NumPy's element-wise functions keep its memory order, so the next such layer needs
     no copy.
     """
-    y = apply_layer(layer, p, x.transpose(0, *range(2, x.ndim), 1), ctx)
-    return y.transpose(0, y.ndim - 1, *range(1, y.ndim - 1))
+    return apply_transposed(layer, p, x, ctx, move_channels_last)
 
 
 def expand_option(option: int | Sequence[int], axes: int) -> Any:

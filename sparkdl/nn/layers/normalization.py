@@ -137,24 +137,33 @@ class BatchNorm(Layer):
         Returns:
             The input gradient (N, ..., C).
         """
-        x, mean, inv, running, n = cache
-        for name, value in zip(("mean", "var"), running, strict=True):
-            add_gradient(get_accumulator(g, name), len(x) * value)
+        for name, value in zip(("mean", "var"), cache.running, strict=True):
+            add_gradient(get_accumulator(g, name), len(cache.x) * value)
+        dx, dgamma, dbeta = self._compute_gradients(p, cache, dy, ctx, relu, overwrite)
+        if self.affine:
+            add_gradient(get_accumulator(g, "beta"), dbeta)
+            add_gradient(get_accumulator(g, "gamma"), dgamma)
+        return dx
+
+    def _compute_gradients(
+        self, p: Params, cache: _BatchNormCache, dy: Array, ctx: Ctx, relu: bool, overwrite: bool = False
+    ) -> tuple[Array, Array, Array]:
+        """Return the gradients of the input, gamma and beta."""
+        x, mean, inv, _, n = cache
         dy = np.ascontiguousarray(dy)
         scale, shift = (p["gamma"] * inv, p["beta"]) if self.affine else (inv, np.zeros_like(inv))
         gate = (scale, shift) if relu else None
         sums = batch_norm_grad_sums(x, dy, mean, gate)
-        if self.affine:
-            add_gradient(get_accumulator(g, "beta"), sums[0])
-            add_gradient(get_accumulator(g, "gamma"), sums[1] * inv)
+        dgamma = sums[1] * inv
+        dbeta = sums[0].copy()  # the allreduce overwrites the sums
         if not ctx.dx:
-            return dy
+            return dy, dgamma, dbeta
         if not self._uses_batch_stats(p, ctx):
             dy = relu_grad(batch_norm(x, mean, scale, shift), dy) if relu else dy
-            return batch_norm(dy, np.zeros_like(mean), scale, np.zeros_like(mean))
+            return batch_norm(dy, np.zeros_like(mean), scale, np.zeros_like(mean)), dgamma, dbeta
         if ctx.exchange.allreduce is not None:
             ctx.exchange.allreduce(sums.reshape(-1))  # a view: messages have one axis
-        return batch_norm_grad(x, dy, mean, inv, scale, sums, n, gate, overwrite=overwrite)
+        return batch_norm_grad(x, dy, mean, inv, scale, sums, n, gate, overwrite=overwrite), dgamma, dbeta
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the inference cost per sample: one multiplication and one addition per element.

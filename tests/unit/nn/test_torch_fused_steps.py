@@ -2,6 +2,7 @@
 
 import gc
 import math
+import tracemalloc
 import weakref
 
 import numpy as np
@@ -73,12 +74,19 @@ FUSED = {
     "rotate_halves that are unequal": (Function(lambda x: rotate(x, half=3)), (2, 5, 8)),
     "rotate_halves by trained angles": (Function(rotate, (5, 40)), (2, 5, 40)),
     "rotate_halves by a mask": (Function(rotate_some), (2, 5, 8)),
+    "gate_by_silu": (Function(lambda x: F.silu(4 * x[..., :19]) * x[..., 19:]), (3, 38)),
+    "gate_by_silu of broadcast values": (Function(lambda x, w: w * F.silu(x), (5,)), (3, 5)),
+    "gate_by_silu of constant values": (Function(lambda x: x.detach().cos() * F.silu(x)), (3, 5)),
     "gather_log_softmax": (Function(pick), (37,)),
     "gather_log_softmax of two classes": (Function(lambda x: pick(x, count=2)), (37,)),
     "gather_log_softmax along another axis": (Function(lambda x: pick(x, dim=2)), (4, 5)),
 }
 OTHERS = {
     "another cubic": (Function(lambda x: gelu(x, 0.3) + x**4), (7,)),
+    "a gate with another reader": (Function(lambda x: (gate := F.silu(x)) * x + gate), (7,)),
+    "products of stacked vectors": (Function(lambda x: (v := torch.stack([x, x.sin()], -2)) @ v.mT), (3, 5)),
+    "broadcast indices": (Function(lambda x: x[:, :, torch.tensor([[0], [-1]]), torch.tensor([2, 2])]), (16, 3, 3)),
+    "wide bags": (Function(lambda x, table: bag(x, table, "sum"), (5, 37)), (20,)),
     "addmm": (Function(lambda x, w, b: torch.addmm(b, x, w), (6, 5), (5,)), (6,)),
     "scaled addmm": (Function(lambda x, w, b: torch.addmm(b, x, w, beta=2, alpha=3), (6, 5), (1,)), (6,)),
     "padded and causal attention": (Function(attend), (2, 6, 8)),
@@ -130,6 +138,20 @@ def test_imported_products_follow_the_precision(module):
     actual = model.predict_raw(model.init(np.random.default_rng(0)), x.numpy())
     exact = module(x).detach().numpy()
     assert 1e-4 < np.linalg.norm(actual - exact) / np.linalg.norm(exact) < 1e-2
+
+
+def test_the_output_of_batch_normalization_is_not_copied():
+    x = torch.randn(4096, 16)
+    graph = nn.from_torch(torch.nn.BatchNorm1d(16), x)
+    model = nn.Model(graph, nn.MSE(), graph.in_shape)
+    arguments = model.init(np.random.default_rng(0)), x.numpy(), nn.Ctx(train=True)
+    model.forward(*arguments)  # loads the kernels
+    tracemalloc.start()
+    try:
+        model.forward(*arguments)
+        assert tracemalloc.get_traced_memory()[1] < 1.5 * x.nbytes
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.parametrize("is_stacked", [False, True])
