@@ -54,9 +54,11 @@ def _prefetch_row(table: Any, indices: Any, m: int) -> None:
 @inline
 def _add_scaled(target: Any, source: Any, weight: Any, width: int) -> None:
     factor = fill_vector(target, weight)
-    for k in range(0, width, count_lanes(target)):
-        total = multiply_add(factor, load_vector(source + k, width - k), load_vector(target + k, width - k))
-        store_vector(target + k, total, width - k)
+    whole = width - width % count_lanes(target)
+    for k in range(0, whole, count_lanes(target)):  # a masked store would stall the next load of its row
+        store_vector(target + k, multiply_add(factor, load_vector(source + k), load_vector(target + k)))
+    for k in range(whole, width):
+        target[k] += weight * source[k]
 
 
 @kernel

@@ -9,11 +9,23 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Double1, Index1, Real, Real1, Real2, float32_kernel, inline
-from sparkdl.compiled.simd import prefer_widest_vectors
-from sparkdl.ops.fast.elementary import ONE, ZERO, exp
+from sparkdl.compiled.simd import (
+    count_lanes,
+    fill_vector,
+    get_pointer,
+    load_vector,
+    max_of_elements,
+    prefetch,
+    select_if_greater,
+    store_vector,
+    sum_of_elements,
+)
+from sparkdl.ops.fast.elementary import ONE, ZERO, _exp_of_vector, exp
 from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["cross_entropy_and_grad", "log_softmax", "softmax", "softmax_grad_in_place", "softmax_in_place"]
+
+AHEAD = 512  # elements between the current position and the prefetched one
 
 
 def softmax(z: Array) -> Any:
@@ -53,7 +65,7 @@ def gather_log_softmax(z: Array, y: Array) -> Any:
     if z.dtype != np.float32:
         return NotImplemented
     shifts = np.empty((len(z), 2), z.dtype)
-    _sum_exponentials(np.ascontiguousarray(z), shifts, np.empty(z.shape[1], z.dtype))
+    _sum_exponentials(np.ascontiguousarray(z), shifts)
     return z[np.arange(len(z)), y] - shifts[:, 0] - np.log(shifts[:, 1]), shifts
 
 
@@ -146,30 +158,41 @@ def _compute_cross_entropy_and_grad(
 
 
 @float32_kernel
-def _sum_exponentials(z: Real2, shifts: Real2, scratch: Real1) -> None:
-    prefer_widest_vectors(z)
+def _sum_exponentials(z: Real2, shifts: Real2) -> None:
+    width = z.shape[1]
+    whole = width - width % count_lanes(z)
     for r in range(len(z)):
-        row = z[r]
-        top = _find_row_max(row, scratch)
-        total = ZERO
-        for k in range(len(row)):
-            scratch[k] = exp(row[k] - top)
-        for k in range(len(row)):
-            total += scratch[k]
+        row = get_pointer(z) + r * width
+        tops = fill_vector(z, -np.inf)
+        for k in range(0, whole, count_lanes(z)):
+            v = load_vector(row + k)
+            tops = select_if_greater(v, tops, v, tops)
+        top = max_of_elements(tops)
+        for k in range(whole, width):
+            top = row[k] if row[k] > top else top
+        totals = fill_vector(z, 0)
+        for k in range(0, whole, count_lanes(z)):
+            prefetch(row + (width + k))
+            totals += _exp_of_vector(load_vector(row + k) - fill_vector(z, top))
+        total = sum_of_elements(totals)
+        for k in range(whole, width):
+            total += exp(row[k] - top)
         shifts[r, 0] = top
         shifts[r, 1] = total
 
 
 @float32_kernel
 def _scale_exponentials(z: Real2, shifts: Real2, factors: Real1, out: Real2) -> None:
-    prefer_widest_vectors(z)
+    width = z.shape[1]
     for r in range(len(z)):
-        row = z[r]
-        target = out[r]
-        top = shifts[r, 0]
-        factor = factors[r]
-        for k in range(len(row)):
-            target[k] = exp(row[k] - top) * factor
+        row = get_pointer(z) + r * width
+        target = get_pointer(out) + r * width
+        top = fill_vector(z, shifts[r, 0])
+        factor = fill_vector(z, factors[r])
+        for k in range(0, width, count_lanes(z)):
+            prefetch(row + (k + AHEAD))
+            prefetch(target + (k + AHEAD))
+            store_vector(target + k, _exp_of_vector(load_vector(row + k, width - k) - top) * factor, width - k)
 
 
 @inline

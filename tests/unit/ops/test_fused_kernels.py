@@ -19,6 +19,7 @@ from sparkdl.ops.activation import gate_by_silu, gate_by_silu_grad
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.embedding import scatter_columns
 from sparkdl.ops.scratch import allocate_aligned
+from sparkdl.ops.softmax import gather_log_softmax, gather_log_softmax_grad
 from sparkdl.optim.blocks import divide_and_compute_norm
 
 BLOCK = [nn.Residual(nn.Sequential([nn.Conv2D(20, 1), nn.BatchNorm(), nn.ReLU(), nn.Conv2D(20, 1)])), nn.ReLU()]
@@ -102,6 +103,20 @@ def test_attention_matches_numpy(queries, keys, width, causal):
 def test_silu_gate_matches_numpy():
     x, values, dy = 30 * draw(3, 5, 37)
     assert_kernels_match_numpy(lambda: (gate_by_silu(x, values), *gate_by_silu_grad(x, values, dy)), 1e-6)
+
+
+@pytest.mark.parametrize("classes", [3, 16, 37])
+def test_gathered_log_softmax_matches_numpy(classes):
+    z = 20 * draw(5, classes) - 200
+    z[0, 1] = -np.inf
+    z[1, -1] = 100
+    y = np.array([0, 2, 1, 1, 0])
+
+    def compute():
+        chosen, shifts = gather_log_softmax(z, y)
+        return chosen, shifts[:, 0], shifts[:, 1], gather_log_softmax_grad(z, y, shifts, draw(5))
+
+    assert_kernels_match_numpy(compute, 1e-6)
 
 
 def test_scattering_columns_adds_duplicates():
