@@ -27,7 +27,7 @@ from sparkdl.compiled import (
     supports_dtypes,
 )
 from sparkdl.compiled.blas import is_batch_invariant, is_blas_single_threaded
-from sparkdl.compiled.fingerprint import cpu_features
+from sparkdl.compiled.fingerprint import cpu_features, cpu_name
 from sparkdl.compiled.kernels import get_subroutine_address
 from sparkdl.compiled.precision import uses_bfloat16
 from sparkdl.compiled.simd import as_int64_pointer, call_by_address, count_lanes, get_pointer, load_vector, store_vector
@@ -59,7 +59,10 @@ __all__ = ["add_matmul", "get_matmul_workspace", "matmul", "multiply_matrices", 
 HAS_TUNED_TILES = {"avx2", "fma"} <= cpu_features()  # on other CPUs, the BLAS is the safer choice
 MIN_WORK = 1_000_000  # multiply-adds; smaller products do not repay the kernel's call overhead and compile time
 MIN_TERMS = 8  # with a shorter inner dimension, storing the results dominates
-WIDE_TERMS = 128 if AVX512 else MAX_TERMS  # a panel of four AVX-512 vectors then stays in the L1 cache
+# With 128 terms, a panel of four AVX-512 vectors stays in an L1 cache of 48 KB. These CPUs have only 32 KB.
+HAS_SMALL_CACHES = AVX512 and cpu_name() in ("skylake-avx512", "cascadelake", "cooperlake")
+WIDE_TERMS = 128 if AVX512 and not HAS_SMALL_CACHES else MAX_TERMS
+MAX_PACKED = 256 * 256 if HAS_SMALL_CACHES else BLOCK_ELEMENTS  # elements in a block of b
 MIN_WIDE_COLS = 129  # narrower products gain little from the shorter panels
 
 _workspaces = threading.local()
@@ -182,7 +185,7 @@ def multiply_matrices(
         return
     pb, bk, bj = b
     terms = choose_block_size(inner, WIDE_TERMS if cols >= MIN_WIDE_COLS else MAX_TERMS, count_lanes(pb))
-    width = choose_block_size(cols, min(MAX_COLS, BLOCK_ELEMENTS // terms), TILE_VECTORS * count_lanes(pb))
+    width = choose_block_size(cols, min(MAX_COLS, MAX_PACKED // terms), TILE_VECTORS * count_lanes(pb))
     for j in range(0, cols, width):
         for k in range(0, inner, terms):
             nk, nj = min(terms, inner - k), min(width, cols - j)
