@@ -45,10 +45,13 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
 
 
 @dispatch_to("sparkdl.ops.fast.attention")
-def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array, dk: Array, dv: Array) -> None:
+def attention_grad(
+    q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array, dk: Array, dv: Array, *, causal: bool = False
+) -> None:
     """Backpropagate through attention, writing the query, key and value gradients to dq, dk and dv.
 
-    With dP = dy v^T: dS = P (dP - <dP, P>) / sqrt(d), dq = dS k, dk = dS^T q, dv = P^T dy.
+    With dP = dy v^T: dS = P (dP - <dP, P>) / sqrt(d), dq = dS k, dk = dS^T q, dv = P^T dy. `causal` allows
+    skipping the zeros of P, if the forward pass was causal.
     """
     for rows in _iter_batch_slices(P):
         p, d = P[rows], dy[rows]

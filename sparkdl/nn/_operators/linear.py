@@ -215,7 +215,7 @@ def _attend(query: Any, key: Any, value: Any, keep: Array | None, is_causal: boo
 
     def backward(dys: Sequence[Any], needs: Sequence[bool]) -> list[Any]:
         grads = [np.empty_like(x) for x in (q, k, v)]
-        attention_grad(q, k, v, P, _make_rows_contiguous(dys[0]), *grads)
+        attention_grad(q, k, v, P, _make_rows_contiguous(dys[0]), *grads, causal=is_causal)
         return grads
 
     return record_jointly([y], [query, key, value], backward)[0]

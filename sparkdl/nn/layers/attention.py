@@ -145,7 +145,7 @@ class MultiHeadAttention(Layer):
         add_product_to_gradient(get_accumulator(g, "Wo"), joined.T, drows)
         dqkv = allocate_aligned((n * t, 3 * inner[2]), x.dtype)
         dheads, (dq, dk, dv) = self._split_heads(matmul(drows, p["Wo"].T), inner)[0], self._split_heads(dqkv, inner)
-        attention_grad(qkv[0], qkv[1], qkv[2], P, dheads, dq, dk, dv)
+        attention_grad(qkv[0], qkv[1], qkv[2], P, dheads, dq, dk, dv, causal=self.causal)
         add_product_to_gradient(get_accumulator(g, "W"), x.T, dqkv)
         for name, rows in (("bo", drows), ("b", dqkv)):
             if name in p:

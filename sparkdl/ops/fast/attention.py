@@ -50,6 +50,7 @@ __all__ = ["attention", "attention_grad"]
 
 LANES = BYTES // 4
 MAX_UNBLOCKED = 64  # tokens and head size; a multiple of LANES
+MAX_CAUSAL_BLOCKS = 8  # more would repeat the packing of keys and values too often
 
 
 def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array) -> Any:
@@ -65,11 +66,14 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
     # The last key that each query may attend to.
     limits = np.arange(scores.shape[1], dtype=q.dtype) + np.float32(0 if causal else np.inf)
     attend = get_entry_point(_compute_attention, q.dtype)
-    attend(q, k, v, visible, limits, 1 / math.sqrt(d), transposed, out, scores, zeros, get_matmul_workspace(q.dtype))
+    scratch = scores, zeros, get_matmul_workspace(q.dtype)
+    attend(q, k, v, visible, limits, _choose_block_size(q, k, causal), 1 / math.sqrt(d), transposed, out, *scratch)
     return transposed.swapaxes(2, 3)
 
 
-def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array, dk: Array, dv: Array) -> Any:
+def attention_grad(
+    q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array, dk: Array, dv: Array, *, causal: bool = False
+) -> Any:
     """Backpropagate through attention, writing the query, key and value gradients to dq, dk and dv."""
     keys, d = k.shape[2:]
     if not _are_heads_supported((q, dy, dq), (k, v, dk, dv)) or P.shape != (*q.shape[:3], keys):
@@ -77,7 +81,17 @@ def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array,
     transposed = np.ascontiguousarray(P.swapaxes(2, 3), q.dtype)
     backpropagate = get_entry_point(_compute_attention_grad, q.dtype)
     scratch = *_prepare_scratch(q, k), get_matmul_workspace(q.dtype)
-    return backpropagate(q, k, v, transposed, dy, 1 / math.sqrt(d), dq, dk, dv, *scratch)
+    return backpropagate(
+        q, k, v, transposed, dy, _choose_block_size(q, k, causal), 1 / math.sqrt(d), dq, dk, dv, *scratch
+    )
+
+
+def _choose_block_size(q: Array, k: Array, causal: bool) -> int:
+    """Return the tokens per block. A block of queries skips all later blocks of keys, so other attention has one."""
+    tokens = max(q.shape[2], k.shape[2])
+    if not causal or q.shape[2] != k.shape[2]:
+        return int(tokens)
+    return MAX_UNBLOCKED * math.ceil(tokens / (MAX_UNBLOCKED * MAX_CAUSAL_BLOCKS))
 
 
 def _prepare_scratch(q: Array, k: Array) -> tuple[Array, Array]:
@@ -106,6 +120,11 @@ def _locate_head(x: Any, sample: int, head: int) -> tuple[Any, int]:
 
 
 @inline
+def _skip_rows(matrix: Any, rows: int) -> tuple[Any, int]:
+    return matrix[0] + rows * matrix[1], matrix[1]
+
+
+@inline
 def _prefetch_next_head(head: Any, tokens: int, d: int) -> None:
     """Start loading the head that follows `head`, a pointer and a row stride, in the rows of a projection."""
     for t in range(tokens if tokens <= MAX_UNBLOCKED else 0):
@@ -115,10 +134,14 @@ def _prefetch_next_head(head: Any, tokens: int, d: int) -> None:
 
 @subroutine
 def _score_pairs(
-    a: Operand1, b: Operand1, out: Operand1, keys: int, queries: int, d: int, zeros: Pointer, workspace: Pointer
-) -> None:
-    """Compute out = a @ b.T for a (keys, d) and b (queries, d). May write to the padding of out's rows."""
-    if max(keys, queries, d) > MAX_UNBLOCKED:
+    a: Operand1, b: Operand1, out: Operand1, keys: int, queries: int, d: int, tokens: int, zeros: Pointer,
+    workspace: Pointer,
+) -> None:  # fmt: skip
+    """Compute out = a @ b.T for a (keys, d) and b (queries, d). May write to the padding of out's rows.
+
+    `tokens` is the length of the longer sequence, of which a and b may be parts.
+    """
+    if max(tokens, d) > MAX_UNBLOCKED:
         multiply_matrices((a[0], a[1], 1), (b[0], 1, b[1]), out, (zeros, 0), keys, d, queries, 0, d, workspace)
         return
     lanes = count_lanes(zeros)
@@ -136,10 +159,11 @@ def _score_pairs(
 
 @subroutine
 def _mix_rows(
-    weights: Operand2, b: Operand1, out: Operand1, rows: int, inner: int, d: int, zeros: Pointer, workspace: Pointer
-) -> None:
+    weights: Operand2, b: Operand1, out: Operand1, rows: int, inner: int, d: int, tokens: int, zeros: Pointer,
+    workspace: Pointer,
+) -> None:  # fmt: skip
     """Compute out = weights @ b for weights (rows, inner) and b (inner, d)."""
-    if max(rows, inner, d) > MAX_UNBLOCKED:
+    if max(tokens, d) > MAX_UNBLOCKED:
         multiply_matrices(weights, (b[0], b[1], 1), out, (zeros, 0), rows, inner, d, 0, d, workspace)
         return
     # The operands fit the L1 cache, where packing and prefetching would take longer than the product.
@@ -150,11 +174,12 @@ def _mix_rows(
 
 @float32_kernel
 def _compute_attention(
-    q: Strided4, k: Strided4, v: Strided4, visible: Byte2, limits: Real1, scale: Real, P: Real4, out: Strided4,
-    scores: Real2, zeros: Real1, workspace: Real1,
+    q: Strided4, k: Strided4, v: Strided4, visible: Byte2, limits: Real1, block: int, scale: Real, P: Real4,
+    out: Strided4, scores: Real2, zeros: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
     n, heads, keys, queries = P.shape
     d = q.shape[3]
+    tokens = max(keys, queries)
     S = (get_pointer(scores), scores.shape[1])
     no_bias = get_pointer(zeros)
     work = get_pointer(workspace)
@@ -166,19 +191,26 @@ def _compute_attention(
             y = _locate_head(out, s, h)
             _prefetch_next_head(query, queries, d)
             _prefetch_next_head(key, keys, d)
-            _score_pairs(key, query, S, keys, queries, d, no_bias, work)
-            _prefetch_next_head(value, keys, d)
-            _prefetch_next_head(y, queries, d)
             p = get_pointer(P) + (s * heads + h) * keys * queries
-            for t in range(0, queries, LANES):
-                limit = load_vector(get_pointer(limits) + t)
-                mask = get_pointer(visible) + s * keys
-                factor = _exponentiate_columns((S[0] + t, S[1]), keys, mask, limit, scale, (p + t, queries))
-                for j in range(keys):
-                    probabilities = load_vector(S[0] + (j * S[1] + t)) * factor
-                    store_vector(S[0] + (j * S[1] + t), probabilities)
-                    store_vector(p + (j * queries + t), probabilities, queries - t)
-            _mix_rows((S[0], 1, S[1]), value, y, queries, keys, d, no_bias, work)
+            mask = get_pointer(visible) + s * keys
+            for first in range(0, queries, block):
+                count = min(block, queries - first)
+                seen = min(first + block, keys)
+                part = (S[0] + first, S[1])
+                _score_pairs(key, _skip_rows(query, first), part, seen, count, d, tokens, no_bias, work)
+                _prefetch_next_head(value, keys, d)
+                _prefetch_next_head(y, queries, d)
+                for t in range(first, first + count, LANES):
+                    limit = load_vector(get_pointer(limits) + t)
+                    factor = _exponentiate_columns((S[0] + t, S[1]), seen, mask, limit, scale, (p + t, queries))
+                    for j in range(seen):
+                        probabilities = load_vector(S[0] + (j * S[1] + t)) * factor
+                        store_vector(S[0] + (j * S[1] + t), probabilities)
+                        store_vector(p + (j * queries + t), probabilities, queries - t)
+                for j in range(seen, keys):
+                    for t in range(first, first + count, LANES):
+                        store_vector(p + (j * queries + t), fill_vector(P, 0), queries - t)
+                _mix_rows((part[0], 1, S[1]), value, _skip_rows(y, first), count, seen, d, tokens, no_bias, work)
 
 
 @inline
@@ -210,11 +242,12 @@ def _exponentiate_columns(columns: Any, keys: int, visible: Any, limit: Any, sca
 
 @float32_kernel
 def _compute_attention_grad(
-    q: Strided4, k: Strided4, v: Strided4, P: Real4, dy: Strided4, scale: Real, dq: Strided4, dk: Strided4,
-    dv: Strided4, dscores: Real2, zeros: Real1, workspace: Real1,
+    q: Strided4, k: Strided4, v: Strided4, P: Real4, dy: Strided4, block: int, scale: Real, dq: Strided4,
+    dk: Strided4, dv: Strided4, dscores: Real2, zeros: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
     n, heads, keys, queries = P.shape
     d = q.shape[3]
+    tokens = max(keys, queries)
     dS = (get_pointer(dscores), dscores.shape[1])
     no_bias = get_pointer(zeros)
     work = get_pointer(workspace)
@@ -230,17 +263,28 @@ def _compute_attention_grad(
             p = get_pointer(P) + (s * heads + h) * keys * queries
             _prefetch_next_head(value, keys, d)
             _prefetch_next_head(dout, queries, d)
-            _score_pairs(value, dout, dS, keys, queries, d, no_bias, work)
-            _prefetch_next_head(dvalue, keys, d)
-            _mix_rows((p, queries, 1), dout, dvalue, keys, queries, d, no_bias, work)
-            for t in range(0, queries, LANES):
-                _backpropagate_softmax((dS[0] + t, dS[1]), (p + t, queries), keys, queries - t, scale)
-            _prefetch_next_head(key, keys, d)
-            _prefetch_next_head(dquery, queries, d)
-            _mix_rows((dS[0], 1, dS[1]), key, dquery, queries, keys, d, no_bias, work)
-            _prefetch_next_head(query, queries, d)
-            _prefetch_next_head(dkey, keys, d)
-            _mix_rows((dS[0], dS[1], 1), query, dkey, keys, queries, d, no_bias, work)
+            for first in range(0, queries, block):
+                count = min(block, queries - first)
+                seen = min(first + block, keys)
+                part = (dS[0] + first, dS[1])
+                _score_pairs(value, _skip_rows(dout, first), part, seen, count, d, tokens, no_bias, work)
+                _prefetch_next_head(key, keys, d)
+                _prefetch_next_head(dquery, queries, d)
+                for t in range(first, first + count, LANES):
+                    _backpropagate_softmax((dS[0] + t, dS[1]), (p + t, queries), seen, queries - t, scale)
+                _prefetch_next_head(dvalue, keys, d)
+                _mix_rows((part[0], 1, dS[1]), key, _skip_rows(dquery, first), count, seen, d, tokens, no_bias, work)
+            for first in range(0, keys, block):  # only the queries from `first` on see these keys
+                count = min(block, keys - first)
+                rest = queries - first
+                _prefetch_next_head(query, queries, d)
+                left = (p + (first * queries + first), queries, 1)
+                target = _skip_rows(dvalue, first)
+                _mix_rows(left, _skip_rows(dout, first), target, count, rest, d, tokens, no_bias, work)
+                _prefetch_next_head(dkey, keys, d)
+                left = (dS[0] + (first * dS[1] + first), dS[1], 1)
+                target = _skip_rows(dkey, first)
+                _mix_rows(left, _skip_rows(query, first), target, count, rest, d, tokens, no_bias, work)
 
 
 @inline

@@ -83,7 +83,8 @@ def test_layer_matches_numpy_and_keeps_its_inputs(name):
 
 
 @pytest.mark.parametrize(
-    ("queries", "keys", "width"), [(1, 1, 4), (19, 35, 24), (64, 64, 64), (70, 300, 32), (3, 5, 70)]
+    ("queries", "keys", "width"),
+    [(1, 1, 4), (19, 35, 24), (64, 64, 64), (70, 300, 32), (3, 5, 70), (150, 150, 20), (520, 520, 4)],
 )
 @pytest.mark.parametrize("causal", [False, True])
 def test_attention_matches_numpy(queries, keys, width, causal):
@@ -94,7 +95,7 @@ def test_attention_matches_numpy(queries, keys, width, causal):
     def compute():
         out, *grads = map(np.empty_like, (q, q, k, v))
         P = attention(q, k, v, keep, causal, out)
-        attention_grad(q, k, v, P, dy, *grads)
+        attention_grad(q, k, v, P, dy, *grads, causal=causal)
         return P, out, *grads
 
     assert_kernels_match_numpy(compute)
