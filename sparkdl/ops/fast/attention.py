@@ -29,7 +29,6 @@ from sparkdl.compiled import (
 )
 from sparkdl.compiled.emitter import BYTES
 from sparkdl.compiled.simd import (
-    _divide_vectors,
     count_lanes,
     fill_vector,
     get_pointer,
@@ -41,7 +40,7 @@ from sparkdl.compiled.simd import (
     store_vector,
 )
 from sparkdl.ops.fast.blocking import transpose_square
-from sparkdl.ops.fast.elementary import _exp_of_vector
+from sparkdl.ops.fast.elementary import _exp_of_vector, _reciprocal_of_vector
 from sparkdl.ops.fast.matmul import get_matmul_workspace, multiply_matrices
 from sparkdl.ops.fast.products import QUEUE_ELEMENTS, clear_prefetch_queue, multiply_in_tiles
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
@@ -88,9 +87,9 @@ def attention_grad(
 
 def _choose_block_size(q: Array, k: Array, causal: bool) -> int:
     """Return the tokens per block. A block of queries skips all later blocks of keys, so other attention has one."""
-    tokens = max(q.shape[2], k.shape[2])
+    tokens: int = max(q.shape[2], k.shape[2])
     if not causal or q.shape[2] != k.shape[2]:
-        return int(tokens)
+        return tokens
     return MAX_UNBLOCKED * math.ceil(tokens / (MAX_UNBLOCKED * MAX_CAUSAL_BLOCKS))
 
 
@@ -237,7 +236,7 @@ def _exponentiate_columns(columns: Any, keys: int, visible: Any, limit: Any, sca
         store_vector(start + j * stride, numerator)
         prefetch(upcoming[0] + (j * upcoming[1] + LANES - 1))
         total += numerator
-    return _divide_vectors(one, select_if_equal(total, zero, one, total))  # a fully masked query stays zero
+    return _reciprocal_of_vector(select_if_equal(total, zero, one, total))  # a fully masked query stays zero
 
 
 @float32_kernel

@@ -12,7 +12,14 @@ from typing import Any
 import numpy as np
 
 from sparkdl.compiled import inline
-from sparkdl.compiled.simd import _raise_two_to, _round_vector, fill_vector, multiply_add, select_if_greater
+from sparkdl.compiled.simd import (
+    _divide_vectors,
+    _raise_two_to,
+    _round_vector,
+    fill_vector,
+    multiply_add,
+    select_if_greater,
+)
 
 __all__ = ["exp", "expm1", "log1p", "sigmoid", "tanh"]
 
@@ -52,6 +59,12 @@ def _exp_of_vector(x: Any) -> Any:
     for coefficient in (E1, E2, E3, E4, E5, ONE, ONE):
         y = multiply_add(y, r, fill_vector(x, coefficient))
     return select_if_greater(least, x, fill_vector(x, 0), y * _raise_two_to(k))
+
+
+@inline
+def _reciprocal_of_vector(x: Any) -> Any:
+    """Compute 1 / x for a SIMD vector."""
+    return _divide_vectors(fill_vector(x, 1), x)
 
 
 @inline

@@ -11,7 +11,6 @@ from numpy.polynomial import chebyshev
 from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
 from sparkdl.compiled.simd import (
-    _divide_vectors,
     count_lanes,
     fill_vector,
     get_pointer,
@@ -22,7 +21,7 @@ from sparkdl.compiled.simd import (
     select_if_greater,
     store_vector,
 )
-from sparkdl.ops.fast.elementary import HALF, ONE, _exp_of_vector, exp, tanh
+from sparkdl.ops.fast.elementary import HALF, ONE, _exp_of_vector, _reciprocal_of_vector, exp, tanh
 from sparkdl.ops.gelu import CUBIC, MIN_T, SLOPE
 from sparkdl.ops.scratch import allocate_aligned
 
@@ -111,7 +110,7 @@ def _compute_gelu(x: Real1, coefficients: Real1, derivative: int, y: Real1, save
         prefetch(get_pointer(y) + (i + AHEAD))
         v = load_vector(get_pointer(x) + i, x.size - i)
         size = select_if_greater(zero, v, zero - v, v)
-        t = _divide_vectors(one, multiply_add(size, fill_vector(x, ROOT_HALF * HALF), one))
+        t = _reciprocal_of_vector(multiply_add(size, fill_vector(x, ROOT_HALF * HALF), one))
         q = fill_vector(x, coefficients[0])
         for k in range(1, DEGREE + 1):
             q = multiply_add(q, t - half, fill_vector(x, coefficients[k]))

@@ -51,7 +51,8 @@ def rms_norm_grad(x: Array, dy: Array, gamma: Array, inv: Array) -> Any:
         return NotImplemented
     dx = allocate_aligned(x.shape, x.dtype)
     dgamma = np.zeros(x.shape[1])
-    _compute_rms_norm_grad(*map(np.ascontiguousarray, (x, dy, gamma, inv)), dx, dgamma)
+    x, dy, gamma, inv = map(np.ascontiguousarray, (x, dy, gamma, inv))
+    _compute_rms_norm_grad(x, dy, gamma, inv, dx, dgamma)
     return dx, dgamma.astype(x.dtype)
 
 
