@@ -12,6 +12,7 @@ from sparkdl.data.io.options import COMPRESSIONS, EXTENSIONS, TEXT_FORMATS
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, make_temporary_path
+from sparkdl.storage.folders import move_into_place
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -106,7 +107,5 @@ def write_single_file(write_folder: Callable[[str], None], files: Files, path: s
         files.delete(draft)
         raise
     (part,) = (name for name in files.listdir(draft) if name.startswith("part-"))
-    if files.exists(path):
-        files.rename(path, f"{draft}/previous")
-    files.rename(f"{draft}/{part}", path)
+    move_into_place(files, f"{draft}/{part}", path, backup=f"{draft}/previous")
     files.delete(draft)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import filecmp
 import functools
 import logging
 import os
@@ -13,7 +14,7 @@ import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import NamedTuple, Protocol
+from typing import BinaryIO, Literal, NamedTuple, Protocol
 
 from sparkdl.errors import ConfigError, SparkdlError
 
@@ -224,9 +225,7 @@ class LocalFiles:
         try:
             with _add_path_to_errors(target), open(temporary, "xb") as f:
                 f.write(data)
-                f.flush()
-                with _ignore_errors(CANNOT_SYNC):
-                    os.fsync(f.fileno())
+                _fsync_file(f)
             replace_file(temporary, target)
         except BaseException:
             with suppress(FileNotFoundError):
@@ -261,11 +260,7 @@ class LocalFiles:
         except OSError as e:
             if e.errno not in CANNOT_RENAME:
                 raise
-            try:
-                _copy_instead_of_renaming(source, target)
-            except BaseException:
-                self.delete(target)
-                raise
+            _copy_to_new_path(source, target)
             self.delete(source)
         _fsync_folder(os.path.dirname(target) or ".")
 
@@ -277,21 +272,51 @@ def replace_file(source: str, target: str) -> None:
     except OSError as e:
         if e.errno not in CANNOT_RENAME:
             raise
-        _copy_instead_of_renaming(source, target)
+        if os.path.isfile(target):
+            _copy_over_file(source, target)
+        else:
+            _copy_to_new_path(source, target)
         os.remove(source)
 
 
-def _copy_instead_of_renaming(source: str, target: str) -> None:
-    """Copy a file or folder. Unlike `shutil.copytree`, set no modes or times, which such mounts refuse too."""
+def _copy_to_new_path(source: str, target: str) -> None:
+    """Copy a file or folder durably, or leave nothing. Set no modes or times, which mounts without rename refuse."""
     _warn_no_rename()
-    if os.path.islink(source):
-        os.symlink(os.readlink(source), target)
-    elif os.path.isdir(source):
-        os.mkdir(target)
-        for name in sorted(os.listdir(source)):
-            _copy_instead_of_renaming(os.path.join(source, name), os.path.join(target, name))
-    else:
-        shutil.copyfile(source, target)
+    try:
+        if os.path.islink(source):
+            os.symlink(os.readlink(source), target)
+        elif os.path.isdir(source):
+            os.mkdir(target)
+            for name in sorted(os.listdir(source)):
+                _copy_to_new_path(os.path.join(source, name), os.path.join(target, name))
+        else:
+            _copy_file(source, target, "xb")
+    except FileExistsError:  # the target belongs to another writer
+        raise
+    except BaseException:
+        LocalFiles().delete(target)
+        raise
+    _fsync_folder(os.path.dirname(target) or ".")
+
+
+def _copy_over_file(source: str, target: str) -> None:
+    """Overwrite a file, and restore it if that fails. If restoring fails too, a hidden copy remains beside it."""
+    backup = make_temporary_path(target)
+    _copy_to_new_path(target, backup)
+    try:
+        _copy_file(source, target, "wb")
+    except BaseException:
+        if not filecmp.cmp(backup, target, shallow=False):  # some mounts refuse to overwrite at all
+            _copy_file(backup, target, "wb")
+        os.remove(backup)
+        raise
+    os.remove(backup)
+
+
+def _copy_file(source: str, target: str, mode: Literal["wb", "xb"]) -> None:
+    with open(source, "rb") as reader, _add_path_to_errors(target), open(target, mode) as writer:
+        shutil.copyfileobj(reader, writer)
+        _fsync_file(writer)
 
 
 @functools.cache
@@ -358,6 +383,12 @@ def to_local_path(path: str) -> str:
     if re.match(r"\w[\w+.-]*://", path):
         raise ConfigError(f"{path} is not on this machine's disk. This operation requires a local path.")
     return path
+
+
+def _fsync_file(file: BinaryIO) -> None:
+    file.flush()
+    with _ignore_errors(CANNOT_SYNC):
+        os.fsync(file.fileno())
 
 
 def _fsync_folder(folder: str) -> None:

@@ -96,7 +96,7 @@ def _write_via_temporary_folder(files: Files, path: str) -> Iterator[str]:
     staging = _build_hidden_sibling_path(path, f"new-{secrets.token_hex(4)}")
     try:
         yield staging
-        _move_temporary_folder_into_place(files, staging, path)
+        move_into_place(files, staging, path, backup=_build_hidden_sibling_path(path, f"old-{secrets.token_hex(4)}"))
     finally:
         files.delete(staging)
     _delete_leftover_temporary_folders(files, path)
@@ -125,16 +125,16 @@ def _match_temporary_folder_name(folder_name: str, candidate_name: str) -> re.Ma
     return re.fullmatch(rf"\.{re.escape(folder_name)}\.(?:(new|old)-)?[0-9a-f]{{8}}", candidate_name)
 
 
-def _move_temporary_folder_into_place(files: Files, staging: str, path: str) -> None:
+def move_into_place(files: Files, staging: str, path: str, *, backup: str) -> None:
+    """Rename `staging` to `path`. What was there moves to `backup`, and returns if the rename fails."""
     if not files.exists(path):
         files.rename(staging, path)
         return
-    old = _build_hidden_sibling_path(path, f"old-{secrets.token_hex(4)}")
-    files.rename(path, old)
+    files.rename(path, backup)
     try:
         files.rename(staging, path)
     except BaseException:
-        files.rename(old, path)
+        files.rename(backup, path)
         raise
 
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import sys
 from pathlib import Path
+from typing import BinaryIO
 
 import numpy as np
 import pandas as pd
 import pytest
 
 import sparkdl
+from sparkdl.cli._output import write_single_file
 from sparkdl.storage import files
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.folders import publish_folder
@@ -71,11 +74,61 @@ def test_folder_is_copied_with_one_warning_and_a_failed_copy_is_removed(
     decline(monkeypatch, errno.EXDEV, "os.rename")
     publish_folder(FILES, str(tmp_path / "f"), {"a": b"1", "b/c": b"2"}, overwrite=False)
     assert caplog.text.count("cannot rename") == 1
-    decline(monkeypatch, errno.ENOSPC, "shutil.copyfile")
+    decline(monkeypatch, errno.ENOSPC, "shutil.copyfileobj")
     with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
         FILES.rename(str(tmp_path / "f"), str(tmp_path / "g"))
     assert os.listdir(tmp_path) == ["f"]
     assert read_tree(tmp_path) == {"f/a": b"1", "f/b/c": b"2"}
+
+
+def test_source_is_kept_until_its_copy_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Docker's overlay file system, on an ordinary disk, declines to rename a folder of the image."""
+    FILES.write_bytes(str(tmp_path / "f/a"), b"1")
+    decline(monkeypatch, errno.EXDEV, "os.rename")
+    decline(monkeypatch, errno.EIO, "os.fsync")
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        FILES.rename(str(tmp_path / "f"), str(tmp_path / "g"))
+    assert read_tree(tmp_path) == {"f/a": b"1"}
+
+
+@pytest.mark.parametrize("name", ["", "/a"], ids=["file", "folder"])
+def test_copy_keeps_a_target_that_appears_meanwhile(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose_race(source: str, target: str) -> None:
+        FILES.write_bytes(target + name, b"theirs")
+        raise OSError(errno.ENOSYS, "no rename")
+
+    FILES.write_bytes(f"{tmp_path}/f{name}", b"ours")
+    monkeypatch.setattr(os, "rename", lose_race)
+    with pytest.raises(FileExistsError):
+        FILES.rename(str(tmp_path / "f"), str(tmp_path / "g"))
+    assert read_tree(tmp_path) == {f"f{name}": b"ours", f"g{name}": b"theirs"}
+
+
+def copy_three_bytes(reader: BinaryIO, writer: BinaryIO) -> None:
+    writer.write(reader.read(3))
+    if reader.read():
+        raise OSError(errno.ENOSPC, "full")
+
+
+def test_predictions_are_restored_if_the_new_ones_do_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    output = tmp_path / "out.csv"
+    output.write_bytes(b"old")
+    decline(monkeypatch, errno.ENOSYS, "os.rename")
+    monkeypatch.setattr(shutil, "copyfileobj", copy_three_bytes)
+    with pytest.raises(OSError, match="full"):
+        write_single_file(lambda draft: FILES.write_bytes(f"{draft}/part-0", b"longer"), FILES, str(output))
+    assert output.read_bytes() == b"old"
+
+
+def test_file_is_restored_if_its_replacement_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    decline(monkeypatch, errno.ENOSYS, "os.replace")
+    monkeypatch.setattr(shutil, "copyfileobj", copy_three_bytes)
+    for data in (b"one", b"two"):
+        FILES.write_bytes(str(tmp_path / "f"), data)
+    for name in ("f", "new"):
+        with pytest.raises(OSError, match="full"):
+            FILES.write_bytes(str(tmp_path / name), b"three")
+    assert read_tree(tmp_path) == {"f": b"two"}
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable without /proc")
