@@ -39,7 +39,8 @@ def find_spark_submit() -> Path:
     if on_path:
         return Path(on_path)
     package = find_spec("pyspark")  # importing it would slow down commands that need no Spark
-    return Path(getattr(package, "origin", "")).parent / "bin" / "spark-submit"
+    origin = getattr(package, "origin", None)  # the folder that uninstalling may leave has none
+    return Path(origin or "").parent / "bin" / "spark-submit"
 
 
 def find_conf_folder() -> Path:

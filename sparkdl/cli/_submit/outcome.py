@@ -12,6 +12,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 from sparkdl.cli._submit import read_pod
 from sparkdl.cli._submit.driver import OUTCOME, Write, parse_outcome
@@ -81,7 +82,7 @@ class ClusterLog:
             self._final_statuses += line
         self._outcome = parse_outcome(line) or self._outcome
         if self._outcome is None or not (OUTCOME.search(line) or STACK_TRACE.match(line)):
-            print(redact_text(line), end="", file=sys.stderr, flush=True)
+            print(_redact_line(line), end="", file=sys.stderr, flush=True)
 
     def conclude(self, code: int, *, stopped: bool) -> int:
         """Print the driver's output or why there is none, and return the exit code.
@@ -182,6 +183,14 @@ class ClusterLog:
             return json.loads(match[1]) or {}
         log.info("the driver pod cannot be read:\n%s", redact_text(done.stdout + done.stderr))
         return {}
+
+
+def _redact_line(line: str) -> str:
+    """Mask the credentials in a line of the log, which may quote the driver's percent-encoded arguments."""
+    masked = redact_text(line)
+    decoded = unquote(masked)
+    masked_again = redact_text(decoded)
+    return masked if masked_again == decoded else masked_again
 
 
 def _replay(code: int, writes: list[Write]) -> int:

@@ -18,7 +18,7 @@ from sparkdl.__main__ import main
 from sparkdl.cli._packing.requirements import choose_spark_version
 from sparkdl.cli._submit.driver import decode_argument
 from sparkdl.cli.commands.submit import build_command, parse_args
-from sparkdl.cli.spark_install import read_spark_defaults
+from sparkdl.cli.spark_install import check_spark_submit, read_spark_defaults
 from sparkdl.errors import ConfigError
 from tests.support.spark_processes import ROOT, environment
 
@@ -137,6 +137,30 @@ def test_dry_run_masks_credentials_in_encoded_arguments(capsys: pytest.CaptureFi
     train = ["train", "--data", "/a.csv", "--label", "y", "--output", "/m", "--set", option]
     assert main(["submit", "--dry-run", "--no-package", *YARN.split(), *train]) == 0
     assert re.search(r"password=(%22)?\*\*\*(%22)?%7D'?$", capsys.readouterr().out)
+
+
+def test_log_masks_credentials_in_encoded_arguments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """spark-submit lists the driver's arguments if it is verbose, and so do some errors of YARN and Kubernetes."""
+    Path("bin").mkdir()
+    Path("bin/spark-submit").write_text('#!/bin/sh\nprintf "%s\\n" "$@"\n')
+    Path("bin/spark-submit").chmod(0o755)
+    monkeypatch.setenv("SPARK_HOME", str(tmp_path))
+    predict = ["predict", "/a b", "https://host/a.csv?sig=hidden%2B1", "/out", "--option", "password=hidden$2"]
+    assert main(["submit", "--no-package", *YARN.split(), *predict]) == 0
+    assert "/a%20b\nhttps://host/a.csv?sig=***\n/out\n--option\npassword=***\n" in capsys.readouterr().err
+
+
+def test_remains_of_an_uninstalled_pyspark_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("pyspark").mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "path", [str(tmp_path)])
+        patch.delitem(sys.modules, "pyspark", raising=False)
+        patch.delenv("SPARK_HOME", raising=False)
+        patch.setenv("PATH", str(tmp_path))
+        with pytest.raises(ConfigError, match="Set SPARK_HOME"):
+            check_spark_submit()
 
 
 @pytest.mark.parametrize(
