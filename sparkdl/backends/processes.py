@@ -42,8 +42,8 @@ UNGUARDED = 64  # exit code of a child whose main script lacks the `__main__` gu
 PRELOADED = ["sparkdl.strategies", "sparkdl.api.training.fit"]  # imported once, by the fork server
 IN_FILE_BYTES = 16 << 20  # arrays of at least this size are passed as files
 RANK_DESCRIPTORS = 3  # on the driver: two pipes to the process, and its connection
-# BLAS thread limits. Apple's Accelerate reads only the second, and the other libraries also read the first.
-THREADS = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")  # BLAS thread limits
+ACCELERATE_THREADS = "VECLIB_MAXIMUM_THREADS"  # Apple's BLAS reads only this limit, and no other BLAS does
 
 
 class ProcessBackend(LocalBackend):
@@ -188,8 +188,9 @@ def _start_fork_server() -> None:
 
     Otherwise every process would start one BLAS thread per core and oversubscribe the machine.
     """
-    is_limited = any(name in os.environ for name in THREADS)
-    added = {} if is_limited else dict.fromkeys(THREADS[:2], "1")
+    added = {} if any(name in os.environ for name in THREADS) else {THREADS[0]: "1"}
+    if ACCELERATE_THREADS not in os.environ:
+        added[ACCELERATE_THREADS] = os.environ.get(THREADS[0], "1")
     os.environ.update(added)
     try:
         forkserver.ensure_running()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from importlib import metadata
 
 from sparkdl.doctor.findings import CheckResult
@@ -17,7 +18,9 @@ def find_pyspark_distributions() -> dict[str, str]:
 
 
 def check_pyspark_installation() -> list[CheckResult]:
-    """Check that a Spark Connect client's files are intact. Return nothing if no such client is installed."""
+    """Check that a Spark Connect client's files are intact. Return nothing if no such client is in use."""
+    if "PYSPARK_GATEWAY_PORT" in os.environ:  # spark-submit puts its own PySpark first on the path
+        return []
     installed = find_pyspark_distributions()
     clients = [name for name in installed if name in CLIENTS]
     if not clients:

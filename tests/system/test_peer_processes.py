@@ -304,7 +304,7 @@ from sparkdl.backends import ProcessBackend
 
 def note(member):
     with open(f"threads-{member.rank}", "w") as file:
-        file.write(os.environ["OMP_NUM_THREADS"])
+        file.write(os.environ["OMP_NUM_THREADS"] + os.environ["VECLIB_MAXIMUM_THREADS"])
 
 if __name__ == "__main__":
     before = dict(os.environ)
@@ -318,11 +318,11 @@ if __name__ == "__main__":
 def test_processes_default_to_one_blas_thread(tmp_path: Path, given: str | None) -> None:
     """One thread per core in every process would oversubscribe the machine."""
     (tmp_path / "script.py").write_text(THREAD_COUNT_SCRIPT)
-    names = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+    names = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
     env = {name: value for name, value in os.environ.items() if name not in names}
     env |= {"PYTHONPATH": str(ROOT)} | ({} if given is None else {"OMP_NUM_THREADS": given})
     subprocess.run([sys.executable, "script.py"], cwd=tmp_path, env=env, check=True, timeout=120)
-    assert [(tmp_path / f"threads-{rank}").read_text() for rank in range(2)] == [given or "1"] * 2
+    assert [(tmp_path / f"threads-{rank}").read_text() for rank in range(2)] == [2 * (given or "1")] * 2
 
 
 @pytest.mark.long

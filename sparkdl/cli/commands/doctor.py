@@ -60,7 +60,7 @@ def _check_client() -> Diagnosis | None:
     installation = Diagnosis(tuple(check_pyspark_installation()))
     if not installation.is_ready_for_training:
         return installation
-    if [finding.status for finding in installation.findings] == ["ok"] and "PYSPARK_GATEWAY_PORT" not in os.environ:
+    if [finding.status for finding in installation.findings] == ["ok"]:
         remedy = "run `sparkdl submit doctor` on the cluster"
         unchecked = CheckResult("Spark", "warning", "a Spark Connect client cannot check the cluster", remedy)
         return Diagnosis((*installation.findings, unchecked))

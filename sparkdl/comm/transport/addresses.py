@@ -122,4 +122,4 @@ def _find_source_address(peer: str) -> str:
 
 
 def _format_interfaces(addresses: list[tuple[str, Address]]) -> str:
-    return ", ".join(f"{name} {address}" for name, address in addresses) or "listed only on Linux; set route_to"
+    return ", ".join(f"{name} {address}" for name, address in addresses) or "known only on Linux; unset this option"

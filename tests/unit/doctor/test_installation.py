@@ -47,3 +47,10 @@ def test_doctor_gives_the_commands_that_restore_the_client(
     assert main(["doctor", "--json"]) == 1
     (finding,) = json.loads(capsys.readouterr().out)["findings"]
     assert finding["remedy"] == "pip uninstall -y pyspark databricks-connect && pip install databricks-connect==17.3.0"
+
+
+def test_clash_does_not_concern_a_submitted_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install(tmp_path, "databricks-connect 17.3.0")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYSPARK_GATEWAY_PORT", "1")
+    assert check_pyspark_installation() == []
