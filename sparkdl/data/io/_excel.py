@@ -85,21 +85,25 @@ def _clear_formulas(rows: list[list[Any]], references: Sequence[str], name: str)
     if not references:
         return
     log.warning(
-        "%s has %d formula(s) that were never calculated, the first in cell %s. They are read as missing values. "
+        "%s has %d formula(s) that were never calculated, the first in %s. They are read as missing values. "
         "Recalculate and save the workbook in a spreadsheet program",
         name,
         len(references),
         references[0],
     )
-    columns = {_name_column(position): position for position in range(len(rows[0]) if rows else 0)}
     for reference in references:
-        letters = reference.rstrip(string.digits)
-        if letters in columns and 0 < (number := int(reference[len(letters) :])) <= len(rows):
-            rows[number - 1][columns[letters]] = ""
+        if corners := re.findall(r"([A-Z]+)(\d+)", reference):
+            (left, top), (right, bottom) = corners[0], corners[-1]
+            columns = slice(_locate_column(left), _locate_column(right) + 1)
+            for row in rows[int(top) - 1 : int(bottom)]:
+                row[columns] = [""] * len(row[columns])
 
 
 def _fill_merged_cells(rows: list[list[Any]], ranges: Sequence[CellRange], name: str) -> None:
-    """Copy the value of each merged range to its further rows, in place. Only its first column gets the value."""
+    """Copy the value of each merged range to its further rows, in place. Only its first column gets the value.
+
+    A name that spans a header of several rows is not copied, because it would be read as a value of its column.
+    """
     if not ranges:
         return
     counts = [len(row) - row.count("") for row in rows]
@@ -113,14 +117,20 @@ def _fill_merged_cells(rows: list[list[Any]], ranges: Sequence[CellRange], name:
             name,
             f"{_name_column(wide[0][1])}{wide[0][0] + 1}",
         )
-    first_row = next((i for i, count in enumerate(counts) if count > 1), None)
-    upper_header = first_row if wide and wide[0][0] == first_row else None
+    widths = counts.copy()
+    for (top, left), (_, right) in ranges:
+        widths[top] += right - left if counts[top] > 1 else 0
+    fullest = max(counts, default=0)
+    header = next((i for i, width in enumerate(widths) if 2 * width > fullest and width > 1), None)
+    has_groups = any(top == header for top, _ in wide)
     for (top, left), (bottom, _) in ranges:
         # An empty row only makes the row above it taller.
         below = [row for i, row in enumerate(rows[top + 1 : bottom + 1], top + 1) if counts[i]]
-        for row in below:
-            row[left] = rows[top][left]
-        if below and top == upper_header:
+        if top != header or not all(isinstance(cell, str) for row in (rows[top], *below) for cell in row):
+            for row in below:
+                row[left] = rows[top][left]
+        elif below and has_groups:  # the last row of the header names the columns
+            below[-1][left] = rows[top][left]
             rows[top][left] = ""
 
 
@@ -128,6 +138,11 @@ def _name_column(position: int) -> str:
     """Return the letters of a column, such as "A" for 0 and "AA" for 26."""
     quotient, remainder = divmod(position, 26)
     return (_name_column(quotient - 1) if quotient else "") + string.ascii_uppercase[remainder]
+
+
+def _locate_column(letters: str) -> int:
+    """Return the position of a column, such as 0 for "A" and 26 for "AA"."""
+    return string.ascii_uppercase.index(letters[-1]) + (26 * (_locate_column(letters[:-1]) + 1) if letters[:-1] else 0)
 
 
 def _find_cell_types(columns: Sequence[Sequence[Any]]) -> CellTypes:

@@ -13,11 +13,16 @@ FORMULA_CELL = re.compile(
     rb"<(?:\w+:)?c\b(?P<attributes>[^<>]*)>\s*<(?:\w+:)?f\b[^<>]*(?:/>|>[^<]*</(?:\w+:)?f>)"
     rb"\s*(?:<(?:\w+:)?v\b[^<>/]*>(?P<value>[^<]*))?"
 )
+CELL_NAME = re.compile(rb'\br="([A-Z]+\d+)"')
+ARRAY_RANGE = re.compile(rb'<(?=[^<>]*\bt="array")[^<>]*\bref="([A-Z]+\d+:[A-Z]+\d+)"')
 ODS_MERGE = re.compile(rb'number-rows-spanned="(?!1")')
 
 
 def find_uncalculated_formulas(content: bytes, sheet: str) -> list[str]:
-    """Return the cells, such as "B2", whose formulas have no result. Only .xlsx and .xlsm files are examined."""
+    """Return the cells whose formulas have no result, such as "B2", or "B2:B9" for an array formula.
+
+    Only .xlsx and .xlsm files are examined.
+    """
     if (workbook := _read_member(content, "xl/workbook.xml")) is None:
         return []
     root = ElementTree.fromstring(workbook)
@@ -26,7 +31,7 @@ def find_uncalculated_formulas(content: bytes, sheet: str) -> list[str]:
     is_stale = any(each.get("fullCalcOnLoad") in ("1", "true") for each in root.iterfind("{*}calcPr"))
     if not is_stale or any(cell["value"] not in (None, b"", b"0") for cell in formulas):
         formulas = [cell for cell in formulas if not cell["value"] and not re.search(rb'\bt="\w*[sS]tr', cell[0])]
-    references = (re.search(rb'\br="([A-Z]+\d+)"', cell["attributes"]) for cell in formulas)
+    references = (ARRAY_RANGE.search(cell[0]) or CELL_NAME.search(cell["attributes"]) for cell in formulas)
     return [reference[1].decode() if reference else "?" for reference in references]
 
 

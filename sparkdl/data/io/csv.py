@@ -123,9 +123,11 @@ def _find_header(rows: Sequence[Row], expected_names: set[str]) -> int:
         return max(range(len(rows)), key=lambda i: (matches[i], sum(map(bool, rows[i][0])) > 1))
     filled = [sum(bool(cell.strip()) for cell in row) for row, _ in rows]
     fullest = max(count for count, (row, _) in zip(filled, rows, strict=True) if len(row) == width)
-    # pandas leaves the name of its index column empty. Unlike an indented title, it names the last column.
-    last = max(i for row, _ in rows if len(row) == width for i, cell in enumerate(row) if cell.strip())
-    has_index = [not row[0] and any(row[last:]) for row, _ in rows]
+    # pandas leaves the name of its index column empty. Unlike a title, its header reaches the last well-filled column.
+    usage = Counter(i for row, _ in rows for i, cell in enumerate(row) if cell)
+    first, most = min(usage), max(usage.values())
+    last = max(i for i, count in usage.items() if 2 * count > most)
+    has_index = [not row[first] and any(row[last:]) for row, _ in rows]
     index = next(i for i in range(len(rows)) if 2 * (filled[i] + has_index[i]) > fullest)
     is_data = any(re.match(NUMBER, cell) for cell in rows[index][0])  # then a sparse row above it is the header
     return index - 1 if index and is_data and len(rows[index - 1][0]) == width else index

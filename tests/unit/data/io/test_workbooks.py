@@ -4,6 +4,7 @@ import openpyxl
 import pandas as pd
 import pyarrow as pa
 import pytest
+from openpyxl.worksheet.formula import ArrayFormula
 
 from sparkdl.data import read_path
 from tests.unit.data.io.test_packed_files import WORKBOOKS
@@ -51,6 +52,30 @@ def test_a_header_of_two_rows_is_read_from_the_second(write, caplog):
     assert "across columns, the first at B1" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("header", "merged"),
+    [
+        ([["Year", 2024], [], ["id", "sales", None, "y"], [None, "min", "max"]], ["A3:A4", "B3:C3", "D3:D4"]),
+        ([["id", "sales", None, "y"], [None, "net"], [None, "min", "max"]], ["A1:A3", "B1:C1", "B2:C2", "D1:D3"]),
+    ],
+    ids=["below notes", "three rows"],
+)
+def test_a_grouped_header_is_read_from_its_last_row(write, header, merged):
+    path = write([*header, [1, 2, 3, 4]], merged)
+    assert read_columns(path) == {"id": [1], "min": [2], "max": [3], "y": [4]}
+    assert read_columns(path, columns=["id", "y"]) == {"id": [1], "y": [4]}
+
+
+def test_a_single_group_is_not_a_header_with_an_index(write):
+    path = write([["id", "sales"], [None, "min", "max"], [1, 2, 3]], ["A1:A2", "B1:C1"])
+    assert read_columns(path) == {"id": [1], "min": [2], "max": [3]}
+
+
+def test_a_name_beside_a_row_of_units_is_not_a_value(write):
+    path = write([["size", "y"], ["cm"], [1, 2]], ["B1:B2"])
+    assert read_columns(path)["y"] == [None, 2]
+
+
 def test_merged_cells_of_opendocument_are_reported(caplog):
     read_columns(WORKBOOKS / "merged.ods")
     assert "merged cells" in caplog.text
@@ -61,13 +86,27 @@ def test_merged_cells_of_opendocument_are_reported(caplog):
 
 def test_formulas_without_results_are_reported(write, caplog):
     assert read_columns(write([["n", "x"], [1, 2], [2, "=A3*2"], [3, "=A4*2"]]))["x"] == [2, None, None]
-    assert "2 formula(s) that were never calculated, the first in cell B3" in caplog.text
+    assert "2 formula(s) that were never calculated, the first in B3" in caplog.text
 
 
 @pytest.mark.parametrize(("name", "values"), [("placeholders", [7, None, None]), ("results", [7, 0, 2])])
 def test_the_zeros_that_xlsxwriter_stores_are_not_results(name, values, caplog):
     assert read_columns(WORKBOOKS / f"formula_{name}.xlsx")["x"] == values
     assert ("formula(s)" in caplog.text) == (None in values)
+
+
+def test_an_array_formula_without_results_leaves_its_whole_range_missing(tmp_path):
+    workbook = openpyxl.Workbook()
+    for row in (["n", "x", "y"], [1, 0, 0], [2, 0, 0], [3, 0, 0]):  # zeros, as XlsxWriter fills the range
+        workbook.active.append([None] * 24 + row)
+    workbook.active["Z2"] = ArrayFormula("Z2:AA3", "=Y2:Y3*{1,2}")
+    workbook.save(tmp_path / "a.xlsx")
+    assert read_columns(tmp_path / "a.xlsx") == {"n": [1, 2, 3], "x": [None, None, 0], "y": [None, None, 0]}
+
+
+def test_a_note_beside_the_table_does_not_hide_a_header_with_an_index(write):
+    path = write([[None, "shop"], ["first", "north"], ["second", "south", "closed"]])
+    assert read_columns(path)["shop"] == ["north", "south"]
 
 
 @pytest.mark.parametrize("indent", [1, 3])
