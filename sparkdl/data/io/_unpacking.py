@@ -17,6 +17,7 @@ import pyarrow as pa
 from sparkdl.data.io._signatures import HEAD_BYTES, recognize_format
 from sparkdl.data.io.options import NEVER_DATA
 from sparkdl.errors import DataError
+from sparkdl.storage.markers import SYSTEM_FOLDER
 
 UNPACKING_ERRORS = (EOFError, lzma.LZMAError, zipfile.BadZipFile, zlib.error)
 # Extension -> the formats that Spark neither reads nor decompresses.
@@ -91,7 +92,9 @@ def _find_only_member(archive: zipfile.ZipFile, name: str) -> str:
     members = [
         member.filename
         for member in archive.infolist()
-        if not member.is_dir() and not re.fullmatch(SKIPPED_MEMBERS, posixpath.basename(member.filename))
+        if not member.is_dir()
+        and not re.fullmatch(SKIPPED_MEMBERS, posixpath.basename(member.filename))
+        and not any(map(SYSTEM_FOLDER.fullmatch, member.filename.split("/")))
     ]
     if len(members) != 1:
         listing = ", ".join(members[:5]) + (", ..." if len(members) > 5 else "")

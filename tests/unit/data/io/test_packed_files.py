@@ -37,6 +37,7 @@ def write_zipped(path, write, member):
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.write(path.parent / member, f"export/{member}")
         archive.writestr(f"__MACOSX/export/._{member}", b"\0\5")
+        archive.writestr(f"export/@eaDir/{member}@SynoEAStream", b"\0\5")
         archive.writestr("README.txt", "About the data")
 
 
