@@ -5,6 +5,7 @@ Each public function converts its frames first and only once, because a stream c
 
 from __future__ import annotations
 
+import logging
 import sys
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -15,6 +16,8 @@ from sparkdl.errors import DataError
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
+
+log = logging.getLogger(__name__)
 
 INDEX_LEVEL = "__sparkdl_index"
 # These export streams too, but Spark's rows must stay on the executors, and pandas has indexes and Python objects.
@@ -67,6 +70,8 @@ def _read_stream(data: ArrowStream) -> pa.Table | None:
         ) from e
     if not pa.types.is_struct(rows.type):
         return None
+    if isinstance(data, pa.RecordBatchReader) and not rows.num_chunks:
+        log.warning("The RecordBatchReader has no rows left. To use its rows twice, pass the result of read_all()")
     return pa.Table.from_batches(map(pa.RecordBatch.from_struct_array, rows.chunks), pa.schema(rows.type))
 
 

@@ -40,6 +40,13 @@ def test_a_stream_that_fails_is_not_taken_for_a_shorter_one():
         sparkdl.fit(pa.RecordBatchReader.from_batches(batch.schema, read_batches()), "mlp", sparkdl.DataSpec("x", "y"))
 
 
+def test_a_stream_that_was_read_before_is_reported(caplog):
+    stream = pa.table({"x": [0.0, 1.0], "y": [0, 1]}).to_reader()
+    with pytest.raises(DataError, match="no rows"):
+        sparkdl.fit(stream, "mlp", sparkdl.DataSpec("x", "y"), valid=stream)
+    assert caplog.text.count("read_all()") == 1
+
+
 def test_a_single_column_is_not_a_frame():
     with pytest.raises(ConfigError, match="got ChunkedArray"):
         sparkdl.fit(pa.chunked_array([[1.0]]), "mlp", sparkdl.DataSpec("x", "y"))
