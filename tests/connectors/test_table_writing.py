@@ -188,6 +188,6 @@ def test_types_are_checked_where_the_assignment_policy_is_fixed(spark, monkeypat
     monkeypatch.setattr("sparkdl.spark_settings.change_setting", lambda *_: False)
     spark.sql("CREATE TABLE fixed_policy USING delta AS SELECT 1L x, 1 prediction")
     with pytest.raises(SparkdlError, match="'prediction' has type double, and the table stores int"):
-        write(spark, "SELECT 2 x, 0.5D prediction", "fixed_policy")
-    write(spark, "SELECT 2 x, 3 prediction", "fixed_policy")
-    assert [tuple(row) for row in spark.table("fixed_policy").collect()] == [(2, 3)]
+        write(spark, "SELECT 2 x, 0.5D prediction", "default.fixed_policy")
+    write(spark, "SELECT 2 x, 3 prediction", "default.fixed_policy")
+    assert [tuple(row) for row in spark.table("default.fixed_policy").collect()] == [(2, 3)]

@@ -102,6 +102,9 @@ def test_binary_files_are_trained_on_by_content(spark, tmp_path):
 
 def test_spark_reads_the_same_paths_and_labels(spark, pictures, tmp_path):
     expected = [(str(tmp_path / path), path.parent.name) for path in pictures]
+    for thumbnails in (pictures[0].with_name("@eaDir"), Path("pictures/#recycle")):
+        thumbnails.mkdir()
+        shutil.copy(pictures[0], thumbnails)
     assert sorted(map(tuple, read_files(spark, tmp_path / "pictures").collect())) == sorted(expected)
     write_tables(pictures)
     spec = sparkdl.DataSpec("file", "label", image="encoded")

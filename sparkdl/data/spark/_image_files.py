@@ -26,6 +26,7 @@ from sparkdl.data.io._image_files import (
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.vision._values import IMAGE_NAME
+from sparkdl.storage.markers import SYSTEM_FOLDER, is_hidden
 
 CONTENT_KEY = "sparkdl.file_content"  # column metadata that marks the bytes of a folder's images
 SAMPLE_PATHS = 100
@@ -53,11 +54,13 @@ def read_image_folder(
     if not is_image_folder([parts[-1] for parts in files]):
         return None
     depth = _count_root_segments(path, files)
-    relative = sorted("/".join(parts[depth:]) for parts in files)
+    relative = sorted("/".join(parts[depth:]) for parts in files if not any(map(is_hidden, parts[depth:])))
     labels = label_images(str(redact(path)), relative, is_training=is_training and not is_declared)
     rows = rows.where(F.col("path").rlike(f"{IMAGE_NAME.pattern}$"))
     image, label = name_folder_columns(spec, info)
     segments = F.split("path", "/+")
+    below = F.slice(segments, depth + 1, F.size(segments))
+    rows = rows.where(~F.exists(below, lambda name: name.rlike(f"^(?:{SYSTEM_FOLDER.pattern})$")))
     subfolder = F.when(F.size(segments) > depth + 1, F.regexp_replace(segments[depth], f"^{LABEL}=", ""))
     label_column = [subfolder.alias(label)] if any(labels.values()) else []
     if is_declared and (image == "content" or not list_image_columns(None, info)):

@@ -138,13 +138,16 @@ class TableOutput:
         """Write a Delta table by its path. Return False for other tables, or if Spark refuses a dynamic overwrite."""
         if not (isinstance(self.target, Location) and self.format == "delta"):
             return False
+        url = to_url(self.spark, self.target.path)
         try:
-            write_delta_path(rows, to_url(self.spark, self.target.path), partition_by, options)
+            write_delta_path(rows, url, partition_by, options)
         except SPARK_ERRORS as e:
             # If the user's options select the rows, a condition on `partition_by` would replace other ones.
-            if partition_by and "replacewhere" not in options and REFUSED_OVERWRITE.search(str(e)):
+            if not partition_by or "replacewhere" in options or not REFUSED_OVERWRITE.search(str(e)):
+                raise
+            if self.exists():
                 return False
-            raise
+            rows.write.format("delta").options(**options).partitionBy(*partition_by).save(url)
         return True
 
     def _require_existing_columns(self, rows: DataFrame) -> None:
