@@ -48,12 +48,12 @@ def has_bfloat16_instruction() -> bool:
 def round_to_bfloat16(x: Array) -> Array:
     """Return the nearest bfloat16 values as float32, with ties to even. Other types are converted to float32 first."""
     x = np.asarray(x, np.float32)
-    bits = x.view(np.uint32)
-    upper = np.asarray(bits >> 16)
+    bits = np.atleast_1d(x).view(np.uint32)  # NumPy 1 would promote a scalar to int64
+    upper = bits >> 16
     upper &= 1
     upper += bits
     upper += 0x7FFF
     upper &= 0xFFFF0000
-    rounded = upper.view(np.float32)
+    rounded: Array = upper.view(np.float32).reshape(x.shape)
     np.copyto(rounded, x, where=np.isnan(x))  # the carry can turn a NaN into 0 or infinity
     return rounded
