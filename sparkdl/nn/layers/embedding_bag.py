@@ -70,6 +70,9 @@ class EmbeddingBag(Layer):
         return sum_bags(table, *bags), bags
 
     def backward(self, p: Params, cache: SparseVectorBatch, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        shape = (len(cache.offsets) - 1, p["E"].shape[1])
+        if dy.shape != shape:  # the kernel does not check bounds
+            raise InvalidValueError(f"EmbeddingBag expects a gradient of shape {shape}; got {dy.shape}.")
         if needs_gradient(g, "E"):
             sum_bags_grad(g["E"], *cache, dy.astype(cache.weights.dtype, copy=False))
         return np.zeros((len(dy), 1), dy.dtype)

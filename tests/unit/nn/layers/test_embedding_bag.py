@@ -34,3 +34,10 @@ def test_dropout_keeps_the_mean_and_masks_the_gradient_alike():
 def test_index_outside_the_table_is_rejected():
     with pytest.raises(ValueError, match=r"in 0\.\.3; got 4"):
         nn.EmbeddingBag(4, 2).forward({"E": TABLE[:4]}, BAGS.serialize_vectors()[:, None], nn.Ctx())
+
+
+@pytest.mark.parametrize("shape", [(3, 1), (2, 2)])
+def test_gradient_of_another_shape_does_not_reach_the_kernel(shape):
+    g = {"E": np.zeros_like(TABLE)}
+    with pytest.raises(ValueError, match=r"gradient of shape \(3, 2\)"):
+        nn.EmbeddingBag(5, 2).backward({"E": TABLE}, BAGS, np.ones(shape), g, nn.Ctx(train=True))
