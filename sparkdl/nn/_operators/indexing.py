@@ -15,7 +15,7 @@ from sparkdl.nn._operators.registry import register
 from sparkdl.ops.embedding import embed, embed_grad, scatter_columns
 from sparkdl.ops.embedding_bag import sum_bags, sum_bags_grad
 
-MIN_ROWS = 16  # from which numbering the elements of one row costs little
+MIN_ROWS = 16  # with fewer rows, listing the positions within a row costs more than it saves
 
 
 def _to_key(indices: Sequence[Any]) -> tuple[Any, ...]:

@@ -86,7 +86,7 @@ def attention_grad(
 
 
 def _choose_block_size(q: Array, k: Array, causal: bool) -> int:
-    """Return the tokens per block. A block of queries skips all later blocks of keys, so other attention has one."""
+    """Return the tokens per block. Queries skip later blocks of keys, so only causal self-attention is split."""
     tokens: int = max(q.shape[2], k.shape[2])
     if not causal or q.shape[2] != k.shape[2]:
         return tokens

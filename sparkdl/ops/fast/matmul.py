@@ -59,7 +59,7 @@ __all__ = ["add_matmul", "get_matmul_workspace", "matmul", "multiply_matrices", 
 HAS_TUNED_TILES = {"avx2", "fma"} <= cpu_features()  # on other CPUs, the BLAS is the safer choice
 MIN_WORK = 1_000_000  # multiply-adds; smaller products do not repay the kernel's call overhead and compile time
 MIN_TERMS = 8  # with a shorter inner dimension, storing the results dominates
-# With 128 terms, a panel of four AVX-512 vectors stays in an L1 cache of 48 KB. These CPUs have only 32 KB.
+# Blocks of 128 terms pay only if a panel of four AVX-512 vectors stays in the L1 cache. On these CPUs, it does not.
 HAS_SMALL_CACHES = AVX512 and cpu_name() in ("skylake-avx512", "cascadelake", "cooperlake")
 WIDE_TERMS = 128 if AVX512 and not HAS_SMALL_CACHES else MAX_TERMS
 MAX_PACKED = 256 * 256 if HAS_SMALL_CACHES else BLOCK_ELEMENTS  # elements in a block of b
