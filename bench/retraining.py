@@ -82,11 +82,11 @@ def compare_with_lightgbm(names: list[str], spark: SparkSession) -> None:
     ratios = []
     for name in names:
         table = pd.read_parquet(DATA / "replays" / f"{name}.parquet")
+        rivals = [replay_lightgbm(table, half_life) for half_life in (math.inf, 4)]  # first, in case it is missing
         with open_lake(table) as config:
             result = replay(config, str(FIRST), str(table.part.max()), spark=spark)
         ours, never, _ = result.means.values()
         assert ours is not None
-        rivals = [replay_lightgbm(table, half_life) for half_life in (math.inf, 4)]
         ratios.append(ours / min(rivals))
         losses = " | ".join(f"{loss:,.0f}" if loss >= 1000 else f"{loss:.4f}" for loss in (ours, never, *rivals))
         seconds = statistics.median(step.seconds for step in result.steps[1:])
