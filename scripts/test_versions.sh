@@ -45,12 +45,12 @@ run_environment() { # NAME [PYTEST ARGUMENT...]
   "$venv/bin/python" scripts/compile_pyspark_zip.py
   { "$venv/bin/python" -V; "$venv/bin/python" -m pip freeze | grep -E "^(${LATEST// /|})=="; } | xargs
   # Old PySpark leaves sockets to the garbage collector, and calls deprecated functions of its own dependencies.
-  # New PySpark warns of pandas 3, even where it only passes Arrow batches.
+  # New PySpark warns of pandas 3, even where it only passes Arrow batches, and uses a keyword that it deprecates.
   # shellcheck disable=SC2046
   PATH=$venv/bin:$PATH PYTHONDONTWRITEBYTECODE='' "$venv/bin/python" -m pytest -q -m versions -o cache_dir="$venv/pytest" \
     -W ignore::pytest.PytestUnraisableExceptionWarning -W 'ignore:distutils Version' -W 'ignore:The distutils' \
     -W ignore:is_datetime64tz_dtype -W ignore:is_categorical_dtype -W 'ignore:PySpark does not yet fully support pandas' \
-    $(grep -rl --include='test_*.py' 'mark\.versions' tests | sort) "$@"
+    -W 'ignore:The copy keyword is deprecated' $(grep -rl --include='test_*.py' 'mark\.versions' tests | sort) "$@"
 }
 
 pids=''

@@ -182,7 +182,7 @@ def test_a_cpu_reads_the_portable_code_of_its_level(tmp_path, monkeypatch, featu
     ("kernel", "edited", "old", "new", "changes"),
     [
         ("gelu", "ops.fast.gelu", b'"""Compiled', b'# A comment.\n    """The compiled', False),
-        ("gelu", "ops.fast.gelu", b"ONE - tail", b"ONE + tail", True),
+        ("gelu", "ops.fast.gelu", b"ONE + tanh_v", b"ONE - tanh_v", True),
         ("gelu", "ops.gelu", b", 0.044715", b", 0.05", True),
         ("activation", "ops.fast.elementary", b"88.02", b"88.0", True),
         ("direct", "compiled.emitter", b"BYTES = 64", b"BYTES = 32", True),
