@@ -109,7 +109,7 @@ class WorkerSteps(StepRunner):
         self.context = context
 
     def allreduce(self, vec: Array) -> None:
-        """Sum vec (n,) over all ranks, in place. Metrics are reduced with it."""
+        """Sum vec (n,) over all ranks, in place. The training loop calls this method to reduce the metrics."""
         allreduce(self.context.comm, vec)
 
     def close(self, error: BaseException | None = None) -> None:

@@ -58,7 +58,7 @@ class MatrixStack(NamedTuple):
 
     @property
     def costs(self) -> list[int]:
-        """The work of orthogonalizing each matrix, as its size times its shorter side."""
+        """The cost of orthogonalizing each matrix in the stack: rows * columns * min(rows, columns)."""
         depth, rows, columns = self.shape
         return [rows * columns * min(rows, columns)] * depth
 

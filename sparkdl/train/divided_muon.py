@@ -18,7 +18,7 @@ COST_PER_ROUND = 1_000_000
 
 
 def divide_orthogonalization(task: FitSpec, ranks: Ranks | None = None) -> FitSpec:
-    """Return the fit as one of `ranks` applies its updates. By default, this process has the only copy of the model."""
+    """Return `task` with a Muon optimizer that orthogonalizes only this rank's matrices. The default is one rank."""
     ranks = ranks or Ranks()
     if not is_orthogonalization_divided(task, ranks.size):
         return task

@@ -142,7 +142,7 @@ def apply_update(
 
 
 def _prepare_step(task: FitSpec, run: TrainState, mean: Array, own: ParameterShard) -> Callable[[Array, float], None]:
-    """Return the function of (params, lr) that updates the range `own`."""
+    """Return a function of (params, lr) that applies the mean gradient to this worker's parameter shard."""
     if (own_step := own.step) is not None:
         return lambda params, lr: own_step(mean, lr)
     optimizer = get_optimizer_at(task, run.step, run.schedule_state)

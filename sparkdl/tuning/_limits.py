@@ -26,13 +26,13 @@ def measure_size(model: Model, info: DataInfo, copies: int = 1) -> dict[str, int
 
 @dataclass(frozen=True)
 class SizeLimits:
-    """The limits that a search has set, by option. `format_name` spells an option as the user writes it."""
+    """A search's `max_parameters` and `max_operations`, by name. `format_name` formats these names for errors."""
 
     limits: Mapping[str, float]
     format_name: Callable[[str], str]
 
     def describe_excess(self, model: Model, info: DataInfo, bags: int = 1, members: int = 1) -> str | None:
-        """Say which limits an ensemble of bagged networks exceeds. Return None if it is within all."""
+        """Describe the size limits that an ensemble of bagged networks exceeds, or return None."""
         if not self.limits:
             return None
         size = measure_size(model, info, bags * members)

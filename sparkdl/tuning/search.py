@@ -401,7 +401,7 @@ def _serialize_trial_weights_and_history(
 
 
 def _combine_within_limits(models: Sequence[TrainedModel], limits: SizeLimits) -> TrainedModel:
-    """Average the ranked models. Drop the last ones if the layers that join them exceed a limit."""
+    """Build an ensemble of models that are sorted best first. Drop the worst until it is within the size limits."""
     members = [model for model in models if have_same_data_encoding(model.data, models[0].data)]
     while members:
         combined = ensemble(members)

@@ -153,7 +153,7 @@ class TrialFactory:
         return SizeLimits(limits, self.settings.format_option_name)
 
     def _describe_excess(self, plan: FitPlan) -> str | None:
-        """Say which limits the final model would exceed if it were made of this trial's networks."""
+        """Describe the size limits that the final model would exceed if this trial won, or return None."""
         return self._limits.describe_excess(plan.fit_spec.model, plan.fit_spec.info, plan.bags, self.tune.ensemble)
 
     def build_fit_spec(self, values: Values) -> FitSpec:

@@ -94,7 +94,7 @@ class Workload:
         return self.accumulate * minibatch_s + exchange_s + self.update_s + self._estimate_muon_s(workers, exchange)
 
     def _estimate_muon_s(self, workers: int, exchange: Exchange) -> float:
-        """Estimate the time to orthogonalize all matrices. Divided matrices are in float32, which is twice as fast."""
+        """Estimate Muon's orthogonalization time per step, in float64 on every rank or in float32 on one rank each."""
         total = sum(self.matrix_costs)
         if not self.matrix_bytes or exchange == "rare":
             return ORTHOGONALIZE_S * total

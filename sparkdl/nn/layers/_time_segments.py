@@ -10,7 +10,7 @@ import numpy as np
 
 
 class MemoryBudget(NamedTuple):
-    """The bytes that are free, that one saved state takes, and that the activations of one time step take."""
+    """Sizes in bytes: the free memory, one saved hidden state, and the activations of one time step."""
 
     free: int
     state: int
@@ -18,7 +18,7 @@ class MemoryBudget(NamedTuple):
 
     @property
     def minimum(self) -> int:
-        """The fewest free bytes with which any sequence can be backpropagated: one step and one state."""
+        """The smallest memory budget for backpropagation, in bytes: one time step's activations and a hidden state."""
         return (math.ceil(self.step / self.state) + 1) * self.state
 
 
@@ -40,7 +40,7 @@ class TimeSegment(NamedTuple):
 
 
 def plan_equal_segments(steps: int, truncate: int | None) -> list[TimeSegment]:
-    """Recompute all steps, from a state every sqrt(steps) steps (Chen et al. 2016) and wherever gradients are cut."""
+    """Plan to save the hidden state every sqrt(steps) steps (Chen et al. 2016) and at each truncation point."""
     return [TimeSegment(*bounds, True) for bounds in _cut(0, steps, truncate, math.ceil(math.sqrt(steps)))]
 
 
@@ -77,6 +77,6 @@ def _tabulate_reach(steps: int, budget: MemoryBudget) -> list[list[int]]:
 
 
 def _cut(start: int, stop: int, *periods: int | None) -> list[tuple[int, int]]:
-    """Split the range [start, stop) at each multiple of the periods."""
+    """Split the time steps [start, stop) into (start, stop) segments at every multiple of each given period."""
     cuts = {at for period in periods if period for at in range(start + -start % period, stop, period)}
     return list(itertools.pairwise(sorted({start, stop} | cuts)))
