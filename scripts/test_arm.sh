@@ -18,13 +18,13 @@ install() { # qemu, Python and the packages, into the current folder
   "${apt[@]}" update
   "${apt[@]}" install --download-only --no-install-recommends python3.11 libstdc++6 libgomp1
   "${apt[@]}" download qemu-user-static:amd64
-  for archive in apt/archives/*.deb qemu-user-static_*.deb; do dpkg -x "$archive" root; done
+  for archive in apt/archives/*.deb qemu-user-static_*.deb; do dpkg -x "$archive" sysroot; done
   rm -r apt qemu-user-static_*.deb
   "$project/.venv/bin/python" -m pip install -qq --disable-pip-version-check --no-compile --target site \
     --only-binary :all: --python-version 3.11 --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64 \
     -c "$project/constraints.txt" "${packages[@]}"
   # Bytecode is portable, and slow to compile under emulation.
-  "$project/.venv/bin/python" -m compileall -qq -j 2 -x '/tests?/' root/usr/lib/python3.11 site || true
+  "$project/.venv/bin/python" -m compileall -qq -j 2 -x '/tests?/' sysroot/usr/lib/python3.11 site || true
 }
 
 wanted=$(echo "${packages[@]}" | cat - constraints.txt | sha256sum)
@@ -36,13 +36,13 @@ if [ "$(cat "$tools/installed" 2>/dev/null)" != "$wanted" ]; then
   echo "$wanted" >"$tools/installed"
 fi
 
-export PYTHONHOME=$tools/root/usr PYTHONPATH=$tools/site:$project NUMBA_CACHE_DIR=$tools/kernels OMP_NUM_THREADS=1
+export PYTHONHOME=$tools/sysroot/usr PYTHONPATH=$tools/site:$project NUMBA_CACHE_DIR=$tools/kernels OMP_NUM_THREADS=1
 # qemu may show the host's /proc/cpuinfo.
 export NUMBA_CPU_NAME=neoverse-n1 NUMBA_CPU_FEATURES=+neon,+fp-armv8
 unset PYTHONDONTWRITEBYTECODE
 
 run_tests() {
-  "$tools/root/usr/bin/qemu-aarch64-static" -cpu neoverse-n1 -L "$tools/root" "$tools/root/usr/bin/python3.11" \
+  "$tools/sysroot/usr/bin/qemu-aarch64-static" -cpu neoverse-n1 -L "$tools/sysroot" "$tools/sysroot/usr/bin/python3.11" \
     -m pytest -q "$@"
 }
 
