@@ -17,6 +17,7 @@ import sys
 import tempfile
 import warnings
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 
 import numpy as np
@@ -231,11 +232,16 @@ def search(folder, on_trial=None):
     )
 
 
+def reset_modification_times(folder):
+    """A manifest compares modification times, which git does not keep."""
+    for path in folder.rglob("*.parquet"):
+        os.utime(path, (1e9, 1e9))
+
+
 def retrain(folder, day, spark):
     from sparkdl import config, lake
 
-    for path in (folder / "lake").rglob("*.parquet"):
-        os.utime(path, (1e9, 1e9))  # a manifest compares modification times, which git does not keep
+    reset_modification_times(folder / "lake")
     sections = {
         "data": {"features": ["a", "b"], "label": "label"},
         "model": {"name": "mlp", "hidden": [4]},
@@ -290,6 +296,68 @@ def record_spark(folder, scratch):
     return {"pipeline": score_pipeline(model, spark), "registry": [predict(sparkdl.load(v.model)) for v in versions]}
 
 
+def configure_production(folder):
+    """Configure the adaptive policy, and the monitoring of a request log. They exist since 0.4.0."""
+    from sparkdl import config
+
+    reset_modification_times(folder)
+    sections = {
+        "data": {"features": ["a", "b", "color"], "label": "label"},
+        "model": {"name": "tabular", "hidden": 4, "members": 2, "dim": 2, "bags": 1},
+        "training": {"workers": 1, "dtype": "float64"},
+        "lake": {"path": str(folder / "lake"), "partition": "day"},
+        "evaluation": {"holdout_fraction": 0.2, "slices": ["color"]},
+        "registry": {"path": str(folder / "registry"), "name": "golden"},
+        "monitor": {"path": str(folder / "log"), "key": ["id"]},
+    }
+    return config.from_dict(sections)
+
+
+def summarize_monitoring(result):
+    """Return the counts and metrics of a monitoring result, by partition and slice."""
+    return {
+        f"{each.partition} {each.slice}": [each.rows, each.labeled, each.realized, each.estimated, *each.drift.values()]
+        for each in result.observations
+    }
+
+
+def log_requests(folder, version, day, rows):
+    from sparkdl.serve.models import LoadedModel
+    from sparkdl.serve.protocol import Query
+    from sparkdl.serve.request_log import LogLayout, RequestLog
+    from sparkdl.storage.files import LocalFiles
+
+    model = LoadedModel(version.name, sparkdl.load(version.model_path))
+    log = RequestLog(LocalFiles(), str(folder), LogLayout(columns=["id"]), lambda: datetime.fromisoformat(day))
+    requests = rows.drop_columns(["label", "value"]).to_pylist()
+    log.add(model, requests, model.predict_for_log(Query(requests, {}))[1], 1)
+    log.flush()
+
+
+def record_production(folder, scratch):
+    """Record an adaptive registry after three days, and the fourth day's request log and its monitoring."""
+    from pyspark.sql import SparkSession
+
+    from sparkdl import lake
+
+    spark = SparkSession.builder.getOrCreate()
+    for index, day in enumerate(DAYS):
+        rows = make_rows(48 * index).append_column("id", [np.arange(48)])
+        (scratch / f"lake/day={day}").mkdir(parents=True)
+        pq.write_table(rows, scratch / f"lake/day={day}/rows.parquet")
+    for day in DAYS[1:3]:
+        lake.retrain(configure_production(scratch), day, spark=spark)
+    registry = lake.Registry.at(str(scratch / "registry"), "golden")
+    log_requests(scratch / "log", registry.get_production_version(), DAYS[3], rows)
+    result = lake.monitor(configure_production(scratch), DAYS[3], spark=spark)
+    shutil.copytree(scratch, folder, ignore=shutil.ignore_patterns(".*", "*.html"))
+    lake.retrain(configure_production(scratch), DAYS[3], spark=spark)
+    return {
+        "production/monitor": summarize_monitoring(result),
+        "production/registry": [predict(sparkdl.load(version.model_path)) for version in registry.versions()],
+    }
+
+
 def record(folder, scratch):
     """Write the running release's models, checkpoints, predictions and job scripts to a new folder."""
     folder.mkdir(parents=True)
@@ -306,6 +374,8 @@ def record(folder, scratch):
         expected |= record_tasks(folder, scratch)
     if not sparkdl.__version__.startswith(("0.1.", "0.2.")):
         expected |= record_later_models(folder, scratch)
+    if not sparkdl.__version__.startswith(("0.1.", "0.2.", "0.3.")):
+        expected |= record_production(folder / "production", scratch / "production")
     shutil.copytree(Path(sparkdl.__file__).parents[1] / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__*"))
     (folder / "predictions.json").write_text(json.dumps(expected) + "\n")
 

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import sparkdl
+from sparkdl.lake._monitoring.store import MonitorStore
 from tests.support import releases
 from tests.support.releases import EPOCHS, GOLDEN, STOP_STEP, predict, train
 
@@ -115,6 +116,35 @@ def test_retraining_continues_from_the_production_version(release, tmp_path, spa
     versions = releases.retrain(tmp_path, releases.DAYS[3], spark).versions()
     predictions = [predict(sparkdl.load(version.model_path)) for version in versions]
     np.testing.assert_allclose(predictions, read_expected(release, "registry"), rtol=1e-9)
+
+
+@pytest.fixture
+def production(release, tmp_path):
+    """A copy of the release's lake, adaptive registry, request log and monitoring results."""
+    return shutil.copytree(GOLDEN / release / "production", tmp_path / "production")
+
+
+@releases_with("production")
+def test_adaptive_retraining_continues_from_the_stored_state(release, production, spark):
+    result = sparkdl.lake.retrain(releases.configure_production(production), releases.DAYS[3], spark=spark)
+    assert result.record["policy"] == "adaptive"
+    assert not result.record["training"].get("refit")
+    versions = sparkdl.lake.Registry.at(str(production / "registry"), "golden").versions()
+    predictions = [predict(sparkdl.load(version.model_path)) for version in versions]
+    np.testing.assert_allclose(predictions, read_expected(release, "production/registry"), atol=1e-4)
+
+
+@releases_with("production")
+@pytest.mark.parametrize("is_cached", [True, False], ids=["measurements", "request_log"])
+def test_monitoring_gives_the_same_results(release, production, is_cached, spark):
+    (recorded,) = production.glob("registry/golden/monitor/*")
+    if is_cached:  # the folder is named after the log's path, which has changed
+        registry = sparkdl.lake.Registry.at(str(production / "registry"), "golden")
+        recorded.rename(MonitorStore(registry, str(production / "log")).folder)
+    result = sparkdl.lake.monitor(releases.configure_production(production), releases.DAYS[3], spark=spark)
+    assert list(result.read) == ([] if is_cached else [releases.DAYS[3]])
+    expected = read_expected(release, "production/monitor")
+    assert releases.summarize_monitoring(result) == {key: pytest.approx(row) for key, row in expected.items()}
 
 
 @pytest.mark.long
