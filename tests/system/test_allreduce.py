@@ -179,7 +179,11 @@ def test_spark_matches_threads_and_a_single_worker(spark: SparkSession, workers:
     assert_same(model, train(table, workers=workers, **settings))
 
 
-@pytest.mark.parametrize("settings", [{"shard_optimizer": True}, {"sync_batch_norm": True, "bucket_mb": 1e-4}])
+@pytest.mark.parametrize(
+    "settings",
+    [{"algorithm": "ring"}, {"shard_optimizer": True}, {"sync_batch_norm": True, "bucket_mb": 1e-4}],
+    ids=["ring", "sharded", "sync_batch_norm"],
+)
 def test_allreduce_options_match_threads(df: DataFrame, settings: dict[str, Any]) -> None:
     strategy = AllReduce(network=QUICK, **settings)
     assert_same(train(df, strategy=strategy), train(blobs(80), strategy=strategy))
