@@ -29,8 +29,13 @@ FILES = 'train = "rows.parquet"\nvalid_fraction = 0.25'
 MODEL = str(GOLDEN / "fa8dc0c/classification/model")
 
 
-def releases_with(job):
-    return pytest.mark.parametrize("release", [path.parts[-3] for path in sorted(GOLDEN.glob(f"*/jobs/{job}.py"))])
+def releases_with(*jobs):
+    """Parametrize over the releases that have these scripts. Of releases with identical scripts, one is enough."""
+    releases = {}
+    for path in sorted(GOLDEN.glob(f"*/jobs/{jobs[0]}.py")):
+        scripts = tuple(path.with_stem(job).read_bytes() for job in jobs)
+        releases.setdefault(scripts, path.parts[-3])
+    return pytest.mark.parametrize("release", list(releases.values()))
 
 
 @pytest.fixture
@@ -95,7 +100,7 @@ def test_doctor(run_job):
     assert "Python" in run_job("doctor", "--workers", "1")
 
 
-@releases_with("retrain")
+@releases_with("retrain", "predict")
 def test_retrain_and_score_from_the_registry(run_job, tmp_path):
     registry = str(tmp_path / "registry")
     sections = f'[lake]\npath = "{GOLDEN}/f2e516a/lake"\npartition = "day"\n[evaluation]\nholdout = 1\n'
@@ -103,3 +108,9 @@ def test_retrain_and_score_from_the_registry(run_job, tmp_path):
     run_job("retrain", write_config(tmp_path, data="", sections=sections), "--as-of", DAYS[1])
     run_job("predict", "--registry", registry, "--name", "m", "--as-of", DAYS[2], str(tmp_path / "scored"))
     assert pq.read_table(tmp_path / "scored")["model_version"].to_pylist() == 48 * ["000001"]
+
+
+@releases_with("monitor", "replay")
+def test_monitor_and_replay_reach_their_commands(run_job):
+    assert "--as-of" in run_job("monitor", "--help")
+    assert "--plot" in run_job("replay", "--help")
