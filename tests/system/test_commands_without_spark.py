@@ -21,6 +21,7 @@ from tests.support.spark_processes import environment
 
 pytestmark = pytest.mark.long
 
+SMALL_MODEL = ("--set", "model.name=tabular", "--set", "model.hidden=16", "--set", "model.members=2")
 ALL_COLUMNS = ("--class-probabilities", "--top-k", "1", "--attributions", "--skip-invalid")
 OUTPUTS = {
     f"{source}-{name}": ("model", f"new.{source}", *flags)
@@ -38,6 +39,15 @@ from sparkdl.__main__ import main
 codes = [main(command) for command in json.loads(sys.argv[1])]
 assert "pyspark" not in sys.modules
 print(codes)
+"""
+REQUEST_SPARK = """
+import os, sys
+from sparkdl.cli._engine import is_spark_requested
+for name, value in (("SPARK_CONF_DIR", sys.argv[1]), ("MASTER", "local[1]")):
+    assert not is_spark_requested(None)
+    os.environ[name] = value
+    assert is_spark_requested(None), name
+    del os.environ[name]
 """
 
 
@@ -81,7 +91,7 @@ def folder(tmp_path_factory):
     predictions = [["predict", *arguments[:2], name, *arguments[2:]] for name, arguments in OUTPUTS.items()]
     codes = run_without_spark(
         folder,
-        ["train", "--data", "train.csv", "--label", "y", "--output", "model", "--test", "train.csv"],
+        ["train", "--data", "train.csv", "--label", "y", "--output", "model", "--test", "train.csv", *SMALL_MODEL],
         ["evaluate", "model", "train.csv", "--importance"],
         ["report", "model"],
         *predictions,
@@ -152,9 +162,7 @@ def test_inputs_that_need_spark(folder, monkeypatch):
 
 def test_a_configured_master_starts_spark(tmp_path):
     (tmp_path / "spark-defaults.conf").write_text("spark.master local[1]\n")
-    code = "from sparkdl.cli._engine import is_spark_requested; assert is_spark_requested(None)"
-    for variables in ({"SPARK_CONF_DIR": str(tmp_path)}, {"MASTER": "local[1]"}):
-        subprocess.run([sys.executable, "-c", code], env=environment(**variables), check=True, timeout=600)
+    subprocess.run([sys.executable, "-c", REQUEST_SPARK, tmp_path], env=environment(), check=True, timeout=600)
 
 
 def test_the_program_prints_a_line_before_its_imports(tmp_path):
@@ -166,7 +174,7 @@ def test_the_program_prints_a_line_before_its_imports(tmp_path):
 def test_a_workbook_trains_and_scores_on_spark(spark, folder):
     pd.read_csv(folder / "train.csv").to_excel(folder / "train.xlsx", index=False)
     data = folder / "train.xlsx"
-    options = ("--label", "y", "--test", data, "--set", "training.epochs=1")
+    options = ("--label", "y", "--test", data, "--set", "training.epochs=1", *SMALL_MODEL)
     require_success("train", "--data", data, "--output", folder / "from-workbook", *options)
     require_success("predict", folder / "from-workbook", data, folder / "workbook.csv")
     assert len(pd.read_csv(folder / "workbook.csv")) == 200

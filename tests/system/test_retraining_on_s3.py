@@ -25,8 +25,11 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("spark")]
 RETRAIN = """
 import json, sys
 from sparkdl.config import from_dict
-from sparkdl.lake import retrain
-retrain(from_dict(json.loads(sys.argv[1])), "3")
+from sparkdl.lake import Registry
+from tests.support.lakes import Tables, day, run_night
+config = from_dict(json.loads(sys.argv[1]))
+registry = Registry.at(config.registry.path, config.registry.name)
+run_night(config, registry, Tables({number: day(number) for number in (1, 2, 3)}), 3)
 """
 COMMANDS = """
 import json, sys
@@ -54,7 +57,10 @@ def settings(s3):
 
 
 def kill_while_publishing(s3, settings):
-    """Run retraining in a process of its own, and kill it just before it commits its version."""
+    """Run retraining in a process of its own, and kill it just before it commits its version.
+
+    Locking and publishing do not involve Spark, so that process has its lake in memory.
+    """
     command = [sys.executable, "-c", RETRAIN, json.dumps(settings)]
     with subprocess.Popen(command, cwd=ROOT, env=environment(), start_new_session=True) as process:
 

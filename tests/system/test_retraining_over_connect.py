@@ -18,11 +18,13 @@ from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.lake import Registry, ServedModel, retrain, score_partition
 from tests.support.lakes import ROWS, TABLES, day
+from tests.support.spark_processes import PRELOADED_WORKERS, SMALL_QUERIES
 
 folder = sys.argv[1]
 for number in range(1, 5):
     pq.write_to_dataset(day(number), f"{folder}/lake/day={number}")
-spark = SparkSession.builder.remote("local[2]").config("spark.sql.shuffle.partitions", 2).getOrCreate()
+settings = SMALL_QUERIES | PRELOADED_WORKERS | {"spark.sql.shuffle.partitions": "2"}
+spark = SparkSession.builder.remote("local[2]").config(map=settings).getOrCreate()
 result = retrain(from_dict(TABLES, folder=folder), "3", spark=spark)
 assert (result.decision, result.record["rows"]) == ("promoted", 2 * ROWS), result
 served = ServedModel(Registry.at(f"{folder}/registry", "blobs"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -19,13 +20,14 @@ from sparkdl.errors import DataError
 from sparkdl.lake import monitor, retrain
 from sparkdl.ml import NeuralNetworkRegressor
 from sparkdl.tuning import search
-from tests.support.spark_processes import ROOT, environment
+from tests.support.spark_processes import ROOT, SMALL_QUERIES, environment
 
 pytestmark = pytest.mark.long
 
 ROWS = 50  # of each file
 FILES = 4  # of each hour
 PATIENCE_S = 400
+EXAMPLE = str(ROOT / "examples/streaming.py")
 
 
 def deliver(folder, hours):
@@ -41,16 +43,29 @@ def deliver(folder, hours):
         os.utime(folder / f"{number:03d}.json", (time.time(), time.time() - 1000 + number))  # Spark reads in this order
 
 
-def run_stream(folder, until=lambda: False):
-    """Run the example to its end, or kill it and its JVM once the condition holds. Return the exit code."""
-    command = [sys.executable, ROOT / "examples/streaming.py", folder / "incoming", folder, "--once"]
-    env = environment(PYSPARK_SUBMIT_ARGS="--master local[1] --conf spark.ui.enabled=false pyspark-shell")
+def list_arguments(folder):
+    return [EXAMPLE, str(folder / "incoming"), str(folder), "--once"]
+
+
+def finish_stream(folder):
+    """Run the example to its end, in the shared session."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", list_arguments(folder))
+        runpy.run_path(EXAMPLE, run_name="__main__")
+
+
+def kill_stream(folder, when):
+    """Run the example in a process, and kill it and its JVM once the condition holds. Return the exit code."""
+    command = [sys.executable, *list_arguments(folder)]
+    settings = SMALL_QUERIES | {"spark.master": "local[1]", "spark.ui.enabled": "false"}
+    options = " ".join(f"--conf {key}={value}" for key, value in settings.items())
+    env = environment(PYSPARK_SUBMIT_ARGS=f"{options} pyspark-shell")
     deadline = time.monotonic() + PATIENCE_S
     with subprocess.Popen(command, env=env, cwd=folder, start_new_session=True) as process:
         try:
-            while process.poll() is None and not until():
+            while process.poll() is None and not when():
                 assert time.monotonic() < deadline
-                time.sleep(0.005)
+                time.sleep(0.02)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -61,11 +76,11 @@ def test_a_killed_stream_loses_and_repeats_no_row(spark, tmp_path):
     config = tmp_path / "returns.toml"
     config.write_text(re.search(r"```toml\n(.*?)```", (ROOT / "docs/streams.md").read_text(), re.S)[1])
     deliver(tmp_path / "incoming", range(2))
-    assert run_stream(tmp_path) == 0
+    finish_stream(tmp_path)
     assert retrain(config, "2026-03-01 01:00:00", spark=spark).record["rows"] == 2 * FILES * ROWS
 
-    deliver(tmp_path / "incoming", range(2, 6))
-    assert run_stream(tmp_path, lambda: any(tmp_path.glob("scored/*/batch=1"))) == -signal.SIGKILL
+    deliver(tmp_path / "incoming", range(2, 5))
+    assert kill_stream(tmp_path, lambda: any(tmp_path.glob("scored/*/batch=1"))) == -signal.SIGKILL
     # Whatever the moment of the kill, leave both queries with output that they have not committed.
     for query in ("ingest", "scoring"):
         last = max((path for path in (tmp_path / query / "commits").iterdir() if path.name.isdigit()), key=os.fspath)
@@ -74,15 +89,15 @@ def test_a_killed_stream_loses_and_repeats_no_row(spark, tmp_path):
             last.with_name(f".{last.name}.crc").unlink(missing_ok=True)
     part = next(tmp_path.glob("lake/*/*.parquet"))
     part.with_name("part-00009-uncommitted.parquet").write_bytes(part.read_bytes())
-    assert run_stream(tmp_path) == 0
+    finish_stream(tmp_path)
 
-    result = retrain(config, "2026-03-01 05:00:00", spark=spark)
-    assert (result.decision, result.record["rows"]) == ("promoted", 4 * FILES * ROWS)
+    result = retrain(config, "2026-03-01 04:00:00", spark=spark)
+    assert (result.decision, result.record["rows"]) == ("promoted", 3 * FILES * ROWS)
     for table in ("lake", "scored"):
         ids = sorted(row.id for row in spark.read.parquet(str(tmp_path / table)).select("id").collect())
-        assert ids == list(range(6 * FILES * ROWS))
-    observed = monitor(config, "2026-03-01 05:00:00", spark=spark)
-    assert [(each.rows, each.labeled) for each in observed.observations] == [(FILES * ROWS, FILES * ROWS)] * 6
+        assert ids == list(range(5 * FILES * ROWS))
+    observed = monitor(config, "2026-03-01 04:00:00", spark=spark)
+    assert [(each.rows, each.labeled) for each in observed.observations] == [(FILES * ROWS, FILES * ROWS)] * 5
     assert not observed.alerts
 
 

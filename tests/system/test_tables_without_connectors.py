@@ -140,18 +140,24 @@ def test_deltalake_receives_the_hdfs_settings_of_the_session(spark):
     assert resolve_for_deltalake(session, "s3://bucket/sales") == ("s3://bucket/sales", {})
 
 
-CREATE_HIVE_TABLE = """
+CREATE_HIVE_TABLE_AND_RUN = """
+import sys
+from pyspark import SparkConf, SparkContext
 from pyspark.sql import SparkSession
+from sparkdl.__main__ import main
+
+SparkContext._ensure_initialized()  # a JVM that the builder starts would keep its settings for later sessions
 spark = SparkSession.builder.master("local[1]").enableHiveSupport().getOrCreate()
 spark.read.parquet("rows.parquet").write.saveAsTable("orders")
+spark.stop()
+assert not SparkConf().contains("spark.sql.catalogImplementation")
+sys.exit(main(sys.argv[1:]))
 """
 
 
 def test_commands_see_the_hive_metastore(rows, tmp_path):
-    predict = ["-m", "sparkdl", "predict", str(MODEL), "orders", "out.parquet", "--master", "local[1]"]
-    for command in (["-c", CREATE_HIVE_TABLE], predict):
-        done = subprocess.run(
-            [sys.executable, *command], cwd=tmp_path, env=environment(), capture_output=True, timeout=800
-        )
-        assert done.returncode == 0, done.stderr[-3000:]
+    predict = ["predict", str(MODEL), "orders", "out.parquet", "--master", "local[1]"]
+    command = [sys.executable, "-c", CREATE_HIVE_TABLE_AND_RUN, *predict]
+    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, timeout=800)
+    assert done.returncode == 0, done.stderr[-3000:]
     assert pq.read_table(tmp_path / "out.parquet").num_rows == 48
