@@ -31,6 +31,10 @@ task = "regression"
 [model]
 name = "tabular"
 bags = 1
+hidden = 32
+members = 2
+[training]
+workers = 1
 [lake]
 path = "lake"
 partition = "day"
@@ -81,7 +85,7 @@ def test_a_column_of_the_null_type_can_gain_a_few_strings(spark, tmp_path):
     days = {number: build_day(number).set_column(4, "shop", pa.nulls(300)) for number in range(1, 11)}
     days[10] = days[10].set_column(4, "shop", pa.array(["s1"] * 5 + [None] * 295))
     config = write_lake(tmp_path, days)
-    Path(config).write_text(CONFIG + "[training]\nepochs = 1\nworkers = 1\n")
+    Path(config).write_text(CONFIG.replace("[training]", "[training]\nepochs = 1"))
     retrain(config, "2024-01-09", spark=spark)
     assert retrain(config, "2024-01-10", spark=spark).record["training"]["refit"] == "shop is no longer empty"
 
@@ -94,7 +98,9 @@ def test_zeroed_labels_are_quarantined_with_exit_code_3(spark, tmp_path, capsys,
     assert main(["retrain", config, "--as-of", "2024-01-03", *options]) == 0
     assert main(["retrain", config, "--as-of", "2024-01-04", *options]) == 3
     assert "partition 2024-01-04 is quarantined: all of its 300 labels are 0" in capsys.readouterr().out
-    assert main(["retrain", config, "--as-of", "2024-01-04", *options, "--set", 'checks.accept=["2024-01-04"]']) == 0
+    if policy == "holdout":  # test_quarantine.py accepts partitions under the adaptive policy
+        accept = ["--set", 'checks.accept=["2024-01-04"]']
+        assert main(["retrain", config, "--as-of", "2024-01-04", *options, *accept]) == 0
 
 
 def test_a_replay_scores_each_partition_before_it_is_learned(spark, tmp_path, capsys, monkeypatch):

@@ -99,8 +99,8 @@ def test_table_that_changes_after_listing_stops_the_run(spark, tmp_path, monkeyp
     assert Registry.at(config.registry.path, "blobs").versions() == []
 
 
-@pytest.mark.parametrize("format", ["csv", "json"])
-def test_text_lake_keeps_the_model_column_types_across_runs(spark, tmp_path, format):
+@pytest.mark.parametrize(("format", "dry_run"), [("csv", False), ("json", True)])
+def test_text_lake_keeps_the_model_column_types_across_runs(spark, tmp_path, format, dry_run):
     """The column `z` looks numeric in the later partitions, but the first version learned it as text."""
     for number in range(1, 4):
         frame = day(number).to_pandas().assign(z=["007", 'a "b"' if number == 1 else "7"] * (ROWS // 2))
@@ -111,11 +111,13 @@ def test_text_lake_keeps_the_model_column_types_across_runs(spark, tmp_path, for
         )
     sections = {name: TABLES[name] for name in ("training", "window", "registry")}
     sections |= {"data": {"features": ["x", "z"], "label": "y"}, "lake": TABLES["lake"] | {"format": format}}
+    sections["model"] = {"name": "tabular", "hidden": 4, "members": 2, "dim": 2}
     config = from_dict(sections, folder=str(tmp_path))
     assert retrain(config, "2").record["rows"] == ROWS
-    assert "z has unseen values in 50.0% of the rows: 7." in retrain(config, "3").record["checks"]["warnings"]
+    warnings = retrain(config, "3", dry_run=dry_run).record["checks"]["warnings"]
+    assert "z has unseen values in 50.0% of the rows: 7." in warnings
     score_partition(ServedModel(Registry.at(config.registry.path, "blobs")), "3", str(tmp_path / "out"))
-    assert {row.z for row in spark.read.parquet(str(tmp_path / "out")).collect()} == {"007", "7"}
+    assert set(pq.read_table(tmp_path / "out")["z"].to_pylist()) == {"007", "7"}
 
 
 def test_parquet_rows_are_verified_against_the_footers(tmp_path, monkeypatch):

@@ -52,7 +52,7 @@ def test_training_replay_and_holdout_rows_have_the_configured_sizes(
         return sum(flights[day][what] for day in days)
 
     settings = config(
-        'evaluation.slices=["flight"]', "evaluation.holdout_fraction=0.1", "window.replay=0.2", "window.first=20"
+        'evaluation.slices=["flight"]', "evaluation.holdout_fraction=0.1", "window.replay=0.2", "window.first=6"
     )
     lake = LakeTable(settings, spark)
     seen = lake.list_partitions("2013-02-09")
@@ -65,9 +65,9 @@ def test_training_replay_and_holdout_rows_have_the_configured_sizes(
     assert window.holdout == ("2013-02-11", "2013-02-12")
 
     rows = lake.read_training_window(later, window)
-    report = lake.check_data_quality(
-        rows, window, lake.check_data_quality(lake.read_training_window(seen, first), first, None).statistics
-    )
+    first_rows = lake.read_training_window(seen, first)
+    reference = lake.check_data_quality(first_rows, first, None).statistics
+    report = lake.check_data_quality(rows, window, reference)
     assert report.rows == {day: total([day]) for day in window.train}
     assert rows.holdout.count() == total(window.holdout)
     now, before = (total(days, 1) / total(days) for days in (window.train, first.train))
@@ -79,7 +79,7 @@ def test_training_replay_and_holdout_rows_have_the_configured_sizes(
     assert len(train - new) / total(window.replay) == pytest.approx(0.9 * 0.2, abs=0.02)
     assert len(older) / total(window.older) == pytest.approx(0.1, abs=0.02)
     assert not older & train
-    assert not older & keys(lake.read_training_window(seen, first).train)
+    assert not older & keys(first_rows.train)
 
 
 def test_workers_run_this_interpreter_from_the_first_job_on(
@@ -133,7 +133,7 @@ def test_stream_is_refused_with_a_pointer_to_retraining(spark, tmp_path):
     path = str(tmp_path / "lake/day=1")
     batch = spark.read.parquet(path)
     stream = spark.readStream.schema(batch.schema).parquet(path)
-    model = fit(path, "mlp", sections["data"], training={"epochs": 1}, workers=1)
+    model = fit(pq.read_table(path), "mlp", sections["data"], training={"epochs": 1}, workers=1)
     for call in (
         lambda: fit(stream, "tabular", sections["data"]),
         lambda: fit(batch, "mlp", sections["data"], valid=stream),
@@ -153,6 +153,7 @@ def test_a_relative_lake_and_output_follow_the_working_directory(
         pq.write_to_dataset(rows, folder, partition_cols=["day"])
     sections = {
         "data": {"features": ["x"], "label": "y"},
+        "model": {"name": "mlp", "hidden": [4]},
         "lake": {"path": "lake", "partition": "day", "type": "int"},
         "training": {"epochs": 1, "workers": 1},
         "registry": {"path": "registry", "name": "demo"},

@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 FEATURES = ["km", "age", "visits", "shop", "heat", "price", "place"]
 SHOPS = np.array(["<b>north</b>", "south", "west"])
 TRAINED = 20
+SUPERVISED = ("classification", "multilabel", "quantile")
 CONFIG = f"""
 [data]
 features = {json.dumps(FEATURES)}
@@ -31,6 +32,8 @@ label = "y"
 [model]
 name = "tabular"
 bags = 1
+hidden = 32
+members = 2
 [training]
 workers = 1
 [lake]
@@ -119,7 +122,7 @@ def select_overall(result):
 
 
 def test_steady_partitions_are_quiet_and_each_fault_is_named_at_once(project, spark):
-    steady = range(TRAINED, TRAINED + 200)
+    steady = range(TRAINED, TRAINED + 100)
     losses = {day(number): project.score(number, draw(number, 150 + 100 * (number % 5))) for number in steady}
     faults = [
         (lambda c: {"km": c["km"] / 1.609}, {"km"}),
@@ -135,7 +138,7 @@ def test_steady_partitions_are_quiet_and_each_fault_is_named_at_once(project, sp
         project.score(number, columns | change(columns))
     result = project.monitor(steady.stop + len(faults) - 1, spark)
 
-    assert len({each.partition for each in result.observations if each.alerts and each.partition in losses}) <= 2
+    assert len({each.partition for each in result.observations if each.alerts and each.partition in losses}) <= 1
     overall = select_overall(result)
     for number, (_, columns) in enumerate(faults[:-1], steady.stop):
         own = overall[day(number)]
@@ -315,7 +318,7 @@ def test_other_tasks_and_tables(name, form, spark, tmp_path):
     metrics = {"classification": ["log_loss"], "multilabel": ["log_loss"]}.get(name)
     sections = {
         case.section: dict(case.keys),
-        "model": dict(case.model),
+        "model": dict(case.model) | ({"hidden": 8, "members": 2} if name in SUPERVISED else {}),
         "training": {"epochs": 2, "workers": 1} | ({"metrics": metrics} if metrics else {}),
         "lake": {"path": "lake", "partition": "day", "type": "int"},
         "registry": {"path": "registry", "name": "m"},

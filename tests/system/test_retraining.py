@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pyarrow.dataset
+import pyarrow.parquet as pq
 import pytest
 
 from sparkdl.__main__ import main
@@ -30,20 +32,30 @@ MOST_JOBS = 23  # Spark jobs per run; each costs at least 0.1 s
 
 
 @pytest.fixture(scope="module")
-def config(tmp_path_factory: pytest.TempPathFactory) -> Config:
-    return load(CONF, [*SMALL, f"registry.path={tmp_path_factory.mktemp('registry')}"])
+def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder of the registry that `runs` fills."""
+    return tmp_path_factory.mktemp("registry")
 
 
 @pytest.fixture(scope="module")
-def runs(spark: SparkSession, config: Config) -> tuple[list[RetrainResult], int]:
+def runs(spark: SparkSession, trained: Path) -> tuple[list[RetrainResult], int]:
     """Run retraining twice, and count the Spark jobs of the second run."""
-    first, tracker = retrain(config, "2013-01-30", spark=spark), spark.sparkContext.statusTracker()
+    config = load(CONF, [*SMALL, f"registry.path={trained}"])
+    first = retrain(config, "2013-01-30", spark=spark)
+    tracker = spark.sparkContext.statusTracker()
     before = len(tracker.getJobIdsForGroup())
     return [first, retrain(config, "2013-01-31", spark=spark)], len(tracker.getJobIdsForGroup()) - before
 
 
 @pytest.fixture
-def registry(config: Config, runs: tuple[list[RetrainResult], int]) -> Registry:
+def config(runs: tuple[list[RetrainResult], int], trained: Path, tmp_path: Path) -> Config:
+    """The configuration with a copy of the registry, which a test may change."""
+    shutil.copytree(trained, tmp_path / "registry")
+    return load(CONF, [*SMALL, f"registry.path={tmp_path / 'registry'}"])
+
+
+@pytest.fixture
+def registry(config: Config) -> Registry:
     assert config.registry is not None
     return Registry.at(config.registry.path, "flights")
 
@@ -101,12 +113,12 @@ def test_rescoring_replaces_only_its_partition(
 
 @pytest.mark.long
 def test_stream_switches_to_a_new_production_version(spark: SparkSession, registry: Registry, tmp_path: Path) -> None:
-    registry.rollback("2")
     served, incoming, out = ServedModel(registry), tmp_path / "in", str(tmp_path / "out")
     incoming.mkdir()
-    day = spark.read.parquet(str(ROOT / "data/flights/day=2013-02-02"))
+    day = ROOT / "data/flights/day=2013-02-02"
+    schema = spark.read.parquet(str(day)).schema
     stream = (
-        spark.readStream.schema(day.schema)
+        spark.readStream.schema(schema)
         .parquet(str(incoming))
         .writeStream.foreachBatch(lambda rows, _: served.transform(rows).write.mode("append").parquet(out))
         .option("checkpointLocation", str(tmp_path / "checkpoint"))
@@ -114,20 +126,16 @@ def test_stream_switches_to_a_new_production_version(spark: SparkSession, regist
     )
     try:
         for number, version in enumerate(("000002", "000001")):
-            day.limit(10).write.parquet(str(tmp_path / "new"))
-            (part,) = (tmp_path / "new").glob("*.parquet")
-            part.rename(incoming / f"{number}.parquet")
-            (tmp_path / "new").rename(tmp_path / f"old-{number}")
+            pq.write_table(pq.read_table(day, partitioning=None)[:10], tmp_path / "new.parquet")
+            (tmp_path / "new.parquet").rename(incoming / f"{number}.parquet")
             until(lambda: Path(out).exists() and len([*Path(out).glob("*.parquet")]) > number)  # noqa: B023
             stream.processAllAvailable()
-            counts = {row[0]: row[1] for row in spark.read.parquet(out).groupBy("model_version").count().collect()}
-            assert counts[version] == 10
+            assert pq.read_table(out)["model_version"].to_pylist().count(version) == 10
             registry.rollback("1")
     finally:
         stream.stop()
 
 
-@pytest.mark.usefixtures("registry")
 def test_command_writes_the_last_run_record(spark: SparkSession, config: Config, tmp_path: Path) -> None:
     """A scheduler reads it, whether the night was stopped, or had been done before."""
     assert config.registry is not None

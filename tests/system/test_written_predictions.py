@@ -89,7 +89,7 @@ def test_csv_files_are_read_as_in_training(spark: SparkSession, tmp_path: Path) 
 def test_tolerant_model_predicts_null_for_invalid_rows(spark: SparkSession) -> None:
     table = pa.table({"x": [[0.0, 1.0], [1.0, 0.0]] * 20, "y": [0, 1] * 20})
     model = sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), training=Training(epochs=1), workers=1)
-    rows = spark.createDataFrame([([1.0, 0.0],), (None,)], "x array<double>")
+    rows = spark.createDataFrame([([1.0, 0.0],), (None,)], "x array<double>").coalesce(1)
     with pytest.raises(PySparkException, match=r"Fix the data, or use model\.with_invalid_rows_allowed\(\)"):
         model.transform(rows).collect()
     actual = model.with_invalid_rows_allowed().transform(rows).collect()
@@ -99,7 +99,7 @@ def test_tolerant_model_predicts_null_for_invalid_rows(spark: SparkSession) -> N
 @pytest.mark.smoke
 def test_failed_overwrite_keeps_old_predictions(spark: SparkSession, tmp_path: Path) -> None:
     out = str(tmp_path / "scored")
-    old = spark.range(3).withColumn("prediction", F.lit(0.5))
+    old = spark.range(3, numPartitions=1).withColumn("prediction", F.lit(0.5))
     write_predictions(old, ["id"], PredictionOutputOptions(out))
     with pytest.raises(ConfigError, match="Choose another output path, or pass --overwrite"):
         write_predictions(old, ["id"], PredictionOutputOptions(out))
