@@ -66,14 +66,15 @@ def test_probabilities_and_log_loss_match_mllib(models: dict[str, Any], df: Data
     assert sorted(ours.dtypes) == sorted(theirs.dtypes)
     np.testing.assert_allclose(collect(ours, "probability"), collect(theirs, "probability"), atol=2e-3)
     log_loss = MulticlassClassificationEvaluator(metricName="logLoss", weightCol="w")
-    assert log_loss.evaluate(ours) == pytest.approx(log_loss.evaluate(theirs), abs=1e-5)
-    assert log_loss.evaluate(ours) == pytest.approx(models["sparkdl"].evaluate(df)["loss"], abs=1e-5)
+    actual = log_loss.evaluate(ours)
+    assert actual == pytest.approx(log_loss.evaluate(theirs), abs=1e-5)
+    assert actual == pytest.approx(models["sparkdl"].evaluate(df)["loss"], abs=1e-5)
 
 
 @pytest.mark.parametrize("thresholds", [[1.0, 1.0, 1.0, 1.0], [1.0, 0.9, 0.01, 0.5]], ids=["equal", "skewed"])
 def test_single_row_methods_match_transform(model: Any, df: DataFrame, thresholds: list[float]) -> None:
     assert (model.numClasses, model.numFeatures) == (4, 2)
-    for row in model.setThresholds(thresholds).transform(df).take(15):
+    for row in model.setThresholds(thresholds).transform(df).collect()[:15]:
         assert model.predict(row.features) == row.prediction == np.argmax(row.probability.toArray() / thresholds)
         np.testing.assert_allclose(model.predictProbability(row.features), row.probability, atol=1e-6)
         exp = np.exp(model.predictRaw(row.features).toArray())
@@ -170,7 +171,8 @@ def test_binary_cross_entropy_with_explicit_default_training(df: DataFrame, tmp_
 
 def test_accepts_multilayer_perceptron_params(df: DataFrame) -> None:
     params: dict[str, Any] = {"layers": [2, 3, 4], "maxIter": 20, "tol": 1e-6, "blockSize": 128, "seed": 1}
-    theirs, ours = (cls(**params).fit(df) for cls in (MultilayerPerceptronClassifier, NeuralNetworkClassifier))
+    theirs = MultilayerPerceptronClassifier(**params).fit(df)
+    ours = NeuralNetworkClassifier(**params, numWorkers=1).fit(df)
     assert (ours.trained.params.size, ours.getLayers()) == (len(theirs.weights), theirs.getLayers())
     log_loss = MulticlassClassificationEvaluator(metricName="logLoss")
     assert log_loss.evaluate(ours.transform(df)) == pytest.approx(log_loss.evaluate(theirs.transform(df)), abs=0.05)

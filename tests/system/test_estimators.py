@@ -15,7 +15,7 @@ from pyspark.ml.evaluation import MulticlassClassificationEvaluator, RegressionE
 from pyspark.ml.functions import vector_to_array
 from pyspark.ml.linalg import Vectors
 from pyspark.ml.tuning import ParamGridBuilder, TrainValidationSplit, TrainValidationSplitModel
-from pyspark.sql import DataFrame, Row, SparkSession
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 import sparkdl
@@ -60,7 +60,8 @@ def points(spark: SparkSession) -> DataFrame:
         )
         for i, (a, b, c) in enumerate(x)
     ]
-    return spark.createDataFrame(rows, ["features", "value", "label", "weight", "held_out"])
+    df = spark.createDataFrame(rows, ["features", "value", "label", "weight", "held_out"])
+    return df.coalesce(1).localCheckpoint()  # else every scan needs a Python worker, which a `take` discards
 
 
 @pytest.mark.long
@@ -111,22 +112,24 @@ def test_regressor_warm_starts_from_initial_model(points: DataFrame, tmp_path: P
     scored = first.transform(points)
     error = RegressionEvaluator(labelCol="value", metricName="mse", weightCol="weight").evaluate(scored)
     assert error == pytest.approx(first.evaluate(points)["mse"], rel=1e-5)
-    assert error < 0.5 * np.var([row.value for row in points.collect()])
-    row = points.first()
-    assert isinstance(row, Row)
-    assert first.predict(row.features) == pytest.approx(scored.first().prediction)
+    rows = scored.collect()
+    assert error < 0.5 * np.var([row.value for row in rows])
+    assert first.predict(rows[0].features) == pytest.approx(rows[0].prediction)
     assert first.numFeatures == 3
     arrays = points.withColumn("features", vector_to_array("features"))
-    assert first.transform(arrays).select("prediction").collect() == scored.select("prediction").collect()
+    assert [row.prediction for row in first.transform(arrays).collect()] == [row.prediction for row in rows]
 
-    fine_tuner = NeuralNetworkRegressor(network="mlp", maxIter=1, stepSize=1e-12, initialModel=first, **column_params)
+    fine_tuner = NeuralNetworkRegressor(
+        network="mlp", maxIter=1, stepSize=1e-12, initialModel=first, numWorkers=1, **column_params
+    )
+    with fine_tuner.prepare_fit(points) as arguments:
+        np.testing.assert_array_equal(sparkdl.load(arguments["weights"]).params, first.trained.params)
     fine_tuner.save(str(tmp_path / "estimator"))
     with pytest.raises(ConfigError, match=r"callbacks holds .* which cannot be saved"):
         fine_tuner.copy({fine_tuner.callbacks: [Callback()]}).save(str(tmp_path / "other"))
     reloaded = NeuralNetworkRegressor.load(str(tmp_path / "estimator"))
     assert (reloaded.uid, reloaded.getStepSize()) == (fine_tuner.uid, 1e-12)
-    for estimator in (fine_tuner, reloaded):
-        assert estimator.fit(points).evaluate(points)["mse"] == pytest.approx(error, rel=1e-4)
+    assert reloaded.fit(points).evaluate(points)["mse"] == pytest.approx(error, rel=1e-4)
     with pytest.raises(DataError, match=r"'weight' has type double.*valid_column.*boolean"):
         fine_tuner.copy({fine_tuner.validationIndicatorCol: "weight"}).fit(points)
 
@@ -135,7 +138,7 @@ def test_regressor_warm_starts_from_initial_model(points: DataFrame, tmp_path: P
 @pytest.mark.filterwarnings("ignore:unclosed running multiprocessing pool:ResourceWarning")  # Spark's own
 def test_works_in_one_vs_rest_and_train_validation_split(points: DataFrame, tmp_path: Path) -> None:
     """OneVsRest compares the raw predictions of its binary models."""
-    estimator = NeuralNetworkClassifier(network="mlp", maxIter=10, stepSize=0.01)
+    estimator = NeuralNetworkClassifier(network="mlp", maxIter=10, stepSize=0.01, numWorkers=1)
     accuracy = MulticlassClassificationEvaluator(metricName="accuracy")
     rest = OneVsRest(classifier=estimator, parallelism=2).fit(points)
     assert accuracy.evaluate(rest.transform(points)) > 0.85
@@ -200,13 +203,14 @@ def test_relative_paths_survive_a_change_of_directory(
 def test_few_rows_on_several_workers(spark: SparkSession) -> None:
     """Shards without training or validation rows, and more partitions than rows."""
     rows = [(Vectors.dense(10.0 - i, i), i % 2, i == 3) for i in range(4)]
-    df = spark.createDataFrame(rows, ["features", "label", "held_out"]).repartition(7)
+    df = spark.createDataFrame(rows, ["features", "label", "held_out"]).repartition(7).localCheckpoint()
     estimator = NeuralNetworkClassifier(network=SMALL, maxIter=1, numWorkers=2, validationIndicatorCol="held_out")
     model = estimator.fit(df)
-    assert model.transform(df).count() == 4
+    assert len(model.transform(df).collect()) == 4
     assert sum(model.trained.data.train_counts) == 3
     single = NeuralNetworkClassifier(network=["flatten", {"kind": "dense", "units": 1}], loss="binary_cross_entropy")
-    scored = single.setMaxIter(1).fit(df).transform(df).collect()
+    gathered = df.coalesce(1)
+    scored = single.setMaxIter(1).setNumWorkers(1).fit(gathered).transform(gathered).collect()
     assert {(len(row.probability), row.prediction in (0.0, 1.0)) for row in scored} == {(2, True)}
     with pytest.raises(ConfigError, match="MSE is a regression loss"):
         NeuralNetworkClassifier(loss="mse").fit(df)
@@ -215,10 +219,11 @@ def test_few_rows_on_several_workers(spark: SparkSession) -> None:
 @pytest.mark.long
 def test_tabular_preset_splits_vector_columns(points: DataFrame) -> None:
     spec = sparkdl.DataSpec(("features",), "label")
-    model = sparkdl.fit(points, "tabular", spec, training=sparkdl.Training(epochs=1))
+    training = sparkdl.Training(epochs=1)
+    model = sparkdl.fit(points, SMALL, spec, training=training, workers=1)
     entries = {"features": ("features[0]", "features[1]", "features[2]")}
     assert model.data.spec.entries == entries
-    tuned = tuning.search(points, "tabular", spec, {"optimizer.lr": [0.01]}, training=sparkdl.Training(epochs=1))
+    tuned = tuning.search(points, SMALL, spec, {"optimizer.lr": [0.01]}, training=training)
     assert tuned.model.data.spec.entries == entries
     rows = model.transform(points).collect()
     expected = model.predict(np.array([row.features.toArray() for row in rows]))

@@ -92,7 +92,7 @@ def test_paths_and_hugging_face_structs_are_recognized(without_spark, pictures, 
 
 
 def test_binary_files_are_trained_on_by_content(spark, tmp_path):
-    run(f"train --data {tmp_path}/pictures --format binaryFile --output {tmp_path}/model")
+    run(f"train --data {tmp_path}/pictures --format binaryFile --output {tmp_path}/model --set training.workers=1")
     assert sparkdl.load("model").data.spec.features == ("content",)
     # Spark lists a pattern, as it lists a folder in a store.
     rows = predict(f"{tmp_path}/pict*s")
@@ -185,11 +185,11 @@ def test_pipeline_stage_embeds_every_form(spark, pictures, tmp_path):
     path = tmp_path / pictures[0]
     rows = spark.read.format("image").load(str(shutil.copy(path, tmp_path / "one.png")))
     rows = rows.crossJoin(spark.createDataFrame([(str(path), path.read_bytes())], "path string, bytes binary"))
-    rows = rows.selectExpr("*", "struct(bytes, path) as file")
+    rows = rows.selectExpr("*", "struct(bytes, path) as file").coalesce(1)
     forms = ("image", "path", "file")
     for name in forms:
         rows = PretrainedEncoder(encoder=str(GOLDEN / "resnet"), inputCol=name, outputCol=f"{name}_").transform(rows)
     (expected,) = pretrained.load(GOLDEN / "resnet").encode([path.read_bytes()])
-    row = rows.first()
+    (row,) = rows.collect()
     for name in forms:
         np.testing.assert_allclose(row[f"{name}_"].toArray(), expected, atol=1e-5)

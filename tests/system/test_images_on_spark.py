@@ -17,6 +17,7 @@ from sparkdl.api import TrainedModel, fit
 from sparkdl.cli import job
 from sparkdl.config import load
 from sparkdl.data import ColorJitter, Cutout, DataSpec, Flip, RandomCrop, read_path
+from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn.zoo import cnn
 from sparkdl.optim import SGD
@@ -99,11 +100,11 @@ def test_files_structs_and_bytes_train_the_same_model(spark: SparkSession, folde
     rows = table(*photographs(digits_folder, "train", 60))
     first = train(rows, BYTES, workers=1)
     images = spark.read.format("image").load(str(folder))
-    by_peers = train(spark.createDataFrame(rows).repartition(3), BYTES, strategy=AllReduce())
+    by_peers = train(spark.createDataFrame(rows), BYTES, strategy=AllReduce())
     for model in (train(images, STRUCTS), by_peers):
         np.testing.assert_allclose(model.params, first.params, rtol=1e-4, atol=1e-5)
-    assert not np.allclose(train(rows, BYTES, augment=()).params, first.params, atol=1e-3)
-    scored = first.transform(spark.createDataFrame(rows)).toPandas()
+    assert not np.allclose(train(rows, BYTES, workers=1, augment=()).params, first.params, atol=1e-3)
+    scored = first.transform(spark.createDataFrame(rows).coalesce(1)).toPandas()
     x = (np.stack(photographs(digits_folder, "train", 60)[0]) / 255 - MEAN) / STD
     expected = first.model.predict(first.params, x.astype(np.float32))
     np.testing.assert_allclose(np.stack(scored["probability"]), expected, rtol=1e-4, atol=1e-6)
@@ -116,19 +117,20 @@ def test_mixed_images_are_converted_and_corrupt_ones_reported(
     files = [png(image) for image in pixels]
     files[1], files[2] = png(pixels[1, :, :, 0]), png(np.dstack([pixels[2], pixels[2, :, :, 0]]))
     files[3], files[4] = png(pixels[3].repeat(2, axis=0)), b"<html>404</html>"
-    df = spark.createDataFrame(pa.table({"image": files, "label": labels})).repartition(2)
+    rows = pa.table({"image": files, "label": labels})
+    df = spark.createDataFrame(rows)
     with pytest.raises(DataError, match=r"2 of 30 rows .*not an image in 1.*wrong size in 1") as e:
         train(df, BYTES)
     assert "data.resize" in str(e.value)
     skipping = DataSpec(**{**vars(BYTES), "handle_invalid": "skip"})
     with caplog.at_level(logging.WARNING, logger="sparkdl"):
-        model = train(df, skipping)
+        model = train(df, skipping, workers=1)
     assert "2 of 30 rows cannot be used" in caplog.text
     assert model.data.train_rows == 28
     scored = model.transform(df).where("prediction is null").toPandas()
     assert sorted(map(len, scored["image"])) == sorted([len(files[3]), len(files[4])])
     stretching = DataSpec(**{**vars(skipping), "resize": "stretch"})
-    assert train(df, stretching).data.train_rows == 29
+    assert train(rows, stretching, workers=1).data.train_rows == 29
 
 
 def test_non_image_file_is_reported_or_dropped(spark: SparkSession, folder: Path) -> None:
@@ -138,8 +140,9 @@ def test_non_image_file_is_reported_or_dropped(spark: SparkSession, folder: Path
     try:
         read = spark.read.format("image")
         with pytest.raises(DataError, match=r"1 of 61 rows cannot be used .*broken\.png"):
-            train(read.load(str(folder)), STRUCTS)
-        assert train(read.option("dropInvalid", True).load(str(folder)), STRUCTS).data.train_rows == 60
+            train(read.load(str(folder)), STRUCTS, workers=1)
+        with write_shards(read.option("dropInvalid", True).load(str(folder)), STRUCTS, 1) as shards:
+            assert shards.info.train_rows == 60
     finally:
         broken.unlink()
 

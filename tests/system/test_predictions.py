@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
@@ -69,8 +70,7 @@ def expected(model: TrainedModel) -> dict[float, Any]:
 def frame(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> DataFrame:
     """Read the rows from Parquet, which exercises Spark's columnar batches."""
     path = str(tmp_path_factory.mktemp("people") / "rows")
-    rows = create_dataframe(spark, people())
-    rows.write.partitionBy("income").parquet(path)
+    pq.write_to_dataset(people(), path, partition_cols=["income"])
     return spark.read.parquet(path)
 
 
@@ -88,11 +88,9 @@ def test_a_filter_on_the_prediction_does_not_evaluate_the_model_again(
     assert text.count("ArrowEvalPython") == 1, text
     assert "PartitionFilters: [isnotnull(income" in text, text  # other filters still reach the files
     assert re.search(r"PushedFilters: \[[^\]]*LessThan\(`?day\.of`?,2\)", text), text
-    actual = {row.x: row.prediction for row in scored.repartition(7).select("x", "prediction").collect()}
-    assert actual == expected
-    assert likely.count() == sum(
-        actual[row.x] == "high" for row in frame.where("income = 'low' and `day.of` < 2").collect()
-    )
+    rows = scored.repartition(2).collect()
+    assert {row.x: row.prediction for row in rows} == expected
+    assert likely.count() == sum(row.prediction == "high" and row.income == "low" and row["day.of"] < 2 for row in rows)
 
 
 def test_sql_function_accepts_columns_or_a_struct(
@@ -103,7 +101,7 @@ def test_sql_function_accepts_columns_or_a_struct(
     actual = spark.sql("SELECT x, income(x, hours) AS a, income(struct(*)) AS b FROM people").collect()
     assert {row.x: row.a for row in actual} == {row.x: row.b for row in actual} == expected
     both = model.predict_udf("prediction", "probability")(F.struct("hours", "x"))
-    (row,) = frame.where("hours is not null").select("x", both.alias("scored")).limit(1).collect()
+    row = frame.where("hours is not null").select("x", both.alias("scored")).collect()[0]
     assert row.scored.prediction == expected[row.x]
     assert sum(row.scored.probability) == pytest.approx(1)
     assert model.classes[int(np.argmax(row.scored.probability))] == row.scored.prediction
@@ -114,7 +112,7 @@ def test_sql_function_rejects_wrong_arguments(spark: SparkSession, model: Traine
     with pytest.raises(DataError, match=r"takes 2 columns in this order: x, hours; got 3"):
         model.predict_udf()("x", "hours", "income")
     spark.udf.register("income", model.predict_udf("probability"))
-    frame.createOrReplaceTempView("people")
+    frame.coalesce(1).createOrReplaceTempView("people")  # each failed task costs a Python worker
     for call, message in (
         ("income(x)", "takes 2 columns in this order: x, hours; got 1"),
         ("income(struct(x))", "'hours' is not in the data"),
@@ -125,15 +123,15 @@ def test_sql_function_rejects_wrong_arguments(spark: SparkSession, model: Traine
 
 
 def test_a_stream_is_scored_as_its_files_arrive(
-    spark: SparkSession, model: TrainedModel, frame: DataFrame, expected: dict[float, Any], tmp_path: Path
+    spark: SparkSession, model: TrainedModel, expected: dict[float, Any], tmp_path: Path
 ) -> None:
     source, files = tmp_path / "in", tmp_path / "out"
-    parts = frame.select("x", "hours").randomSplit([0.5, 0.5], seed=1)
-    parts[0].write.parquet(f"{source}/a")
-    stream = spark.readStream.schema(parts[0].schema).parquet(f"{source}/*")
+    source.mkdir()
+    stream = spark.readStream.schema("x double, hours int").parquet(str(source))
     scored = model.transform(stream)
     assert scored.isStreaming
-    for _ in range(2):  # the second run resumes from the checkpoint and reads only the new file
+    for start in (0, ROWS // 2):  # the second run resumes from the checkpoint and reads only the new file
+        pq.write_table(people().slice(start, ROWS // 2), source / f"{start}.parquet")
         query = (
             scored.writeStream.format("parquet")
             .option("checkpointLocation", str(tmp_path / "checkpoint"))
@@ -141,8 +139,6 @@ def test_a_stream_is_scored_as_its_files_arrive(
             .start(str(files))
         )
         assert query.awaitTermination(800)
-        if not (source / "b").exists():
-            parts[1].write.parquet(f"{source}/b")
     actual = spark.read.parquet(str(files)).select("x", "prediction").collect()
     assert len(actual) == ROWS
     assert {row.x: row.prediction for row in actual} == expected
@@ -187,12 +183,13 @@ def test_missing_custom_module_is_reported(
     module = importlib.import_module(name)
     spec = DataSpec(("x", "hours"), "income", handle_invalid="skip")
     model = sparkdl.fit(people(), Sequential((module.Twice(), Dense(2))), spec, training=Training(epochs=1), workers=1)
+    rows = frame.coalesce(1)  # each failed task costs a Python worker
     with pytest.raises(
         PySparkException, match=rf"from the module {name}, which this executor cannot import.*--py-files"
     ):
-        model.transform(frame).collect()
+        model.transform(rows).collect()
     spark.addArtifacts(str(tmp_path / f"{name}.py"), pyfile=True)
-    assert model.transform(frame).where("prediction is not null").count() == ROWS - 1
+    assert model.transform(rows).where("prediction is not null").count() == ROWS - 1
 
 
 def test_executors_map_one_file_of_weights(spark: SparkSession) -> None:

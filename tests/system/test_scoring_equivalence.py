@@ -33,6 +33,9 @@ pytestmark = pytest.mark.long
 MODEL_ZONES = ["America/New_York", "Europe/Berlin", "Australia/Lord_Howe"]
 SESSION_ZONES = ["UTC", "Asia/Kathmandu"]  # without daylight saving time, which pandas UDFs cannot resolve
 
+# The table with lists has every scalar column too. The other one exists for CSV, which cannot hold lists.
+with_all_columns = pytest.mark.parametrize("case", [True], ids=["lists"], indirect=True)
+
 
 @dataclass
 class Case:
@@ -70,13 +73,14 @@ def case(request: pytest.FixtureRequest, spark: SparkSession) -> Iterator[Case]:
 
 
 def write_files(case: Case, folder: Path) -> list[Path]:
-    """Write the rows with pandas and Spark, with default options, in each format that can hold them."""
+    """Write the rows with pandas and Spark, with default options: as CSV if it can hold them, else in other formats."""
     frame = case.table.to_pandas()
-    frame.to_parquet(folder / "pandas.parquet")
-    frame.to_json(folder / "pandas.jsonl", orient="records", lines=True, date_format="iso")
-    for extension in ("parquet", "json", "orc"):
-        case.df.write.format(extension).save(str(folder / f"spark.{extension}"))
-    if "basket" not in frame:
+    if "basket" in frame:
+        frame.to_parquet(folder / "pandas.parquet")
+        frame.to_json(folder / "pandas.jsonl", orient="records", lines=True, date_format="iso")
+        for extension in ("parquet", "json", "orc"):
+            case.df.write.format(extension).save(str(folder / f"spark.{extension}"))
+    else:
         frame.to_csv(folder / "pandas.csv")
         frame.to_csv(folder / "pandas.tsv", sep="\t", index=False)
         case.df.write.csv(str(folder / "spark.csv"), header=True)
@@ -116,6 +120,7 @@ def test_file_formats_agree_with_and_without_spark(case: Case, tmp_path: Path) -
 
 
 @pytest.mark.versions
+@with_all_columns
 def test_spark_apis_agree(case: Case, spark: SparkSession, tmp_path: Path) -> None:
     model, df, features = case.model, case.df, case.model.data.spec.features
     for zone in ("GMT+8", "PST"):  # Java zone IDs that Arrow and pandas do not know
@@ -132,6 +137,7 @@ def test_spark_apis_agree(case: Case, spark: SparkSession, tmp_path: Path) -> No
     case.check_frame(ServedModel(registry).transform(df), "registry")
 
 
+@with_all_columns
 def test_pandas_udf_fallback_agrees(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(F, "arrow_udf", raising=False)  # as in Spark 3.5 and 4.0
     case.check_frame(case.model.transform(case.df), "transform")
@@ -150,5 +156,6 @@ def test_mlflow_agrees(case: Case, spark: SparkSession, tmp_path: Path, monkeypa
     case.check(post_to_mlflow(loaded, body, "application/json"), "JSON request")
     if "basket" not in frame:
         assert post_to_mlflow(loaded, frame.to_csv(index=False), "text/csv") == case.labels
-    udf = pyfunc.spark_udf(spark, path, "array<double>", env_manager="local", params=params)
-    case.check_frame(case.df.withColumn("probability", udf()), "spark_udf")
+    else:
+        udf = pyfunc.spark_udf(spark, path, "array<double>", env_manager="local", params=params)
+        case.check_frame(case.df.withColumn("probability", udf()), "spark_udf")

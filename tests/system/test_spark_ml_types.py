@@ -20,7 +20,7 @@ def test_spark_evaluators_agree_with_evaluate(spark: SparkSession) -> None:
     x = rng.normal(size=200)
     label = (x + rng.normal(size=200) > 0).astype(int)
     table = pa.table({"x": pa.array([None, *x[1:]]), "label": label, "value": 2 * x})
-    df = create_dataframe(spark, table)
+    df = create_dataframe(spark, table).coalesce(1)
     spec = DataSpec(("x",), "label", handle_invalid="skip")
     model = sparkdl.fit(table, Dense(2), spec, training=Training(epochs=2), workers=1)
     scored = model.transform(df, raw="rawPrediction").cache()

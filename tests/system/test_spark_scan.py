@@ -142,7 +142,7 @@ def test_shards_do_not_depend_on_who_reads_the_files(spark, path):
     direct = spark.read.parquet(path)
     filtered, results = direct.filter("part >= 0"), []
     for train, valid in ((direct, direct), (direct, filtered), (filtered, filtered)):
-        with write_shards(train, DataSpec(("whole", "text"), "part"), 3, valid_df=valid) as shards:
+        with write_shards(train, DataSpec(("whole", "text"), "part"), 2, valid_df=valid) as shards:
             assert (b"PairwiseRDD" in shards.kept.rdd.toDebugString()) == (valid is direct)
             shards.rebuild()
             results.append(([(h.train.checksum, h.valid.checksum) for h in shards.handles], shards.info.to_json()))

@@ -100,8 +100,8 @@ SPECS = {
 def test_spark_and_local_give_the_same_rows_in_the_same_order(spark, path, tmp_path, name):
     spec = SPECS[name]
     with (
-        write_shards(spark.read.parquet(path), spec, 3) as far,
-        write_local_shards(table().to_batches(), spec, 3, tmp_path) as near,
+        write_shards(spark.read.parquet(path), spec, 2) as far,
+        write_local_shards(table().to_batches(), spec, 2, tmp_path) as near,
     ):
         assert content(far) == content(near)
         assert far.info.train_rows + far.info.valid_rows == 400
@@ -110,10 +110,10 @@ def test_spark_and_local_give_the_same_rows_in_the_same_order(spark, path, tmp_p
         assert [h.train.checksum for h in far.handles] == [h.train.checksum for h in near.handles]
 
 
-@pytest.mark.parametrize(("parts", "layout"), [(1, "as it lies"), (2, "one partition"), (5, "shuffled")])
+@pytest.mark.parametrize(("parts", "layout"), [(1, "as it lies"), (2, "one partition"), (3, "shuffled")])
 def test_rows_and_numbers_do_not_depend_on_partitions(spark, path, tmp_path, parts, layout):
     df = spark.read.parquet(path)
-    df = {"as it lies": df, "one partition": df.coalesce(1), "shuffled": df.repartition(7, "w")}[layout]
+    df = {"as it lies": df, "one partition": df.coalesce(1), "shuffled": df.repartition(4, "w")}[layout]
     with write_shards(df, SPEC, parts) as far, write_local_shards(table().to_batches(), SPEC, 1, tmp_path) as near:
         assert content(far) == content(near)
         assert [h.part for h in far.handles] == list(range(parts))
@@ -142,7 +142,7 @@ def test_jobs_over_the_handles_see_the_global_batches(spark, path, tmp_path):
 
 def vectors(spark, rows):
     schema = StructType([StructField("x", VectorUDT()), StructField("y", IntegerType())])
-    return spark.createDataFrame([(v, i % 2) for i, v in enumerate(rows)], schema)
+    return spark.createDataFrame([(v, i % 2) for i, v in enumerate(rows)], schema).coalesce(1)
 
 
 @pytest.mark.versions
@@ -156,13 +156,13 @@ def test_dense_and_sparse_vectors_give_equal_shards(spark):
     ]
     seen = []
     for rows in kinds:
-        with write_shards(vectors(spark, rows), DataSpec(("x",), "y"), 2) as shards:
+        with write_shards(vectors(spark, rows), DataSpec(("x",), "y"), 1) as shards:
             seen.append(content(shards))
             assert shards.info.shape == (3,)
     assert seen[0] == seen[1] == seen[2]
     assert sorted(seen[0][0][1]) == sorted(dense)
     with pytest.raises(DataError, match="column 'x': null in 1"):
-        write_shards(vectors(spark, [*kinds[0], None]), DataSpec(("x",), "y"), 2)
+        write_shards(vectors(spark, [*kinds[0], None]), DataSpec(("x",), "y"), 1)
 
 
 @pytest.mark.versions
@@ -203,10 +203,10 @@ def test_column_names_may_contain_special_characters(spark):
 
 def test_hash_keys_reach_every_partition(spark):
     """Spark 4.0 has no other way to choose a partition."""
-    for parts in (1, 2, 7, 100):
-        numbers = spark.createDataFrame([(n,) for n in _find_key_hashing_to_each_partition(parts)], "n int")
-        actual = numbers.select(F.expr(f"pmod(hash(n), {parts})")).toPandas().iloc[:, 0]
-        assert actual.tolist() == list(range(parts))
+    counts = (1, 2, 7, 100)
+    keys = [(key, parts) for parts in counts for key in _find_key_hashing_to_each_partition(parts)]
+    actual = spark.createDataFrame(keys, "key int, parts int").select(F.expr("pmod(hash(key), parts)")).collect()
+    assert [part for (part,) in actual] == [part for parts in counts for part in range(parts)]
 
 
 def scratch_files(spark):
@@ -247,11 +247,9 @@ ROWS = [([1.0, 2.0, 3.0], 0), ([4.0, 5.0, 6.0], 1), ([7.0, 8.0, 9.0], 1)]
 SCHEMA = StructType([StructField("x", ArrayType(DoubleType())), StructField("y", IntegerType())])
 PLAIN = DataSpec(("x",), "y")
 
+# test_local_data.py has more kinds of invalid rows, which the same code detects.
 BAD = {
     "NaN": ([*ROWS, ([1.0, math.nan, 3.0], 0)], {}, r"1 of 4 rows .*column 'x': NaN in 1.*: \[1.0, nan, 3.0\]"),
-    "null label": ([*ROWS, ([1.0, 2.0, 3.0], None)], {}, "column 'y': null in 1"),
-    "ragged": ([*ROWS, ([1.0], 0)], {"shape": (3,)}, "wrong length in 1.*1 elements, expected 3"),
-    "one class": (ROWS[1:], {}, "at least two classes; the label column holds 1 only"),
     "empty": ([], {}, "the data have no rows"),
     "missing": (ROWS, {"label": "why"}, "column 'why' is not in the data"),
     "missing feature": (ROWS, {"features": ("xs",)}, "column 'xs' is not in the data. Did you mean 'x'?"),
@@ -261,7 +259,7 @@ BAD = {
 @pytest.mark.parametrize("name", BAD)
 def test_invalid_data_raises_and_leaves_no_files(spark, name):
     rows, options, words = BAD[name]
-    df = spark.createDataFrame(rows, SCHEMA).repartition(2)
+    df = spark.createDataFrame(rows, SCHEMA)
     spec, before = DataSpec(**({"features": ("x",), "label": "y"} | options)), persisted(spark)
     with pytest.raises(DataError, match=words) as caught:
         write_shards(df, spec, 2)
@@ -318,7 +316,7 @@ def test_a_damaged_parquet_file_is_named(spark, tmp_path):
 
 
 def test_query_errors_are_readable(spark):
-    df = spark.range(4).selectExpr("1 / (id - 2) as x", "id as y")
+    df = spark.range(4, numPartitions=1).selectExpr("1 / (id - 2) as x", "id as y")
     with pytest.raises(DataError, match="Division by zero"):
         write_shards(df, DataSpec(("x",), "y"), 1)
 
@@ -326,7 +324,7 @@ def test_query_errors_are_readable(spark):
         yield from batches
         raise RuntimeError("the user's function fell over")
 
-    df = spark.range(4).mapInArrow(broken, "id long").selectExpr("id as x", "id as y")
+    df = spark.range(4, numPartitions=1).mapInArrow(broken, "id long").selectExpr("id as x", "id as y")
     with pytest.raises(
         TrainingError, match="Spark could not prepare the data: the user's function fell over"
     ) as caught:

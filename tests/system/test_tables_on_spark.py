@@ -23,7 +23,7 @@ from sparkdl.config import from_dict, load
 from sparkdl.data import Categories, Category, DataSpec, Number, Sequence
 from sparkdl.errors import DataError
 from sparkdl.optim import AdaGrad
-from sparkdl.strategies import AllReduce, ParameterServer, Strategy, TreeAggregate
+from sparkdl.strategies import AllReduce, Strategy, TreeAggregate
 from sparkdl.train import Training
 from sparkdl.versions import create_dataframe
 
@@ -67,7 +67,7 @@ def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> 
         {"strategy": AllReduce(), "workers": 2},
     )
     model = sparkdl.fit(table, recipe, SPEC, training=Training(epochs=1), **settings)  # type: ignore[arg-type]
-    with materialize_shards(frame.repartition(3), recipe.apply_preprocessing_defaults(SPEC, False), workers=2) as (
+    with materialize_shards(frame.repartition(2), recipe.apply_preprocessing_defaults(SPEC, False), workers=2) as (
         _,
         shards,
     ):
@@ -130,12 +130,9 @@ def test_identifiers_beyond_64_bits_stay_text(spark: SparkSession, tmp_path: Pat
     assert dict(rows.dtypes)["id"] == "string"
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    [TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp")],
-    ids=["tree", "allreduce", "sharded", "servers"],
-)
+@pytest.mark.parametrize("strategy", [TreeAggregate(), AllReduce(shard_tables=True)], ids=["tree", "sharded"])
 def test_sparse_embedding_updates_match_one_worker(spark: SparkSession, strategy: Strategy) -> None:
+    """Updates pass through the driver or between ranks. test_working_set.py compares more strategies on threads."""
     rng = np.random.default_rng(0)
     item = rng.permutation(10_000) % 8_000
     table = pa.table({"item": [f"i{i}" for i in item], "x": rng.normal(size=len(item)), "y": item % 2})

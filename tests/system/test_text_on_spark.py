@@ -39,7 +39,8 @@ def test_hashing_tf_vectors_stay_sparse(spark):
     df = HashingTF(inputCol="words", outputCol="features").transform(words)
     model = NeuralNetworkClassifier(labelCol="intent", maxIter=3, numWorkers=1).fit(df).trained
     assert model.data.preprocess.column_kinds == {"features": SparseVector(1 << 18)}
-    assert model.transform(df).where("prediction = intent").count() > 0.9 * df.count()
+    scored = model.transform(df).select("prediction", "intent").collect()
+    assert np.mean([row.prediction == row.intent for row in scored]) > 0.9
     with materialize_shards(df, model.data.spec, workers=1) as (_, shards):
         assert shards.handles[0].train.bytes < 200 * shards.info.train_rows
 
@@ -58,7 +59,8 @@ def test_dense_and_sparse_vectors_encode_alike_and_invalid_ones_are_skipped(spar
 
 
 def test_saved_estimator_model_includes_its_encoder(spark, tmp_path):
-    df, data = spark.read.parquet(PATH), {"columns": {"text": {"kind": "text", "encoder": str(GOLDEN / "bert")}}}
+    df = spark.createDataFrame(pd.read_parquet(PATH).sample(40, random_state=0)).coalesce(1).localCheckpoint()
+    data = {"columns": {"text": {"kind": "text", "encoder": str(GOLDEN / "bert")}}}
     model = NeuralNetworkClassifier(featuresCol="text", labelCol="intent", data=data, maxIter=1, numWorkers=1).fit(df)
     model.save(str(tmp_path / "model"))
     assert type(model).load(str(tmp_path / "model")).transform(df).collect() == model.transform(df).collect()
