@@ -233,7 +233,8 @@ def test_explanations_credit_the_columns(model):
     found = model.explain(rows, baseline=baseline)
     np.testing.assert_allclose(found.baseline, model.predict(baseline).item(), atol=1e-5)
     np.testing.assert_allclose(found.values.sum(axis=1) + found.baseline, model.predict(rows).ravel(), atol=1e-5)
-    assert found.values[0].nonzero()[0].tolist() == [0]
+    # Equal rows can round differently at different positions of a batch.
+    assert np.flatnonzero(np.abs(found.values[0]) > 1e-5).tolist() == [0]
     assert next(iter(model.importance(NEW, workers=1).columns)) == "user"
 
 
