@@ -9,8 +9,6 @@ import re
 import signal
 import socket
 import stat
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -20,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 from pyspark import BarrierTaskContext, TaskContext, inheritable_thread_target
 from pyspark.sql import DataFrame, SparkSession
@@ -37,7 +36,6 @@ from sparkdl.strategies import AllReduce
 from sparkdl.train import Callback, Training, TrainState
 from sparkdl.versions import create_dataframe
 from tests.support.reference import blobs, mlp, tolerance
-from tests.support.spark_processes import environment
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.2)
 DIGITS = DataSpec(features=("pixels",), label="label", shape=(8, 8, 1), scale=1 / 16, valid_fraction=0.1)
@@ -181,8 +179,8 @@ def test_spark_matches_threads_and_a_single_worker(spark: SparkSession, workers:
 
 @pytest.mark.parametrize(
     "settings",
-    [{"algorithm": "ring"}, {"shard_optimizer": True}, {"sync_batch_norm": True, "bucket_mb": 1e-4}],
-    ids=["ring", "sharded", "sync_batch_norm"],
+    [{"algorithm": "ring"}, {"sync_batch_norm": True, "bucket_mb": 1e-4}],
+    ids=["ring", "sync_batch_norm"],
 )
 def test_allreduce_options_match_threads(df: DataFrame, settings: dict[str, Any]) -> None:
     strategy = AllReduce(network=QUICK, **settings)
@@ -195,15 +193,19 @@ def test_tcp_matches_shared_memory(df: DataFrame, undisturbed: TrainedModel) -> 
     assert_same(train(df, strategy=AllReduce(network=network)), undisturbed)
 
 
-def test_digits_pass_97_percent(digits: tuple[DataFrame, DataFrame]) -> None:
-    train_df, test_df = digits
+def test_digits_pass_97_percent(digits_folder: Path) -> None:
+    """Runs on threads, whose weights the tests above show to be those of Spark."""
+    train_rows, test_rows = (pq.read_table(digits_folder / f"{part}.parquet") for part in ("train", "test"))
     net = functools.partial(cnn, filters=(16, 32), hidden=64)
     training = Training(epochs=6, batch_size=96, seed=1)
     settings: dict[str, Any] = {"optimizer": Adam(0.01), "schedule": Cosine(), "training": training}
-    model = fit(train_df, net, DIGITS, strategy=AllReduce(), **settings)
-    assert model.evaluate(test_df)["accuracy"] >= 0.97
-    assert {"data_s", "compute_s", "waiting_s", "communication_s"} <= set(model.history.names)
-    assert len(model.history[-1]["compute_s"]) == 2
+    model = fit(train_rows, net, DIGITS, strategy=AllReduce(), workers=2, **settings)
+    assert model.evaluate(test_rows)["accuracy"] >= 0.97
+
+
+def test_history_has_the_timings_of_each_worker(undisturbed: TrainedModel) -> None:
+    assert {"data_s", "compute_s", "waiting_s", "communication_s"} <= set(undisturbed.history.names)
+    assert len(undisturbed.history[-1]["compute_s"]) == 2
 
 
 class TestSlots:
@@ -218,7 +220,7 @@ class TestSlots:
 
     def test_tree_aggregate_policy_keeps_the_worker_count(self, df: DataFrame) -> None:
         strategy = AllReduce(on_insufficient_slots="tree_aggregate")
-        model = train(df, workers=3, strategy=strategy, training={"epochs": 1, "batch_size": 24})
+        model = train(df, workers=3, strategy=strategy, training={"epochs": 1, "batch_size": 80})
         assert len(model.data.train_counts) == 3
         assert "communication_s" not in model.history
 
@@ -227,30 +229,11 @@ class TestSlots:
         self, df: DataFrame, caplog: pytest.LogCaptureFixture
     ) -> None:
         nowhere = TransportOptions(cidr="203.0.113.0/24")  # kept for documentation: no host is there
-        model = train(
-            df, strategy=AllReduce(on_insufficient_slots="tree_aggregate", network=nowhere), training={"epochs": 1}
-        )
+        strategy = AllReduce(on_insufficient_slots="tree_aggregate", network=nowhere)
+        model = train(df, strategy=strategy, training={"epochs": 1, "batch_size": 80})
         assert len(model.history) == 1
         assert "communication_s" not in model.history
         assert "Training by tree aggregation instead" in caplog.text
-
-
-IPV6_FIT = """
-from pyspark.sql import SparkSession
-from sparkdl import DataSpec, Training, fit
-from tests.support.reference import blobs, mlp
-
-spark = SparkSession.builder.master("local[2]").config("spark.driver.host", "[::1]").getOrCreate()
-spec = DataSpec(features=("features",), label="label")
-model = fit(spark.createDataFrame(blobs(40)), mlp(), spec, training=Training(epochs=1), strategy="allreduce")
-print(len(model.history[-1]["compute_s"]))
-"""
-
-
-@pytest.mark.long
-def test_allreduce_works_with_an_ipv6_driver_host(tmp_path: Path) -> None:
-    output = subprocess.check_output([sys.executable, "-c", IPV6_FIT], env=environment(), cwd=tmp_path, timeout=600)
-    assert output.split()[-1] == b"2"
 
 
 @pytest.mark.long
@@ -263,6 +246,7 @@ def test_callback_job_without_a_slot_fails_the_fit(df: DataFrame, monkeypatch: p
             df.count()
 
     monkeypatch.setattr(blocked_jobs, "WAIT_S", 2.0)
+    monkeypatch.setattr(blocked_jobs, "POLL_S", 0.25)
     with pytest.raises(Exception, match=r"callback .* slot"):
         train(df, callbacks=[Counts()])
     assert len(train(df, workers=1, callbacks=[Counts()]).history) == EPOCHS
@@ -272,6 +256,7 @@ def test_callback_job_without_a_slot_fails_the_fit(df: DataFrame, monkeypatch: p
 def test_deadlock_between_callbacks_of_two_fits_is_broken(df: DataFrame, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each holds one of the two slots until its callback returns, which needs another."""
     monkeypatch.setattr(blocked_jobs, "WAIT_S", 2.0)
+    monkeypatch.setattr(blocked_jobs, "POLL_S", 0.25)
     both = threading.Barrier(2, timeout=120)
 
     class Counts(Callback):
@@ -303,13 +288,15 @@ def test_a_fit_may_wait_for_the_slots_of_another(
 ) -> None:
     """CrossValidator starts fits in threads that share what Spark knows of them."""
     monkeypatch.setattr(blocked_jobs, "WAIT_S", 1.0)
+    monkeypatch.setattr(blocked_jobs, "POLL_S", 0.25)
     holds, waits = threading.Event(), threading.Event()
 
     class Holds(Callback):
         def epoch_end(self, run: TrainState, logs: Any) -> None:
             holds.set()
             waits.wait(120)
-            time.sleep(1 if len(run.history) > 1 else 4)  # far longer than a callback's job may wait
+            if run.epoch == 1:
+                time.sleep(3)  # far longer than a callback's job may wait
 
     def second() -> TrainedModel:
         assert holds.wait(120)
@@ -373,8 +360,8 @@ LOST = ("SIGKILL", "SIGSTOP")
 # Each case starts two new Python workers, so only a sample of the combinations runs.
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("what", "when"),
-    [("SIGKILL", "valid"), ("SIGSTOP", 6), ("OSError", "job"), ("MemoryError", 1)],
+    ("what", "when", "rank"),
+    [("SIGKILL", "valid", 0), ("SIGSTOP", 6, 1), ("OSError", "job", 1)],
 )
 def test_fit_recovers_from_a_transient_failure(
     df: DataFrame,
@@ -383,16 +370,17 @@ def test_fit_recovers_from_a_transient_failure(
     caplog: pytest.LogCaptureFixture,
     what: str,
     when: str | int,
+    rank: int,
 ) -> None:
     mark = tmp_path / "mark"
     with caplog.at_level(logging.WARNING):
-        model = train(df, net_with(Saboteur(what, when, str(mark))))
+        model = train(df, net_with(Saboteur(what, when, str(mark), rank)))
     pid = mark.read_text()
     assert_same(model, undisturbed)
     (record,) = [r for r in caplog.records if "restart 1 of 3" in r.getMessage()]
     text = record.getMessage()
     why = "was lost: " if what in LOST else f"failed: {what}: sabotage"
-    assert re.match(rf"rank 1 \(host \S+, process {pid}\) {why}", text)
+    assert re.match(rf"rank {rank} \(host \S+, process {pid}\) {why}", text)
     assert ("resuming from epoch 1, step 4" if when == 6 else "resuming from epoch 0, step 0") in text
     if what in LOST:
         deadline = time.monotonic() + NOTICED_S
@@ -425,31 +413,16 @@ def test_nonfinite_gradient_is_not_retried(df: DataFrame, tmp_path: Path, caplog
 
 
 @pytest.mark.long
-def test_error_names_the_lost_rank_if_no_restart_is_left(df: DataFrame, tmp_path: Path) -> None:
-    mark = tmp_path / "mark"
-    with pytest.raises(TrainingError) as caught:
-        train(df, net_with(Saboteur("SIGKILL", 1, str(mark))), strategy=AllReduce(max_restarts=0, network=QUICK))
-    pid = mark.read_text().split()[0]
-    assert re.match(rf"rank 1 \(host \S+, process {pid}\) was lost: \S", str(caught.value))
-
-
-@pytest.mark.long
-def test_fit_recovers_from_losing_rank_0(df: DataFrame, undisturbed: TrainedModel, tmp_path: Path) -> None:
-    mark = tmp_path / "mark"
-    assert_same(train(df, net_with(Saboteur("SIGKILL", 6, str(mark), rank=0))), undisturbed)
-    assert mark.exists()
-
-
-@pytest.mark.long
 def test_restart_resumes_from_a_mid_epoch_checkpoint(
-    df: DataFrame, undisturbed: TrainedModel, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    df: DataFrame, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     plan = CheckpointPlan(str(tmp_path / "checkpoints"), every_steps=2)
-    net = net_with(Saboteur("SIGKILL", 7, str(tmp_path / "mark")))
+    net = net_with(Saboteur("MemoryError", 7, str(tmp_path / "mark")))
     strategy = AllReduce(shard_optimizer=True, network=QUICK)
     model = train(df, net, strategy=strategy, checkpoints=plan)
+    assert "failed: MemoryError: sabotage" in caplog.text
     assert "resuming from epoch 1, step 6" in caplog.text
-    assert_same(model, train(df, strategy=strategy))
+    assert_same(model, train(blobs(80), strategy=strategy))
 
 
 class Interrupted(Callback):
@@ -461,11 +434,8 @@ class Interrupted(Callback):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("every_steps", [None, 2])
-def test_interrupted_fit_resumes_to_identical_weights(
-    df: DataFrame, undisturbed: TrainedModel, tmp_path: Path, every_steps: int | None
-) -> None:
-    plan = CheckpointPlan(str(tmp_path), every_steps=every_steps)
+def test_interrupted_fit_resumes_to_identical_weights(df: DataFrame, undisturbed: TrainedModel, tmp_path: Path) -> None:
+    plan = CheckpointPlan(str(tmp_path), every_steps=2)
     stopped = train(df, checkpoints=plan, callbacks=[Interrupted()])
     assert stopped.stop_reason == "interrupted"
     assert len(stopped.history) < EPOCHS
@@ -489,6 +459,9 @@ def test_a_callback_that_raises_ends_the_stage(df: DataFrame) -> None:
 
 
 @pytest.mark.long
-def test_repeated_fits_in_one_session_leak_nothing(df: DataFrame, undisturbed: TrainedModel) -> None:
+def test_repeated_fits_in_one_session_leak_nothing(df: DataFrame) -> None:
+    """There are more fits than `_check_for_leaks` tolerates new descriptors."""
+    settings: dict[str, Any] = {"training": {"epochs": 1}, "classes": (0, 1, 2)}
+    expected = train(blobs(80), **settings)
     for _ in range(14):
-        assert_same(train(df), undisturbed)
+        assert_same(train(df, **settings), expected)

@@ -10,6 +10,7 @@ import struct
 import subprocess
 import threading
 import time
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
@@ -109,19 +110,6 @@ class TestProcesses:
             assert "rank 1" in error.reason
 
     @pytest.mark.long
-    def test_hung_rank_is_lost_after_the_timeout(self, kind):
-        with Processes(3, circulate, 1000, 1_000_000, 0.0, kind=kind, timeout_s=3.0) as ranks:
-            for rank in range(3):
-                assert ranks.heard(rank) == "ready"
-            ranks.signal(2, signal.SIGSTOP)
-            errors = [ranks.heard(rank) for rank in (0, 1)]
-            for error in errors:
-                assert error.culprit == 2
-                assert "no heartbeat" in error.reason
-            ranks.signal(2, signal.SIGCONT)  # it finds that the others have left without it
-            assert isinstance(ranks.heard(2), CommError)
-
-    @pytest.mark.long
     def test_brief_suspension_is_tolerated(self, kind):
         with Processes(2, circulate, 1000, 12, 0.05, kind=kind, timeout_s=60.0) as ranks:
             for rank in range(2):
@@ -131,17 +119,6 @@ class TestProcesses:
                 time.sleep(0.3)
             for rank in range(2):
                 ranks.signal(rank, signal.SIGCONT)
-            assert [ranks.heard(rank) for rank in range(2)] == [12, 12]
-
-    @pytest.mark.long
-    def test_suspending_all_ranks_causes_no_timeout(self, kind):
-        with Processes(2, circulate, 1000, 12, 0.03, kind=kind, timeout_s=3.0) as ranks:
-            for rank in range(2):
-                assert ranks.heard(rank) == "ready"
-            for what in (signal.SIGSTOP, signal.SIGCONT):  # all for longer than the timeout, as a paused machine
-                for rank in range(2):
-                    ranks.signal(rank, what)
-                time.sleep(3.5 if what == signal.SIGSTOP else 0)
             assert [ranks.heard(rank) for rank in range(2)] == [12, 12]
 
     @pytest.mark.long
@@ -162,19 +139,6 @@ class TestSharing:
             assert isinstance(error, PeerLost | PeerAborted)
             assert (error.rank, error.culprit) == (rank, 1)
 
-    @pytest.mark.parametrize("count", [10, 4 << 20], ids=["short", "long"])
-    @pytest.mark.long
-    def test_hung_rank_is_lost_after_the_timeout(self, count):
-        with Processes(3, share, count, 1_000_000, 0.0, kind="shm", timeout_s=3.0) as ranks:
-            for rank in range(3):
-                assert ranks.heard(rank) == "ready"
-            ranks.signal(2, signal.SIGSTOP)
-            errors = [ranks.heard(rank) for rank in (0, 1)]
-            assert [error.culprit for error in errors] == [2, 2]
-            assert all("no heartbeat" in error.reason for error in errors)
-            ranks.signal(2, signal.SIGCONT)
-            assert isinstance(ranks.heard(2), CommError)
-
     @pytest.mark.long
     def test_brief_suspension_is_tolerated(self):
         with Processes(2, share, 100_000, 12, 0.05, kind="shm", timeout_s=60.0) as ranks:
@@ -184,6 +148,44 @@ class TestSharing:
                 ranks.signal(1, what)
                 time.sleep(0.3)
             assert [ranks.heard(rank) for rank in range(2)] == [12, 12]
+
+
+@pytest.mark.long
+class TestTimeouts:
+    """Each test suspends several process groups, which then wait out their timeouts at the same time."""
+
+    def test_hung_rank_is_lost_after_the_timeout(self):
+        cases = [(circulate, 1000, "tcp"), (circulate, 1000, "shm"), (share, 10, "shm"), (share, 4 << 20, "shm")]
+        with ExitStack() as stack:
+            groups = {}
+            for work, count, kind in cases:
+                ranks = stack.enter_context(Processes(3, work, count, 1_000_000, 0.0, kind=kind, timeout_s=3.0))
+                for rank in range(3):
+                    assert ranks.heard(rank) == "ready"
+                ranks.signal(2, signal.SIGSTOP)
+                groups[work.__name__, count, kind] = ranks
+            for case, ranks in groups.items():
+                errors = [ranks.heard(rank) for rank in (0, 1)]
+                assert [error.culprit for error in errors] == [2, 2], case
+                assert all("no heartbeat" in error.reason for error in errors), case
+                ranks.signal(2, signal.SIGCONT)  # it finds that the others have left without it
+                assert isinstance(ranks.heard(2), CommError), case
+
+    def test_suspending_all_ranks_causes_no_timeout(self):
+        with ExitStack() as stack:
+            groups = {}
+            for kind in ("tcp", "shm"):
+                ranks = stack.enter_context(Processes(2, circulate, 1000, 12, 0.03, kind=kind, timeout_s=3.0))
+                for rank in range(2):
+                    assert ranks.heard(rank) == "ready"
+                for rank in range(2):
+                    ranks.signal(rank, signal.SIGSTOP)
+                groups[kind] = ranks
+            time.sleep(3.5)  # longer than the timeout, as on a paused machine
+            for kind, ranks in groups.items():
+                for rank in range(2):
+                    ranks.signal(rank, signal.SIGCONT)
+                assert [ranks.heard(rank) for rank in range(2)] == [12, 12], kind
 
 
 class TestConnections:

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from tests.support import connect_client
-from tests.support.spark_processes import environment
+from tests.support.spark_processes import PRELOADED_WORKERS, SMALL_QUERIES, environment
 
 pytestmark = pytest.mark.long
 
@@ -24,7 +24,10 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Run the client and return its output folder. The PATH lacks this Python, so sparkdl must configure it."""
     pytest.importorskip("grpc")
     output = tmp_path_factory.mktemp("connect")
-    env = environment(PATH="/usr/bin:/bin", SPARK_LOCAL_DIRS=str(output), USER="client")
+    settings = SMALL_QUERIES | PRELOADED_WORKERS
+    del settings["spark.sql.artifact.isolation.enabled"]  # large networks are sent as artifacts of the session
+    (output / "spark-defaults.conf").write_text("".join(f"{key} {value}\n" for key, value in settings.items()))
+    env = environment(PATH="/usr/bin:/bin", SPARK_CONF_DIR=str(output), SPARK_LOCAL_DIRS=str(output), USER="client")
     del env["PYSPARK_PYTHON"]
     command = [sys.executable, connect_client.__file__, str(output)]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=800)

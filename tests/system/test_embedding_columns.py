@@ -37,7 +37,8 @@ def test_a_saved_pipeline_embeds_without_the_original_models(spark, tmp_path):
 
 def test_embed_gives_the_same_vectors_on_spark_and_locally(spark):
     rows = pd.DataFrame({"x": np.linspace(-1, 1, 40), "color": ["red", "blue"] * 20, "y": ["a"] * 20 + ["b"] * 20})
-    model = sparkdl.fit(rows, {"name": "mlp", "hidden": [7]}, sparkdl.DataSpec(["x", "color"], "y"), workers=1)
+    spec = sparkdl.DataSpec(["x", "color"], "y")
+    model = sparkdl.fit(rows, {"name": "mlp", "hidden": [7]}, spec, training={"epochs": 1}, workers=1)
     local, df = model.embed(rows), spark.createDataFrame(rows).coalesce(1)
     assert local.shape == (40, 7)
     embedded = model.embed(model.embed(df), "plain", output_types="plain").collect()

@@ -11,14 +11,16 @@ import pytest
 import sparkdl
 from sparkdl import nn, optim
 
-RNG = np.random.default_rng(5)
+pytestmark = pytest.mark.usefixtures("one_core")
+
 TRAINING = sparkdl.Training(epochs=6)
 ADAM = optim.Adam(lr=0.02)
 
 
 def test_embedding_and_lstm_learn_from_tokens() -> None:
-    words = RNG.integers(1, 6, (300, 8))
-    words[np.arange(8) >= RNG.integers(3, 9, 300)[:, None]] = 0
+    rng = np.random.default_rng(5)
+    words = rng.integers(1, 6, (300, 8))
+    words[np.arange(8) >= rng.integers(3, 9, 300)[:, None]] = 0
     table = pa.table({"words": list(words), "first": words[:, 0]})
     net = nn.Sequential([nn.Embedding(6, 16, padding_idx=0), nn.LSTM(16, mask_value=0.0), nn.Dense(5)])
     spec = sparkdl.DataSpec(features=("words",), label="first", valid_fraction=0.2)
@@ -27,7 +29,8 @@ def test_embedding_and_lstm_learn_from_tokens() -> None:
 
 
 def test_auto_encoder_needs_no_targets(tmp_path: Path) -> None:
-    x = 0.3 * RNG.standard_normal((300, 2)) @ RNG.standard_normal((2, 6))
+    rng = np.random.default_rng(5)
+    x = 0.3 * rng.standard_normal((300, 2)) @ rng.standard_normal((2, 6))
     table = pa.table({"x": list(x), "unread": np.zeros(300)})
     nodes = [nn.Node("code", "input", nn.Dense(2)), nn.Node("decoded", "code", nn.Dense(6))]
     net = nn.Graph(nodes, ("decoded", "input"))
@@ -43,7 +46,8 @@ def test_auto_encoder_needs_no_targets(tmp_path: Path) -> None:
 
 
 def test_two_outputs_learn_from_one_record_of_targets() -> None:
-    x = RNG.standard_normal((300, 4))
+    rng = np.random.default_rng(5)
+    x = rng.standard_normal((300, 4))
     targets = np.column_stack([x[:, 0] > 0, x[:, 1] - x[:, 2]])
     table = pa.table({"x": list(x), "both": list(targets)})
     nodes = [

@@ -1,6 +1,7 @@
 """Exit codes, output and files of the scripts in jobs/, run through spark-submit.
 
-spark-submit merges the stderr of a Python job into its own stdout.
+spark-submit merges the stderr of a Python job into its own stdout. Jobs whose launch is not the subject run in the
+shared session, which saves the start of a JVM.
 """
 
 from __future__ import annotations
@@ -8,17 +9,18 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
+import runpy
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+import zipfile
 from contextlib import suppress
 from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
+from pyspark.sql import SparkSession
 
 from tests.support.spark_processes import ROOT, environment
 
@@ -27,18 +29,15 @@ pytestmark = pytest.mark.long
 QUICK = ["training.epochs=3", "training.batch_size=128", "optimizer.lr=0.01"]
 SUBMIT = [str(Path(sys.executable).parent / "spark-submit"), "--master", "local[2]", "--conf", "spark.ui.enabled=false"]
 
-Submit = Callable[..., subprocess.CompletedProcess[str]]
 
-
-@pytest.fixture
-def submit(tmp_path: Path) -> Submit:
-    """Return a function that runs a job in a temporary folder."""
-
-    def run(job: str, *args: object, options: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
-        command = [*SUBMIT, *options, str(ROOT / "jobs" / f"{job}.py"), *map(str, args)]
-        return subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=800)
-
-    return run
+def run_in_this_process(job: str, *arguments: object) -> None:
+    """Run a job, which finds the shared session, and check that it succeeds."""
+    handler = signal.getsignal(signal.SIGINT)
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit) as stopped:
+        patch.setattr(sys, "argv", [f"{job}.py", *map(str, arguments)])
+        runpy.run_path(str(ROOT / "jobs" / f"{job}.py"), run_name="__main__")
+    signal.signal(signal.SIGINT, handler)
+    assert stopped.value.code == 0
 
 
 @pytest.fixture(scope="module")
@@ -89,10 +88,9 @@ def test_evaluate_reproduces_the_test_metrics(trained: Path) -> None:
     assert float(printed["accuracy"]) == pytest.approx(metrics["test.accuracy"], abs=1e-5)
 
 
-def test_predict_adds_two_columns(trained: Path, submit: Submit, tmp_path: Path) -> None:
+def test_predict_adds_two_columns(trained: Path, spark: SparkSession, tmp_path: Path) -> None:
     data, out = ROOT / "data/digits/test.parquet", tmp_path / "scored.csv"  # the script always defaults to Parquet
-    done = submit("predict", trained / "model", data, out)
-    assert done.returncode == 0, done.stderr
+    run_in_this_process("predict", trained / "model", data, out)
     scored = pq.read_table(out)
     assert scored.column_names == ["pixels", "label", "prediction", "probability", "prediction_probability"]
     assert scored.num_rows == 359
@@ -102,22 +100,26 @@ def test_predict_adds_two_columns(trained: Path, submit: Submit, tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("override", "code", "message"),
+    ("launcher", "override", "code", "message"),
     [
-        ("training.epoch=3", 2, "unknown key training.epoch; did you mean training.epochs?"),
-        ('data.features=["pixel"]', 3, "column 'pixel' is not in the data. Did you mean 'pixels'?"),
+        ([sys.executable], "training.epoch=3", 2, "unknown key training.epoch; did you mean training.epochs?"),
+        (SUBMIT, 'data.features=["pixel"]', 3, "column 'pixel' is not in the data. Did you mean 'pixels'?"),
     ],
+    ids=["configuration", "data"],
 )
 def test_user_errors_print_one_message_without_a_traceback(
-    submit: Submit, override: str, code: int, message: str
+    tmp_path: Path, launcher: list[str], override: str, code: int, message: str
 ) -> None:
-    done = submit("train", ROOT / "conf/digits.toml", "--set", override, "--set", "output.model=model")
-    assert done.returncode == code, done.stdout
-    errors = [line for line in done.stdout.splitlines() if line.startswith("error: ")]
+    sets = ["--set", override, "--set", "output.model=model"]
+    command = [*launcher, str(ROOT / "jobs/train.py"), str(ROOT / "conf/digits.toml"), *sets]
+    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=800)
+    output = done.stdout + done.stderr
+    assert done.returncode == code, output
+    errors = [line for line in output.splitlines() if line.startswith("error: ")]
     assert len(errors) == 1
     assert message in errors[0]
-    assert "\tat " not in done.stdout + done.stderr
-    assert "Traceback" not in done.stdout
+    assert "\tat " not in output
+    assert "Traceback" not in output
 
 
 def interrupt(command: list[str], folder: Path, when: str) -> None:
@@ -141,29 +143,12 @@ def interrupt(command: list[str], folder: Path, when: str) -> None:
             raise
 
 
-def wait_for_final_checkpoint(folder: Path) -> Path:
-    """Wait until the driver, which outlives the JVM, has released the folder. Return the newest checkpoint."""
+def wait_for_final_checkpoint(folder: Path) -> None:
+    """Wait until the driver, which outlives the JVM, has released the folder."""
     deadline = time.monotonic() + 300
     while (folder / ".lock").exists():
         assert time.monotonic() < deadline
         time.sleep(0.05)
-    return max(folder.glob("step-*"))
-
-
-def test_interrupted_job_resumes_from_its_checkpoint(tmp_path: Path) -> None:
-    sets = ["training.batch_size=128", f"checkpoint.folder={tmp_path}/checkpoints", f"output.model={tmp_path}/model"]
-    arguments = [part for s in sets for part in ("--set", s)]
-    command = [*SUBMIT, str(ROOT / "jobs/train.py"), str(ROOT / "conf/digits.toml"), *arguments]
-    interrupt([*command, "--set", "training.epochs=100000"], tmp_path, r"epoch +\d+[ /]")  # cannot finish first
-    stopped = json.loads((wait_for_final_checkpoint(tmp_path / "checkpoints") / "state.json").read_text())
-    epochs = stopped["run"]["epoch"] + 2
-    command += ["--set", f"training.epochs={epochs}", "--verbose"]
-    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=800)
-    assert done.returncode == 0, done.stderr
-    assert "resuming from" in done.stdout
-    history = json.loads((tmp_path / "model/history.json").read_text())
-    assert [record["epoch"] for record in history] == list(range(1, epochs + 1))
-    assert history[0]["seconds"] == stopped["history"][0]["seconds"]  # the first epoch was not trained again
 
 
 def test_ctrl_c_stops_worker_processes_after_the_current_step(tmp_path: Path) -> None:
@@ -178,15 +163,15 @@ def test_ctrl_c_stops_worker_processes_after_the_current_step(tmp_path: Path) ->
     assert json.loads((kept / "state.json").read_text())["run"]["step"] > 0
 
 
-def test_ctrl_c_during_allreduce_checkpoints_the_last_epoch(tmp_path: Path) -> None:
+def test_ctrl_c_during_allreduce_checkpoints_the_last_epoch_and_the_job_resumes(
+    spark: SparkSession, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Ctrl-C also kills the JVM, so the driver checkpoints the last state it received."""
-    sets = ["training.epochs=100000", "checkpoint.every_epochs=100000", f"checkpoint.folder={tmp_path}/checkpoints"]
+    sets = ["training.batch_size=128", "checkpoint.every_epochs=100000", f"checkpoint.folder={tmp_path}/checkpoints"]
     arguments = [part for s in [*sets, f"output.model={tmp_path}/model"] for part in ("--set", s)]
-    interrupt(
-        [*SUBMIT, str(ROOT / "jobs/train.py"), str(ROOT / "conf/digits-allreduce.toml"), *arguments],
-        tmp_path,
-        r"epoch +([2-9]|\d\d+)[ /]",
-    )
+    conf = ROOT / "conf/digits-allreduce.toml"
+    endless = [*SUBMIT, str(ROOT / "jobs/train.py"), str(conf), *arguments, "--set", "training.epochs=100000"]
+    interrupt(endless, tmp_path, r"epoch +([2-9]|\d\d+)[ /]")
     wait_for_final_checkpoint(tmp_path / "checkpoints")
     (checkpoint,) = (tmp_path / "checkpoints").glob("step-*")
     state = json.loads((checkpoint / "state.json").read_text())
@@ -194,10 +179,19 @@ def test_ctrl_c_during_allreduce_checkpoints_the_last_epoch(tmp_path: Path) -> N
     assert state["run"]["epoch"] == len(state["history"]) >= 2
     assert not (tmp_path / "model").exists()
 
+    epochs = state["run"]["epoch"] + 2
+    with caplog.at_level("INFO", "sparkdl"):
+        run_in_this_process("train", conf, *arguments, "--set", f"training.epochs={epochs}")
+    assert "resuming from" in caplog.text
+    history = json.loads((tmp_path / "model/history.json").read_text())
+    assert [record["epoch"] for record in history] == list(range(1, epochs + 1))
+    assert history[0]["seconds"] == state["history"][0]["seconds"]  # the first epoch was not trained again
+
 
 def test_search_resumes_after_ctrl_c(tmp_path: Path) -> None:
     """Runs without Spark to save its startup time."""
     sets = ["training.epochs=1", "training.backend=threads", "tune.slots=1", "tune.space.model.hidden=[8]"]
+    sets += ["model.bags=1"]
     sets += ['tune.sampler={ name = "random", trials = 9 }', f"tune.folder={tmp_path}/search", "model.hidden=8"]
     arguments = [part for s in [*sets, f"output.model={tmp_path}/model"] for part in ("--set", s)]
     command = [sys.executable, str(ROOT / "jobs/tune.py"), str(ROOT / "conf/income-tune.toml"), *arguments]
@@ -231,18 +225,34 @@ spark.sparkContext.setLogLevel("OFF")
 x = np.random.default_rng(0).standard_normal((40, 3))
 df = spark.createDataFrame(pa.table({"x": list(x), "y": (x[:, 0] > 0).astype(int)}))
 net = nn.Sequential((Double(), nn.Dense(2)))
-model = sparkdl.fit(df, net, sparkdl.DataSpec(features=("x",), label="y"), training=sparkdl.Training(epochs=2))
+spec = sparkdl.DataSpec(features=("x",), label="y")
+model = sparkdl.fit(df, net, spec, training=sparkdl.Training(epochs=2), strategy="allreduce")
+print("workers", len(model.history[-1]["compute_s"]), "driver", spark.conf.get("spark.driver.host"))
 print("rows", model.transform(df).count(), sparkdl.__file__)
 """
 
 
-def test_custom_layer_trains_with_the_package_shipped_as_a_zip(tmp_path: Path) -> None:
-    """The archive takes precedence over any installed sparkdl."""
-    archive = shutil.make_archive(str(tmp_path / "sparkdl"), "zip", ROOT, "sparkdl")
-    (tmp_path / "script.py").write_text(MAIN)
-    command = [*SUBMIT, "--py-files", archive, "script.py"]
+@pytest.fixture(scope="module")
+def script_output(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Submit `MAIN` with sparkdl in an archive and the driver on an IPv6 address, and return what it prints."""
+    folder = tmp_path_factory.mktemp("script")
+    with zipfile.ZipFile(folder / "sparkdl.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        for path in (ROOT / "sparkdl").rglob("*"):
+            if "__pycache__" not in path.parts:
+                archive.write(path, path.relative_to(ROOT))
+    (folder / "script.py").write_text(MAIN)
+    command = [*SUBMIT, "--py-files", str(folder / "sparkdl.zip"), "--conf", "spark.driver.host=[::1]", "script.py"]
     env = environment(SPARKDL_COMPILED="0")  # the archive has no kernel cache, and compiling is tested elsewhere
-    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=800)
-    assert done.returncode == 0, done.stderr
-    assert "rows 40" in done.stdout
-    assert "sparkdl.zip" in done.stdout
+    done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=800)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_custom_layer_trains_with_the_package_shipped_as_a_zip(script_output: str) -> None:
+    """The archive takes precedence over any installed sparkdl."""
+    assert "rows 40" in script_output
+    assert "sparkdl.zip" in script_output
+
+
+def test_allreduce_works_with_an_ipv6_driver_host(script_output: str) -> None:
+    assert re.search(r"workers 2 driver \[[0:]+1\]", script_output)

@@ -96,9 +96,13 @@ def test_training_resumes_from_the_survivors_state(
     assert step > STEPS + 25
 
 
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory: pytest.TempPathFactory) -> TrainedModel:
+    return train(ParameterServer("bsp"), None, tmp_path_factory.mktemp("whole"))
+
+
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_lost_server_loses_no_update(rank: int, tmp_path: Path) -> None:
+def test_a_lost_server_loses_no_update(whole: TrainedModel, rank: int, tmp_path: Path) -> None:
     """Bulk synchronous: the weights are those of a run in which nobody was lost."""
-    whole = train(ParameterServer("bsp"), None, tmp_path)
     model = train(ParameterServer("bsp", replicate=True), rank, tmp_path)
     np.testing.assert_allclose(model.params, whole.params, rtol=0, atol=1e-12)

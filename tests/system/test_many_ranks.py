@@ -15,11 +15,11 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = """
 import errno, json, logging, os, resource, sys, threading
+from functools import partial
 from multiprocessing import active_children
 
 import numpy as np
 
-from sparkdl import DataSpec, Training, fit, nn
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm import AllReducer
 from sparkdl.errors import SparkdlError
@@ -27,9 +27,6 @@ from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce
 from sparkdl.train import Callback
 from sparkdl.train.step.gradient import ShardWorker
-from tests.support.reference import blobs
-
-RANKS, SOFT, HARD, FAULT = json.loads(sys.argv[1])
 
 
 class Count(Callback):
@@ -53,43 +50,50 @@ def use_up_descriptors_before(method):
     return wrapped
 
 
-def prepare(rank):
-    if FAULT == "rank limit" and rank == 1:
+def prepare(fault, rank):
+    if fault == "rank limit" and rank == 1:
         resource.setrlimit(resource.RLIMIT_NOFILE, (32, 32))
-    if FAULT == "opening the shard" and rank == 1:
+    if fault == "opening the shard" and rank == 1:
         ShardWorker.gradient = use_up_descriptors_before(ShardWorker.gradient)
-    if FAULT == "accepting a peer" and rank == 0:
+    if fault == "accepting a peer" and rank == 0:
         AllReducer.allreduce = use_up_descriptors_before(AllReducer.allreduce)
 
 
-def train(ranks, backend, *callbacks):
+def train(ranks, backend, fault="", callbacks=()):
+    # Every rank imports this script, and none needs these.
+    from sparkdl import DataSpec, Training, fit, nn
+    from tests.support.reference import blobs
+
     net = nn.Sequential((nn.Dense(16), nn.BatchNorm(), nn.ReLU(), nn.Dense(3)))
     spec = DataSpec(features=("features",), label="label", valid_fraction=0.2)
     training = Training(epochs=2, batch_size=256, dtype="float64")
-    strategy = AllReduce("star" if FAULT == "accepting a peer" else "auto", sync_batch_norm=True)
+    strategy = AllReduce("star" if fault == "accepting a peer" else "auto", sync_batch_norm=True)
     return fit(blobs(640), net, spec, optimizer=SGD(0.1), training=training, strategy=strategy, workers=ranks,
         backend=backend, callbacks=callbacks)
 
 
 if __name__ == "__main__":
-    resource.setrlimit(resource.RLIMIT_NOFILE, (SOFT, HARD))
+    soft, hard, fits = json.loads(sys.argv[1])
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     logging.basicConfig(level=logging.WARNING)
-    found = {}
-    try:
-        many = train(RANKS, ProcessBackend(RANKS, prepare), Count())
-        found["difference"] = float(np.abs(many.params - train(1, "threads").params).max())
-    except SparkdlError as error:
-        found["error"] = f"{type(error).__name__}: {error}"
-    print(json.dumps(found))
+    results = {}
+    for fault, ranks in fits.items():
+        found = results[fault] = {}
+        try:
+            many = train(ranks, ProcessBackend(ranks, partial(prepare, fault)), fault, [Count()])
+            found["difference"] = float(np.abs(many.params - train(1, "threads").params).max())
+        except SparkdlError as error:
+            found["error"] = f"{type(error).__name__}: {error}"
+    print(json.dumps(results))
 """
 
 pytestmark = pytest.mark.long
 
 
-def train(folder: Path, ranks: int, soft: int, hard: int, fault: str = "") -> dict[str, Any]:
-    """Run the script, check that no worker was restarted, and return what it found."""
+def train(folder: Path, ranks_by_fault: dict[str, int], soft: int, hard: int) -> dict[str, Any]:
+    """Run the script, check that no worker was restarted, and return what it found in the fit with each fault."""
     (folder / "script.py").write_text(SCRIPT)
-    command = [sys.executable, "script.py", json.dumps([ranks, soft, hard, fault])]
+    command = [sys.executable, "script.py", json.dumps([soft, hard, ranks_by_fault])]
     env = os.environ | {"PYTHONPATH": str(ROOT), "SPARKDL_COMPILED": "0"}
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
@@ -98,23 +102,29 @@ def train(folder: Path, ranks: int, soft: int, hard: int, fault: str = "") -> di
 
 
 def test_64_ranks_train_with_256_descriptors_and_few_connections(tmp_path: Path) -> None:
-    found = train(tmp_path, 64, soft=64, hard=256)
+    found = train(tmp_path, {"none": 64}, soft=64, hard=256)["none"]
     assert found["difference"] < 1e-12
     assert found["sockets"] <= 2 * 6 + 2  # two peers per doubling, the driver and a listener
     assert found["threads"] <= 3
 
 
+@pytest.fixture(scope="module")
+def failures(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    ranks_by_fault = {"too many ranks": 100, "rank limit": 3, "opening the shard": 3, "accepting a peer": 6}
+    return train(tmp_path_factory.mktemp("failures"), ranks_by_fault, soft=256, hard=256)
+
+
 @pytest.mark.parametrize(
-    ("ranks", "fault", "expected"),
+    ("fault", "expected"),
     [
-        (100, "", r"The driver of 100 workers needs 3\d\d file descriptors.* is 256"),
-        (3, "rank limit", r"Rank 1 of 3, .* needs \d+ file descriptors.* is 32"),
-        (3, "opening the shard", "ran out of file descriptors .* is 256"),
-        (6, "accepting a peer", "ran out of file descriptors .* is 256"),
+        ("too many ranks", r"The driver of 100 workers needs 3\d\d file descriptors.* is 256"),
+        ("rank limit", r"Rank 1 of 3, .* needs \d+ file descriptors.* is 32"),
+        ("opening the shard", "ran out of file descriptors .* is 256"),
+        ("accepting a peer", "ran out of file descriptors .* is 256"),
     ],
 )
 def test_lack_of_descriptors_is_a_permanent_error_with_a_fix(
-    tmp_path: Path, ranks: int, fault: str, expected: str
+    failures: dict[str, Any], fault: str, expected: str
 ) -> None:
-    error = train(tmp_path, ranks, 256, 256, fault)["error"]
+    error = failures[fault]["error"]
     assert re.search(f"^(Config|DescriptorLimit)Error: .*{expected}; raise `ulimit -n`", error), error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from pathlib import Path
 from typing import Any
 
@@ -33,14 +34,15 @@ from tests.support.reference import blobs
 
 # One configuration for each way of placing ranks and moving state. The contract tests cover the others on threads.
 ON_SPARK = {"model_averaging-4", "model_averaging-driver", "gossip-push_sum", "model_parallel-asynchronous"}
-ON_SPARK |= {"parameter_server-bsp", "parameter_server-dedicated", "parameter_server-window"}
+ON_SPARK |= {"parameter_server-dedicated", "parameter_server-window"}
 ON_SPARK |= {"multi_site", "distbelief-bsp"}
+ON_SPARK |= {"gossip-asynchronous", "hogwild", "parameter_server-group-async", "parameter_server-dedicated-async"}
 MODES = [case for case in (*STRATEGIES, *RELAXED) if case.id in ON_SPARK]
 
 
 @pytest.fixture(scope="module")
 def df(spark: SparkSession) -> DataFrame:
-    return create_dataframe(spark, blobs(80)).repartition(3)
+    return create_dataframe(spark, blobs(80))
 
 
 @pytest.mark.long
@@ -53,7 +55,7 @@ def test_spark_matches_threads_bitwise(case: StrategyCase, df: DataFrame) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", [pytest.param(c, id=c.id) for c in FREE])
+@pytest.mark.parametrize("case", [pytest.param(c, id=c.id) for c in FREE if c.id in ON_SPARK])
 def test_asynchronous_strategies_reduce_the_loss(case: StrategyCase, df: DataFrame) -> None:
     model = train(df, strategy=case.strategy, optimizer=Adam(0.02), training={"epochs": 6})
     assert model.history["step"] == [4 * e for e in range(1, 7)]
@@ -68,7 +70,8 @@ def test_redundant_workers_on_spark_equal_allreduce_on_threads(df: DataFrame) ->
 
 def test_automatic_pipeline_depth_follows_the_memory_limit(df: DataFrame) -> None:
     """The rows are read again, for the workers of the first stage alone; the model is that of a given number."""
-    auto, given = (train(df, strategy=ModelParallel(n, memory_gb=2.2e-6)) for n in ("auto", 2))
+    auto = train(df, strategy=ModelParallel("auto", memory_gb=2.2e-6))
+    given = train(blobs(80), strategy=ModelParallel(2, memory_gb=2.2e-6))
     assert np.array_equal(auto.params, given.params)
     assert len(auto.history["idle_share"][-1]) == 2
 
@@ -114,9 +117,14 @@ def plain(layer: nn.Layer) -> nn.Sequential:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("min_workers", [0, 1])
+@pytest.mark.parametrize(("min_workers", "rank"), [(0, 1), (1, 0)])
 def test_min_workers_decides_whether_a_fit_continues_on_fewer_slots(
-    min_workers: int, df: DataFrame, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    min_workers: int,
+    rank: int,
+    df: DataFrame,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """After the loss one slot is left: where that may do, the rows go to one worker, and the result is the same."""
     slots = iter([TaskSlots(2)])
@@ -124,10 +132,12 @@ def test_min_workers_decides_whether_a_fit_continues_on_fewer_slots(
     monkeypatch.setattr(peers_module, "SLOTS_S", 0.1)
     given: dict[str, Any] = {"optimizer": SGD(0.05), "training": {"dtype": "float64"}}
     strategy = AllReduce(network=QUICK, min_workers=min_workers)
-    net = plain(Saboteur("SIGKILL", 5, str(tmp_path / "mark")))
+    mark = tmp_path / "mark"
+    net = plain(Saboteur("SIGKILL", 6, str(mark), rank))
     if not min_workers:
-        with pytest.raises(TrainingError, match=r"rank 1 .* was lost"):
+        with pytest.raises(TrainingError) as caught:
             train(df, net, strategy=strategy, **given)
+        assert re.search(rf"rank {rank} \(host \S+, process {mark.read_text()}\) was lost: \S", str(caught.value))
         return
     with caplog.at_level(logging.WARNING, "sparkdl"):
         model = train(df, net, strategy=strategy, **given)
@@ -145,14 +155,18 @@ class Count(Callback):
         self.epochs = run.epoch
 
 
+def test_virtual_workers_make_tree_aggregation_equal_one_thread(df: DataFrame) -> None:
+    given: dict[str, Any] = {"strategy": TreeAggregate(), "training": {"virtual_workers": 5, "epochs": 1}}
+    assert_same(train(df, **given), train(blobs(80), workers=1, **given))
+
+
 @pytest.mark.long
 def test_virtual_workers_keep_weights_identical_when_the_worker_count_changes(
     df: DataFrame, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Threads, Spark jobs, and a barrier stage of two workers, of which one is away for an epoch."""
+    """One thread, and a barrier stage of two workers, of which one is away for an epoch."""
     given: dict[str, Any] = {"training": {"virtual_workers": 5}}
     alone = train(blobs(80), workers=1, strategy=TreeAggregate(), **given)
-    assert_same(train(df, strategy=TreeAggregate(), **given), alone)
     mark, count = tmp_path / "mark", Count()
     monkeypatch.setattr(SparkBackend, "slots", lambda self: TaskSlots(1 if mark.exists() and count.epochs < 2 else 2))
     monkeypatch.setattr(peers_module, "SLOTS_S", 0.1)

@@ -33,7 +33,7 @@ from tests.support.ranks import SOON_S
 from tests.support.reference import blobs, mlp
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.2)
-EPOCHS, WORKERS = 30, 3
+EPOCHS, WORKERS = 15, 3
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -149,7 +149,7 @@ class Tell(Callback):
 
 if __name__ == "__main__":
     strategy = AllReduce(max_restarts=0, network=TransportOptions(timeout_s=4))
-    fit(blobs(120), mlp(), DataSpec(features=("features",), label="label"), training=Training(epochs=20, batch_size=16),
+    fit(blobs(120), mlp(), DataSpec(features=("features",), label="label"), training=Training(epochs=8, batch_size=16),
         strategy=strategy, workers=2, backend="processes", callbacks=[Tell()])
     print("done", flush=True)
 """

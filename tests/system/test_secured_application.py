@@ -21,7 +21,7 @@ from sparkdl.dashboard.board import board
 from sparkdl.data.shards import shard
 from sparkdl.storage import mapped
 from sparkdl.storage._encryption import open_temporary_files
-from tests.support.spark_processes import environment
+from tests.support.spark_processes import PRELOADED_WORKERS, SMALL_QUERIES, environment
 
 pytestmark = pytest.mark.long
 
@@ -66,7 +66,8 @@ def observe(folder):
         shards = [path for path in files if path.suffix == ".arrow"]
         seen[name] = {"shards": len(shards), "plain": [p.name for p in files if MARK.encode() in p.read_bytes()]}
 
-    spark = SparkSession.builder.master("local[2]").config(map=SETTINGS | {"spark.local.dir": folder}).getOrCreate()
+    settings = SMALL_QUERIES | PRELOADED_WORKERS | SETTINGS | {"spark.local.dir": folder}
+    spark = SparkSession.builder.master("local[2]").config(map=settings).getOrCreate()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(stream, "PlainStream", None)  # the driver would fail to accept a connection without TLS
         model = train(spark.createDataFrame(ROWS), 2, strategy="allreduce", on_start=lambda _: scan("spark"))

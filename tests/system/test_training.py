@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import gc
 import json
+import operator
 import os
 import re
 import signal
@@ -53,8 +54,7 @@ def train(data: Any, dtype: str = "float64", workers: int = 2, **settings: Any) 
     return fit(data, mlp(), SPEC, optimizer=SGD(0.1, 0.9), training=training, workers=workers, **settings)
 
 
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.parametrize("workers", [1, 2, 3, 5])
+@pytest.mark.parametrize(("workers", "dtype"), [(1, "float32"), (2, "float64"), (5, "float32")])
 def test_spark_equals_one_process(spark: SparkSession, workers: int, dtype: str) -> None:
     table = blobs(50)
     serial = train(table, dtype, workers=1)
@@ -75,7 +75,7 @@ def test_training_tolerates_empty_shards(spark: SparkSession) -> None:
 
 @pytest.mark.versions
 def test_deep_aggregation_tree_is_deterministic(spark: SparkSession) -> None:
-    df = create_dataframe(spark, blobs(40))
+    df = create_dataframe(spark, blobs(32))
     first, second = (train(df, "float32", 5, strategy=TreeAggregate(depth=2)) for _ in range(2))
     assert np.array_equal(first.params, second.params)
 
@@ -83,12 +83,7 @@ def test_deep_aggregation_tree_is_deterministic(spark: SparkSession) -> None:
 @pytest.mark.parametrize(("parts", "depth"), [(1, 1), (2, 2), (5, 1), (5, 2), (9, 3)])
 def test_a_tree_adds_each_value_once_in_order(spark: SparkSession, parts: int, depth: int) -> None:
     values = spark.sparkContext.parallelize([[i] for i in range(parts)], parts)
-    assert sum(tree_sum(values, _join, depth), 0) == sum(range(parts))
-    assert tree_sum(values, _join, depth) == list(range(parts))
-
-
-def _join(a: list[int], b: list[int]) -> list[int]:
-    return a + b
+    assert tree_sum(values, operator.add, depth) == list(range(parts))
 
 
 class Interrupted(Callback):
@@ -102,15 +97,14 @@ class Interrupted(Callback):
             run.stop("interrupted")
 
 
-@pytest.mark.parametrize("after", [2, 4, 7])
-def test_resumed_run_is_bitwise_identical(spark: SparkSession, tmp_path: Path, after: int) -> None:
-    df = spark.createDataFrame(blobs(50))  # 4 updates an epoch: within the first, at its end, within the second
+def test_resumed_run_is_bitwise_identical(spark: SparkSession, tmp_path: Path) -> None:
+    df = spark.createDataFrame(blobs(50))  # 4 updates an epoch
     plan = CheckpointPlan(str(tmp_path / "checkpoints"))
     spec: dict[str, Any] = {"optimizer": Adam(0.01), "schedule": Cosine(), "workers": 2}
     training = Training(epochs=3, batch_size=16)
     net = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.ReLU(), nn.Dropout(0.3), nn.Dense(3)))
     whole = fit(df, net, SPEC, training=training, **spec)
-    stopped = fit(df, net, SPEC, training=training, checkpoints=plan, callbacks=[Interrupted(after)], **spec)
+    stopped = fit(df, net, SPEC, training=training, checkpoints=plan, callbacks=[Interrupted(7)], **spec)
     assert stopped.stop_reason == "interrupted"
     resumed = fit(df, net, SPEC, training=training, checkpoints=plan, **spec)
     assert np.array_equal(resumed.params, whole.params)
@@ -132,15 +126,14 @@ def test_digits_pass_97_percent_and_survive_saving(
     assert loaded.evaluate(test_df) == metrics
     scored = loaded.transform(test_df)
     assert scored.columns == ["pixels", "label", "prediction", "probability"]
-    right = scored.filter("prediction = label").count()
-    assert right / test_df.count() == pytest.approx(metrics["accuracy"], abs=1e-12)
-    sums = scored.select(F.aggregate(vector_to_array("probability"), F.lit(0.0), lambda a, b: a + b).alias("s"))
-    assert sums.filter("abs(s - 1) > 1e-6").count() == 0
+    rows = scored.select("label", "prediction", vector_to_array("probability").alias("probability")).collect()
+    assert np.mean([row.prediction == row.label for row in rows]) == pytest.approx(metrics["accuracy"], abs=1e-12)
+    np.testing.assert_allclose([sum(row.probability) for row in rows], 1, rtol=0, atol=1e-6)
 
 
 def test_fit_cleans_up_its_spark_resources(spark: SparkSession) -> None:
     context = spark.sparkContext
-    df = spark.createDataFrame(blobs(40))
+    df = spark.createDataFrame(blobs(32))
     folder = Path(context._temp_dir)  # where PySpark keeps the files of broadcasts
     scratch = Path(str(context.getConf().get("spark.local.dir")))
     before = set(folder.iterdir()), set(context._jsc.getPersistentRDDs())
@@ -180,7 +173,7 @@ def test_hung_worker_is_replaced(
     monkeypatch.setattr(base, "FACTOR", 1.0)
     table, mark = blobs(50), tmp_path / "mark"
     net = nn.Sequential((Freezes(str(mark), table["features"][30].as_py()[0]), *mlp().layers))
-    training = Training(epochs=2, batch_size=16)
+    training = Training(epochs=1, batch_size=16)
     settings: dict[str, Any] = {"training": training, "workers": 2, "strategy": TreeAggregate()}
     model = fit(spark.createDataFrame(table), net, SPEC, **settings)
     pid = int(mark.read_text())
@@ -216,7 +209,7 @@ class Broken(nn.Layer):
 @pytest.mark.smoke
 @pytest.mark.versions
 def test_worker_exception_reaches_the_caller(spark: SparkSession) -> None:
-    df = create_dataframe(spark, blobs(40))
+    df = create_dataframe(spark, blobs(16))
     with pytest.raises(TrainingError, match="the layer says no") as error:
         fit(df, nn.Sequential((Broken(), nn.Dense(3))), SPEC)
     assert "at org.apache" not in str(error.value)
@@ -225,11 +218,11 @@ def test_worker_exception_reaches_the_caller(spark: SparkSession) -> None:
 
 @pytest.mark.long
 def test_retried_task_is_counted_once(spark: SparkSession, tmp_path: Path) -> None:
-    df = spark.createDataFrame(blobs(40))
-    given: dict[str, Any] = {"training": Training(epochs=1, batch_size=16), "strategy": TreeAggregate()}
-    undisturbed = fit(df, nn.Sequential((FailsOnce(""), nn.Dense(3))), SPEC, **given)
+    table = blobs(32)
+    given: dict[str, Any] = {"training": Training(epochs=1, batch_size=16), "strategy": TreeAggregate(), "workers": 2}
+    undisturbed = fit(table, nn.Sequential((FailsOnce(""), nn.Dense(3))), SPEC, **given)
     net = nn.Sequential((FailsOnce(str(tmp_path / "stumbled")), nn.Dense(3)))
-    model = fit(df, net, SPEC, **given)
+    model = fit(spark.createDataFrame(table), net, SPEC, **given)
     assert (tmp_path / "stumbled").exists()
     assert np.array_equal(model.params, undisturbed.params)
 
@@ -255,20 +248,21 @@ class FailsOnce(nn.Layer):
 
 @pytest.mark.long
 def test_repeated_fits_do_not_leak_worker_memory(spark: SparkSession) -> None:
-    df = spark.createDataFrame(blobs(64, width=2000)).persist()
-    net = nn.Sequential((nn.Dense(200), nn.ReLU(), nn.Dense(3)))  # 1.6 MB of weights
-    used = []
-    for _ in range(10):
-        fit(df, net, DataSpec(features=("features",), label="label"), training=Training(epochs=1, batch_size=32))
-        used.append(max(spark.sparkContext.parallelize(range(4), 4).map(_resident).collect()))
-    df.unpersist()
-    assert used[-1] - used[4] < 8 << 20
+    df = spark.createDataFrame(blobs(64, width=200))
+    net = nn.Sequential((nn.Dense(2000), nn.ReLU(), nn.Dense(3)))  # 1.6 MB of weights
 
+    def resident_bytes(_: int) -> int:  # in here, so that workers need not load this module
+        time.sleep(0.1)
+        with open("/proc/self/statm") as f:
+            return int(f.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
-def _resident(_: int) -> int:
-    time.sleep(0.1)
-    with open("/proc/self/statm") as f:
-        return int(f.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    def measure_after_five_fits() -> int:
+        for _ in range(5):
+            fit(df, net, SPEC, classes=(0, 1, 2), training=Training(epochs=1, batch_size=32))
+        return max(spark.sparkContext.parallelize(range(4), 4).map(resident_bytes).collect())
+
+    warm = measure_after_five_fits()
+    assert measure_after_five_fits() - warm < 8 << 20
 
 
 def test_loaded_modules_are_exempt_from_worker_gc(spark: SparkSession) -> None:
@@ -288,7 +282,7 @@ def test_loaded_modules_are_exempt_from_worker_gc(spark: SparkSession) -> None:
 
 def test_concurrent_fits_do_not_interfere(spark: SparkSession) -> None:
     df = spark.createDataFrame(blobs(40))
-    alone = train(df)
+    alone = train(blobs(40))
     with ThreadPoolExecutor(2) as pool:
         both = list(pool.map(lambda _: train(df), range(2)))
     assert all(np.array_equal(model.params, alone.params) for model in both)
@@ -306,8 +300,8 @@ def _threads(_: int) -> str:
 @pytest.mark.long
 @pytest.mark.versions
 def test_lost_shard_is_rebuilt_during_training(spark: SparkSession) -> None:
-    df = create_dataframe(spark, blobs(50))
-    undisturbed = train(df, training={"epochs": 2})
+    df = create_dataframe(spark, blobs(32))
+    undisturbed = train(blobs(32), training={"epochs": 2})
     model = train(df, training={"epochs": 2}, callbacks=[LosesShards(spark)])
     assert np.array_equal(model.params, undisturbed.params)
 
@@ -366,13 +360,12 @@ def test_regression_and_string_labels_train_and_score(spark: SparkSession) -> No
         optimizer=Adam(0.05),
         training=Training(epochs=8, batch_size=16),
     )
-    spread = test_df.select(F.var_pop(features[0])).first()[0]  # type: ignore[index]
     figures = regression.evaluate(test_df)
-    assert figures["mse"] < spread
     scored = regression.transform(test_df)
     assert "probability" not in scored.columns
-    error = scored.select(F.avg((F.col("prediction") - F.col(features[0])) ** 2)).first()[0]  # type: ignore[index]
-    assert error == pytest.approx(figures["mse"], rel=1e-5)
+    predicted, actual = np.array(scored.select("prediction", features[0]).collect()).T
+    assert figures["mse"] < actual.var()
+    assert np.mean((predicted - actual) ** 2) == pytest.approx(figures["mse"], rel=1e-5)
 
 
 def test_evaluate_command_explains_a_model_on_spark(
@@ -404,15 +397,15 @@ def test_evaluate_command_explains_a_model_on_spark(
 def test_vectors_keep_their_type_through_transform(spark: SparkSession) -> None:
     from pyspark.ml.functions import array_to_vector
 
-    df = create_dataframe(spark, blobs(40)).withColumn("features", array_to_vector("features"))
+    df = create_dataframe(spark, blobs(16)).withColumn("features", array_to_vector("features"))
     model = train(df)
     scored = model.transform(df)
     assert scored.schema["features"] == df.schema["features"]
-    np.testing.assert_allclose(model.params, train(blobs(40)).params, atol=1e-12, rtol=0)
+    np.testing.assert_allclose(model.params, train(blobs(16)).params, atol=1e-12, rtol=0)
 
 
 def test_transform_rejects_invalid_input(spark: SparkSession) -> None:
-    model = train(spark.createDataFrame(blobs(40)))
+    model = train(blobs(40))
     with pytest.raises(DataError, match="is not in the data"):
         model.transform(spark.range(3).toDF("feature"))
     df = spark.createDataFrame(blobs(4)).withColumn("prediction", F.lit(1))

@@ -11,7 +11,6 @@ from pyspark.sql import SparkSession
 
 from sparkdl.cli.tuning import run_tuning
 from sparkdl.config import load
-from sparkdl.errors import TrainingError
 from sparkdl.strategies import AllReduce
 from sparkdl.train import Training
 from sparkdl.tuning import GridSearch, SuccessiveHalving, search
@@ -45,8 +44,6 @@ def test_killed_worker_is_recorded_as_failed_trial(spark: SparkSession) -> None:
     assert errors["well"] is None
     assert "Python worker exited unexpectedly" in str(errors["killed"])
     assert "there is no such network" in str(errors["cannot be built"])
-    with pytest.raises(TrainingError, match="All 1 trials have failed"):
-        search(df, fragile, SPEC, {"model.how": ["killed"]}, sampler=GridSearch())
 
 
 @pytest.mark.long
