@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 import sys
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
@@ -173,7 +174,18 @@ def tree(path: Path) -> ast.Module:
 
 @functools.cache
 def nodes(path: Path) -> list[ast.AST]:
-    return list(ast.walk(tree(path)))
+    """List a file's nodes, except the most frequent kinds, which no rule reads."""
+    return [node for node in ast.walk(tree(path)) if not isinstance(node, ast.expr_context | ast.Constant)]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _pause_garbage_collection() -> Iterator[None]:
+    """Keep the collector from visiting a million cached nodes, during these tests and after them."""
+    gc.disable()
+    yield
+    nodes.cache_clear()
+    tree.cache_clear()
+    gc.enable()
 
 
 def string_imports(path: Path, importers: set[str] = IMPORTERS) -> Iterator[Import]:
@@ -328,11 +340,12 @@ def count_private_uses_across_packages() -> tuple[int, int]:
     """Count the imports of another package's private modules and names, and the reads of its private attributes."""
     defined: dict[str, set[str]] = {}
     for path in FILES:
+        own = package_of(module_name(path))
         for node in nodes(path):
             is_stored = isinstance(getattr(node, "ctx", None), ast.Store)
             name = getattr(node, "attr", getattr(node, "id", None)) if is_stored else getattr(node, "name", None)
             if not isinstance(node, ast.alias):
-                defined.setdefault(name, set()).add(package_of(module_name(path)))
+                defined.setdefault(name, set()).add(own)
     imported = accessed = 0
     for path in FILES:
         own = package_of(module_name(path))
