@@ -7,6 +7,26 @@ JOB    ?= train
 CONF   ?= $(if $(filter retrain,$(JOB)),conf/retrain-flights.toml,conf/digits.toml)
 ARGS   ?=
 LONG   ?= -m "not long"
+# Only the command line sets these, because an environment may use the names for something else.
+CPU     :=
+PACKAGE :=
+SHARE   :=
+
+# The tests must pass with the rounding of other processors: CPU=avx2 keeps every library from using AVX-512, and
+# CPU=numpy switches the compiled kernels off.
+ifeq ($(CPU),avx2)
+export NUMBA_CPU_NAME := x86-64-v3
+export NUMBA_CPU_FEATURES := +avx,+avx2,+bmi,+bmi2,+cx16,+f16c,+fma,+lzcnt,+movbe,+popcnt,+sahf,+sse3,+sse4.1,+sse4.2,+ssse3,+xsave
+export OPENBLAS_CORETYPE := Haswell
+export NPY_ENABLE_CPU_FEATURES := X86_V3
+export ATEN_CPU_CAPABILITY := avx2
+export MKL_ENABLE_INSTRUCTIONS := AVX2
+export ONEDNN_MAX_CPU_ISA := AVX2
+else ifeq ($(CPU),numpy)
+export SPARKDL_COMPILED := 0
+else ifneq ($(CPU),)
+$(error CPU must be avx2 or numpy; got $(CPU))
+endif
 
 # Short local runs do not benefit from the JVM's optimizing compiler.
 JVM_OPTIONS := -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
@@ -30,6 +50,12 @@ ARCHIVE_CLASSES := bash scripts/archive_spark.sh \
 
 TEST_EXTRAS := cloud pretrained plot image excel onnx delta iceberg serve test
 PYTEST      := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
+TIMED       := -p tests.support.durations
+QUICK_TESTS := $(PYTEST) $(TIMED) $(LONG)
+# Many long tests wait for Spark or for a deadline, so a third process keeps two cores busy.
+LONG_TESTS  := $(PYTEST) $(TIMED) -n 3 -m long
+SELECT      := $(BIN)/python -m tests.support.selection
+SELECTION   := $(if $(SHARE),--share $(SHARE)) $(if $(PACKAGE),--package $(PACKAGE))
 
 # Spark loads an incubator module, and the JVM's warning about it cannot be disabled.
 DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incubator modules' || true)
@@ -37,7 +63,7 @@ DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incuba
 # Many containers set this variable, which adds seconds of bytecode compilation to every worker's startup.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help env test-env run test test-long test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
+.PHONY: help env test-env run test test-long durations test-rounding test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/\1\t\2/' | expand -t 16
@@ -57,11 +83,21 @@ run: ## run a job with spark-submit: JOB=train, CONF=conf/digits.toml, MASTER=lo
 	@set -o pipefail; { $(SPARK_SUBMIT) jobs/$(JOB).py $(CONF) $(ARGS) 2>&1 >&3 | $(DROP_JVM_WARNING) >&2; } 3>&1
 
 test: test-env ## run the quick tests: ARGS="-k name" selects some, ARGS="-n 0" uses one process
-	@$(PYTEST) $(LONG) $(ARGS)
+	@$(QUICK_TESTS) $(ARGS)
 
-# Many long tests wait for Spark or for a deadline, so a third process keeps two cores busy.
-test-long: test-env ## run the long tests; some skip without root or .ci/heavy_packages
-	@$(PYTEST) -n 3 -m long $(ARGS)
+test-long: test-env ## run the long tests: PACKAGE=lake selects a package's, SHARE=1 to 4 those of a run of .ci/run
+	@set -f; tests=$$($(if $(strip $(SELECTION)),$(SELECT) $(SELECTION))) && $(LONG_TESTS) $$tests $(ARGS)
+
+# pytest exits with 5 if the files have no tests of the tier.
+durations: test-env ## measure new and changed test files, and update .ci/durations; ARGS names other files or folders
+	@set -e; \
+	record() { "$$@" --strict-skips --record-durations || [ $$? = 5 ]; }; \
+	files=$(if $(ARGS),"$(ARGS)",$$($(SELECT) --changed quick)); [ -z "$$files" ] || record $(QUICK_TESTS) $$files; \
+	files=$(if $(ARGS),"$(ARGS)",$$($(SELECT) --changed long)); [ -z "$$files" ] || record $(LONG_TESTS) $$files
+
+test-rounding: ## run the quick tests with AVX2 only, and without compiled kernels
+	@$(MAKE) --no-print-directory test CPU=avx2
+	@$(MAKE) --no-print-directory test CPU=numpy
 
 test-notebooks: test-env ## run the notebooks; one skips without .ci/heavy_packages
 	@$(PYTEST) --dist load -o testpaths=tests/notebooks $(ARGS)

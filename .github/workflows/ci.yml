@@ -1,4 +1,5 @@
-# A change runs the tiers that it affects. Every week, all tiers run, which also notices new releases of dependencies.
+# A change runs a share of the long tests and the tiers that it affects. Every week, everything runs, which also notices
+# new releases of dependencies.
 name: CI
 
 on:
@@ -21,7 +22,7 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=2g --privileged # the cluster tests create network and mount namespaces
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD" # the checkout belongs to another user than the container's
@@ -33,5 +34,7 @@ jobs:
           init-shell: none
       - if: github.event_name != 'schedule'
         run: bash .ci/run
+        env:
+          RUN_NUMBER: ${{ github.run_number }}
       - if: github.event_name == 'schedule'
         run: bash .ci/run --all

@@ -1,4 +1,4 @@
-"""The script .ci/run repeats a tier exactly if the tier's inputs have changed since it last passed."""
+"""The script .ci/run rotates the long tests, and repeats another tier if its inputs have changed since it passed."""
 
 import os
 import shutil
@@ -6,14 +6,16 @@ import subprocess
 
 import pytest
 
+from tests.support.durations import SHARES
 from tests.support.spark_processes import ROOT
 
 ALWAYS = ["run", "test", "check", "test-long"]
-CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms", "test-arm"]
-# The real targets take an hour, and include this test.
+CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms", "test-arm", "test-rounding"]
+# The real targets include this test.
 MAKEFILE = f"""
 {" ".join([*ALWAYS, *CONDITIONAL])}:
 \t@echo $@ >>targets
+\t@echo $(SHARE) >>shares
 \t@[ "$@" != "$$FAILING" ]
 env docs:
 """
@@ -26,16 +28,21 @@ def project(tmp_path):
     (tmp_path / "Makefile").write_text(MAKEFILE)
     (tmp_path / "notebooks").mkdir()
     (tmp_path / "notebooks/a.ipynb").write_text("a")
-    for command in ("init -q", "add ."):
-        subprocess.run(["git", *command.split()], cwd=tmp_path, env={"PATH": os.environ["PATH"]}, check=True)
+    git(tmp_path, "init -q")
+    git(tmp_path, "add .")
     return tmp_path
 
 
-def run(project, *arguments, failing=""):
+def git(project, command):
+    identity = ["-c", "user.name=test", "-c", "user.email=test@example.org"]
+    subprocess.run(["git", *identity, *command.split()], cwd=project, env={"PATH": os.environ["PATH"]}, check=True)
+
+
+def run(project, *arguments, failing="", **variables):
     """Return the exit code of .ci/run and the targets that it made."""
     targets = project / "targets"
     targets.write_text("")
-    env = {"PATH": os.environ["PATH"], "FAILING": failing}
+    env = {"PATH": os.environ["PATH"], "FAILING": failing} | variables
     done = subprocess.run(["bash", project / ".ci/run", *arguments], env=env, capture_output=True, timeout=120)
     return done.returncode, targets.read_text().split()
 
@@ -60,10 +67,39 @@ def test_failure_ends_the_run_and_is_not_recorded(project, failing):
     assert "test-versions" in run(project)[1]
 
 
+def read_shares(project):
+    return [int(share) for share in (project / "shares").read_text().split()]
+
+
+def test_passing_runs_take_the_shares_in_turn(project):
+    run(project)
+    run(project, "share", failing="test-long")
+    for _ in SHARES:
+        run(project, "share")
+    assert read_shares(project) == [1, 2, *SHARES[1:], 1]
+
+
+@pytest.mark.parametrize("argument", ["--all", "long"])
+def test_named_tiers_run_whole(project, argument):
+    assert "test-long" in run(project, argument)[1]
+    assert read_shares(project) == []
+
+
+def test_machines_that_keep_no_record_rotate_by_commit_or_by_run_number(project):
+    run(project, "share")
+    git(project, "add .ci")
+    for _ in SHARES:
+        git(project, "commit -q --allow-empty -m change")
+        run(project, "share", CI="true")
+        git(project, "checkout -q .ci")
+    run(project, "share", CI="true", RUN_NUMBER="102")
+    assert read_shares(project) == [1, 2, 3, 4, 1, 3]
+
+
 def test_everything_runs_without_git(project):
     run(project)
     shutil.rmtree(project / ".git")
-    assert run(project) == (0, ALWAYS + CONDITIONAL)
+    assert run(project, CI="true") == (0, ALWAYS + CONDITIONAL)
 
 
 def test_listed_inputs_exist():
