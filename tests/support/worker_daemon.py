@@ -1,6 +1,7 @@
-"""Spark's Python daemon, with the large libraries loaded once instead of in every worker that it forks.
+"""Spark's Python daemon, with sparkdl and the large libraries loaded once instead of in every worker that it forks.
 
-It does not load sparkdl, so workers import that as they do on a cluster. Tests that submit jobs use Spark's own daemon.
+Spark replaces a worker after every failed or abandoned task, and the imports would cost each new one seconds. Tests
+that submit jobs use Spark's own daemon, so their workers import sparkdl as they do on a cluster.
 """
 
 import gc
@@ -9,12 +10,32 @@ from contextlib import suppress
 
 from pyspark import daemon
 
+MODULES = (
+    "pandas",
+    "pyspark.ml",
+    "pyspark.worker",
+    "sparkdl.api.inference.scoring",
+    "sparkdl.data.spark._writing",
+    "sparkdl.distributed.worker.main",
+    "sparkdl.strategies",
+)
+
+
+def preload():
+    for name in MODULES:
+        importlib.import_module(name)
+    from numba.core.registry import cpu_target
+
+    from sparkdl.compiled.fingerprint import hash_all_kernels, list_kernel_modules
+
+    cpu_target.target_context.refresh()  # numba does this before it loads its first kernel
+    for name in list_kernel_modules():
+        importlib.import_module(name)
+    hash_all_kernels()
+
+
 if __name__ == "__main__":
     with suppress(ImportError):  # some tests give the workers an interpreter without packages
-        for name in ("pandas", "pyspark.ml", "pyspark.worker"):
-            importlib.import_module(name)
-        from numba.core.registry import cpu_target
-
-        cpu_target.target_context.refresh()  # numba does this before it loads its first kernel
+        preload()
     gc.freeze()  # PySpark collects garbage after every task, which would copy these pages into each worker
     daemon.manager()
