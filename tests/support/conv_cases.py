@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 import numpy as np
-import pytest
 
 from sparkdl.ops.window import Window
+from tests.support.case_groups import within
 
 RNG = np.random.default_rng(5)
 
@@ -55,7 +55,7 @@ CASES = {
     "depthwise-few": Case((6, 7), Window((3, 3), pads=((1, 1), (1, 1))), channels=4, filters=4, groups=4),
     "depthwise-multiplier": Case((6, 5), Window((3, 3), pads=((1, 1), (1, 1))), channels=16, filters=32, groups=16),
 }
-each_case = pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+each_case = within("case", CASES.values())
 
 
 def by_loops(x: np.ndarray, W: np.ndarray, win: Window, groups: int) -> np.ndarray:
@@ -64,8 +64,9 @@ def by_loops(x: np.ndarray, W: np.ndarray, win: Window, groups: int) -> np.ndarr
     padded = np.pad(x, ((0, 0), *win.pads, (0, 0)))
     oh, ow = ((n - e) // s + 1 for n, e, s in zip(padded.shape[1:3], win.dilated_kernel_size, win.stride, strict=True))
     y = np.zeros((len(x), oh, ow, filters))
-    for h, w, f in np.ndindex(oh, ow, filters):
-        first = f // (filters // groups) * k
-        for i, j in np.ndindex(kh, kw):
-            y[:, h, w, f] += padded[:, h * sh + i * dh, w * sw + j * dw, first : first + k] @ W[i, j, :, f]
+    height, width = win.dilated_kernel_size
+    grouped = W.reshape(kh, kw, k, groups, filters // groups)
+    for h, w in np.ndindex(oh, ow):
+        seen = padded[:, h * sh : h * sh + height : dh, w * sw : w * sw + width : dw].reshape(len(x), kh, kw, groups, k)
+        y[:, h, w] = np.einsum("nijgk,ijkgf->ngf", seen, grouped).reshape(len(x), filters)
     return y

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, FlattenKeysMarker, Schema, format_value, resolve_path
 from sparkdl.errors import ConfigError
 from sparkdl.fields import FRACTION, PATH, POSITIVE, Interval
+from tests.support.case_groups import within
 
 COUNT = Interval(1, float("inf"), "[)", integer=True)
 
@@ -102,8 +103,8 @@ def test_defaults_and_plain_values() -> None:
     assert isinstance(made.rate, float)
 
 
-@pytest.mark.parametrize(
-    ("table", "sentence"),
+@within(
+    "case",
     [
         ({"count": "ten"}, 't.count must be an integer >= 1; got "ten".'),
         ({"count": 0}, "t.count must be an integer >= 1; got 0."),
@@ -150,9 +151,9 @@ def test_defaults_and_plain_values() -> None:
         ({"figures": ["circle", {"kind": "circle", "r": 1}]}, "unknown key t.figures[1].r; valid keys: radius."),
         ({"figure": {"kind": "group", "members": [], "cut": 2}}, "t.figure.cut must be a name or a table; got 2."),
     ],
-    ids=str,
 )
-def test_invalid_value_is_rejected_with_its_key(table: dict[str, Any], sentence: str) -> None:
+def test_invalid_value_is_rejected_with_its_key(case: tuple[dict[str, Any], str]) -> None:
+    table, sentence = case
     assert refusal(**table).startswith(f"f.toml: {sentence}")
 
 

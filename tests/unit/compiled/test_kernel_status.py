@@ -11,7 +11,7 @@ import pytest
 
 import sparkdl
 from sparkdl.backends import ProcessBackend
-from sparkdl.compiled import KernelStatus
+from sparkdl.compiled import KernelStatus, use_compiled_kernels
 from sparkdl.strategies import STRATEGIES
 from sparkdl.train import Callback, TrainState
 
@@ -24,6 +24,7 @@ class RecordKernels(Callback):
 
 def disable_jit(rank: int) -> None:
     """Run in each worker: the fork server keeps the environment with which an earlier test started it."""
+    os.environ.pop("SPARKDL_COMPILED", None)
     os.environ["NUMBA_DISABLE_JIT"] = "1"
     numba.config.reload_config()
 
@@ -45,7 +46,9 @@ def fit_and_record(strategy: str, *, processes: bool = False) -> list[KernelStat
 
 @pytest.mark.parametrize("strategy", ["allreduce", "tree_aggregate", "model_averaging", "parameter_server"])
 def test_every_rank_reports_compiled_kernels(strategy: str) -> None:
-    assert [(status.path, status.loaded > 0) for status in fit_and_record(strategy)] == [("compiled", True)] * 2
+    with use_compiled_kernels(True):
+        statuses = fit_and_record(strategy)
+    assert [(status.path, status.loaded > 0) for status in statuses] == [("compiled", True)] * 2
 
 
 @pytest.mark.long

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 import sys
@@ -32,6 +33,7 @@ from sparkdl.train.config import Training
 from sparkdl.train.metrics import Accuracy, Metric, TopKAccuracy
 from sparkdl.versions import tomllib
 from tests import catalogue
+from tests.support.case_groups import within
 
 CODE = ("my_net", "my_nett", "broken")
 ROOT = Path(__file__).resolve().parents[3]
@@ -252,8 +254,8 @@ def test_an_edit_of_a_dumped_configuration_is_set_even_if_it_repeats_a_default()
     assert edited.get_user_specified_section("optimizer") == Adam(lr=0.01)
 
 
-@pytest.mark.parametrize(
-    ("sections", "sentence"),
+@within(
+    "case",
     [
         ({"dat": {}}, "unknown key dat; did you mean data?"),
         ({"data": None}, "data is required: a table."),
@@ -340,9 +342,9 @@ def test_an_edit_of_a_dumped_configuration_is_set_even_if_it_repeats_a_default()
         ({"checkpoint": {"resume": True}}, 'checkpoint.resume must be one of "auto", "never" or a path; got true.'),
         ({"output": {"overwrite": "yes"}}, 'output.overwrite must be true or false; got "yes".'),
     ],
-    ids=str,
 )
-def test_invalid_section_is_rejected(sections: dict[str, Any], sentence: str) -> None:
+def test_invalid_section_is_rejected(case: tuple[dict[str, Any], str]) -> None:
+    sections, sentence = case
     assert refusal(**sections).startswith(f"c.toml: {sentence}")
 
 
@@ -665,7 +667,7 @@ def test_warmup_without_schedule_and_bare_names_are_accepted() -> None:
     assert from_dict(to_dict(config)) == config
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "conf").glob("*.toml")), ids=lambda p: p.name)
+@within("path", sorted((ROOT / "conf").glob("*.toml")))
 def test_shipped_configurations_load(path: Path) -> None:
     config = load(path)
     assert from_dict(to_dict(config)) == config
@@ -689,8 +691,9 @@ ROWS = [
 ]
 
 
-@pytest.mark.parametrize(("kind", "value"), ROWS, ids=[repr(value) for _, value in ROWS])
-def test_every_row_of_the_catalogue_can_be_configured(kind: Any, value: Any) -> None:
+@within("case", ROWS)
+def test_every_row_of_the_catalogue_can_be_configured(case: tuple[Any, Any]) -> None:
+    kind, value = case
     told = SCHEMA.dump(value, kind)
     assert SCHEMA.convert(kind, json.loads(json.dumps(told)), ConfigLocation("c.toml", "x")) == value
 
@@ -699,12 +702,13 @@ plain = (
     st.booleans() | st.integers(-3, 3) | st.floats() | st.text(max_size=4) | st.datetimes() | st.just([]) | st.just({})
 )
 values = plain | st.lists(plain, max_size=2) | st.dictionaries(st.text(max_size=4), plain, max_size=2)
+FULL_TABLES = tomllib.loads(FULL)
 
 
 @st.composite
 def confused(draw: st.DrawFn) -> dict[str, Any]:
     """Corrupt the full configuration with one mistyped value or one unknown key."""
-    tables = tomllib.loads(FULL)
+    tables = copy.deepcopy(FULL_TABLES)
     section = draw(st.sampled_from(sorted(tables)))
     key = draw(st.sampled_from(sorted(tables[section])) | st.text(max_size=4))
     tables[section][key] = draw(values)

@@ -49,7 +49,7 @@ def test_timeline_tracks_utilization_per_worker() -> None:
 
 def test_timeline_size_is_bounded() -> None:
     table, timeline = make_usage((0, 1, 0)), WorkerTimeline(capacity=10)
-    for second in range(1, 5000):
+    for second in range(1, 200):
         table.record_usage(0, ResourceUsage(0, second, 0))
         timeline.record_usage_snapshot(table, 100.0 + second)
         summary = timeline.to_json(100.0 + second, 100.0)

@@ -11,6 +11,7 @@ import pytest
 from sparkdl.data import DataSpec, Number, resolve_column_storage
 from sparkdl.data.schema import match_training_storage_types
 from sparkdl.errors import ConfigError, DataError
+from tests.support.case_groups import within
 
 SPEC = DataSpec(("x",), "y")
 SCHEMA = pa.schema(
@@ -31,8 +32,8 @@ SCHEMA = pa.schema(
 )
 
 
-@pytest.mark.parametrize(
-    ("options", "words"),
+@within(
+    "case",
     [
         ({"features": ()}, "data.features must name at least one column"),
         ({"features": [0]}, "data.features must be a list of distinct column names, all strings"),
@@ -65,13 +66,14 @@ SCHEMA = pa.schema(
         ({"image": "encoded", "shape": (8, 8, 3), "channels": 1}, "with data.channels = 1"),
     ],
 )
-def test_invalid_spec_arguments_are_rejected(options, words):
+def test_invalid_spec_arguments_are_rejected(case):
+    options, words = case
     with pytest.raises(ConfigError, match=words):
         DataSpec(**({"features": ("x",), "label": "y"} | options))
 
 
-@pytest.mark.parametrize(
-    ("options", "words"),
+@within(
+    "case",
     [
         ({"features": ("pixel",)}, "column 'pixel' is not in the data. Did you mean 'pixels'?"),
         ({"features": ("zzz",)}, "column 'zzz' is not in the data. Available columns: x, y, pixels"),
@@ -109,7 +111,8 @@ def test_invalid_spec_arguments_are_rejected(options, words):
         ({"key": ("x",)}, "column 'x' has type list.* a key must be a number, a string"),
     ],
 )
-def test_wrong_columns_are_named_with_a_remedy(options, words):
+def test_wrong_columns_are_named_with_a_remedy(case):
+    options, words = case
     with pytest.raises(DataError, match=words):
         resolve_column_storage(replace(SPEC, **options), SCHEMA)
 

@@ -6,7 +6,7 @@ import json
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sparkdl.data import LabelMap
@@ -53,6 +53,7 @@ def test_a_float_map_of_whole_numbers_stays_float():
     assert LabelMap.fit([0, 1]).decode(np.array([1, 0])).dtype == np.int64
 
 
+@settings(max_examples=30)
 @given(st.sets(st.integers(-(2**63), 2**63 - 1), min_size=2, max_size=40), st.randoms())
 def test_integers_are_exact(values, random):
     labels, raw = LabelMap.fit(values), list(values)

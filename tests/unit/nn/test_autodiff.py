@@ -14,6 +14,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.nn._autodiff.elementwise import BINARY_SLOPES, UNARY_SLOPES
+from tests.support.case_groups import within
 
 
 @dataclass(frozen=True)
@@ -202,7 +203,7 @@ def test_an_overwritten_gradient_is_found():
         nn.check_layer(Overwriting(), (3,))
 
 
-@pytest.mark.parametrize(
+@within(
     "function",
     [
         lambda z, y: (z - y) ** 2,
@@ -211,7 +212,7 @@ def test_an_overwritten_gradient_is_found():
         lambda z, y: np.mean((z.ravel() - y) ** 2),
     ],
 )
-@pytest.mark.parametrize("rows", [1, 2, 5])
+@within("rows", [1, 2, 5])
 def test_a_function_equals_the_built_in_loss_however_it_treats_the_last_axis(function, rows):
     z, y = np.random.default_rng(0).standard_normal((2, rows))
     for got, expected in zip(

@@ -32,6 +32,7 @@ from sparkdl.nn import (
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.losses.basic import Huber
 from sparkdl.versions import tomllib
+from tests.support.case_groups import within
 
 
 @dataclass(frozen=True)
@@ -101,8 +102,8 @@ def test_numpy_scalars_become_plain_numbers() -> None:
     assert json.loads(json.dumps(data)) == encode(Sequential([Dense(3), Dropout(0.25)]))
 
 
-@pytest.mark.parametrize(
-    ("data", "message"),
+@within(
+    "case",
     [
         ({"kind": "conv2"}, r"layer: unknown kind 'conv2'\. Did you mean 'conv2d'\?"),
         ({"kind": "Dense", "units": 1}, r"unknown kind 'Dense'\. Did you mean 'dense'\?"),
@@ -126,7 +127,8 @@ def test_numpy_scalars_become_plain_numbers() -> None:
         (None, "layer must be a name or a dict; got None"),
     ],
 )
-def test_errors_give_location_and_suggestion(data: object, message: str) -> None:
+def test_errors_give_location_and_suggestion(case: tuple[object, str]) -> None:
+    data, message = case
     with pytest.raises(ValueError, match=message):
         decode_layer(data)  # type: ignore[arg-type]
 

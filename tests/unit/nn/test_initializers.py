@@ -10,6 +10,7 @@ import pytest
 
 from sparkdl.nn import initializers as init
 from sparkdl.nn.layers.tabular import _CategoryEmbeddingInitializer
+from tests.support.case_groups import within
 
 DENSE, CONV = (300, 200), (3, 3, 40, 60)
 FANS = {DENSE: (300, 200), CONV: (3 * 3 * 40, 3 * 3 * 60)}
@@ -38,8 +39,8 @@ def test_fan_in_and_fan_out_follow_shape(shape: tuple[int, ...], expected: tuple
     assert init.compute_fan_in_out(shape) == expected
 
 
-@pytest.mark.parametrize("shape", [DENSE, CONV], ids=["dense", "conv"])
-@pytest.mark.parametrize("initializer", VARIANCE, ids=repr)
+@within("shape", [DENSE, CONV])
+@within("initializer", VARIANCE)
 def test_mean_and_variance(initializer: init.GlorotUniform, shape: tuple[int, ...]) -> None:
     a, variance = draw(initializer, shape), VARIANCE[initializer](*FANS[shape])
     # At least 60,000 draws: both estimates are within 4 standard errors.
@@ -89,7 +90,7 @@ def test_random_normal_rejects_invalid_std(std: float) -> None:
 OTHERS = [init.Orthogonal(), init.Constant(1), init.Zeros(), init.Ones()]
 
 
-@pytest.mark.parametrize("initializer", [*VARIANCE, *OTHERS], ids=repr)
+@within("initializer", [*VARIANCE, *OTHERS])
 def test_initializers_compare_by_value(initializer: init.GlorotUniform) -> None:
     assert pickle.loads(pickle.dumps(initializer)) == initializer
     first, again = draw(initializer, (4, 3)), draw(initializer, (4, 3))

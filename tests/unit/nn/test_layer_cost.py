@@ -14,6 +14,7 @@ from sparkdl.nn import Cost, Ctx, Layout
 from sparkdl.nn.cost import compute_reduction_depth
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, LayerCase
+from tests.support.case_groups import within
 from tests.support.counters import Counter, Number, dot, largest, numbers, sigmoid, together, total, values
 
 Loop = Callable[[Any, Any, Any], Any]  # (layer, parameters, x) -> y, for one sample
@@ -374,8 +375,9 @@ def trees(p: Any, counter: Counter) -> Any:
     return {k: trees(v, counter) if isinstance(v, dict) else numbers(v, counter) for k, v in p.items()}
 
 
-@pytest.mark.parametrize(("layer", "in_shape", "loop"), CASES, ids=[type(c[0]).__name__ for c in CASES])
-def test_operations_and_depth_match_a_plain_loop(layer: nn.Layer, in_shape: Any, loop: Loop) -> None:
+@within("case", CASES)
+def test_operations_and_depth_match_a_plain_loop(case: tuple[nn.Layer, Any, Loop]) -> None:
+    layer, in_shape, loop = case
     rng, counter = np.random.default_rng(0), Counter()
     layout = Layout(layer.declare_params(in_shape))
     vec = 0.5 + rng.random(layout.size)
@@ -388,7 +390,7 @@ def test_operations_and_depth_match_a_plain_loop(layer: nn.Layer, in_shape: Any,
     assert (cost.work, cost.depth) == (counter.work, max(n.depth for n in y.ravel()))
 
 
-@pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
+@within("case", LAYERS)
 def test_memory_cost_counts_activations_and_parameters(case: LayerCase) -> None:
     layer, cost = case.layer, case.layer.estimate_cost(case.in_shape)
     assert cost.parameters == Layout(layer.declare_params(case.in_shape)).size
@@ -452,7 +454,7 @@ GIGA = {
 }
 
 
-@pytest.mark.parametrize("name", GIGA)
+@within("name", GIGA)
 def test_multiply_adds_match_published_counts(name: str) -> None:
     """Counts in billions, from torchvision and, for MobileNet, Howard et al. 2017."""
     side = 299 if name == "inception_v3" else 224

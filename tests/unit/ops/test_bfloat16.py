@@ -15,6 +15,7 @@ from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
 from sparkdl.ops.attention import attention
 from sparkdl.ops.matmul import add_matmul, matmul, measure_bfloat16_speedup
 from sparkdl.ops.window import Window
+from tests.support.case_groups import within
 
 SAME = Window((3, 3), pads=((1, 1), (1, 1)))
 
@@ -33,7 +34,7 @@ def bfloat16(request):
         yield
 
 
-@pytest.mark.parametrize("orders", ["CC", "CF", "FC", "FF"])
+@within("orders", ["CC", "CF", "FC", "FF"])
 @pytest.mark.parametrize(
     ("rows", "inner", "cols"),
     [(1, 1, 1), (1, 5, 3), (7, 1, 9), (5, 33, 1), (13, 31, 47), (49, 257, 65), (97, 513, 32), (50, 250, 900)],

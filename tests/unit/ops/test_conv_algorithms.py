@@ -23,6 +23,7 @@ from sparkdl.ops.algorithms import (
     use_conv_algorithm,
 )
 from sparkdl.ops.window import Window
+from tests.support.case_groups import within
 from tests.support.conv_cases import CASES, Case, by_loops, each_case
 
 RNG = np.random.default_rng(6)
@@ -37,9 +38,9 @@ CASES = CASES | {
 }
 
 
-@pytest.fixture(params=["plain", "compiled", "compiled-wide"])
+@pytest.fixture
 def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Run each test with NumPy and with compiled kernels, including the Winograd path of wide layers."""
+    """Select NumPy, the compiled kernels, or those with the Winograd path of wide layers."""
     if request.param == "compiled-wide":
         monkeypatch.setattr("sparkdl.ops.fast.winograd.MAX_FUSED_WEIGHTS", 0)
     with use_compiled_kernels(request.param != "plain"):
@@ -86,11 +87,21 @@ def reference(kind: str) -> Reference:
 
 
 APPLYING = [(name, k) for name, a in ALGORITHMS.items() for k, c in CASES.items() if a.applies(c.win, c.groups)]
+# FFT has no compiled kernel, and only Winograd has a separate one for wide layers.
+IMPLEMENTATIONS = [
+    *((name, "plain") for name in ALGORITHMS),
+    *((name, "compiled") for name in ALGORITHMS if name != "fft"),
+    *((name, "compiled-wide") for name in ALGORITHMS if name.startswith("winograd")),
+]
+each_implementation = pytest.mark.parametrize(("name", "kernels"), IMPLEMENTATIONS, indirect=["kernels"])
 
 
-@pytest.mark.parametrize(("name", "kind"), APPLYING, ids=["-".join(pair) for pair in APPLYING])
+@each_implementation
 @pytest.mark.usefixtures("kernels", "blocks")
+@within("kind", CASES)
 def test_every_algorithm_matches_the_definition(name: str, kind: str) -> None:
+    if (name, kind) not in APPLYING:
+        return
     algorithm, case, known = ALGORITHMS[name], CASES[kind], reference(kind)
     x, W, dy = known.arrays
     for bias in (None, known.b):
@@ -116,9 +127,9 @@ def test_algorithms_report_the_cases_they_support() -> None:
 BOUNDS = {"im2row": 7e-7, "direct": 3e-6, "fft": 5e-7, "winograd2": 1e-6, "winograd4": 2e-5, "unpadded": 1e-6}
 
 
-@pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.parametrize("channels", [16, 256])
+@each_implementation
 @pytest.mark.usefixtures("kernels")
+@within("channels", [16, 256])
 def test_errors_in_float32_are_as_stated(name: str, channels: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.support.conv_cases.RNG", np.random.default_rng(0))  # independent of the test order
     case = Case((8, 8), PADDED, channels, channels)
@@ -135,7 +146,8 @@ def test_errors_in_float32_are_as_stated(name: str, channels: int, monkeypatch: 
         assert np.abs(got - expected).max() / np.abs(expected).max() < BOUNDS[name]
 
 
-@pytest.mark.parametrize("name", [name for name in ALGORITHMS if ALGORITHMS[name].applies(PADDED, 1)])
+@pytest.mark.parametrize("kernels", ["plain", "compiled", "compiled-wide"], indirect=True)
+@within("name", [name for name in ALGORITHMS if ALGORITHMS[name].applies(PADDED, 1)])
 @pytest.mark.usefixtures("kernels")
 def test_empty_batch_is_supported(name: str) -> None:
     x, W, dy = Case((5, 6), PADDED).arrays(rows=0)

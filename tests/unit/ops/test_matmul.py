@@ -14,6 +14,7 @@ from sparkdl.compiled import flat_view, use_compiled_kernels
 from sparkdl.compiled.blas import batch_invariant_matmul
 from sparkdl.ops.fast import matmul as fast
 from sparkdl.ops.matmul import add_matmul, matmul
+from tests.support.case_groups import within
 
 SHAPES = [(128, 256, 32), (7, 500, 300), (130, 259, 291), (33, 17, 1025), (1030, 8, 63), (1, 2048, 260), (300, 1, 2000)]
 ERROR = {"f4": 4e-7, "f8": 1e-15}  # relative error per square root of the inner dimension
@@ -45,10 +46,11 @@ def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
         yield request.param
 
 
-@pytest.mark.parametrize("dtype", ["f4", "f8"])
-@pytest.mark.parametrize(("inner", "cols"), [(5, 3), (300, 70), (784, 256)])
-def test_batch_invariant_mode_is_bitwise_independent_of_batch_size(dtype: str, inner: int, cols: int) -> None:
+@within("dtype", ["f4", "f8"])
+@within("case", [(5, 3), (300, 70), (784, 256)])
+def test_batch_invariant_mode_is_bitwise_independent_of_batch_size(dtype: str, case: tuple[int, int]) -> None:
     """Only the compiled kernel guarantees this."""
+    inner, cols = case
     a, b = drawn(133, inner, dtype=dtype), drawn(inner, cols, dtype=dtype)
     with use_compiled_kernels(True), batch_invariant_matmul():
         whole = matmul(a, b)
@@ -92,7 +94,7 @@ def test_all_layouts_match_the_reference(shape: tuple[int, int, int], dtype: str
     assert (around == 7).all(), "something is written beside the product"
 
 
-@pytest.mark.parametrize("layouts", PAIRS, ids="-".join)
+@within("layouts", PAIRS)
 def test_the_kernel_takes_all_layouts(layouts: tuple[str, str]) -> None:
     for shapes in (((60, 70), (70, 80)), ((3, 60, 70), (3, 70, 80))):
         a, b = (LAYOUTS[name](drawn(*shape)) for name, shape in zip(layouts, shapes, strict=True))
@@ -102,7 +104,7 @@ def test_the_kernel_takes_all_layouts(layouts: tuple[str, str]) -> None:
         assert fast.add_matmul(a, b, np.zeros_like(actual)) is not NotImplemented
 
 
-@pytest.mark.parametrize("layouts", PAIRS, ids="-".join)
+@within("layouts", PAIRS)
 def test_batched_products_match_the_reference(layouts: tuple[str, str]) -> None:
     a, b = (LAYOUTS[name](x) for name, x in zip(layouts, (drawn(5, 40, 300), drawn(5, 300, 34)), strict=True))
     check(matmul(a, b), a, b)

@@ -15,6 +15,7 @@ import pytest
 from numpy.lib.stride_tricks import as_strided
 
 from sparkdl.ops.fast.products import products
+from tests.support.case_groups import within
 
 
 @numba.njit  # type: ignore[untyped-decorator]
@@ -42,10 +43,10 @@ def check(count: int, width: int, dtype: str, transposed: bool, adding: bool = F
 
 
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
-@pytest.mark.parametrize("width", [1, 7, 8, 16, 17, 24, 33, 64])
-@pytest.mark.parametrize("count", [1, 2, 3, 5, 8, 13, 16, 31])
-@pytest.mark.parametrize("transposed", [False, True])
-@pytest.mark.parametrize("adding", [False, True])
+@within("width", [1, 7, 8, 16, 17, 24, 33, 64])
+@within("count", [1, 2, 3, 5, 8, 13, 16, 31])
+@within("transposed", [False, True])
+@within("adding", [False, True])
 def test_strided_products_match_einsum(count: int, width: int, dtype: str, transposed: bool, adding: bool) -> None:
     check(count, width, dtype, transposed, adding)
 

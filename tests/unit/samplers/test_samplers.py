@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 from collections.abc import Callable
@@ -39,7 +40,12 @@ LAYERS = tuple(encode(layer) for layer in cnn((8, 8, 1), 10, filters=(8, 16), hi
 
 def work(values: Any) -> float | None:
     """Operations of a network for images of 8 x 8 pixels, or None where there is no such network."""
-    layers = SCHEMA.convert(tuple[Layer, ...], values.get(LAYERS_KEY, LAYERS), ConfigLocation("test", "layers"))
+    return count_operations(json.dumps(values.get(LAYERS_KEY, LAYERS)))
+
+
+@functools.cache
+def count_operations(layers_json: str) -> float | None:
+    layers = SCHEMA.convert(tuple[Layer, ...], json.loads(layers_json), ConfigLocation("test", "layers"))
     try:
         return float(Model(Sequential(layers), SoftmaxCrossEntropy(), (8, 8, 1)).net.estimate_cost((8, 8, 1)).work)
     except ValueError:

@@ -5,6 +5,7 @@ import os
 import pytest
 
 from sparkdl.storage._hadoop_settings import translate_store_settings
+from tests.support.case_groups import within
 
 KEYS = {"access.key": "id", "secret.key": "made-up"}
 AWS_KEYS = {"aws_access_key_id": "id", "aws_secret_access_key": "made-up"}
@@ -82,8 +83,8 @@ def test_settings_with_an_equivalent_are_translated(prefix, settings, options):
     assert (result.options, result.unsupported, result.unwritable) == (options, [], [])
 
 
-@pytest.mark.parametrize(
-    ("prefix", "name", "value", "is_readable"),
+@within(
+    "case",
     [
         ("fs.s3a.", "encryption.algorithm", "CSE-KMS", False),
         ("fs.s3a.", f"bucket.b.{PROVIDER}", f"{S3A}auth.AssumedRoleCredentialProvider", False),
@@ -105,7 +106,8 @@ def test_settings_with_an_equivalent_are_translated(prefix, settings, options):
         ("fs.gs.", "auth.type", "ACCESS_TOKEN_PROVIDER", False),
     ],
 )
-def test_other_settings_are_reported_by_their_full_name(prefix, name, value, is_readable):
+def test_other_settings_are_reported_by_their_full_name(case):
+    prefix, name, value, is_readable = case
     result = translate(prefix, {name: value})
     assert (result.unsupported, result.unwritable) == (([], [prefix + name]) if is_readable else ([prefix + name], []))
 

@@ -31,6 +31,7 @@ pytestmark = pytest.mark.usefixtures("one_core")
 
 SPEC = DataSpec(("shop", "day", "x"), "y")
 VALUES = 900
+NET = {"name": "dcn_v2", "crosses": 1, "hidden": [8]}
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +56,7 @@ def fit(rows: pa.Table, optimizer: Optimizer, strategy: Strategy | None = None, 
     settings = {"strategy": strategy or TreeAggregate(), "workers": workers, "training": training, **more}
     model = sparkdl.fit(
         rows,
-        "dcn_v2",
+        NET,
         settings.pop("spec", SPEC),
         optimizer=optimizer,
         on_start=lambda task: known.append(task.sparse_embeddings is not None),
@@ -141,7 +142,7 @@ def test_unused_rows_do_not_change(rows: pa.Table) -> None:
     training = Training(epochs=2, batch_size=50, dashboard=False)
     sparkdl.fit(
         rows,
-        "dcn_v2",
+        NET,
         SPEC,
         optimizer=Adam(0.01, weight_decay=0.1),
         workers=2,

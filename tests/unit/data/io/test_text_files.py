@@ -14,6 +14,7 @@ import sparkdl
 from sparkdl.data import DataFiles, DataSpec
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError
+from tests.support.case_groups import within
 from tests.support.s3 import run_s3_server
 from tests.support.text_files import CSV, FRAME, REJECTED, ROWS, SPEC, VARIANTS, to_csv
 
@@ -32,27 +33,29 @@ def save(tmp_path):
     return write
 
 
-@pytest.mark.parametrize("block_bytes", [257, 1 << 20])
-@pytest.mark.parametrize("name", VARIANTS)
-def test_ordinary_variants_give_the_same_rows(save, monkeypatch, name, block_bytes):
-    monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", block_bytes)
+@within("name", VARIANTS)
+def test_ordinary_variants_give_the_same_rows_in_several_blocks(save, monkeypatch, name):
+    # The odd size cuts UTF-16 characters in two. The compressed file is measured by its content.
+    size = len(VARIANTS["clean.csv" if name.endswith(".gz") else name])
+    monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", size * 2 // 5 | 1)
     assert read_rows(save(VARIANTS[name], name), spec=SPEC) == ROWS
 
 
-@pytest.mark.parametrize("name", sorted(VARIANTS.keys() - {"header-spelling.csv", "padded-labels.csv"}))
+@within("name", VARIANTS)
 def test_layout_is_detected_without_known_column_names(save, name):
-    assert read_rows(save(VARIANTS[name], name)) == ROWS
+    spec = SPEC if name in ("header-spelling.csv", "padded-labels.csv") else None  # only a spec tells their spelling
+    assert read_rows(save(VARIANTS[name], name), spec=spec) == ROWS
 
 
-@pytest.mark.parametrize("name", REJECTED)
+@within("name", REJECTED)
 def test_malformed_and_ambiguous_files_are_rejected(save, name):
     content, message = REJECTED[name]
     with pytest.raises(DataError, match=message):
         read_rows(save(content, name))
 
 
-@pytest.mark.parametrize(
-    ("content", "options", "expected"),
+@within(
+    "case",
     [
         ("a\n01/02/2024\n", {"dateFormat": "MM/dd/yyyy"}, [date(2024, 1, 2)]),
         ("a\n20240102\n", {"dateFormat": "yyyyMMdd"}, [20240102]),
@@ -76,11 +79,12 @@ def test_malformed_and_ambiguous_files_are_rejected(save, name):
         ("a,,,,\n1,2,3,4,5\n6,7,8,9,0\n", {}, [1, 6]),
     ],
 )
-def test_values_follow_options_and_evidence(save, content, options, expected):
+def test_values_follow_options_and_evidence(save, case):
+    content, options, expected = case
     assert [row["a"] for row in read_rows(save(content), options)] == expected
 
 
-@pytest.mark.parametrize("seed", range(20))
+@within("seed", range(20))
 def test_random_text_from_the_csv_module_round_trips(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", rng.randint(20, 300))

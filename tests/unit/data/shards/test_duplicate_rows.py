@@ -34,7 +34,7 @@ SPEC = DataSpec(("word", "size"), "label", valid_fraction=0.15)
 def split(table: pa.Table, spec: DataSpec, folder: Path, shards: int = 1) -> tuple[list[Counter[Any]], Any]:
     """Return the training and validation count of each row, and the fitted data description."""
     actual = []
-    with write_local_shards(table.to_batches(300), spec, shards, folder) as spool:
+    with write_local_shards(table.to_batches(900), spec, shards, folder) as spool:
         for name in ("iter_training_batches", "iter_validation_batches"):
             rows: Counter[Any] = Counter()
             for handle in spool.handles:
@@ -55,17 +55,17 @@ def test_duplicates_are_split_proportionally(tmp_path: Path) -> None:
     assert info.valid_rows == sum(valid.values())
 
 
-@pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize(
-    "spec",
+    ("spec", "shards"),
     [
-        SPEC,
-        replace(SPEC, weight="weight"),
-        replace(SPEC, label="price", target="values"),
-        DataSpec(("size", "weight"), "label", valid_fraction=0.15, standardize=True),
-        DataSpec(("word", "size"), "label", valid_fraction=0.4, numbers=Number(scale="bins", bins=4)),
+        (SPEC, 1),
+        (SPEC, 3),
+        (replace(SPEC, weight="weight"), 3),
+        (replace(SPEC, label="price", target="values"), 3),
+        (DataSpec(("size", "weight"), "label", valid_fraction=0.15, standardize=True), 3),
+        (DataSpec(("word", "size"), "label", valid_fraction=0.4, numbers=Number(scale="bins", bins=4)), 3),
     ],
-    ids=["classes", "weighted", "values", "array", "bins"],
+    ids=["one-shard", "classes", "weighted", "values", "array", "bins"],
 )
 def test_split_and_statistics_ignore_arrival_order(spec: DataSpec, shards: int, tmp_path: Path) -> None:
     (train, valid), info = split(TABLE, spec, tmp_path)

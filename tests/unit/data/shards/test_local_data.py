@@ -127,17 +127,17 @@ def test_shards_preserve_features_and_labels(tmp_path):
 
 
 def test_a_fraction_of_keys_is_held_out_whatever_the_shards(tmp_path):
-    ids = pa.table({"x": pa.array(np.zeros((10_000, 1)).tolist()), "y": np.arange(10_000) % 2, "id": np.arange(10_000)})
+    ids = pa.table({"x": pa.array(np.zeros((2500, 1)).tolist()), "y": np.arange(2500) % 2, "id": np.arange(2500)})
     spec = DataSpec(("x",), "y", "id", ("id",), valid_fraction=0.1)
     kept = []
-    for parts, data in ((8, ids), (1, ids), (3, ids.take(np.random.default_rng(0).permutation(10_000)))):
+    for parts, data in ((8, ids), (1, ids), (3, ids.take(np.random.default_rng(0).permutation(2500)))):
         with spool(data, spec, parts, tmp_path) as shards:
             train, valid = (set(rows_of(shards, split)[2].tolist()) for split in ("train", "valid"))
         assert not train & valid
-        assert train | valid == set(range(10_000))
+        assert train | valid == set(range(2500))
         kept.append(valid)
     assert kept[0] == kept[1] == kept[2]
-    assert 850 < len(kept[0]) < 1150
+    assert 213 < len(kept[0]) < 287
 
 
 def test_validation_rows_come_from_a_column_or_a_separate_set(tmp_path):

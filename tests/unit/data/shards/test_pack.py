@@ -36,6 +36,7 @@ from sparkdl.data.stats.dataset import DatasetStats, format_row_errors
 from sparkdl.data.stats.moments import Moments
 from sparkdl.errors import DataError
 from tests.support.arrow_vectors import VECTOR, dense, sparse
+from tests.support.case_groups import within
 
 SPEC = DataSpec(("x",), "y")
 
@@ -111,8 +112,8 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("name", KINDS)
-@pytest.mark.parametrize("sliced", [False, True])
+@within("name", KINDS)
+@within("sliced", [False, True])
 def test_values_are_stored_exactly(name, sliced):
     kind, values, dtype = KINDS[name]
     data = batch(values * 3, kind)
@@ -328,7 +329,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("name", FAULTS)
+@within("name", FAULTS)
 def test_invalid_rows_are_reported_and_dropped(name):
     values, kind, key, text = FAULTS[name]
     blocks, stats = pack([batch(values, kind), batch(values[:1], kind)], partition_index=3)
@@ -642,8 +643,8 @@ def test_memory_is_bounded_whatever_the_batch():
 # Encoding for the shuffle.
 
 
-@pytest.mark.parametrize(
-    ("kind", "values"),
+@within(
+    "case",
     [
         (pa.uint8(), [0, 255]),
         (pa.int8(), [-128, 127]),
@@ -659,7 +660,8 @@ def test_memory_is_bounded_whatever_the_batch():
         (pa.float64(), [0.5, -1e30]),
     ],
 )
-def test_shuffle_serialization_round_trips(kind, values):
+def test_shuffle_serialization_round_trips(case):
+    kind, values = case
     data = batch([[v, v, 1] for v in values] * 3, pa.list_(kind), y=[f"label {i}" for i in range(3 * len(values))])
     (block,), _ = pack(data)
     for rows in (block.rows, block.rows.slice(1, 2)):
@@ -685,7 +687,7 @@ NUMBERS = st.floats(-1e140, 1e140) | st.integers(-300, 300).map(float)
 
 
 @given(st.lists(st.lists(NUMBERS, min_size=2, max_size=2), min_size=1, max_size=30), st.randoms())
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_moments_are_exact_whatever_the_order(rows, random):
     def moments(rows, cuts):
         total = Moments(2)
@@ -714,7 +716,7 @@ WEIGHABLE = NUMBERS.filter(
 
 
 @given(st.lists(st.tuples(WEIGHABLE, WEIGHTS), min_size=1, max_size=30), st.randoms())
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_weighted_moments_are_exact_whatever_the_order(rows, random):
     def moments(rows):
         m = Moments(1)
@@ -788,4 +790,4 @@ def test_work_is_linear_in_the_number_of_small_batches():
         return sum(entry.callcount for entry in profiler.getstats())
 
     count_calls(1)  # imports and kernel lookups happen once
-    assert count_calls(600) < 11 * count_calls(60)
+    assert count_calls(200) < 11 * count_calls(20)

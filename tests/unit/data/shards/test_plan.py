@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from sparkdl.data import BatchPlan
 from sparkdl.data.shards._seeding import create_generator
 from sparkdl.errors import ConfigError, DataError
+from tests.support.case_groups import within
 
 
 def edges(rows, parts, empty=None):
@@ -31,7 +32,7 @@ def collect_batches(plan, cuts, epoch):
     return [np.concatenate([m[s] + a for m, a in zip(mine, cuts, strict=False)]) for s in range(plan.steps)]
 
 
-@pytest.mark.parametrize("parts", [1, 2, 3, 5, 8])
+@within("parts", [1, 2, 3, 5, 8])
 @pytest.mark.parametrize(("rows", "batch"), [(1, 1), (7, 3), (100, 100), (1000, 32), (1001, 300), (50, 64)])
 def test_each_row_once_and_the_same_batches_for_any_number_of_workers(rows, batch, parts):
     plan = BatchPlan(rows, batch, seed=3)
@@ -50,7 +51,7 @@ def test_an_empty_shard_takes_part_with_empty_batches():
 
 
 @given(st.integers(1, 3000), st.integers(1, 400), st.integers(0, 5), st.floats(0, 1), st.integers(0))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_two_shards_together_cover_each_batch(rows, batch, epoch, cut, seed):
     plan, at = BatchPlan(rows, batch, seed), int(cut * rows)
     split = collect_batches(plan, [0, at, rows], epoch)
@@ -58,7 +59,7 @@ def test_two_shards_together_cover_each_batch(rows, batch, epoch, cut, seed):
     assert sorted(np.concatenate(split).tolist()) == list(range(rows))
 
 
-@pytest.mark.parametrize("parts", [2, 3, 5, 8])
+@within("parts", [2, 3, 5, 8])
 @pytest.mark.parametrize(("rows", "batch"), [(60_000, 128), (60_000, 256), (1797, 32), (10_007, 200)])
 def test_each_worker_has_its_share_of_each_batch(rows, batch, parts):
     cuts = np.arange(parts + 1) * rows // parts

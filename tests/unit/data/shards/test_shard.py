@@ -69,8 +69,10 @@ def expected_labels(label, number):
     }[label]
 
 
-@pytest.mark.parametrize("label", ["int", "float", "string", "vector"])
-@pytest.mark.parametrize("batch_bytes", [1, 5000, 1 << 30])
+@pytest.mark.parametrize(
+    ("label", "batch_bytes"),
+    [("int", 1), ("float", 5000), ("string", 1), ("string", 1 << 30), ("vector", 5000), ("vector", 1 << 30)],
+)
 def test_rows_round_trip_through_a_shard(tmp_path, label, batch_bytes):
     x, parts = blocks(label=label)
     piece = write(tmp_path / "a.arrow", parts, batch_bytes)

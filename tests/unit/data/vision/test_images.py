@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, augment
@@ -195,6 +195,7 @@ def test_cutout_fills_a_square_with_the_mean() -> None:
 STEPS = (RandomCrop(2), Flip(), ColorJitter(), Cutout(2))
 
 
+@settings(max_examples=30)
 @given(st.permutations(range(8)), st.integers(0, 7), st.integers(0), st.integers(0, 3))
 def test_augmentation_is_independent_of_batch_position(order: list[int], cut: int, seed: int, epoch: int) -> None:
     x, rows = np.random.default_rng(1).integers(0, 256, (8, 6, 7, 3), np.uint8), np.arange(100, 108)

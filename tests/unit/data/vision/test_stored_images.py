@@ -19,6 +19,7 @@ from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.data.vision.decode import decode_image
 from sparkdl.errors import DataError
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
+from tests.support.case_groups import within
 from tests.support.pretrained import GOLDEN
 
 GRAY = np.arange(0, 256, 4, dtype=np.uint8).reshape(8, 8)
@@ -69,7 +70,7 @@ FILES = {
 }
 
 
-@pytest.mark.parametrize("name", FILES)
+@within("name", FILES)
 def test_features_and_encoders_see_the_picture(name):
     file, gray = FILES[name]
     expected = np.dstack([gray] * 3)
@@ -78,8 +79,8 @@ def test_features_and_encoders_see_the_picture(name):
     np.testing.assert_array_equal(pretrained.ImageProcessor(8)([file])[0], expected)
 
 
-@pytest.mark.parametrize("orientation", range(1, 9))
-@pytest.mark.parametrize("form", ["JPEG", "PNG", "WEBP"])
+@within("orientation", range(1, 9))
+@within("form", ["JPEG", "PNG", "WEBP"])
 def test_exif_orientation_is_applied(orientation, form):
     file = save_oriented(orientation, form, GRAY[:5])
     expected = ImageOps.exif_transpose(Image.open(io.BytesIO(file))).convert("RGB")

@@ -24,6 +24,7 @@ from sparkdl.nn import (
     TransformerBlock,
 )
 from sparkdl.ops import attention as kernels
+from tests.support.case_groups import within
 
 RNG = np.random.default_rng(71)
 N, T, D = 3, 6, 8
@@ -68,9 +69,9 @@ def by_loops(layer: MultiHeadAttention, p: dict[str, Array], x: Array, keep: Arr
     return y
 
 
-@pytest.mark.parametrize("heads", [1, 2, 8])
-@pytest.mark.parametrize("causal", [True, False])
-@pytest.mark.parametrize("masked", [True, False])
+@within("heads", [1, 2, 8])
+@within("causal", [True, False])
+@within("masked", [True, False])
 @pytest.mark.usefixtures("blocks")
 def test_attention_matches_definition(heads: int, causal: bool, masked: bool) -> None:
     layer = MultiHeadAttention(heads, causal, 9.0 if masked else None)

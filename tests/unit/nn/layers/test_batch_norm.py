@@ -19,11 +19,12 @@ from sparkdl.ops.norm import (
     channel_sums_and_square_sums,
     compute_mean_var,
 )
+from tests.support.case_groups import within
 from tests.support.onnx_node import channels_first, channels_last, run_node
 
 RNG = np.random.default_rng(23)
 SHAPES = [(6, 3), (64, 1), (3, 4, 5, 2), (2, 3, 3, 7), (4, 8, 8, 600), (5, 2, 1500)]
-each_shape = pytest.mark.parametrize("shape", SHAPES, ids=str)
+each_shape = within("shape", SHAPES)
 
 
 @pytest.fixture(params=["one-block", "many-blocks"])
@@ -56,7 +57,7 @@ def channel_axes(x: Array) -> tuple[int, ...]:
 
 
 @each_shape
-@pytest.mark.parametrize("affine", [True, False])
+@within("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
 def test_training_matches_formula(shape: tuple[int, ...], affine: bool) -> None:
     x, p = 3 + 2 * RNG.standard_normal(shape), params(shape[-1], affine)
@@ -67,7 +68,7 @@ def test_training_matches_formula(shape: tuple[int, ...], affine: bool) -> None:
 
 
 @each_shape
-@pytest.mark.parametrize("affine", [True, False])
+@within("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
 def test_training_gradient_goes_through_the_statistics(shape: tuple[int, ...], affine: bool) -> None:
     """The gradient as the chain of x -> x - mean -> xhat -> y, each step's adjoint written out."""
@@ -193,7 +194,7 @@ def test_statistics_of_shards_add_up(cuts: tuple[int, ...]) -> None:
 
 
 @each_shape
-@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@within("dtype", [np.float32, np.float64])
 def test_channel_sum(shape: tuple[int, ...], dtype: Any) -> None:
     x = RNG.standard_normal(shape).astype(dtype)
     total = channel_sum(x)

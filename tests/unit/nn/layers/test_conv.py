@@ -11,6 +11,7 @@ from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.ops import conv
 from sparkdl.ops.conv import conv2d, conv2d_grad_data, conv2d_grad_weights
 from sparkdl.ops.window import Window, resolve_padding
+from tests.support.case_groups import within
 from tests.support.conv_cases import CASES, Case, by_loops, each_case
 from tests.support.onnx_node import channels_first, channels_last, run_node
 
@@ -88,9 +89,10 @@ def test_float32_matches_onnxruntime(case: Case) -> None:
     np.testing.assert_allclose(y, channels_last(expected), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize("size", [(5, 6), (8, 7), (1, 2)])
-@pytest.mark.parametrize(("kernel", "stride"), [((3, 3), (1, 1)), ((3, 3), (2, 2)), ((4, 4), (3, 3)), ((2, 5), (1, 2))])
-def test_same_padding_is_same_upper(size: tuple[int, int], kernel: tuple[int, int], stride: tuple[int, int]) -> None:
+@within("size", [(5, 6), (8, 7), (1, 2)])
+@within("case", [((3, 3), (1, 1)), ((3, 3), (2, 2)), ((4, 4), (3, 3)), ((2, 5), (1, 2))])
+def test_same_padding_is_same_upper(size: tuple[int, int], case: tuple[tuple[int, int], tuple[int, int]]) -> None:
+    kernel, stride = case
     layer = Conv2D(2, kernel, stride, "same", bias=False)
     x, W = RNG.standard_normal((2, *size, 3)), RNG.standard_normal((*kernel, 3, 2))
     expected = run_node(
@@ -212,8 +214,8 @@ def test_multiply_adds_and_parameters() -> None:
     assert layer.count_multiply_adds((9, 8, 4)) == 5 * 4 * 8 * 3 * 5 * 2
 
 
-@pytest.mark.parametrize(
-    ("options", "message"),
+@within(
+    "case",
     [
         ({"filters": 0}, "filters must be an integer of at least 1"),
         ({"filters": 2.5}, "filters must be an integer of at least 1"),
@@ -230,7 +232,8 @@ def test_multiply_adds_and_parameters() -> None:
         ({"padding": ((1, 1), (1, -1))}, "padding must be "),
     ],
 )
-def test_options_are_checked(options: dict[str, object], message: str) -> None:
+def test_options_are_checked(case: tuple[dict[str, object], str]) -> None:
+    options, message = case
     with pytest.raises(ValueError, match=message):
         Conv2D(**{"filters": 4, "kernel": 3} | options)  # type: ignore[arg-type]
 

@@ -20,6 +20,7 @@ from sparkdl.nn import (
     RandomNormal,
 )
 from sparkdl.ops.pad import MODES, pad2d, pad2d_grad
+from tests.support.case_groups import within
 from tests.support.onnx_node import channels_first, channels_last, run_node
 
 RNG = np.random.default_rng(23)
@@ -39,8 +40,8 @@ def run(layer: Layer, p: dict[str, np.ndarray], x: np.ndarray, dy: np.ndarray | 
     return y, layer.backward(p, cache, dy, g, Ctx(train=True)), g
 
 
-@pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("pads", [((1, 2), (3, 0)), ((0, 0), (2, 2)), ((3, 3), (4, 4)), ((0, 0), (0, 0))], ids=str)
+@within("mode", MODES)
+@within("pads", [((1, 2), (3, 0)), ((0, 0), (2, 2)), ((3, 3), (4, 4)), ((0, 0), (0, 0))])
 def test_padding_repeats_pixels_and_adds_up_their_gradients(mode: str, pads: Any) -> None:
     x, dy = RNG.standard_normal((2, 4, 5, 3)), None
     y = pad2d(x, pads, mode)

@@ -26,6 +26,7 @@ from sparkdl.nn import (
     Slice,
     Take,
 )
+from tests.support.case_groups import within
 
 X = np.concatenate([-np.logspace(-8, 1.2, 40)[::-1], [0.0], np.logspace(-8, 1.2, 40)])
 
@@ -82,8 +83,8 @@ def test_repeated_take_indices_accumulate_gradient() -> None:
     assert dx.tolist() == [[1, 0, 2]]
 
 
-@pytest.mark.parametrize(
-    ("make", "in_shape", "message"),
+@within(
+    "case",
     [
         (lambda: Clip(2, 1), (), "low must be at most high"),
         (lambda: Elementwise("sinc"), (), "function must be one of 'abs', 'acos'"),
@@ -106,6 +107,7 @@ def test_repeated_take_indices_accumulate_gradient() -> None:
         ),
     ],
 )
-def test_invalid_arguments_are_rejected(make: Any, in_shape: Any, message: str) -> None:
+def test_invalid_arguments_are_rejected(case: tuple[Any, Any, str]) -> None:
+    make, in_shape, message = case
     with pytest.raises(ValueError, match=message):
         make().out_shape(in_shape)

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl.nn import MSE, Ctx, Dense, Embedding, Flatten, Model, Sequential
+from tests.support.case_groups import within
 
 TABLE = np.arange(12.0).reshape(4, 3)
 
@@ -20,8 +21,8 @@ def gradients(layer: Embedding, x: np.ndarray, dy: np.ndarray) -> tuple[np.ndarr
     return g["E"], dx
 
 
-@pytest.mark.parametrize("dtype", [np.int8, np.uint16, np.int64, np.float32, np.float64])
-@pytest.mark.parametrize("x", [[0, 3], [[1, 1], [0, 2]], [[[3]]]], ids=["indices", "sequences", "deeper"])
+@within("dtype", [np.int8, np.uint16, np.int64, np.float32, np.float64])
+@within("x", [[0, 3], [[1, 1], [0, 2]], [[[3]]]])
 def test_rows_by_index_in_any_dtype(dtype: type, x: Any) -> None:
     at = np.array(x)
     y, _ = Embedding(4, 3).forward({"E": TABLE}, at.astype(dtype), Ctx())

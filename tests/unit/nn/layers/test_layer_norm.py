@@ -32,6 +32,7 @@ from sparkdl.nn import (
     fuse_for_inference,
 )
 from sparkdl.ops import layer_norm as kernels
+from tests.support.case_groups import within
 from tests.support.onnx_node import channels_first, run_node
 
 RNG = np.random.default_rng(41)
@@ -48,8 +49,8 @@ def params(layer: Layer, in_shape: tuple[int, ...], dtype: type = np.float64) ->
     return {name: RNG.standard_normal(s.shape).astype(dtype) for name, s in layer.declare_params(in_shape).items()}
 
 
-@pytest.mark.parametrize("shape", [(5, 7), (2, 3, 7), (2, 3, 4, 7)], ids=str)
-@pytest.mark.parametrize("affine", [True, False])
+@within("shape", [(5, 7), (2, 3, 7), (2, 3, 4, 7)])
+@within("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
 def test_layer_norm_matches_definition(shape: tuple[int, ...], affine: bool) -> None:
     layer, x = LayerNorm(eps=0.1, affine=affine), 3 + 2 * RNG.standard_normal(shape)
@@ -67,8 +68,8 @@ def test_layer_norm_matches_onnxruntime() -> None:
     np.testing.assert_allclose(layer.forward(p, x, Ctx())[0], expected, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize("groups", [1, 2, 6])
-@pytest.mark.parametrize("affine", [True, False])
+@within("groups", [1, 2, 6])
+@within("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
 def test_group_norm_matches_definition(groups: int, affine: bool) -> None:
     layer, x = GroupNorm(groups, eps=0.1, affine=affine), 3 + 2 * RNG.standard_normal((3, 4, 5, 6))

@@ -11,6 +11,7 @@ import scipy.stats
 
 from sparkdl.nn import ELU, GELU, Arctan, Arctanh, Ctx, Layer, LeakyReLU, Log, LogSigmoid, SiLU, Softplus
 from sparkdl.ops import gelu as kernels
+from tests.support.case_groups import within
 from tests.support.onnx_node import run_node
 
 X = np.array([-1e30, -1000.0, -88.0, -12.0, -3.0, -1.0, -1e-8, 0.0, 1e-8, 0.3, 1.0, 3.0, 30.0, 1000.0, 1e30])
@@ -45,9 +46,10 @@ FORMULAS: dict[str, tuple[Layer, Any, Any]] = {
 }
 
 
-@pytest.mark.parametrize(("layer", "value", "slope"), FORMULAS.values(), ids=FORMULAS)
+@within("case", FORMULAS.values())
 @dtypes
-def test_values_and_slopes_over_the_whole_range(layer: Layer, value: Any, slope: Any, dtype: type) -> None:
+def test_values_and_slopes_over_the_whole_range(case: tuple[Layer, Any, Any], dtype: type) -> None:
+    layer, value, slope = case
     with np.errstate(over="ignore", under="ignore"):
         x = X.astype(dtype)
         y, dx = run(layer, x, 2.0)

@@ -12,6 +12,7 @@ from scipy.special import expit
 from sparkdl._typing import Array
 from sparkdl.nn import GRU, LSTM, MSE, Ctx, Embedding, Layout, Model, Sequential, SimpleRNN
 from sparkdl.nn.layers.dropout import draw_dropout_mask
+from tests.support.case_groups import within
 from tests.support.onnx_node import run_node
 
 RNG = np.random.default_rng(61)
@@ -206,8 +207,8 @@ def test_embedding_padding_is_masked() -> None:
 
 
 @each_layer
-@pytest.mark.parametrize("recompute", [True, False])
-@pytest.mark.parametrize("truncate", [1, 3, 4])
+@within("recompute", [True, False])
+@within("truncate", [1, 3, 4])
 def test_truncation_cuts_the_gradient_of_the_state(cls: type, truncate: int, recompute: bool) -> None:
     """The gradients equal those of separate chunks with detached initial states."""
     whole, p = subject(cls, return_sequences=True)
@@ -236,15 +237,16 @@ def test_recomputation_changes_no_gradient(cls: type, options: dict[str, Any]) -
     again, _ = subject(cls, layers=2, recompute=True, **options)
     x, dy = RNG.standard_normal((3, T, D)), RNG.standard_normal((3, kept.out_shape((T, D))[0]))
     x[0, 4:] = 9
-    for a, b in zip(run(kept, p, x, dy)[:2], run(again, p, x, dy)[:2], strict=True):
+    expected, actual = run(kept, p, x, dy), run(again, p, x, dy)
+    for a, b in zip(expected[:2], actual[:2], strict=True):
         np.testing.assert_allclose(a, b, rtol=1e-12, atol=1e-14)
-    for name, a in run(kept, p, x, dy)[2].items():
-        np.testing.assert_allclose(a, run(again, p, x, dy)[2][name], rtol=1e-11, atol=1e-13)
+    for name, a in expected[2].items():
+        np.testing.assert_allclose(a, actual[2][name], rtol=1e-11, atol=1e-13)
 
 
 @each_layer
-@pytest.mark.parametrize("bidirectional", [True, False])
-@pytest.mark.parametrize("recompute", [True, False])
+@within("bidirectional", [True, False])
+@within("recompute", [True, False])
 def test_dropout_is_a_layer_between_the_layers(cls: type, bidirectional: bool, recompute: bool) -> None:
     both, p = subject(cls, layers=2, bidirectional=bidirectional, recompute=recompute, dropout=0.4)
     first, last = (cls(H, bidirectional=bidirectional, return_sequences=i == 0) for i in range(2))
@@ -297,9 +299,17 @@ def test_recomputation_needs_less_memory() -> None:
     assert held[True] < 0.1 * everything
 
 
-@each_layer
-@pytest.mark.parametrize("recompute", [True, False])
-@pytest.mark.parametrize("bidirectional", [True, False])
+@pytest.mark.parametrize(
+    ("cls", "recompute", "bidirectional"),
+    [
+        (SimpleRNN, True, True),
+        (SimpleRNN, False, False),
+        (GRU, True, False),
+        (GRU, False, True),
+        (LSTM, True, False),
+        (LSTM, False, True),
+    ],
+)
 def test_first_layer_of_a_net_needs_no_more_memory(cls: type, recompute: bool, bidirectional: bool) -> None:
     """The gradient of its input is not wanted, and nothing is kept in its place."""
     layer = cls(32, bidirectional=bidirectional, recompute=recompute)

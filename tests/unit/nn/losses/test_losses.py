@@ -12,6 +12,7 @@ import scipy.special
 from sparkdl._typing import Array
 from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
+from tests.support.case_groups import within
 
 LN2 = math.log(2)
 
@@ -38,8 +39,8 @@ def test_certain_and_wrong_prediction_has_a_finite_loss(dtype: type) -> None:
 
 
 @pytest.mark.parametrize("compiled", [False, True])
-@pytest.mark.parametrize("classes", [2, 7, 16, 33, 100, 1000])
-@pytest.mark.parametrize("smooth", [0.0, 0.2])
+@within("classes", [2, 7, 16, 33, 100, 1000])
+@within("smooth", [0.0, 0.2])
 def test_many_classes_with_logits_far_apart(classes: int, smooth: float, compiled: bool) -> None:
     rng = np.random.default_rng(classes)
     z, y, w = (30 * rng.standard_normal((9, classes))).astype(np.float32), rng.integers(0, classes, 9), rng.random(9)

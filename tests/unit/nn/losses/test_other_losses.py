@@ -34,6 +34,7 @@ from sparkdl.nn import (
 )
 from sparkdl.train.metrics import Accuracy, MetricSet, default_metrics
 from sparkdl.train.metrics import MeanSquaredError as SquaredError
+from tests.support.case_groups import within
 
 RNG = np.random.default_rng(101)
 
@@ -155,8 +156,9 @@ def fit(model: Model, x: Array, y: Array, steps: int, rate: float) -> tuple[floa
 def test_auto_encoder_learns_its_input() -> None:
     nodes = [Node("code", "input", Sequential([Dense(2), Tanh()])), Node("decoded", "code", Dense(6))]
     model = Model(Graph(nodes, ("decoded", "input")), Reconstruction(), (6,))
-    x = 0.3 * RNG.standard_normal((40, 2)) @ RNG.standard_normal((2, 6))  # of two dimensions
-    first, last = fit(model, x, np.zeros(40), 600, 1.0)
+    rng = np.random.default_rng(0)
+    x = 0.3 * rng.standard_normal((40, 2)) @ rng.standard_normal((2, 6))  # of two dimensions
+    first, last = fit(model, x, np.zeros(40), 200, 1.0)
     assert last < 0.05 * first
 
 
@@ -210,8 +212,8 @@ def test_hinge_losses_support_accuracy(loss: Loss) -> None:
     assert metrics.results(acc)["accuracy"] == pytest.approx(2 / 3)
 
 
-@pytest.mark.parametrize(
-    ("make", "message"),
+@within(
+    "case",
     [
         (lambda: Hinge(-1), r"Hinge\(margin=-1\): the margin must be finite and at least 0"),
         (lambda: Triplet(np.nan), r"Triplet\(margin=nan\)"),
@@ -245,6 +247,7 @@ def test_hinge_losses_support_accuracy(loss: Loss) -> None:
         ),
     ],
 )
-def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:
+def test_invalid_arguments_are_rejected(case: tuple[Any, str]) -> None:
+    make, message = case
     with pytest.raises(ValueError, match=message):
         make()

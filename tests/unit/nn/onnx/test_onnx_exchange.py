@@ -38,6 +38,7 @@ from sparkdl.nn.onnx.common import require_onnx_package
 from sparkdl.nn.onnx.write import WALKERS
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, LayerCase
+from tests.support.case_groups import within
 from tests.support.onnx_cases import outputs
 from tests.support.onnx_foreign import Foreign, close, onnx_outputs
 
@@ -85,7 +86,7 @@ def is_importable(case: LayerCase) -> bool:
     return not isinstance(case.layer, MemberDense) and not isinstance(case.in_shape, Inputs)
 
 
-@pytest.mark.parametrize("case", [c for c in LAYERS if is_exportable(c) and is_importable(c)], ids=lambda case: case.id)
+@within("case", [c for c in LAYERS if is_exportable(c) and is_importable(c)])
 def test_layer_outputs_survive_a_round_trip(case: LayerCase) -> None:
     x = case.make_x(RNG, (3, *case.in_shape)).astype(np.float32)
     check_round_trip(case.layer, case.in_shape, x)
@@ -105,7 +106,7 @@ def test_export_only_layers_match_onnx_runtime(case: LayerCase) -> None:
     close(onnx_outputs(to_onnx(model, vec), inputs), model.predict_raw(vec, x))
 
 
-@pytest.mark.parametrize("case", [c for c in LAYERS if not is_exportable(c)], ids=lambda case: case.id)
+@within("case", [c for c in LAYERS if not is_exportable(c)])
 def test_unsupported_layers_are_rejected(case: LayerCase) -> None:
     model = Model(case.layer, AnyLoss(), case.in_shape)
     reason = "masked time steps are not supported" if type(case.layer) in WALKERS else "layer type is not supported"
@@ -260,10 +261,11 @@ def test_with_channels_last_a_chain_needs_no_permute() -> None:
     assert net.layers[0] == Permute((1, 2, 0))
 
 
-@pytest.mark.parametrize(("op", "gates"), [("RNN", 1), ("LSTM", 4), ("GRU", 3)])
-@pytest.mark.parametrize("direction", ["forward", "bidirectional"])
-@pytest.mark.parametrize("all_steps", [False, True])
-def test_recurrent_operators_match_onnx_runtime(op: str, gates: int, direction: str, all_steps: bool) -> None:
+@within("case", [("RNN", 1), ("LSTM", 4), ("GRU", 3)])
+@within("direction", ["forward", "bidirectional"])
+@within("all_steps", [False, True])
+def test_recurrent_operators_match_onnx_runtime(case: tuple[str, int], direction: str, all_steps: bool) -> None:
+    op, gates = case
     f, h, ways = Foreign((5, 3)), 4, 1 + (direction == "bidirectional")
     options = {"linear_before_reset": 1} if op == "GRU" else {}
     inputs = [f.add("Transpose", "in", perm=[1, 0, 2])]

@@ -13,6 +13,7 @@ from onnx import TensorProto, helper, numpy_helper
 from sparkdl._typing import Array
 from sparkdl.nn import GELU, LSTM, MSE, Ctx, Dense, Graph, Input, Layout, Model, MultiHeadAttention, Sequential, SiLU
 from sparkdl.nn.onnx import from_onnx, to_onnx
+from tests.support.case_groups import within
 from tests.support.onnx_cases import collect_supported_cases, list_import_errors, outputs
 from tests.support.onnx_foreign import Foreign, close, onnx_outputs
 
@@ -126,7 +127,7 @@ VERSIONS: dict[str, tuple[int, Any, Build]] = {
 }
 
 
-@pytest.mark.parametrize("name", VERSIONS)
+@within("name", VERSIONS)
 def test_operators_follow_their_opset_semantics(name: str) -> None:
     check(*VERSIONS[name])
 
@@ -228,7 +229,7 @@ FORMS: dict[str, tuple[Any, Build]] = {
 }
 
 
-@pytest.mark.parametrize("name", FORMS)
+@within("name", FORMS)
 def test_tensor_arithmetic_matches_onnx_runtime(name: str) -> None:
     check(17, *FORMS[name])
 
@@ -363,8 +364,9 @@ REFUSED: list[tuple[Any, Build, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("in_shape", "build", "message"), REFUSED)
-def test_errors_name_the_operator_and_the_cause(in_shape: Any, build: Build, message: str) -> None:
+@within("case", REFUSED)
+def test_errors_name_the_operator_and_the_cause(case: tuple[Any, Build, str]) -> None:
+    in_shape, build, message = case
     f = Foreign(in_shape)
     with pytest.raises(ValueError, match=message):
         from_onnx(f.build(build(f)))
@@ -435,7 +437,7 @@ HOSTILE: dict[str, tuple[Any, str]] = {
 }
 
 
-@pytest.mark.parametrize("name", HOSTILE)
+@within("name", HOSTILE)
 def test_hostile_files_give_one_clear_error(name: str) -> None:
     source, message = HOSTILE[name]
     with pytest.raises(ValueError, match=f"^from_onnx: .*{message}"):

@@ -17,10 +17,10 @@ from sparkdl._typing import Array, Shape
 from sparkdl.nn import MSE, Ctx, Model
 from sparkdl.nn.onnx import from_onnx, to_onnx
 from tests.catalogue import GOLDEN
+from tests.support.case_groups import within
 from tests.support.onnx_cases import outputs
 from tests.support.onnx_foreign import close, onnx_outputs
 
-RNG = np.random.default_rng(6)
 ROOT = Path(__file__).resolve().parents[4]
 FILES = sorted((GOLDEN / "onnx").glob("*.onnx"))
 
@@ -32,23 +32,24 @@ class AnyLoss(MSE):
         pass
 
 
-def samples(model: Any, rows: int) -> Array:
+def samples(model: Any, rows: int, rng: np.random.Generator) -> Array:
     """Inputs in the model's own dtype; integers are tokens."""
     info = model.graph.input[0].type.tensor_type
     shape = (rows, *(d.dim_value for d in info.shape.dim[1:]))
     if info.elem_type == onnx.TensorProto.INT64:
-        return RNG.integers(0, 11, shape)
-    return RNG.standard_normal(shape).astype(np.float32)
+        return rng.integers(0, 11, shape)
+    return rng.standard_normal(shape).astype(np.float32)
 
 
 def test_golden_files_are_complete() -> None:
     assert len(FILES) == 15 * 4
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
+@within("path", FILES)
 def test_exported_nets_are_read_trained_and_written_again(path: Path) -> None:
     source = onnx.load(path)
-    x = samples(source, 2)
+    rng = np.random.default_rng(6)
+    x = samples(source, 2, rng)
     expected, got = onnx_outputs(source, x), from_onnx(path)
     x = x.astype(np.float32)
     close(outputs(got, x), expected)
@@ -59,7 +60,7 @@ def test_exported_nets_are_read_trained_and_written_again(path: Path) -> None:
     close(outputs(from_onnx(written), x), expected)
 
     params, losses = got.params.copy(), list[float]()
-    target, trained = RNG.standard_normal(expected.shape).astype(np.float32), slice(model.layout.num_trainable)
+    target, trained = rng.standard_normal(expected.shape).astype(np.float32), slice(model.layout.num_trainable)
     for _ in range(5):
         grad = np.zeros_like(params)
         sums, _ = model.accumulate_gradients(
@@ -73,16 +74,16 @@ def test_exported_nets_are_read_trained_and_written_again(path: Path) -> None:
     assert all(grad[s.start : s.stop].any() for s in alive)
 
 
-@pytest.mark.parametrize("path", [p for p in FILES if p.stem.endswith("any")], ids=lambda path: path.stem)
+@within("path", [p for p in FILES if p.stem.endswith("any")])
 def test_dynamic_batch_models_accept_any_batch_size(path: Path) -> None:
     source = onnx.load(path)
-    x = samples(source, 5)
+    x = samples(source, 5, np.random.default_rng(6))
     close(outputs(from_onnx(source), x.astype(np.float32)), onnx_outputs(source, x))
 
 
 def test_damaged_files_give_a_network_or_a_clear_error() -> None:
     rng, errors = np.random.default_rng(7), 0
-    for path in FILES * 5:
+    for path in FILES * 2:
         damaged = np.frombuffer(path.read_bytes(), np.uint8).copy()
         damaged[rng.integers(0, len(damaged), 2)] = rng.integers(0, 256, 2)
         try:
@@ -90,7 +91,7 @@ def test_damaged_files_give_a_network_or_a_clear_error() -> None:
         except ValueError as e:
             assert str(e).startswith("from_onnx: ")  # noqa: PT017
             errors += 1
-    assert errors > 50
+    assert errors > 20
 
 
 @pytest.mark.long

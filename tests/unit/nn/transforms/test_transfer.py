@@ -15,6 +15,7 @@ from sparkdl.nn.gradients import Gradients
 from sparkdl.nn.transforms.transfer import match_parameters
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, NETWORKS, LayerCase, NetworkCase
+from tests.support.case_groups import within
 
 RNG = np.random.default_rng(7)
 NET = nn.Sequential(
@@ -145,7 +146,7 @@ def test_custom_layer_can_be_frozen() -> None:
 
 
 # Evaluation, with which frozen statistics are compared, would leave out the dropout of one of them.
-@pytest.mark.parametrize("case", [c for c in LAYERS if c.id != "cnn-batch_norm-dropout"], ids=lambda case: case.id)
+@within("case", [c for c in LAYERS if c.id != "cnn-batch_norm-dropout"])
 def test_every_layer_may_be_frozen(case: LayerCase) -> None:
     """Frozen values stay bitwise unchanged. dx matches training mode, or evaluation mode for frozen statistics."""
     specs = case.layer.declare_params(case.in_shape)
@@ -180,7 +181,7 @@ def test_inference_formats_take_frozen_models() -> None:
 SEVERAL_HEADS = ("deepfm", "wide_deep")  # whose logits are added
 
 
-@pytest.mark.parametrize("case", NETWORKS, ids=lambda case: case.id)
+@within("case", NETWORKS)
 def test_zoo_heads_can_be_replaced(case: NetworkCase) -> None:
     net, other = ZOO[case.id](case.in_shape, case.classes), ZOO[case.id](case.in_shape, 7)
     if case.id in SEVERAL_HEADS:
@@ -267,7 +268,7 @@ def test_unrelated_weights_are_rejected(partial: bool) -> None:
 def test_torchvision_weights_load_for_other_classes() -> None:
     from tests.unit.nn.transforms.test_torchvision_weights import resnet_shapes
 
-    state = {name: RNG.standard_normal(s) for name, s in resnet_shapes((2, 2, 2, 2), 2, classes=1000).items()}
+    state = {name: RNG.random(s, np.float32) for name, s in resnet_shapes((2, 2, 2, 2), 2, classes=1000).items()}
     net = ZOO["resnet18"]((224, 224, 3), 5)
     for own, left in ((net, 2), (nn.replace_head(net, nn.Sequential([nn.Dense(8), nn.ReLU(), nn.Dense(5)])), 4)):
         layout = nn.Layout(own.declare_params((224, 224, 3)))

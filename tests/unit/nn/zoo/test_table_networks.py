@@ -48,17 +48,24 @@ def baskets(rng: np.random.Generator, length: int = 6) -> tuple[Array, Array]:
 
 
 def accuracy_after(net: Layer, in_shape: Inputs, task: Task, steps: int) -> float:
+    """Train for at most `steps` steps, until all held-out rows are right. Return the accuracy on them."""
     rng = np.random.default_rng(0)
     model, rule = Model(net, SoftmaxCrossEntropy(), in_shape), optim.Adam()
     vec = model.init(rng)
     state = rule.init(vec)
-    for _ in range(steps):
+    held_x, held_y = task(np.random.default_rng(1))
+
+    def measure_accuracy() -> float:
+        return float((model.predict(vec, held_x).argmax(axis=1) == held_y).mean())
+
+    for step in range(1, steps + 1):
         x, y = task(rng)
         grad = np.zeros_like(vec)
         sums, _ = model.accumulate_gradients(vec, grad, x, y, None, Ctx(train=True, rng=rng))
         rule.step(vec, grad / np.float32(sums.weight), state, 0.01, model.layout.segments)
-    x, y = task(rng)
-    return float((model.predict(vec, x).argmax(axis=1) == y).mean())
+        if step % 10 == 0 and measure_accuracy() == 1:
+            break
+    return measure_accuracy()
 
 
 PAIRED = {

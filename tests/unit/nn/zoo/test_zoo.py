@@ -44,6 +44,7 @@ from sparkdl.nn.zoo import (
     vgg11_bn,
 )
 from tests.catalogue import NETWORKS, NetworkCase
+from tests.support.case_groups import within
 
 
 def size(net: Layer, in_shape: tuple[int, ...]) -> int:
@@ -62,7 +63,7 @@ def leaves(net: Layer, in_shape: tuple[int, ...]) -> list[Layer]:
     return [leaf for _, child, shape in net.children(in_shape) for leaf in leaves(child, shape)]
 
 
-@pytest.mark.parametrize("case", NETWORKS, ids=lambda case: case.id)
+@within("case", NETWORKS)
 def test_networks_have_the_published_numbers_of_parameters(case: NetworkCase) -> None:
     net = ZOO[case.id](case.in_shape, case.classes)
     assert Layout(net.declare_params(case.in_shape)).num_trainable == case.parameters
@@ -86,8 +87,8 @@ def test_cifar_resnet_parameter_counts_match_formula(depth: int, millions: float
 IMAGE_NETS = [case.id for case in NETWORKS if len(case.in_shape) == 3]
 
 
-@pytest.mark.parametrize("name", IMAGE_NETS)
-@pytest.mark.parametrize("in_shape", [(28, 28, 1), (32, 32, 3), (224, 224, 3)], ids=str)
+@within("name", IMAGE_NETS)
+@within("in_shape", [(28, 28, 1), (32, 32, 3), (224, 224, 3)])
 def test_networks_take_small_and_large_images(name: str, in_shape: tuple[int, ...]) -> None:
     assert ZOO[name](in_shape, 10).out_shape(in_shape) == (10,)
 
@@ -264,7 +265,9 @@ def test_networks_learn_which_quadrant_is_bright(name: str) -> None:
     params = model.init(rng)
     for _ in range(40):
         grad = np.zeros_like(params)
-        sums, _ = model.accumulate_gradients(params, grad, x, y, None, Ctx(train=True, rng=rng))
+        sums, z = model.accumulate_gradients(params, grad, x, y, None, Ctx(train=True, rng=rng))
+        if (z.argmax(axis=1) == y).all() and (model.predict(params, x).argmax(axis=1) == y).all():
+            break
         params -= np.float32(0.1 / sums.weight) * grad
     assert np.mean(model.predict(params, x).argmax(axis=1) == y) == 1.0
 

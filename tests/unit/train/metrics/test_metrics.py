@@ -28,6 +28,7 @@ from sparkdl.train.metrics import (
     default_metrics,
     encode_metric,
 )
+from tests.support.case_groups import within
 
 
 def compute_metric(metric: Metric, pred: Any, y: Any, w: Any = None) -> Any:
@@ -305,7 +306,7 @@ def test_metric_set_pickles_small() -> None:
     assert len(data) < 1000
 
 
-@pytest.mark.parametrize("name", METRICS)
+@within("name", METRICS)
 def test_metrics_round_trip_through_the_codec(name: str) -> None:
     metric = decode_metric(name)
     assert decode_metric(encode_metric(metric)) == metric

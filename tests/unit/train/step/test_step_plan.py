@@ -19,6 +19,7 @@ from sparkdl.nn._step_plan import StepPlan
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.train.step.threads import MinibatchThreadPool
 from sparkdl.train.step.vector import StepVector
+from tests.support.case_groups import within
 
 COLUMNS = Inputs([Input("a", (2,), bins=4), Input("b", size=5), Input("c", (2,), size=5), Input("d", size=5)])
 
@@ -108,9 +109,9 @@ def test_local_steps_share_threads_that_end_with_the_fit(threads):
     assert not any(thread.is_alive() for thread in used - {threading.current_thread()})
 
 
-@pytest.mark.parametrize("rate", [0.0, 0.4, 1.0])
-@pytest.mark.parametrize("train", [False, True])
-@pytest.mark.parametrize("activation", [nn.ReLU(), nn.GELU()])
+@within("rate", [0.0, 0.4, 1.0])
+@within("train", [False, True])
+@within("activation", [nn.ReLU(), nn.GELU()])
 def test_fused_activation_and_dropout_equal_separate_layers(activation, train, rate):
     results = []
     for middle in (activation, nn.Sequential([activation])):  # nesting prevents the fusion

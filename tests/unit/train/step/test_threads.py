@@ -16,6 +16,7 @@ from sparkdl._typing import Array
 from sparkdl.nn import CommunicationHooks, Ctx, Model
 from sparkdl.train.step import threads as threads_module
 from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
+from tests.support.case_groups import within
 
 RNG = np.random.default_rng(5)
 
@@ -78,7 +79,7 @@ class Batch:
 
 
 @pytest.mark.parametrize("kind", NETS)
-@pytest.mark.parametrize("first", [True, False])
+@within("first", [True, False])
 def test_gradients_match_single_thread(kind: str, first: bool, threads: MinibatchThreadPool) -> None:
     batch = Batch.of(*NETS[kind])
     results = [batch.run(t, Ctx(train=True), first, start=0.25) for t in (MinibatchThreadPool(1), threads)]
@@ -107,6 +108,7 @@ def test_tiny_batch_is_not_split(threads: MinibatchThreadPool) -> None:
 
 
 @pytest.mark.usefixtures("default_thresholds")
+@pytest.mark.parametrize("threads", [2], indirect=True)
 def test_batch_is_split_only_with_enough_work(threads: MinibatchThreadPool) -> None:
     small, large = Batch.of(*NETS["images"]), Batch.of(images(64), (12, 12, 8), rows=64)
     wide = Batch.of(nn.Sequential([nn.Dense(2000), nn.Dense(2000), nn.Dense(3)]), (9,), rows=64)
