@@ -11,6 +11,8 @@ import pytest
 import sparkdl
 from sparkdl import nn
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 TOPICS = np.arange(300) % 10
 AMOUNTS = np.where(TOPICS < 2, 50.0, 10.0)
 ROWS = pd.DataFrame(
@@ -36,9 +38,16 @@ CASES = {
     "median": ("amount", {"loss": "mae"}, [10], 2),
     "quantiles": ("amount", {"loss": nn.Quantile([0.5, 0.9])}, [10, 50], 4),
 }
+QUICK_CASES = ("classes", "tags", "median")
 
 
-@pytest.mark.parametrize(("label", "options", "prior", "tolerance"), CASES.values(), ids=CASES)
+@pytest.mark.parametrize(
+    ("label", "options", "prior", "tolerance"),
+    [
+        pytest.param(*case, id=name, marks=() if name in QUICK_CASES else pytest.mark.long)
+        for name, case in CASES.items()
+    ],
+)
 def test_blank_and_unknown_text_get_the_prior(
     label: Any, options: dict[str, Any], prior: list[float], tolerance: float
 ) -> None:

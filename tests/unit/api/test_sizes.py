@@ -19,6 +19,8 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import LBFGS
 from sparkdl.train.metrics import AUC
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 QUICK: dict[str, Any] = {"training": {"epochs": 1, "dashboard": False}, "workers": 1}
 FEATURES = [f"x{i}" for i in range(13)]
 ROWS = pa.table({name: np.sin(np.arange(24) + i) for i, name in enumerate(FEATURES)} | {"y": np.arange(24) % 2})
@@ -39,6 +41,11 @@ def make_series(count: int = 4, length: int = 40) -> pa.Table:
 
 def fit(net: Any = "mlp", **options: Any) -> sparkdl.TrainedModel:
     return sparkdl.fit(ROWS, net, SPEC, **QUICK | options)
+
+
+@cache
+def fit_once() -> sparkdl.TrainedModel:
+    return fit()
 
 
 def fit_forecaster(rows: pa.Table | None = None, horizon: int = 2, **sizes: Any) -> sparkdl.TrainedModel:
@@ -86,16 +93,16 @@ REFUSED: list[tuple[str, list[int], Callable[[Any], Any]]] = [
     ("k", [0, -1], lambda n: fit_recommender().recommend(EVENTS, k=n)),
     ("k", [20], lambda n: fit_recommender().similar_items(pa.table({"item": np.arange(2_000_000)}), k=n)),
     ("workers", [-1, 10**6, HUGE], lambda n: fit(workers=n)),
-    ("workers", [-1, 10**9], lambda n: fit().evaluate(ROWS, workers=n)),
+    ("workers", [-1, 10**9], lambda n: fit_once().evaluate(ROWS, workers=n)),
     ("batch_size", [0, HUGE], lambda n: fit(training={"batch_size": n})),
     ("bags", [0, 10**6], lambda n: fit({"name": "tabular", "bags": n})),
     ("history", [10**6], lambda n: fit(strategy=LBFGS(history=n))),
     ("quantiles", [5000], lambda n: fit(loss=nn.Quantile(np.linspace(0.01, 0.99, n)), valid=ROWS)),
     ("bins", [10**9], AUC),
-    ("repeats", [0, 10**9], lambda n: fit().importance(ROWS, repeats=n)),
-    ("repeats", [10**4], lambda n: fit().importance(ROWS, metric="auc", repeats=n)),
-    ("permutations", [0, 10**9, HUGE], lambda n: fit().explain(ROWS, permutations=n)),
-    ("num_bins", [0, -1], lambda n: fit().calibration(ROWS, workers=1).curve(n)),
+    ("repeats", [0, 10**9], lambda n: fit_once().importance(ROWS, repeats=n)),
+    ("repeats", [10**4], lambda n: fit_once().importance(ROWS, metric="auc", repeats=n)),
+    ("permutations", [0, 10**9, HUGE], lambda n: fit_once().explain(ROWS, permutations=n)),
+    ("num_bins", [0, -1], lambda n: fit_once().calibration(ROWS, workers=1).curve(n)),
     ("members", [0, 10**9], lambda n: tuning.fit_ensemble(ROWS, "mlp", SPEC, members=n)),
     ("slots", [-1], lambda n: tuning.search(ROWS, "mlp", SPEC, {"training.seed": [0]}, slots=n)),
     ("ensemble", [0], lambda n: tuning.search(ROWS, "mlp", SPEC, {"training.seed": [0]}, ensemble=n)),
@@ -143,7 +150,7 @@ def test_huge_recommender_window_stands_for_all_events(tmp_path: Any) -> None:
 
 
 def test_calibration_curve_counts_each_row_once() -> None:
-    assert sum(point[2] for point in fit().calibration(ROWS, workers=1).curve(HUGE)) == len(ROWS)
+    assert sum(point[2] for point in fit_once().calibration(ROWS, workers=1).curve(HUGE)) == len(ROWS)
 
 
 def test_augmentations_larger_than_the_image() -> None:

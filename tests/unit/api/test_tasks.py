@@ -13,6 +13,8 @@ from sparkdl.errors import ConfigError, DataError, SparkdlError
 from sparkdl.tuning import fit_ensemble
 from tests.support.task_rows import FEATURES, fit_quickly, make_rows
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROWS, TEST = make_rows(), make_rows(3000, seed=1)
 
 

@@ -1,5 +1,6 @@
 """Training on text and image columns without Spark and without downloads."""
 
+import functools
 import shutil
 
 import numpy as np
@@ -14,6 +15,8 @@ from sparkdl.strategies import AllReduce, ModelAveraging, ModelParallel, Paramet
 from tests.support.pretrained import GOLDEN, make_images
 from tests.support.spark_processes import ROOT
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 TRAIN, TEST = (pd.read_parquet(ROOT / "data" / "banking" / f"{part}.parquet") for part in ("train", "test"))
 FEW = TRAIN[:64].assign(amount=np.arange(64.0), shop=list("abcd") * 16)
 SMALL = Text(hash=1 << 13, dim=16)
@@ -26,13 +29,18 @@ def fit(kind, rows=FEW, net="tabular", features=("text",), epochs=1, training=()
     return sparkdl.fit(rows, net, spec, training={"epochs": epochs, **dict(training)}, **{"workers": 1} | options)
 
 
+@functools.cache
+def fit_mixed(name):
+    return fit(KINDS[name], features=MIXED)
+
+
 def test_free_text_is_detected_and_learned_with_default_settings():
     model = fit(None, TRAIN, epochs=2)
     assert model.data.preprocess.column_kinds == {"text": Text()}
     assert model.evaluate(TEST, 1)["accuracy"] > 0.93
 
 
-@pytest.mark.parametrize("net", ["tabular", "mlp"])
+@pytest.mark.parametrize("net", ["tabular", pytest.param("mlp", marks=pytest.mark.long)])
 def test_text_and_other_columns_both_contribute(net):
     rows = TRAIN.assign(shop=np.resize(["a", "b"], len(TRAIN)))
     rows["intent"] = (rows.intent < "f").astype(str) + rows.shop
@@ -125,6 +133,20 @@ def test_resumed_fit_equals_an_uninterrupted_one(name, tmp_path):
     np.testing.assert_array_equal(resumed.predict(FEW), whole.predict(FEW))
 
 
+def fit_bag_of_words(**options):
+    def build(shape, classes):
+        nodes = [nn.Node("bag", "text", nn.EmbeddingBag(SMALL.hash, 16))]
+        return nn.Sequential([nn.Graph(nodes, ["bag", "amount"], shape.parts), nn.Dense(classes)])
+
+    rows = TRAIN[:65].assign(amount=1)
+    return fit(SMALL, rows, build, ("amount", "text"), optimizer=optim.SGD(0.5), **options)
+
+
+@pytest.fixture(scope="module")
+def densely_updated():
+    return fit_bag_of_words(training={"embedding_updates": "dense"})
+
+
 @pytest.mark.parametrize(
     "options",
     [
@@ -138,19 +160,8 @@ def test_resumed_fit_equals_an_uninterrupted_one(name, tmp_path):
     ],
     ids=["tree", "allreduce", "sharded", "server", "averaging", "pipeline", "virtual"],
 )
-def test_two_workers_match_dense_updates_on_one(options):
-    def build(shape, classes):
-        nodes = [nn.Node("bag", "text", nn.EmbeddingBag(SMALL.hash, 16))]
-        return nn.Sequential([nn.Graph(nodes, ["bag", "amount"], shape.parts), nn.Dense(classes)])
-
-    common = {
-        "net": build,
-        "features": ("amount", "text"),
-        "optimizer": optim.SGD(0.5),
-        "rows": TRAIN[:65].assign(amount=1),
-    }
-    expected = fit(SMALL, **common, training={"embedding_updates": "dense"})
-    np.testing.assert_allclose(fit(SMALL, **common, workers=2, **options).params, expected.params, atol=1e-6)
+def test_two_workers_match_dense_updates_on_one(options, densely_updated):
+    np.testing.assert_allclose(fit_bag_of_words(workers=2, **options).params, densely_updated.params, atol=1e-6)
 
 
 @pytest.mark.parametrize("tune", ["frozen", "full"])
@@ -183,12 +194,12 @@ def test_unsupported_network_and_onnx_export_are_rejected(tmp_path):
     with pytest.raises(ConfigError, match="cannot read column 'text'"):
         fit(SMALL, net="dlrm", features=MIXED)
     with pytest.raises(ValueError, match="no ONNX equivalent"):
-        fit(SMALL).save_onnx(tmp_path / "model.onnx")
+        fit_mixed("ngrams").save_onnx(tmp_path / "model.onnx")
 
 
 def test_report_shows_misclassified_texts(tmp_path):
     rows = FEW.assign(text="where is my parcel")
-    fit(SMALL, features=MIXED).report(rows).save(tmp_path / "report.html")
+    fit_mixed("ngrams").report(rows).save(tmp_path / "report.html")
     assert "where is my parcel" in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 

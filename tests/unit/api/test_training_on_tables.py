@@ -22,9 +22,11 @@ from sparkdl.optim import SGD, AdamW, WarmUp
 from sparkdl.strategies import AllReduce
 from sparkdl.train import EarlyStopping, Training
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(("age", "job", "since"), "y")
 SMALL = TabularModelPreset({"hidden": 8, "members": 2, "dim": 4})
-SHORT: dict[str, Any] = {"training": Training(epochs=2, batch_size=64), "workers": 2, "strategy": AllReduce()}
+SHORT: dict[str, Any] = {"training": Training(epochs=1, batch_size=64), "workers": 2, "strategy": AllReduce()}
 
 
 def people(rows: int = 400, jobs: str = "abc", seed: int = 0, rare: float = 0.5) -> pa.Table:
@@ -51,7 +53,7 @@ def vectors(model: sparkdl.TrainedModel, name: str = "job") -> Any:
 
 def test_a_table_trains_scores_and_is_saved(tmp_path: Path) -> None:
     recipe = TabularModelPreset({"hidden": 32, "members": 2, "dropout": 0.0})
-    model = sparkdl.fit(people(), recipe, SPEC, **{**SHORT, "training": Training(epochs=20, batch_size=32)})
+    model = sparkdl.fit(people(), recipe, SPEC, **{**SHORT, "training": Training(epochs=8, batch_size=32)})
     test = people(100, seed=1)
     p = model.predict(test)
     np.testing.assert_allclose(p.sum(axis=1), 1, rtol=1e-5)
@@ -187,18 +189,17 @@ def test_resumed_training_is_bitwise_identical(tmp_path: Path) -> None:
         settings: dict[str, Any] = {**SHORT, "training": Training(epochs=epochs, batch_size=64), "optimizer": SGD(0.1)}
         return sparkdl.fit(people(), SMALL, SPEC, checkpoints=plan, schedule=sparkdl.optim.ConstantRate(), **settings)
 
-    whole, half = run("whole", 4), run("parts", 2)
-    rest = run("parts", 4)
+    whole, half = run("whole", 2), run("parts", 1)
+    rest = run("parts", 2)
     assert 0 < rest.updates < whole.updates
     assert half.updates + rest.updates == whole.updates
     np.testing.assert_array_equal(rest.params, whole.params)
 
 
-@pytest.mark.parametrize("workers", [1, 3])
-def test_result_is_independent_of_worker_count(workers: int) -> None:
-    actual = [
-        sparkdl.fit(table, SMALL, SPEC, **{**SHORT, "workers": n, "training": Training(epochs=1)}).data
-        for table, n in ((people(), 2), (people().take(np.random.default_rng(1).permutation(400)), workers))
-    ]
-    one, other = (info.preprocess.to_json() for info in actual)
-    assert one == other
+def test_result_is_independent_of_worker_count() -> None:
+    def learn_encoding(table: pa.Table, workers: int) -> Any:
+        options = {**SHORT, "workers": workers, "training": Training(epochs=1, batch_size=400)}
+        return sparkdl.fit(table, SMALL, SPEC, **options).data.preprocess.to_json()
+
+    shuffled = people().take(np.random.default_rng(1).permutation(400))
+    assert learn_encoding(shuffled, 1) == learn_encoding(people(), 2) == learn_encoding(shuffled, 3)

@@ -43,6 +43,7 @@ def value_of(command: list[str], flag: str) -> str:
     return command[command.index(flag) + 1]
 
 
+@pytest.mark.usefixtures("_small_package")
 def test_options_pass_through_and_shipped_files_extend_the_defaults() -> None:
     Path("spark-defaults.conf").write_text(
         "# site\nspark.master yarn\nspark.submit.pyFiles = hdfs\\:///a.zip,\\\n b.py\n"
@@ -224,6 +225,7 @@ def test_dry_run_applies_the_redaction_patterns_of_the_site(
     assert [value_of(words, flag) for flag in ("--name", "--queue")] == ["***", "ml"]
 
 
+@pytest.mark.usefixtures("_small_package")
 def test_documented_cluster_recipes_build() -> None:
     text = (ROOT / "docs/clusters.md").read_text().replace("\\\n", "")
     Path("config.toml").write_text(re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0])

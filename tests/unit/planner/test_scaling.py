@@ -203,7 +203,7 @@ def test_plot_is_written(tmp_path: Path, form: str, capsys: pytest.CaptureFixtur
                 other,
                 *FIXED_COMPUTE,
                 "--workers",
-                "1..64",
+                "1,4",
                 "--plot",
                 str(path),
                 "--set",

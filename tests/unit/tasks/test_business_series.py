@@ -84,6 +84,7 @@ def test_the_trend_follows_a_growing_season_across_gaps():
     np.testing.assert_allclose(forecast_trend(history, 12, 12).median[0], truth[120:], rtol=0.04)
 
 
+@pytest.mark.long
 def test_rare_sales_have_sound_means_and_quantiles():
     rng = np.random.default_rng(0)
     rates = np.repeat([0.03, 0.3, 100], [200, 60, 40])
@@ -223,11 +224,11 @@ def test_a_fit_of_an_earlier_release_keeps_its_rules(model):
         ("bh", "2024-06-14 16:00", "B", "2024-06-14"),
     ],
 )
-@pytest.mark.parametrize("how", ["sum", "mean"])
-def test_an_incomplete_last_step_has_no_value(stamps, end, frequency, last, how):
+def test_an_incomplete_last_step_has_no_value(stamps, end, frequency, last):
     rows = pd.DataFrame({"id": "s", "t": pd.date_range(end=end, periods=200, freq=stamps), "y": 1.0})
-    result = Forecasting(replace(SPEC, frequency=frequency, aggregate=how)).open_long_rows(rows).to_pandas()
-    assert result.dropna().t.max() == pd.Timestamp(last)
+    for how in ("sum", "mean"):
+        result = Forecasting(replace(SPEC, frequency=frequency, aggregate=how)).open_long_rows(rows).to_pandas()
+        assert result.dropna().t.max() == pd.Timestamp(last), how
 
 
 @pytest.mark.parametrize(

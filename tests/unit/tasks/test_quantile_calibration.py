@@ -18,7 +18,8 @@ def test_ten_rows_beyond_a_quantile_suffice_on_both_sides(rows: int, high: float
     def fit(valid: pd.DataFrame) -> sparkdl.TrainedModel:
         loss = sparkdl.nn.Quantile([10 / rows, high])
         spec = sparkdl.DataSpec("x", "y")
-        return sparkdl.fit(train, "mlp", spec, valid=valid, loss=loss, training={"epochs": 1}, workers=1)
+        training = {"epochs": 1, "batch_size": rows}
+        return sparkdl.fit(train, "mlp", spec, valid=valid, loss=loss, training=training, workers=1)
 
     below = (valid[["y"]].to_numpy() <= fit(valid).predict(valid)).sum(axis=0)
     np.testing.assert_allclose(below, [10, rows - 10], atol=2)

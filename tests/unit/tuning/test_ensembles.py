@@ -19,6 +19,8 @@ from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning import distill, ensemble, fit_ensemble
 from tests.support.reference import blobs
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = sparkdl.DataSpec(("features",), "label", valid_fraction=0.25)
 TABLE = sparkdl.DataSpec(("age", "job"), "y")
 TABULAR = TabularModelPreset({"members": 2, "hidden": 8, "dim": 4})
@@ -112,7 +114,7 @@ def test_student_learns_teacher_predictions() -> None:
     rows = blobs(200)
     teacher = fits(rows, SPEC, [nn.Dense(3)], optimizer=Adam(0.1))[0]
     noise = rows.set_column(1, "label", [np.random.default_rng(1).integers(3, size=200)])
-    common: dict[str, Any] = {"training": Training(epochs=30, batch_size=16), "optimizer": Adam(0.05), "workers": 2}
+    common: dict[str, Any] = {"training": Training(epochs=30, batch_size=32), "optimizer": Adam(0.05), "workers": 2}
     taught = distill(teacher, noise, nn.Dense(3), soft=1.0, **common)
     p, q = teacher.predict(rows), taught.model.predict(rows)
     assert np.abs(p - q).max() < 0.05
@@ -123,6 +125,7 @@ def test_student_learns_teacher_predictions() -> None:
     assert text[-1].split() == ["parameters", "21", "21"]
 
 
+@pytest.mark.long
 def test_ensemble_distills_into_small_network() -> None:
     rows = people(400)
     teacher = fit_ensemble(rows, TABULAR, TABLE, 2, training=Training(epochs=12, batch_size=32))

@@ -51,6 +51,7 @@ def search_blobs(space: Any = None, net: Any = "mlp", rows: Any = ROWS, **settin
     return search(rows, net, SPEC, SPACE if space is None else space, **given)
 
 
+@pytest.mark.usefixtures("one_core")
 def test_best_settings_reproduce_best_model(tmp_path: Path) -> None:
     """The weights are bitwise equal, although the trial was trained in two stages."""
     halving = SuccessiveHalving(6, reduction=2, rungs=2)
@@ -73,6 +74,7 @@ def test_best_settings_reproduce_best_model(tmp_path: Path) -> None:
     assert result.best.epochs == 4
 
 
+@pytest.mark.usefixtures("one_core")
 def test_results_are_a_table_with_the_best_first() -> None:
     result = search_blobs()
     results = result.results
@@ -87,6 +89,7 @@ def test_results_are_a_table_with_the_best_first() -> None:
 
 
 @pytest.mark.parametrize("net", ["mlp", nn.zoo.mlp])
+@pytest.mark.usefixtures("one_core")
 def test_winning_baseline_reports_its_values(net: Any) -> None:
     space = {"optimizer.lr": [1e-9], "model.hidden": [[4]], "training.batch_size": [16], "loss.label_smoothing": [0.5]}
     result = search_blobs(space, net, sampler=RandomSearch(2), monitor="val_accuracy")
@@ -104,20 +107,21 @@ def test_winning_baseline_reports_its_values(net: Any) -> None:
 def test_notebook_prints_one_line_per_trial(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    search_blobs(sampler=RandomSearch(2))
+    search_blobs(sampler=RandomSearch(2), training={"epochs": 1})
     assert capsys.readouterr() == ("", "")  # non-interactive output is throttled
     shell = SimpleNamespace(config={"IPKernelApp": {}})
     monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
-    search_blobs(sampler=RandomSearch(2))
+    search_blobs(sampler=RandomSearch(2), training={"epochs": 1})
     out, err = capsys.readouterr()
     assert [line.split()[:2] for line in sorted(out.splitlines())] == [["trial", "0"], ["trial", "1"]]
     assert err == ""
 
 
+@pytest.mark.usefixtures("one_core")
 def test_same_seed_gives_the_same_trials_on_any_slots() -> None:
-    one, three = (search_blobs(slots=slots) for slots in (1, 3))
+    one, three = (search_blobs(slots=slots, training=Training(epochs=1, seed=2)) for slots in (1, 3))
     assert [(r.trial, r.score) for r in one.records] == [(r.trial, r.score) for r in three.records]
-    other = search_blobs(training=Training(epochs=4, seed=3))
+    other = search_blobs(training=Training(epochs=1, seed=3))
     assert {r.trial.values.get("optimizer.lr") for r in other.records} != {
         r.trial.values.get("optimizer.lr") for r in one.records
     }
@@ -186,6 +190,7 @@ def test_interrupted_search_resumes_without_repeating_trials(
     assert {p.name for p in (tmp_path / "search").iterdir()} == {"best", "search.json"}
 
 
+@pytest.mark.usefixtures("one_core")
 def test_folder_of_another_search_is_rejected(tmp_path: Path) -> None:
     folder = str(tmp_path / "search")
     search_blobs(folder=folder, sampler=RandomSearch(1))
@@ -290,10 +295,11 @@ def from_dict_tune(choice: Sequence[Any]) -> Any:
     return from_dict({"data": {"train": "x", "features": ["x"], "label": "y"}, "tune": table}).tune
 
 
+@pytest.mark.usefixtures("one_core")
 def test_networks_evolve_from_the_given_one(digits_folder: Path) -> None:
     spec = sparkdl.DataSpec(("pixels",), "label", shape=(8, 8, 1), scale=1 / 16, valid_fraction=0.2)
     net = nn.Sequential((nn.Conv2D(4, 3), nn.ReLU(), nn.MaxPool2D(2), nn.Flatten(), nn.Dense(10)))
-    training = Training(epochs=1, batch_size=64)
+    training = Training(epochs=1, batch_size=64, steps_per_epoch=2)
     sampler = Evolution(8, population=4)
     result = search(str(digits_folder / "train.parquet"), net, spec, {}, sampler=sampler, training=training, slots=2)
     networks = [r.trial.values["model.layers"] for r in result.records]
@@ -305,6 +311,7 @@ def test_networks_evolve_from_the_given_one(digits_folder: Path) -> None:
     ]  # type: ignore[attr-defined]
 
 
+@pytest.mark.usefixtures("one_core")
 def test_several_workers_share_a_trial() -> None:
     one, two = (search_blobs(workers=workers, sampler=RandomSearch(2)) for workers in (1, 2))
     assert [r.score for r in two.records] == pytest.approx([r.score for r in one.records], rel=1e-4)

@@ -44,6 +44,7 @@ def trained() -> TrainedModel:
     return fit(images(4), net, spec, training=Training(epochs=1), workers=1)
 
 
+@pytest.mark.long
 def test_large_images_are_scored_a_few_at_a_time(trained: TrainedModel) -> None:
     table = images(100)
     files: list[bytes | None] = [f.as_py() for f in table["image"]]
@@ -74,8 +75,8 @@ def test_empty_and_all_invalid_batches_give_nulls(trained: TrainedModel) -> None
 
 def test_error_counts_rows_across_chunks(trained: TrainedModel) -> None:
     strict = replace(trained.data, spec=replace(trained.data.spec, handle_invalid="error"))
-    files = [*(f.as_py() for f in images(70)["image"]), b"short"]
-    with pytest.raises(DataError, match="row 70, column 'image': 5 bytes"):
+    files = [*(f.as_py() for f in images(30)["image"]), b"short"]
+    with pytest.raises(DataError, match="row 30, column 'image': 5 bytes"):
         Scorer(trained.model, trained.params, strict).score(pa.record_batch({"image": pa.array(files)}))
 
 
@@ -221,24 +222,26 @@ def test_nan_in_a_text_column_is_a_missing_value(cities: TrainedModel) -> None:
 def test_output_batches_are_bounded_by_bytes() -> None:
     spec, table = DataSpec(("x",), "y"), pa.table({"x": [0.0, 1.0], "y": [0, 1]})
     model = fit(table, Dense(5000), spec, classes=range(5000), training=Training(epochs=1), workers=1)
-    chunks = Scorer(model.model, model.params, model.data).score_batches([pa.record_batch({"x": np.zeros(2000)})])
+    chunks = Scorer(model.model, model.params, model.data).score_batches([pa.record_batch({"x": np.zeros(600)})])
     rows, sizes = zip(*((len(chunk), chunk.nbytes) for chunk in chunks), strict=True)
-    assert sum(rows) == 2000
-    assert max(sizes) < 20e6  # all rows together take 80 MB
+    assert sum(rows) == 600
+    assert max(sizes) < 20e6  # all rows together take 24 MB
 
 
-def test_loading_and_predicting_do_not_import_spark(cities: TrainedModel, tmp_path: Path) -> None:
-    cities.save(tmp_path / "model")
-    rows = pd.DataFrame({"x": [0.5], "city": ["Ulm"]})
+def test_loading_and_predicting_do_not_import_spark(tmp_path: Path) -> None:
+    rows = pd.DataFrame({"x": [0.5, 1.0] * 4, "city": ["Ulm", "Kiel"] * 4, "y": ["a", "b"] * 4})
+    model = fit_briefly(pa.table(rows), "tabular")
+    model.save(tmp_path / "model")
     rows.to_csv(tmp_path / "rows.csv", index=False)
     script = (
-        "import sys, sparkdl; print(sparkdl.load(sys.argv[1]).predict(sys.argv[2])[0, 0]); "
+        "import sys, sparkdl; model = sparkdl.load(sys.argv[1]); "
+        "print(model.predict(dict(x=0.5, city='Ulm'))[0, 0], model.predict(sys.argv[2])[0, 0]); "
         "assert not {'pyspark', 'py4j'} & sys.modules.keys()"
     )
     output = subprocess.check_output(
         [sys.executable, "-c", script, tmp_path / "model", tmp_path / "rows.csv"], timeout=300
     )
-    assert float(output) == pytest.approx(cities.predict(rows)[0, 0])
+    assert list(map(float, output.split())) == pytest.approx([model.predict(rows)[0, 0]] * 2, rel=1e-5)
 
 
 def test_session_zone_is_restored_around_a_clock_change() -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import subprocess
-import sys
 from datetime import date, datetime, timezone
 from decimal import Decimal
 
@@ -15,7 +13,6 @@ import pytest
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.data import Categories, Category, Number
 from sparkdl.errors import DataError
-from tests.support.spark_processes import environment
 from tests.support.task_rows import fit_quickly, make_rows
 
 ROWS = make_rows(100).assign(when=pd.date_range("2024-01-01", periods=100, freq="31h"), constant=1.0)
@@ -59,10 +56,3 @@ def test_one_dict_equals_the_batch_path(name, kind):
         for _ in range(2):  # the second call may be cached
             np.testing.assert_equal(predict_or_fail(model, row), expected, err_msg=repr(value))
     assert "not in the data" in predict_or_fail(pickle.loads(pickle.dumps(model)), {"big": 1})
-
-
-def test_loading_and_predicting_do_not_import_pyspark(tmp_path):
-    fit_quickly(ROWS, "up", training={"epochs": 1}).save(tmp_path / "model")
-    code = "import sys, sparkdl; sparkdl.load('model').predict(dict(x=1, size=2, shop='a')); print(*sys.modules)"
-    modules = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=environment(), timeout=120)
-    assert b"pyspark" not in modules.split()

@@ -16,6 +16,8 @@ from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROWS = 6000
 
 

@@ -43,7 +43,7 @@ def _no_verdict_warnings(monkeypatch):
 
 def fit(rows, net="mlp", spec=None, **options):
     features = [name for name in rows.columns if name != "y"]
-    options = {"training": {"epochs": 2, "dashboard": False}, "workers": 1} | options
+    options = {"training": {"epochs": 2, "batch_size": 120, "dashboard": False}, "workers": 1} | options
     return sparkdl.fit(rows, net, DataSpec(features, "y", task="regression", **spec or {}), **options)
 
 
@@ -196,6 +196,7 @@ def test_init_marks_numbers_of_a_file_that_may_be_codes(tmp_path):
     assert tomllib.loads((tmp_path / "a.toml").read_text())["data"]["ambiguous"] == ["customer", "zip"]
 
 
+@pytest.mark.long
 def test_train_guesses_codes_only_where_the_other_settings_allow(tmp_path, monkeypatch):
     monkeypatch.setattr("sparkdl.cli.commands.train.needs_spark_to_train", lambda *_: False)
     ROWS[["customer", "size", "y"]].to_csv(tmp_path / "a.csv", index=False)

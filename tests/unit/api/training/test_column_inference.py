@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import functools
 import re
 from dataclasses import replace
 from zoneinfo import ZoneInfo
@@ -37,11 +38,12 @@ def _no_verdict_warnings(monkeypatch):
 
 
 def fit(data, net="mlp", weights=None, **spec):
-    """Train for one epoch on a path, or on a dict of feature columns."""
+    """Train for one step on a path, or on a dict of feature columns."""
     features = spec.pop("features", None) or list(data)
     if isinstance(data, dict):
         data = pd.DataFrame(data).assign(y=lambda rows: np.arange(len(rows)) % 2)
-    return sparkdl.fit(data, net, DataSpec(features, "y", **spec), training={"epochs": 1}, workers=1, weights=weights)
+    training = {"epochs": 1, "steps_per_epoch": 1}
+    return sparkdl.fit(data, net, DataSpec(features, "y", **spec), training=training, workers=1, weights=weights)
 
 
 def get_kinds(model):
@@ -79,31 +81,42 @@ def test_models_that_read_identifiers_as_numbers_warn_and_stay_so(tmp_path, capl
     assert fit(rows, weights=tmp_path / "m").data.shape == (2,)
 
 
+TYPED = {
+    "gaps": [np.nan, np.nan, *AMOUNTS[2:]],
+    "amounts": AMOUNTS,
+    "dates": DAYS.date,
+    "times": DAYS,
+    "instants": DAYS.tz_localize("UTC"),
+}
+
+
+@functools.cache
+def learn_encoding(typed):
+    return fit({"c": TYPED[typed]}, numbers=Number()).data.preprocess.to_json()["table"][0]["learnt"]
+
+
 @pytest.mark.parametrize(
-    ("strings", "values"),
+    ("strings", "typed"),
     [
-        ([" ", "n/a", *map(str, AMOUNTS[2:])], [np.nan, np.nan, *AMOUNTS[2:]]),
-        ([f"{x:,.2f}" for x in AMOUNTS], AMOUNTS),
-        (GERMAN, AMOUNTS),
-        ([f"{day.day}-{day:%b-%y}" for day in DAYS], DAYS.date),
+        ([" ", "n/a", *map(str, AMOUNTS[2:])], "gaps"),
+        ([f"{x:,.2f}" for x in AMOUNTS], "amounts"),
+        (GERMAN, "amounts"),
+        ([f"{day.day}-{day:%b-%y}" for day in DAYS], "dates"),
         *(
-            (DAYS.strftime(pattern), DAYS.date)
+            (DAYS.strftime(pattern), "dates")
             for pattern in ("%Y-%m-%d", "%d/%m/%Y", "%m/%d/%y", "%d%b%Y", "%b-%d-%Y", "%A, %B %dth, %Y", "%Y-%b-%d")
         ),
-        (DAYS.strftime("%d.%m.%Y %H:%M"), DAYS),
-        (DAYS.strftime("%a, %d %b %Y %H:%M:%S GMT"), DAYS.tz_localize("UTC")),
-        (DAYS.strftime("%d/%b/%Y:%H:%M:%S +0000"), DAYS.tz_localize("UTC")),
+        (DAYS.strftime("%d.%m.%Y %H:%M"), "times"),
+        (DAYS.strftime("%a, %d %b %Y %H:%M:%S GMT"), "instants"),
+        (DAYS.strftime("%d/%b/%Y:%H:%M:%S +0000"), "instants"),
     ],
-    ids=lambda column: str(column[2]),
+    ids=lambda value: value if isinstance(value, str) else value[2],
 )
-def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings, values, caplog):
+def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings, typed, caplog):
     model = fit({"c": strings})
     assert not caplog.text
-    assert (
-        model.data.preprocess.to_json()["table"][0]["learnt"]
-        == (fit({"c": values}, numbers=Number()).data.preprocess.to_json()["table"][0]["learnt"])
-    )
-    expected = model.predict(pd.DataFrame({"c": values}))
+    assert model.data.preprocess.to_json()["table"][0]["learnt"] == learn_encoding(typed)
+    expected = model.predict(pd.DataFrame({"c": TYPED[typed]}))
     np.testing.assert_array_equal(model.predict(pd.DataFrame({"c": strings})), expected)
     np.testing.assert_allclose(model.predict({"c": strings[2]}), expected[2:3], rtol=1e-5)
 
@@ -210,8 +223,11 @@ def test_a_stock_answer_does_not_hide_free_text(stock_rows, kind):
     assert type(detect_text_or_sparse_vector(pa.chunked_array([texts])) or Category()) is kind
 
 
-@pytest.mark.parametrize("others", [{}, {"x": 1.0}], ids=["alone", "beside a number"])
-@pytest.mark.parametrize("trained", [DAYS.date, DAYS, DAYS.tz_localize("Asia/Tokyo")], ids=["dates", "naive", "zone"])
+@pytest.mark.parametrize(
+    ("trained", "others"),
+    [(DAYS.date, {}), (DAYS, {"x": 1.0}), (DAYS.tz_localize("Asia/Tokyo"), {})],
+    ids=["dates", "naive, beside a number", "zone"],
+)
 def test_one_row_accepts_every_type_of_time(trained, others):
     model = fit({"t": trained, **others})
     moment = dt.datetime(2018, 3, 4)

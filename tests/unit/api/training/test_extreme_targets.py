@@ -25,10 +25,10 @@ def make_rows(wild=9_999_999.0, count=1, offset=0.0):
     return pa.table({"x": X, "y": y, "other": -X})
 
 
-def train(rows, loss="mae", label="y", spec=None, epochs=12, **options):
+def train(rows, loss="mae", label="y", spec=None, epochs=2, batch_size=600, **options):
     spec = DataSpec(["x"], label, standardize=True, **(spec or {}))
     options = {"optimizer": {"name": "adam", "lr": 0.03}, "schedule": "cosine", "workers": 1} | options
-    training = {"epochs": epochs, "batch_size": 50}
+    training = {"epochs": epochs, "batch_size": batch_size}
     return sparkdl.fit(
         rows, lambda _, n: nn.Sequential((*NET, nn.Dense(n))), spec, loss=loss, training=training, **options
     )
@@ -38,12 +38,12 @@ def train(rows, loss="mae", label="y", spec=None, epochs=12, **options):
     ("wild", "count", "offset"), [(9_999_999.0, 1, 0.0), (-1e15, 3, 0.0), (999_999.0, 30, 0.0), (0.0, 1, 1.7e9)]
 )
 def test_median_ignores_wild_labels(wild, count, offset):
-    predicted = train(make_rows(wild, count, offset)).predict(PROBES).ravel()
+    predicted = train(make_rows(wild, count, offset), epochs=12, batch_size=50).predict(PROBES).ravel()
     np.testing.assert_allclose(predicted - offset, [10, 50, 90], atol=5)
 
 
 def test_each_of_several_targets_gets_its_own_transform():
-    predicted = train(make_rows(), label=["y", "other"], epochs=20).predict(PROBES)
+    predicted = train(make_rows(), label=["y", "other"], epochs=20, batch_size=50).predict(PROBES)
     np.testing.assert_allclose(predicted / [10, -1], [[1, 1], [5, 5], [9, 9]], atol=0.6)
 
 
@@ -69,10 +69,10 @@ def test_quantiles_of_groups_that_differ_by_orders_of_magnitude():
     ],
     ids=["normal", "lognormal", "mostly zeros", "ratings", "two values"],
 )
-@pytest.mark.parametrize("loss", ["mae", "mse"])
-def test_ordinary_targets_are_only_standardized(y, loss, caplog):
-    model = train(pa.table({"x": X, "y": y}), loss, epochs=1)
-    assert isinstance(model.model.loss, nn.Standardized)
+def test_ordinary_targets_are_only_standardized(y, caplog):
+    for loss in ("mae", "mse"):
+        model = train(pa.table({"x": X, "y": y}), loss, epochs=1)
+        assert isinstance(model.model.loss, nn.Standardized), loss
     assert "extreme" not in caplog.text
 
 

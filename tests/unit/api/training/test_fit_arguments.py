@@ -60,7 +60,7 @@ def test_rows_with_ignore_index_are_excluded(net: str) -> None:
 
 
 def test_explicit_default_values_override_the_preset() -> None:
-    data = table(300)
+    data = table(60)
     assert len(fit(data, "tabular", epochs=10).history) == 10
     assert len(fit(data, "tabular", training=Training(seed=1)).history) > 10
     assert fit(data, "tabular", DataSpec(("c", "x"), "y", valid_fraction=0.0)).data.valid_rows == 0
@@ -103,7 +103,7 @@ class TestCsv:
         old, new = tmp_path / "old.csv", tmp_path / "new.csv"
         old.write_text("c,y\n" + "".join(f"{['010', 'A3'][i % 2]},{i % 2}\n" for i in range(100)))
         new.write_text("c,y\n010,0\n010,0\n")
-        model = fit(str(old), spec=DataSpec(("c",), "y"), epochs=20, optimizer=optim.Adam(0.1))
+        model = fit(str(old), spec=DataSpec(("c",), "y"), epochs=8, optimizer=optim.Adam(0.1))
         assert model.evaluate(str(new))["accuracy"] == 1.0
 
     def test_long_identifiers_are_exact_as_text(self, tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ class TestCsv:
         path.write_text("id,y\n" + "".join(f"{12345678901234567890 + i % 2},{i % 2}\n" for i in range(100)))
         columns = {"id": Category()}
         spec = DataSpec(("id",), "y", columns=columns)
-        assert fit(str(path), spec=spec, epochs=20, optimizer=optim.Adam(0.1)).evaluate(str(path))["accuracy"] == 1.0
+        assert fit(str(path), spec=spec, epochs=8, optimizer=optim.Adam(0.1)).evaluate(str(path))["accuracy"] == 1.0
 
 
 def test_oversized_vocabulary_is_rejected_before_training(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -174,7 +174,7 @@ class TestPython:
         """The sign of x determines the class. A row with a missing x gets None."""
         x = np.linspace(-1, 1, 200)
         rows = pa.table({"x": x, "side": np.where(x > 0, "right", "left")})
-        model = fit(rows, spec=DataSpec(("x",), "side", handle_invalid="skip"), epochs=30)
+        model = fit(rows, spec=DataSpec(("x",), "side", handle_invalid="skip"), epochs=5, optimizer=optim.Adam(0.03))
         assert model.predict_labels(pa.table({"x": [-0.9, 0.9]})).tolist() == ["left", "right"]
         assert model.predict_labels(pa.table({"x": [0.9, None]})).tolist() == ["right", None]
         with pytest.raises(DataError, match="predict_labels requires a classifier"):

@@ -1,5 +1,6 @@
 """The data and the model choose the hyperparameters, and the worker count follows from them."""
 
+import functools
 import logging
 from dataclasses import replace
 
@@ -22,6 +23,8 @@ from sparkdl.backends.base import TaskSlots
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, Gossip, ModelParallel, ParameterServer, TreeAggregate
+
+pytestmark = pytest.mark.usefixtures("one_core")
 
 RNG = np.random.default_rng(0)
 TABLE = pa.table({"a": RNG.normal(size=200), "b": RNG.choice(list("xyz"), 200), "y": RNG.integers(2, size=200)})
@@ -177,9 +180,16 @@ def fit_batch_norm(workers, **arguments):
     return sparkdl.fit(VECTORS, BATCH_NORM, spec, workers=workers, training=training, **arguments)
 
 
+@functools.cache
+def fit_batch_norm_on_one_worker():
+    return fit_batch_norm(1)
+
+
 @pytest.mark.parametrize(("strategy", "workers"), [(None, 2), (None, 8), (AllReduce(), 8)])
 def test_batch_norm_is_synchronized(strategy, workers):
-    np.testing.assert_allclose(fit_batch_norm(workers, strategy=strategy).params, fit_batch_norm(1).params, atol=1e-7)
+    np.testing.assert_allclose(
+        fit_batch_norm(workers, strategy=strategy).params, fit_batch_norm_on_one_worker().params, atol=1e-7
+    )
 
 
 def test_batch_norm_limits_the_workers_of_a_strategy_that_cannot_synchronize(caplog):
@@ -205,7 +215,7 @@ def test_frozen_batch_norm_does_not_limit_the_workers():
 
 @pytest.mark.parametrize("training", [{"virtual_workers": 8}, {"microbatch_size": 2}, {"batch_size": 2}], ids=str)
 def test_other_causes_of_few_rows_are_named(training, caplog):
-    fit_batch_norm(1, training=training)
+    fit_batch_norm(1, training=training | {"epochs": 1, "steps_per_epoch": 1})
     assert f"training.{next(iter(training))} leaves it 2" in caplog.text
 
 
@@ -217,6 +227,7 @@ def test_search_rejects_trial_workers_that_starve_batch_norm():
             {"features": ["x"], "label": "y", "valid_fraction": 0.2},
             {"optimizer.lr": [0.1]},
             training={"batch_size": 16},
+            sampler="grid",
             strategy="tree_aggregate",
             workers=8,
         )
@@ -244,6 +255,7 @@ def test_stored_models_and_checkpoints_keep_their_rules(few_rows_are_many, tmp_p
         assert (model.data.spec.defaults_version, optimizer) == (2, optim.AdamW)
 
 
+@pytest.mark.long
 def test_warm_start_keeps_the_categories_that_the_new_rows_lack(few_rows_are_many, tmp_path):
     first, _ = fit_table(training={"epochs": 1})
     first.save(tmp_path / "model")

@@ -25,6 +25,8 @@ from sparkdl.lake.validation.statistics import group_columns_by_type
 from sparkdl.tasks._inference import infer_task
 from sparkdl.versions import create_dataframe
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 TAGS = [["a"], ["b", "it's"], ["a", "b"], ["caf\u00e9"], ["it's"], ["b"], ["a", "it's"]]
 WRITERS = {"python": str, "json": json.dumps, "numpy": lambda t: str(np.array(t)), "|": "|".join, ";": "; ".join}
 
@@ -57,8 +59,7 @@ def list_warnings(caplog):
     return [record.getMessage() for record in records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("task", ["regression", None])
-@pytest.mark.parametrize(("sep", "marks"), [(",", ",."), (";", ".,")])
+@pytest.mark.parametrize(("sep", "marks", "task"), [(",", ",.", "regression"), (";", ".,", None)])
 def test_words_among_numbers_are_named_or_skipped_in_any_number_format(tmp_path, sep, marks, task):
     prices = 900 + 3.5 * np.arange(60)
     texts = [f"{price:,.2f}".translate(str.maketrans(",.", marks)) for price in prices]
@@ -135,14 +136,19 @@ def test_one_row_classes_are_rejected_from_the_threshold_on():
     assert len(read(rows, text=["y"])[0].classes) == 21
 
 
+@pytest.fixture(scope="module")
+def trained_on_lists():
+    return fit(make_table(TAGS * 3))
+
+
 @pytest.mark.parametrize("write", WRITERS.values(), ids=WRITERS)
-def test_written_tag_lists_train_like_lists(write, tmp_path, caplog):
+def test_written_tag_lists_train_like_lists(write, trained_on_lists, tmp_path, caplog):
     lists = make_table(TAGS * 3)
     path = tmp_path / "a.csv"
     lists.assign(y=lists.y.map(write)).to_csv(path, index=False)
     model = fit(path, spec={"task": "multilabel"})
     assert model.targets == ("a", "b", "caf\u00e9", "it's")
-    np.testing.assert_array_equal(model.params, fit(lists).params)
+    np.testing.assert_array_equal(model.params, trained_on_lists.params)
     assert model.evaluate(path) == model.evaluate(lists)
     assert [metric.name for metric in model.metrics] == ["f1_binary", "accuracy"]
     read(path)

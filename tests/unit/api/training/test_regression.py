@@ -21,6 +21,7 @@ X = np.random.default_rng(0).normal(size=(300, 3))
 ARRAY = DataSpec(("x",), "y", key=("id",))  # which gives the rows the same order, whatever the values
 SMALL = TabularModelPreset({"members": 2, "hidden": 16, "dim": 4})
 TRAINING = Training(epochs=12, batch_size=20)
+BRIEF = Training(epochs=1, batch_size=100)
 
 
 def table(mean: float = 0.0, std: float = 1.0) -> pa.Table:
@@ -75,10 +76,10 @@ def test_each_target_is_standardized_separately() -> None:
 
 def test_standardization_is_optional_and_skips_bounded_outputs() -> None:
     rows = table(3.0, 0.5)
-    plain = trained(rows, spec=replace(ARRAY, standardize_target=False))
+    plain = trained(rows, spec=replace(ARRAY, standardize_target=False), training=BRIEF)
     assert plain.model.loss == nn.MSE()
-    assert trained(rows, nn.Dense(1, bias=False)).model.loss == nn.MSE()  # which is 0 for x = 0
-    bounded = trained(rows, [nn.Dense(1), nn.ReLU()])
+    assert trained(rows, nn.Dense(1, bias=False), training=BRIEF).model.loss == nn.MSE()  # which is 0 for x = 0
+    bounded = trained(rows, [nn.Dense(1), nn.ReLU()], training=BRIEF)
     assert bounded.model.loss == nn.MSE()
     assert bounded.data.target_scale is None
     assert bounded.predict(rows).min() >= 0
@@ -86,17 +87,18 @@ def test_standardization_is_optional_and_skips_bounded_outputs() -> None:
 
 def test_target_scale_survives_saving_fine_tuning_and_ensembling(tmp_path: Path) -> None:
     rows, others = table(1000, 50), table(5000, 10)
-    first, second = trained(rows), trained(others)
+    first, second = trained(rows, training=BRIEF), trained(others, training=BRIEF)
     first.save(str(tmp_path / "model"))
     loaded = sparkdl.load(str(tmp_path / "model"))
     np.testing.assert_array_equal(loaded.predict(rows), first.predict(rows))
-    further = trained(others, weights=str(tmp_path / "model"), training=Training(epochs=1))
+    further = trained(others, weights=str(tmp_path / "model"), training=BRIEF)
     assert further.data.target_scale == first.data.target_scale
     both = ensemble([first, second])
     mean = (first.predict(rows) + second.predict(rows)) / 2
     np.testing.assert_allclose(both.predict(rows), mean, rtol=1e-5)
 
 
+@pytest.mark.long
 def test_distillation_learns_large_targets() -> None:
     rows = table(1000, 50)
     result = distill(trained(rows, SMALL), rows, "mlp", training=TRAINING, strategy="tree_aggregate", workers=1)
@@ -107,7 +109,7 @@ def test_distillation_learns_large_targets() -> None:
 def test_onnx_export_preserves_large_targets(net: Any, tmp_path: Path) -> None:
     runtime = pytest.importorskip("onnxruntime")
     rows = table(1e9, 1)
-    model = trained(rows, net, training=Training(epochs=2))
+    model = trained(rows, net, training=BRIEF)
     model.save_onnx(str(tmp_path / "model.onnx"))
     session = runtime.InferenceSession(str(tmp_path / "model.onnx"), providers=["CPUExecutionProvider"])
     features = {"x": X} if net == "mlp" else {"a": X[:, :1], "b": X[:, 1:2]}

@@ -100,12 +100,18 @@ def test_checkpoint_of_a_different_run_is_rejected(
     for remedy in ("another checkpoint folder", 'resume="never"', f'"{plan.folder}"'):
         assert remedy in str(e.value)
     assert sorted(tmp_path.rglob("*")) == before
-    assert fit(checkpoints=replace(plan, resume="never"), **changes).updates > 0
 
 
-def test_resume_allows_changes_that_do_not_affect_weights(plan: CheckpointPlan) -> None:
+def test_resume_never_replaces_the_checkpoint_of_a_different_run(plan: CheckpointPlan, finished: Path) -> None:
+    shutil.copytree(finished, plan.folder)
+    assert (
+        fit(blobs("abc"), epochs=2, checkpoints=replace(plan, resume="never"), optimizer=optim.SGD(0.03)).updates == 12
+    )
+
+
+def test_resume_allows_changes_that_do_not_affect_weights(plan: CheckpointPlan, finished: Path) -> None:
     whole = fit(epochs=5)
-    fit(checkpoints=plan)
+    shutil.copytree(finished, plan.folder)
     metrics = (sparkdl.train.METRICS["accuracy"](),)
     data = blobs().take(np.random.default_rng(1).permutation(60))
     training = Training(5, batch_size=10, validate_every=2, on_nonfinite="skip")
@@ -148,9 +154,9 @@ def test_early_stopped_fit_resumes_only_with_a_looser_rule(plan: CheckpointPlan)
 
 
 def test_explicit_resume_folder_allows_differences(
-    plan: CheckpointPlan, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    plan: CheckpointPlan, finished: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    fit(checkpoints=plan)
+    shutil.copytree(finished, plan.folder)
     further = CheckpointPlan(str(tmp_path / "further"), resume=plan.folder)
     with pytest.raises(ConfigError, match=r"has completed 3 epochs, and training\.epochs is 3\. Increase"):
         fit(checkpoints=further)
@@ -162,15 +168,17 @@ def test_explicit_resume_folder_allows_differences(
     assert fit(blobs(shift=5.0), **options).updates == 11  # resumes from the checkpoint, not the initial weights
 
 
-def test_explicit_resume_allows_a_new_optimizer_and_schedule(plan: CheckpointPlan, tmp_path: Path) -> None:
-    fit(checkpoints=plan)
+def test_explicit_resume_allows_a_new_optimizer_and_schedule(
+    plan: CheckpointPlan, finished: Path, tmp_path: Path
+) -> None:
+    shutil.copytree(finished, plan.folder)
     options: dict[str, Any] = {"optimizer": optim.SGD(0.01, momentum=0.9), "schedule": optim.OnPlateau("loss")}
     assert fit(epochs=5, checkpoints=replace(plan, resume=plan.folder), **options).updates == 12
     assert fit(epochs=6, checkpoints=plan, **options).updates == 6
 
 
 def test_fine_tuning_keeps_scaling_and_classes(tmp_path: Path) -> None:
-    old = fit(epochs=20)
+    old = fit(epochs=8)
     old.save(str(tmp_path / "old"))
     assert old.evaluate(blobs())["accuracy"] > 0.95
     still = {"optimizer": optim.SGD(1e-12), "epochs": 1, "weights": str(tmp_path / "old")}
@@ -200,7 +208,7 @@ def test_fine_tuning_keeps_the_tabular_architecture(
         a, b = rng.standard_normal(rows), rng.choice(["u", "v"], rows)
         return pa.table({"a": a, "b": b, "y": a > 0 if loss is None else spread * a})
 
-    model = sparkdl.fit(table(200, 1.0), "tabular", spec, loss=loss, training=Training(2), workers=1)
+    model = sparkdl.fit(table(200, 1.0), "tabular", spec, loss=loss, training=Training(1), workers=1)
     x = table(10, 1.0)
     for rows, spread in ((40, 100.0), (300, 0.01), (50, 7.0)):
         model.save(str(tmp_path / "model"), overwrite=True)
@@ -220,7 +228,7 @@ def test_safetensors_file_supplies_only_weights(tmp_path: Path, caplog: pytest.L
 
 
 def test_fine_tuning_rejects_different_scaling(tmp_path: Path) -> None:
-    fit().save(str(tmp_path / "old"))
+    fit(epochs=1).save(str(tmp_path / "old"))
     with pytest.raises(ConfigError, match=r"data\.scale is 2\.0, .* 1\.0"):
         fit(spec=replace(SPEC, scale=2.0), weights=str(tmp_path / "old"))
     assert fit(spec=replace(SPEC, standardize=False), weights=str(tmp_path / "old")).data.preprocess.mean is not None
@@ -229,8 +237,8 @@ def test_fine_tuning_rejects_different_scaling(tmp_path: Path) -> None:
 def test_resume_rejects_different_initial_weights(plan: CheckpointPlan, tmp_path: Path) -> None:
     for seed in (1, 2):
         fit(training=Training(1, seed=seed)).save(str(tmp_path / str(seed)))
-    fit(checkpoints=plan, weights=str(tmp_path / "1"))
-    assert fit(checkpoints=plan, weights=str(tmp_path / "1"), epochs=4).updates == 6
+    fit(checkpoints=plan, weights=str(tmp_path / "1"), epochs=1)
+    assert fit(checkpoints=plan, weights=str(tmp_path / "1"), epochs=2).updates == 6
     with pytest.raises(ConfigError, match=r"model\.weights was \"weights \w{8}\", is \"weights \w{8}\""):
         fit(checkpoints=plan, weights=str(tmp_path / "2"))
 
@@ -254,12 +262,13 @@ class TestTabular:
         x = np.sin(np.arange(500.0))
         old, new = (pa.table({"x": x, "v": 10 * x + shift}) for shift in (0, 100))
         spec = sparkdl.DataSpec(("x",), "v")
-        first = sparkdl.fit(old, "tabular", spec, loss=nn.MSE(), training=Training(epochs=3), workers=1)
+        first = sparkdl.fit(old, "tabular", spec, loss=nn.MSE(), training=Training(epochs=1), workers=1)
         first.save(str(tmp_path / "first"))
         options: dict[str, Any] = {"loss": nn.MSE(), "optimizer": optim.SGD(1e-12), "training": Training(epochs=1)}
         second = sparkdl.fit(new, "tabular", spec, weights=str(tmp_path / "first"), workers=1, **options)
         np.testing.assert_allclose(second.predict(old), first.predict(old), rtol=1e-4, atol=1e-4)
 
+    @pytest.mark.long
     def test_layer_sizes_are_kept_with_fewer_rows(self, tmp_path: Path) -> None:
         """The preset's sizes change at 10,000 rows."""
         spec, training = sparkdl.DataSpec(("x",), "y"), Training(epochs=1, batch_size=2000)

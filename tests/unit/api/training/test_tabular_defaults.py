@@ -13,6 +13,8 @@ from sparkdl import nn
 from sparkdl.errors import ConfigError, DataError
 from tests.support import releases
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SMALL = {"name": "tabular", "hidden": 32, "members": 2}
 ONE_EPOCH = {"epochs": 1}
 
@@ -42,6 +44,7 @@ def plan(columns, spec=None, **arguments):
 
 
 @pytest.mark.parametrize("shops", [1000, 100])
+@pytest.mark.long
 def test_unseen_category_gets_the_base_rate(shops, rng):
     shop = rng.integers(shops, size=3000)
     model = fit({"shop": [f"s{i}" for i in shop], "y": shop % 20 == 0})
@@ -52,7 +55,7 @@ def test_unseen_category_gets_the_base_rate(shops, rng):
 
 def test_category_dropout_is_the_same_for_any_number_of_workers(rng):
     rows = pd.DataFrame({"shop": rng.choice(list("abcdefghij"), 200), "y": rng.normal(size=200)})
-    options = {"loss": "mse", "strategy": "tree_aggregate", "training": {"epochs": 3, "dtype": "float64"}}
+    options = {"loss": "mse", "strategy": "tree_aggregate", "training": {"epochs": 2, "dtype": "float64"}}
     one, two = (fit(rows, workers=workers, **options).params for workers in (1, 2))
     np.testing.assert_allclose(one, two, atol=1e-9)
     assert not np.allclose(one, fit(rows, {"category_dropout": 0.0}, **options).params)

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.usefixtures("one_core")
 
 FEATURES = ["user", "item_id", "x"]
 SHORT = {"epochs": 2, "batch_size": 64}
+BRIEF = {"epochs": 1, "batch_size": 512}
 EFFECTS = np.random.default_rng(0).normal(size=1000)
 
 
@@ -49,6 +50,11 @@ NEW.loc[:4, "user"] = ["stranger", None, "u1", "u2", "u3"]
 def fit(rows, net="tabular", spec=(), **options):
     spec = DataSpec(FEATURES, **{"label": "y", "task": "regression", **dict(spec)})
     return sparkdl.fit(rows, net, spec, **{"training": SHORT, "workers": 1, **options})
+
+
+def fit_briefly(rows, net="tabular", spec=(), **options):
+    """Fit with a few updates, for tests that only look at the network's inputs."""
+    return fit(rows, net, spec, training=BRIEF, **options)
 
 
 def encode(model, rows):
@@ -75,8 +81,12 @@ def model():
     return fit(ROWS)
 
 
-def test_rare_values_are_learned_and_the_setting_switches_that_off(model):
-    plain = fit(ROWS, spec={"target_statistics": False})
+@pytest.fixture(scope="module")
+def plain():
+    return fit(ROWS, spec={"target_statistics": False})
+
+
+def test_rare_values_are_learned_and_the_setting_switches_that_off(model, plain):
     assert get_statistics(model.data).groups == ((1, 0), (2, 0), (1, 2))
     assert get_statistics(plain.data) is None
     assert measure(model, NEW) < 0.4 * measure(plain, NEW)
@@ -95,14 +105,14 @@ def test_rare_values_are_learned_and_the_setting_switches_that_off(model):
     ],
 )
 def test_other_fits_do_without(rows, net, spec):
-    info = fit(rows, net, spec, training={"epochs": 1, "batch_size": 512}).data
+    info = fit_briefly(rows, net, spec).data
     assert "statistics" not in info.to_json()["preprocess"]
     assert "target_statistics" not in info.to_json()["spec"]
     assert info.preprocess.value_counts is None
 
 
 def test_the_setting_applies_to_other_networks_and_is_checked(model, tmp_path):
-    assert get_statistics(fit(ROWS, "mlp", {"target_statistics": True}).data) is not None
+    assert get_statistics(fit_briefly(ROWS, "mlp", {"target_statistics": True}).data) is not None
     with pytest.raises(ConfigError, match="with one label"):
         fit(ROWS.assign(z=1.0), spec={"target_statistics": True, "label": ["y", "z"]})
     with pytest.raises(ConfigError, match=r"data\.target_statistics must be one of"):
@@ -117,7 +127,7 @@ def test_scored_rows_get_the_weighted_means_of_the_training_rows(classes):
     rows = ROWS.assign(y=ROWS["y"].rank().astype(int) % classes, w=np.resize([0, 10, 10, 10, 30], len(ROWS)))
     rows["later"] = rows.index >= 1200
     spec = {"task": "classification", "weight": "w", "valid_column": "later", "target_statistics": True}
-    trained = fit(rows, spec=spec)
+    trained = fit_briefly(rows, spec=spec)
     targets = get_statistics(trained.data).targets
     assert len(targets.classes) == (1 if classes == 2 else 3)
     train = rows[:1200]
@@ -150,8 +160,8 @@ def test_random_labels_of_nearly_unique_ids_stay_at_chance(copies):
 
 def test_a_replayed_row_does_not_read_its_label(tmp_path):
     def read_inputs(rows):
-        fit(rows, spec={"valid_fraction": 0.0}).save(tmp_path / "model", overwrite=True)
-        info = fit(rows[:500], spec={"valid_fraction": 0.0}, weights=tmp_path / "model").data
+        fit_briefly(rows, spec={"valid_fraction": 0.0}).save(tmp_path / "model", overwrite=True)
+        info = fit_briefly(rows[:500], spec={"valid_fraction": 0.0}, weights=tmp_path / "model").data
         shards = materialize_shards(rows[:1], info.evaluation_spec, preprocess=info.preprocess, workers=1)
         with shards as (_, written), closing(ShardReader(written.handles[0], info)) as reader:
             return select_statistics(info, reader.read_training_batch(np.arange(1))[0])
@@ -189,7 +199,7 @@ def test_hidden_categories_prepare_the_network_for_unseen_values():
 
 def test_the_sums_do_not_depend_on_the_workers_or_the_order():
     rows = ROWS.assign(w=np.random.default_rng(0).random(len(ROWS)))
-    one, other = fit(rows, spec={"weight": "w"}), fit(rows[::-1], spec={"weight": "w"}, workers=5)
+    one, other = fit_briefly(rows, spec={"weight": "w"}), fit_briefly(rows[::-1], spec={"weight": "w"}, workers=5)
     assert get_statistics(one.data).to_json() == get_statistics(other.data).to_json()
 
 
@@ -219,7 +229,7 @@ def test_all_ways_of_scoring_agree(model, tmp_path):
 def test_numbers_that_may_be_codes_get_statistics():
     rows, new = (each.dropna().query("user != 'stranger'") for each in (draw(3, 4000), NEW))
     rows, new = (each.assign(user=each["user"].str[1:].astype(int)) for each in (rows, new))
-    trained = fit(rows, spec={"ambiguous": "user"})
+    trained = fit_briefly(rows, spec={"ambiguous": "user"})
     assert "user:category" in get_statistics(trained.data).vocabularies
     expected = trained.predict(new).ravel()
     np.testing.assert_allclose(trained.predict(pa.table(new).to_pylist()[0]).item(), expected[0], atol=1e-5)
@@ -240,7 +250,7 @@ def test_explanations_credit_the_columns(model):
 
 def test_fine_tuning_learns_new_values_and_counts_no_row_twice(model, tmp_path):
     model.save(tmp_path / "model")
-    assert count_rows(fit(ROWS, weights=tmp_path / "model")) == count_rows(model)
+    assert count_rows(fit_briefly(ROWS, weights=tmp_path / "model")) == count_rows(model)
     tuned = fit(pd.concat([ROWS[:500], draw(5, first_user=300)]), weights=tmp_path / "model")
     later = draw(6, 300, first_user=300)
     assert measure(tuned, later) < 0.3 * measure(model, later)
@@ -249,19 +259,18 @@ def test_fine_tuning_learns_new_values_and_counts_no_row_twice(model, tmp_path):
 def test_fine_tuning_never_mixes_the_sums_of_two_labels(model, tmp_path, caplog):
     model.save(tmp_path / "model")
     rows = ROWS[:500].assign(z=-ROWS["y"])
-    tuned = fit(rows, spec={"label": "z"}, weights=tmp_path / "model")
+    tuned = fit_briefly(rows, spec={"label": "z"}, weights=tmp_path / "model")
     assert count_rows(tuned) == tuned.data.train_rows
     assert "keep the label's name 'y'" in caplog.text
     with pytest.raises(ConfigError, match="model does not fit the data"):
-        fit(rows, spec={"label": ["y", "z"]}, weights=tmp_path / "model")
+        fit_briefly(rows, spec={"label": ["y", "z"]}, weights=tmp_path / "model")
 
 
-@pytest.mark.parametrize("setting", [None, False])
 @pytest.mark.parametrize("file", ["", "weights.safetensors"])
-def test_fine_tuning_keeps_the_inputs(tmp_path, setting, file):
-    first = fit(ROWS, spec={"target_statistics": setting})
-    first.save(tmp_path / "model")
-    assert fit(ROWS, weights=tmp_path / "model" / file).data.shape == first.data.shape
+def test_fine_tuning_keeps_the_inputs(model, plain, tmp_path, file):
+    for first in (model, plain):
+        first.save(tmp_path / "model", overwrite=True)
+        assert fit_briefly(ROWS, weights=tmp_path / "model" / file).data.shape == first.data.shape
 
 
 @pytest.mark.long
@@ -314,23 +323,23 @@ def test_spark_and_the_estimator_give_the_same_statistics(spark, model):
 
 def test_a_value_with_statistics_but_no_embedding_is_not_reported_as_unseen():
     rows = draw(1, 3000).assign(user=lambda rows: [f"u{i // 2}" if i < 2900 else f"once{i}" for i in range(len(rows))])
-    model = fit(rows, spec={"target_statistics": True, "valid_fraction": 0.0, "min_category_count": 2})
+    model = fit_briefly(rows, spec={"target_statistics": True, "valid_fraction": 0.0, "min_category_count": 2})
     assert "once2950" not in model.data.preprocess.features[0].vocabulary.values.to_pylist()
     scored = rows.iloc[:4].assign(user=["u1", "once2950", "stranger", None])
     assert model.measure_unseen_categories(scored)["user"] == 0.25
 
 
-def test_fine_tuning_warns_that_it_cannot_add_statistics(tmp_path, caplog):
-    fit(ROWS, spec={"target_statistics": False}).save(tmp_path / "model")
-    tuned = fit(ROWS, spec={"target_statistics": True}, weights=tmp_path / "model")
+def test_fine_tuning_warns_that_it_cannot_add_statistics(plain, tmp_path, caplog):
+    plain.save(tmp_path / "model")
+    tuned = fit_briefly(ROWS, spec={"target_statistics": True}, weights=tmp_path / "model")
     assert get_statistics(tuned.data) is None
     assert "data.target_statistics has no effect" in caplog.text
 
 
 def test_the_keys_count_against_the_limit_of_the_vocabularies(monkeypatch):
-    encoder = fit(ROWS, spec={"target_statistics": True}).data.preprocess
+    encoder = fit_briefly(ROWS, spec={"target_statistics": True}).data.preprocess
     assert list(encoder.statistics.vocabularies) == ["user", "item_id"]
     embedded = sum(f._vocabulary.values.nbytes for f in encoder.features if f._vocabulary)
     limit = embedded + encoder.statistics.vocabularies["user"].values.nbytes + 200
     monkeypatch.setattr(sparkdl.limits, "MAX_VOCABULARY_BYTES", limit)
-    assert list(get_statistics(fit(ROWS, spec={"target_statistics": True}).data).vocabularies) == ["user"]
+    assert list(get_statistics(fit_briefly(ROWS, spec={"target_statistics": True}).data).vocabularies) == ["user"]

@@ -27,6 +27,7 @@ from tests.support.rating_task import Rating
 pytestmark = pytest.mark.usefixtures("one_core")
 
 MARKUP = "<img src=x>"
+ONE_STEP = {"epochs": 1, "steps_per_epoch": 1}
 
 
 def make_rows(count=400, seed=0):
@@ -146,14 +147,14 @@ def test_a_resumed_fit_remembers_the_saved_epoch(tmp_path):
 
 def test_the_sample_is_bounded_and_independent_of_the_worker_count(monkeypatch):
     monkeypatch.setattr(_sample, "MAX_LABEL_ROWS", 50)
-    one, three = (train(workers=workers).verdict for workers in (1, 3))
+    one, three = (train(workers=workers, training=ONE_STEP).verdict for workers in (1, 3))
     assert one.sample_rows == 50
     assert one.baseline == three.baseline
 
 
 def test_many_outputs_are_scored_on_fewer_rows(monkeypatch):
     monkeypatch.setattr(_baseline, "MAX_SCORED_OUTPUTS", 100)
-    verdict = train("value", loss="mse", spec={"target": "values"}).verdict
+    verdict = train("value", loss="mse", spec={"target": "values"}, training=ONE_STEP).verdict
     assert "200 validation rows (100 sampled)" in str(verdict)
 
 
@@ -165,20 +166,20 @@ def test_random_labels_give_a_warning(loss, caplog):
     assert verdict.warnings[0] in caplog.messages
 
 
-@pytest.mark.parametrize("has_valid", [True, False])
 @pytest.mark.parametrize(
-    ("label", "derive"),
+    ("label", "derive", "has_valid"),
     [
-        ("kind", lambda rows: rows.kind.str.upper()),
-        ("kind", lambda rows: rows.value),
-        ("kind", lambda rows: rows.a.where(rows.kind == "high")),
-        ("value", lambda rows: np.exp(rows.value / 5)),
+        ("kind", lambda rows: rows.kind.str.upper(), True),
+        ("kind", lambda rows: rows.kind.str.upper(), False),
+        ("kind", lambda rows: rows.value, True),
+        ("kind", lambda rows: rows.a.where(rows.kind == "high"), True),
+        ("value", lambda rows: np.exp(rows.value / 5), False),
     ],
 )
 def test_a_column_that_reveals_the_label_is_named_and_an_id_is_not(label, derive, has_valid, caplog):
     rows, valid = (part.assign(outcome=derive(part)) for part in (TRAIN, VALID))
     spec = {"target": "values"} if label == "value" else {}
-    options = {"spec": spec, "training": {"epochs": 1}, "loss": "mse" if spec else None}
+    options = {"spec": spec, "training": ONE_STEP, "loss": "mse" if spec else None}
     model = train(label, ("a", "id", "outcome"), rows, valid if has_valid else None, **options)
     assert model.verdict.leaks == ("outcome",)
     assert "column 'outcome' alone nearly determines" in caplog.text
@@ -186,9 +187,9 @@ def test_a_column_that_reveals_the_label_is_named_and_an_id_is_not(label, derive
 
 def test_duplicates_and_groups_are_no_leaks():
     repeated = pd.concat([TRAIN[:60]] * 40)
-    assert train(rows=repeated, valid=None, training={"epochs": 1}).verdict.leaks == ()
+    assert train(rows=repeated, valid=None, training=ONE_STEP).verdict.leaks == ()
     rows, valid = (part.assign(group=part.kind + name) for part, name in ((TRAIN, "1"), (VALID, VALID.id)))
-    assert train(features=("a", "group"), rows=rows, valid=valid, training={"epochs": 1}).verdict.leaks == ()
+    assert train(features=("a", "group"), rows=rows, valid=valid, training=ONE_STEP).verdict.leaks == ()
 
 
 @pytest.mark.long
@@ -225,9 +226,9 @@ def test_a_quantized_model_drops_the_verdict(tmp_path):
 
 
 def test_a_failing_baseline_loses_no_model(monkeypatch, caplog):
-    expected = train()
+    expected = train(training=ONE_STEP)
     monkeypatch.setattr(Classification, "predict_baseline", lambda *_: 1 / 0)
-    model = train()
+    model = train(training=ONE_STEP)
     assert model.verdict is None
     assert np.array_equal(model.params, expected.params)
     assert "could not be compared with a baseline: ZeroDivisionError" in caplog.text

@@ -229,6 +229,7 @@ def test_a_newer_state_is_refused(tmp_path):
         nights.run(2)
 
 
+@pytest.mark.long
 def test_a_registry_keeps_the_holdout_policy_until_it_is_told_to_adapt(tmp_path):
     nights = Nights(tmp_path, {day: line(day) for day in range(1, 7)}, training={"epochs": 3})
     windows = [{"policy": "holdout"}, {}, {"policy": "adaptive"}, {}]

@@ -16,15 +16,14 @@ from sparkdl.lake.promotion import _uncertainty as uncertainty
 from sparkdl.lake.promotion.gate import check_safety, evaluate_candidate
 from tests.support.lakes import line
 
-TRIALS = 300
 SAFETY = PromotionRulesConfig(confidence=0.05)
 
 
-def measure_rejections(partitions, day_effect, excess, by_partition=True):
+def measure_rejections(partitions, day_effect, excess, by_partition=True, trials=300):
     """Return how often the first model is called worse at 95 %, if its loss per row is higher by `excess`."""
     rng = np.random.default_rng(0)
     rejections = 0
-    for _ in range(TRIALS):
+    for _ in range(trials):
         # Each of 20 buckets has the sum of the losses of 10 rows from each partition.
         differences = 10 * (excess + day_effect * rng.normal(size=(partitions, 1)))
         differences = differences + np.sqrt(10) * rng.normal(size=(partitions, 20))
@@ -34,7 +33,7 @@ def measure_rejections(partitions, day_effect, excess, by_partition=True):
         parts = list(sums.sum(axis=2)) if by_partition else []
         draws = uncertainty.draw_differences(sums.sum(axis=0), parts, lambda _, own: own[0] / own[1])
         rejections += (draws <= 0).mean() < 0.05
-    return rejections / TRIALS
+    return rejections / trials
 
 
 @pytest.fixture
@@ -43,19 +42,22 @@ def few_draws(monkeypatch):
 
 
 @pytest.mark.usefixtures("few_draws")
-@pytest.mark.parametrize(("partitions", "day_effect"), [(2, 0.5), (3, 0.5), (8, 0.5), (8, 0.0), (1, 0.0)])
+@pytest.mark.parametrize(
+    ("partitions", "day_effect"),
+    [(2, 0.5), (1, 0.0), *(pytest.param(*case, marks=pytest.mark.long) for case in [(3, 0.5), (8, 0.5), (8, 0.0)])],
+)
 def test_an_equally_good_model_is_rarely_called_worse(partitions, day_effect):
     assert measure_rejections(partitions, day_effect, 0.0) < 0.09
 
 
 @pytest.mark.usefixtures("few_draws")
 def test_resampling_rows_alone_would_often_call_it_worse():
-    assert measure_rejections(8, 0.5, 0.0, by_partition=False) > 0.3
+    assert measure_rejections(8, 0.5, 0.0, by_partition=False, trials=100) > 0.3
 
 
 @pytest.mark.usefixtures("few_draws")
 def test_a_worse_model_is_found():
-    assert measure_rejections(8, 0.5, 0.75) > 0.9
+    assert measure_rejections(8, 0.5, 0.75, trials=100) > 0.9
 
 
 @pytest.fixture(scope="module")

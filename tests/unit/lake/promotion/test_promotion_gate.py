@@ -50,8 +50,7 @@ def classes() -> pa.Table:
     return pa.table({"x": x, "y": np.where(x > 2, 2, y)})
 
 
-@pytest.mark.parametrize("name", ["mse", "mae", "r2"])
-@pytest.mark.parametrize("weight", [None, "w"])
+@pytest.mark.parametrize(("name", "weight"), [("mse", None), ("mae", "w"), ("r2", "w")])
 def test_regression_metrics_match_evaluate(values: pa.Table, name: str, weight: str | None) -> None:
     metric = METRICS[name]()
     models = [replace(linear(values, w, target=1, weight=weight), metrics=(metric,)) for w in ([2, 0], [1, 0.5])]

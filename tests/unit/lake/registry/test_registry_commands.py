@@ -28,7 +28,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for as_of in (3, 4, 6):
         if as_of == 6:
             lake |= {4: day(4, flipped=True), 5: day(5, flipped=True)}
-        run_night(from_dict(TABLES | {"training": {"epochs": as_of * 5, "workers": 1}}), registry, lake, as_of)
+        run_night(from_dict(TABLES | {"training": {"epochs": as_of * 2, "workers": 1}}), registry, lake, as_of)
     return folder / "blobs"
 
 
@@ -50,7 +50,7 @@ def test_list_show_and_diff_describe_the_versions(cli: Cli) -> None:
     assert json.loads(cli("show", "3"))["parent"] == "000002"
     diff = cli("diff").splitlines()
     assert diff[:2] == ["000001 -> 000002", "partitions: 1 new (3)"]
-    assert "training.epochs: 15 -> 20" in diff
+    assert "training.epochs: 6 -> 8" in diff
     assert [line for line in diff if line.startswith("run.evaluation.partitions")] == []
     assert cli("diff", "1", "3").startswith("000001 -> 000003\npartitions: ")
     assert "takes two versions, or none" in cli("diff", "1", code=2)

@@ -35,9 +35,13 @@ pytestmark = pytest.mark.usefixtures("one_core")
 PHASES = ["3: listing the lake's partitions", "checking the new rows", "comparing the versions", "publishing"]
 
 
+def make_lake() -> Tables:
+    return Tables({number: day(number) for number in range(1, 9)})
+
+
 @pytest.fixture
 def lake() -> Tables:
-    return Tables({number: day(number) for number in range(1, 9)})
+    return make_lake()
 
 
 @pytest.fixture
@@ -59,6 +63,28 @@ def retrain(tmp_path: Path, registry: Registry, lake: Tables) -> Callable[..., R
         return run_night(changed, registry, lake, as_of, force, from_scratch)
 
     return run
+
+
+@pytest.fixture(scope="module")
+def snapshots(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Copies of a registry, in the folder "3" after its run for partition 3, and in "4" after the next run."""
+    folder = tmp_path_factory.mktemp("snapshots")
+    config = from_dict(TABLES, folder=str(folder))
+    registry = Registry(LocalFiles(), config.registry.path, config.registry.name)
+    for as_of in (3, 4):
+        run_night(config, registry, make_lake(), as_of)
+        shutil.copytree(registry.root, folder / str(as_of))
+    return folder
+
+
+@pytest.fixture
+def after_one_run(snapshots: Path, registry: Registry) -> None:
+    shutil.copytree(snapshots / "3", registry.root)
+
+
+@pytest.fixture
+def after_two_runs(snapshots: Path, registry: Registry) -> None:
+    shutil.copytree(snapshots / "4", registry.root)
 
 
 def current(registry: Registry) -> Version:
@@ -95,9 +121,8 @@ def test_each_run_trains_on_new_partitions(
     assert [*second.record["seconds"]] == ["plan", "check", "read", "train", "evaluate", "publish"]
 
 
+@pytest.mark.usefixtures("after_two_runs")
 def test_completed_run_is_repeated_only_with_force(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
-    retrain(3)
-    retrain(4)
     again = retrain(4)
     assert (again.repeated, len(registry.versions()), len(read_all_run_records(registry))) == (True, 2, 2)
     assert str(again).endswith("Use --force (force=True in Python) to repeat it.")
@@ -120,7 +145,7 @@ def test_run_without_new_data_raises_and_is_recorded(retrain: Callable[..., Retr
 def test_worse_version_is_not_promoted(retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables) -> None:
     retrain(4)
     lake |= {4: day(4, flipped=True), 5: day(5, flipped=True), 6: day(6)}
-    bad = retrain(6, training={"epochs": 30})
+    bad = retrain(6, training={"epochs": 10})
     assert bad.decision == "kept"
     assert "version 000002 was not promoted: it is worse with a probability of 100%. Version 000001 stays" in str(bad)
     assert trained_on(registry) == {"1": 60, "2": 60, "3": 60}
@@ -129,11 +154,11 @@ def test_worse_version_is_not_promoted(retrain: Callable[..., RetrainResult], re
     assert trained_on(registry) == {str(d): 60 for d in range(1, 7)}
 
 
+@pytest.mark.usefixtures("after_two_runs")
 def test_next_run_starts_from_the_rolled_back_version(
     retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables
 ) -> None:
-    for as_of in (3, 4, 5):
-        retrain(as_of)
+    retrain(5)
     registry.rollback("1")
     lake[2] = day(20)  # ingested again
     assert retrain(6).record["window"]["fresh"] == 4
@@ -141,10 +166,9 @@ def test_next_run_starts_from_the_rolled_back_version(
     assert (version.parent, trained_on(registry)) == ("000001", {str(d): 60 for d in range(1, 6)})
 
 
+@pytest.mark.usefixtures("after_two_runs")
 def test_crash_recovery_does_not_undo_a_rollback(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
     """The run for partition 4 crashed after promoting its version but before writing its record."""
-    retrain(3)
-    retrain(4)
     for path in Path(registry.root, "nights").glob("4-*.json"):
         path.unlink()
     registry.rollback()
@@ -156,10 +180,10 @@ def test_crash_recovery_does_not_undo_a_rollback(retrain: Callable[..., RetrainR
     assert "Version 000002 is now in production." in str(retrain(3))
 
 
+@pytest.mark.usefixtures("after_one_run")
 def test_incompatible_label_or_metric_is_rejected_before_training(
     retrain: Callable[..., RetrainResult], registry: Registry
 ) -> None:
-    retrain(3)
     with pytest.raises(ConfigError, match=r"predicts 'y', but data.label is 'z'. Use a different registry.name"):
         retrain(5, data={"features": ["x"], "label": "z"}, from_scratch=True)
     with pytest.raises(ConfigError, match=r"evaluation.metric: r2 .* SoftmaxCrossEntropy"):
@@ -169,8 +193,8 @@ def test_incompatible_label_or_metric_is_rejected_before_training(
         retrain(5)
 
 
+@pytest.mark.usefixtures("after_one_run")
 def test_failed_check_stops_the_run(retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables) -> None:
-    retrain(3)
     lake.stops = ("x has no values.",)
     with pytest.raises(DataError, match="Data checks stopped the run for 4: x has no values"):
         retrain(4)
@@ -179,8 +203,8 @@ def test_failed_check_stops_the_run(retrain: Callable[..., RetrainResult], regis
     assert retrain(4).decision == "promoted"
 
 
+@pytest.mark.usefixtures("after_one_run")
 def test_changed_features_require_from_scratch(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
-    retrain(3)
     with pytest.raises(ConfigError, match=r"differ from version 000001\. .* --from-scratch"):
         retrain(5, data={"features": ["x"]})
     result = retrain(5, data={"features": ["x"]}, from_scratch=True)
@@ -189,11 +213,10 @@ def test_changed_features_require_from_scratch(retrain: Callable[..., RetrainRes
     assert result.record["rows"] == 4 * ROWS
 
 
+@pytest.mark.usefixtures("after_two_runs")
 def test_rollback_during_a_run_prevents_promotion(
     retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    retrain(3)
-    retrain(4)
     check = lake.check_data_quality
 
     def meanwhile(*args: Any) -> Findings:
@@ -206,19 +229,16 @@ def test_rollback_during_a_run_prevents_promotion(
     assert "version 000001 was promoted during this run" in str(result)
 
 
-@pytest.mark.parametrize("kept", [True, False])
-def test_optimizer_state_carries_over_when_enabled(
-    retrain: Callable[..., RetrainResult], registry: Registry, kept: bool
+def test_optimizer_state_carries_over_only_when_enabled(
+    retrain: Callable[..., RetrainResult], registry: Registry, snapshots: Path
 ) -> None:
     """Adam counts its updates: each run has 2 epochs with minibatches of 20 rows."""
-    settings = {"registry": {"optimizer_state": kept}}
-    retrain(3, **settings)
-    retrain(5, **settings)
+    for as_of in (3, 5):
+        retrain(as_of, registry={"optimizer_state": True})
     files = [Path(registry.version(name).folder, "optimizer.safetensors") for name in ("1", "2")]
-    assert [file.exists() for file in files] == [kept, kept]
-    if kept:
-        updates = [2 * days * ROWS // 20 for days in (2, 2)]
-        assert [int(from_safetensors(file.read_bytes())["t"][0]) for file in files] == [updates[0], sum(updates)]
+    updates = [2 * days * ROWS // 20 for days in (2, 2)]
+    assert [int(from_safetensors(file.read_bytes())["t"][0]) for file in files] == [updates[0], sum(updates)]
+    assert not list(snapshots.rglob("optimizer.safetensors"))
 
 
 def test_optimizer_state_grows_with_its_parameters() -> None:
@@ -299,10 +319,10 @@ class Calls:
 @pytest.mark.parametrize(
     "name", ["versions/000001/version.json", "versions/000001/manifest.json", "serving/000001.json", "nights/3-1.json"]
 )
+@pytest.mark.usefixtures("after_one_run")
 def test_newer_format_is_rejected_and_not_skipped(
     retrain: Callable[..., RetrainResult], registry: Registry, name: str
 ) -> None:
-    retrain(3)
     path = Path(registry.root, name)
     record = json.loads(path.read_text())
     del record["crc32"]
