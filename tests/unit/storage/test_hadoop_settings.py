@@ -33,8 +33,8 @@ def translate(prefix, settings, explicit=()):
     return translate_store_settings(STORES[prefix], values, explicit)
 
 
-@pytest.mark.parametrize(
-    ("prefix", "settings", "options"),
+@within(
+    "case",
     [
         ("fs.s3a.", KEYS | {"session.token": "t"}, AWS_KEYS | {"aws_session_token": "t"}),
         ("fs.s3a.", KEYS | {"session.token": "t", PROVIDER: f"{S3A}SimpleAWSCredentialsProvider"}, AWS_KEYS),
@@ -78,7 +78,8 @@ def translate(prefix, settings, explicit=()):
         ("fs.gs.", {"auth.type": "COMPUTE_ENGINE", "proxy.address": "h:1"}, {"proxy_url": "http://h:1"}),
     ],
 )
-def test_settings_with_an_equivalent_are_translated(prefix, settings, options):
+def test_settings_with_an_equivalent_are_translated(case):
+    prefix, settings, options = case
     result = translate(prefix, settings)
     assert (result.options, result.unsupported, result.unwritable) == (options, [], [])
 

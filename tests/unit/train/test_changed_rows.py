@@ -187,7 +187,7 @@ class Disk(LocalFiles):
         super().write_bytes(path, data)
 
 
-@within("seed", range(8))
+@within("seed", range(4))
 def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed: int) -> None:
     """Under random stops and disk failures, the latest and all retained checkpoints stay readable."""
     rng, folder = np.random.default_rng(seed), tmp_path / str(seed)

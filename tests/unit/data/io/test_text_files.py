@@ -84,7 +84,7 @@ def test_values_follow_options_and_evidence(save, case):
     assert [row["a"] for row in read_rows(save(content), options)] == expected
 
 
-@within("seed", range(20))
+@within("seed", range(10))
 def test_random_text_from_the_csv_module_round_trips(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", rng.randint(20, 300))

@@ -35,6 +35,7 @@ from sparkdl.nn import (
     summary,
 )
 from sparkdl.versions import tomllib
+from tests.support.case_groups import within
 
 RNG = np.random.default_rng(91)
 
@@ -223,8 +224,8 @@ def test_folding_recurses_into_nodes() -> None:
 D3 = Node("a", "input", Dense(3))
 
 
-@pytest.mark.parametrize(
-    ("make", "message"),
+@within(
+    "case",
     [
         (lambda: Node("", "x"), "name must be a non-empty string without a slash"),
         (lambda: Node("a/b", "x"), "name must be a non-empty string without a slash"),
@@ -253,7 +254,8 @@ D3 = Node("a", "input", Dense(3))
         (lambda: Graph([D3, Node("b", "input")], "b"), "node 'a' is never used"),
     ],
 )
-def test_graphs_are_checked(make: Any, message: str) -> None:
+def test_graphs_are_checked(case: tuple[Any, str]) -> None:
+    make, message = case
     with pytest.raises(ValueError, match=message):
         make()
 

@@ -317,9 +317,9 @@ def test_strides_dtype_and_zero_rows(layer: Layer) -> None:
     assert (y.shape, dx.shape) == ((0, *layer.out_shape((6, 5, 6))), (0, 6, 5, 6))
 
 
-@pytest.mark.parametrize("cls", [MaxPool2D, AvgPool2D])
-@pytest.mark.parametrize(
-    ("options", "message"),
+@within("cls", [MaxPool2D, AvgPool2D])
+@within(
+    "case",
     [
         ({"size": 0}, "2D: size must be an integer >= 1"),
         ({"stride": (2, 0)}, "2D: stride must be an integer >= 1"),
@@ -328,7 +328,8 @@ def test_strides_dtype_and_zero_rows(layer: Layer) -> None:
         ({"size": (4, 3), "padding": ((0, 0), (0, 2))}, "at most half the size"),
     ],
 )
-def test_options_are_checked(cls: Callable[..., Layer], options: dict[str, Any], message: str) -> None:
+def test_options_are_checked(cls: Callable[..., Layer], case: tuple[dict[str, Any], str]) -> None:
+    options, message = case
     with pytest.raises(ValueError, match=message):
         cls(**options)
 

@@ -13,6 +13,7 @@ import pytest
 import sparkdl
 from sparkdl.config import from_dict
 from sparkdl.nn import MSE, Joint, SoftmaxCrossEntropy, decode_loss, encode
+from tests.support.case_groups import within
 
 RNG = np.random.default_rng(3)
 
@@ -21,8 +22,8 @@ def weights(given: Any, classes: Any, counts: Any = None) -> Any:
     return SoftmaxCrossEntropy(class_weights=given).with_resolved_class_weights(classes, counts).class_weights
 
 
-@pytest.mark.parametrize(
-    ("given", "classes", "expected"),
+@within(
+    "case",
     [
         ({0: 1.0, 1: 5.0}, (0, 1), (1, 5)),
         ({7: 1, 3: 5}, (3, 7), (5, 1)),
@@ -37,7 +38,8 @@ def weights(given: Any, classes: Any, counts: Any = None) -> Any:
         (None, (3, 7), None),
     ],
 )
-def test_weights_are_matched_by_label(given: Any, classes: tuple[Any, ...], expected: tuple[float, ...] | None) -> None:
+def test_weights_are_matched_by_label(case: tuple[Any, tuple[Any, ...], tuple[float, ...] | None]) -> None:
+    given, classes, expected = case
     assert weights(given, classes) == expected
 
 

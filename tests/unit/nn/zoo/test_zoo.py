@@ -229,8 +229,8 @@ def test_options_are_off_unless_asked_for(build: Callable[..., Layer]) -> None:
     assert kinds(dropped).count(Dropout) == 1
 
 
-@pytest.mark.parametrize(
-    ("build", "message"),
+@within(
+    "case",
     [
         (lambda: cnn((28, 28), 10), r"Conv2D expects samples of shape \(H, W, C\); got \(28, 28\)"),
         (lambda: cnn((2, 2, 1), 10), r"MaxPool2D: a window of \(2, 2\)"),
@@ -246,7 +246,8 @@ def test_options_are_off_unless_asked_for(build: Callable[..., Layer]) -> None:
         (lambda: transformer_classifier((6, 4), 2, padding=True), "requires token ids"),
     ],
 )
-def test_invalid_shape_or_option_is_rejected_at_build(build: Callable[[], Layer], message: str) -> None:
+def test_invalid_shape_or_option_is_rejected_at_build(case: tuple[Callable[[], Layer], str]) -> None:
+    build, message = case
     with pytest.raises(ValueError, match=message):
         build()
 

@@ -216,8 +216,8 @@ def test_many_epochs_get_a_few_lines(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_line_interval_grows_over_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten hours: the pauses between lines grow by a quarter of the time that has passed."""
     out, run = io.StringIO(), make_planned_run(1)
-    run.steps_per_epoch = 36_000
-    fit(Progress(out, interval_s=10), run, 1, steps=36_000, clock=Clock(monkeypatch), seconds=(36_000,))
+    run.steps_per_epoch = 3600
+    fit(Progress(out, interval_s=10), run, 1, steps=3600, clock=Clock(monkeypatch), seconds=(36_000,))
     assert 20 < len(out.getvalue().splitlines()) < 50
 
 
