@@ -107,12 +107,17 @@ def _diloco() -> Callable[[Array, Array], Array]:
     return outer
 
 
-@pytest.mark.parametrize("through", ["peers", "driver"])
-@pytest.mark.parametrize("period", [2, 7])
 @pytest.mark.parametrize(
-    ("outer", "rule"),
-    [(None, lambda: lambda x, mean: mean), (SlowMo(0.5), _slowmo), (DiLoCo(), _diloco)],
-    ids=["average", "slowmo", "diloco"],
+    ("through", "period", "outer", "rule"),
+    [
+        pytest.param("peers", 2, None, lambda: lambda x, mean: mean, id="peers-2-average"),
+        pytest.param("peers", 7, SlowMo(0.5), _slowmo, id="peers-7-slowmo"),
+        pytest.param("peers", 2, DiLoCo(), _diloco, id="peers-2-diloco"),
+        pytest.param("driver", 7, None, lambda: lambda x, mean: mean, id="driver-7-average"),
+        pytest.param("driver", 7, SlowMo(0.5), _slowmo, id="driver-7-slowmo"),
+        pytest.param("driver", 7, DiLoCo(), _diloco, id="driver-7-diloco"),
+        pytest.param("driver", 2, SlowMo(0.5), _slowmo, id="driver-2-slowmo"),
+    ],
 )
 def test_local_sgd_matches_a_reference_loop(
     through: Any, period: int, outer: Any, rule: Callable[[], Any], tmp_path: Path

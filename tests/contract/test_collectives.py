@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 
@@ -32,6 +33,7 @@ from sparkdl.comm.collectives import (
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, chunk_bounds
 from sparkdl.comm.topology import RankPlacement
 from tests.catalogue import COLLECTIVES
+from tests.support.case_groups import within
 from tests.support.ranks import SOON_S, group
 from tests.support.ranks import run as on_threads
 
@@ -79,7 +81,8 @@ def run_or_raise(size, work, kind="inproc"):
 
 
 def lengths(size):
-    return sorted({0, 1, size - 1, size, size + 1, 64, 1000, 10_000})
+    longest = 10_000 if size <= 3 else 1000  # the cost grows with ranks times segments
+    return sorted({0, 1, size - 1, size, size + 1, 64, 1000, longest})
 
 
 def values(rank, size, count, dtype):
@@ -92,6 +95,7 @@ def modulus(dtype):
     return 31 if dtype == "float16" else 997  # float16 represents integers exactly up to 2048
 
 
+@functools.cache
 def expected(op, size, count, dtype):
     base = np.arange(count) % modulus(dtype)
     if op == "max":
@@ -103,7 +107,7 @@ def expected(op, size, count, dtype):
 
 
 @by_size
-@pytest.mark.parametrize("name", COLLECTIVES)
+@within("name", COLLECTIVES)
 def test_allreduce_is_exact(size, name):
     def work(t):
         for count in lengths(size):
@@ -161,7 +165,7 @@ def test_chunks_of_16_mib_do_not_deadlock(kind, function):
     run_or_raise(2, work, kind)
 
 
-@pytest.mark.parametrize("count", [0, 1, 3, 4, 5, 1025])
+@within("count", [0, 1, 3, 4, 5, 1025])
 @pytest.mark.parametrize("function", NAMED, ids=lambda f: f.__name__)
 def test_allreduce_sums_one_value_per_rank(count, function):
     def work(t):
@@ -172,9 +176,14 @@ def test_allreduce_sums_one_value_per_rank(count, function):
     run_or_raise(4, work)
 
 
-@pytest.mark.parametrize("size", [2, 3, 4, 6, 8])
-@pytest.mark.parametrize("op", ["sum", "mean", "max"])
-@pytest.mark.parametrize("dtype", ["float64", "float32", "float16"])
+@pytest.mark.parametrize(
+    ("size", "op", "dtype"),
+    [
+        (size, op, DTYPES[(i + j) % 3])  # pairwise, over the floating-point dtypes
+        for i, size in enumerate([2, 3, 4, 6, 8])
+        for j, op in enumerate(["sum", "mean", "max"])
+    ],
+)
 def test_results_are_bitwise_identical_on_all_ranks(size, op, dtype):
     rng = np.random.default_rng(size)
     inputs = rng.standard_normal((size, 301)).astype(dtype)
@@ -220,14 +229,16 @@ def test_hierarchical_allreduce_computes_the_mean(layout):
 
 @by_size
 def test_broadcast_and_reduce_for_every_root(size):
+    inputs = [values(rank, size, 40_000, "float32") for rank in range(size)]
+
     def work(t):
-        for root in range(size):
-            for count in (0, 1, 1000, 40_000):  # the longest vector uses the chain algorithm
-                vec = values(t.rank, size, count, "float32")
+        for count in (0, 1, 1000, 40_000):  # the longest vector uses the chain algorithm
+            for root in range(size) if count == 1000 or size <= 5 else (0, size // 2, size - 1):
+                vec = inputs[t.rank][:count].copy()
                 broadcast(t, vec, root)
-                np.testing.assert_array_equal(vec, values(root, size, count, "float32"))
+                assert np.array_equal(vec, inputs[root][:count]), (count, root)
                 for op in ("sum", "max"):
-                    vec = values(t.rank, size, count, "float32")
+                    vec = inputs[t.rank][:count].copy()
                     reduce(t, vec, op, root)
                     if t.rank == root:
                         np.testing.assert_array_equal(vec, expected(op, size, count, "float32"))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -38,14 +40,21 @@ def misalign(array: Array, entries: int) -> Array:
     return buffer.reshape(array.shape)
 
 
-def run(case: LayerCase, dtype: str, rows: int, train: bool, compiled: bool, shift: int = 0) -> Result:
+@functools.lru_cache(maxsize=1)
+def draw_inputs(case: LayerCase, rows: int) -> tuple[Layout, Array, Array, Array]:
+    """Return the layout, and random parameters, x and dy."""
     rng = np.random.default_rng(11)
     layout = Layout(case.layer.declare_params(case.in_shape))
     params = layout.init(rng, np.float64)
     params += 0.1 * rng.standard_normal(params.shape)
     params[layout.num_trainable :] = 0.5 + rng.random(layout.size - layout.num_trainable)
-    x = case.make_x(rng, (rows, *case.in_shape)).astype(dtype)
-    dy = rng.standard_normal((rows, *case.layer.out_shape(case.in_shape))).astype(dtype)
+    x = case.make_x(rng, (rows, *case.in_shape))
+    dy = rng.standard_normal((rows, *case.layer.out_shape(case.in_shape)))
+    return layout, params, x, dy
+
+
+def run(case: LayerCase, dtype: str, rows: int, train: bool, compiled: bool, shift: int = 0) -> Result:
+    layout, params, x, dy = draw_inputs(case, rows)
     x, dy, params, g = (misalign(a.astype(dtype), shift) for a in (x, dy, params, np.zeros(layout.size)))
     for array in (x, dy, params):
         array.flags.writeable = False
@@ -66,15 +75,19 @@ def run_loss(case: LossCase, dtype: str, rows: int, weighted: bool, compiled: bo
         return case.loss(z, y, w if weighted else None)
 
 
-@within("dtype", TOLERANCE)
-@within("rows", (0, 1, 6))
+# Rows, dtype and training mode. The edge cases of 0 and 1 rows meet each dtype and each mode once.
+PASSES = [(0, "f4", True), (0, "f8", False), (1, "f4", False), (1, "f8", True), *product([6], TOLERANCE, (True, False))]
+
+
+@within("settings", PASSES)
 @pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
-def test_compiled_layers_match_numpy(case: LayerCase, rows: int, dtype: str) -> None:
-    for train in (True, False):
-        plain, compiled = (run(case, dtype, rows, train, on) for on in (False, True))
-        for expected, got in zip(plain, compiled, strict=True):
-            assert (got.dtype, got.shape) == (expected.dtype, expected.shape)
-            scale = max(1.0, float(np.abs(expected).max(initial=0)))
+def test_compiled_layers_match_numpy(case: LayerCase, settings: tuple[int, str, bool]) -> None:
+    rows, dtype, train = settings
+    plain, compiled = (run(case, dtype, rows, train, on) for on in (False, True))
+    for expected, got in zip(plain, compiled, strict=True):
+        assert (got.dtype, got.shape) == (expected.dtype, expected.shape)
+        if expected.size:
+            scale = max(1.0, float(np.abs(expected).max()))
             np.testing.assert_allclose(got, expected, rtol=TOLERANCE[dtype], atol=TOLERANCE[dtype] * scale)
 
 
@@ -110,7 +123,7 @@ def test_compiled_optimizers_match_numpy(case: OptimizerCase, dtype: str) -> Non
         )
 
 
-@pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
+@within("case", LAYERS)
 def test_layers_are_bitwise_independent_of_memory_alignment(case: LayerCase) -> None:
     first, *others = (run(case, "f4", 6, True, True, shift) for shift in (0, 1, 7))
     for other in others:
@@ -118,7 +131,7 @@ def test_layers_are_bitwise_independent_of_memory_alignment(case: LayerCase) -> 
             assert got.tobytes() == expected.tobytes()
 
 
-@pytest.mark.parametrize("case", LOSSES, ids=lambda case: case.id)
+@within("case", LOSSES)
 def test_losses_are_bitwise_independent_of_memory_alignment(case: LossCase) -> None:
     (first_loss, _, first_dz), *others = (run_loss(case, "f4", 6, True, True, shift) for shift in (0, 1, 7))
     for loss, _, dz in others:

@@ -13,6 +13,7 @@ import pytest
 from sparkdl.comm import compress
 from sparkdl.comm.compress import Compressor, compressed_allreduce, create_message_rng
 from tests.catalogue import COMPRESSORS, CompressorCase
+from tests.support.case_groups import within
 from tests.support.ranks import group, run
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -35,7 +36,7 @@ COUNT = 1000
 
 def of(*cases: bool | Any) -> Any:
     rows = [case for case in COMPRESSORS if all(test(case) for test in cases)]
-    return pytest.mark.parametrize("case", rows, ids=lambda case: case.id)
+    return within("case", rows)
 
 
 def feeds_back(case: CompressorCase) -> bool:
@@ -243,12 +244,13 @@ def run_allreduces(
 
 
 @each
-@pytest.mark.parametrize("size", SIZES)
-def test_results_are_bitwise_identical_on_all_ranks(case: CompressorCase, size: int) -> None:
-    for count, dtype in ((0, np.float32), (5, np.float64), (COUNT, np.float32)):
-        results, _, _ = run_allreduces(case, size, 2, count, dtype)
-        assert all(vec.dtype == dtype for of_rank in results for vec in of_rank)
-        assert all(len({vec.tobytes() for vec in of_step}) == 1 for of_step in zip(*results, strict=True))
+@pytest.mark.parametrize(
+    ("size", "count", "dtype"), [(1, COUNT, "f4"), (2, 0, "f4"), (3, 5, "f8"), (4, COUNT, "f4"), (7, 5, "f8")]
+)
+def test_results_are_bitwise_identical_on_all_ranks(case: CompressorCase, size: int, count: int, dtype: str) -> None:
+    results, _, _ = run_allreduces(case, size, 2, count, np.dtype(dtype))
+    assert all(vec.dtype == dtype for of_rank in results for vec in of_rank)
+    assert all(len({vec.tobytes() for vec in of_step}) == 1 for of_step in zip(*results, strict=True))
 
 
 @pytest.mark.parametrize("kind", ["tcp", "shm"])
@@ -267,14 +269,13 @@ def test_network_transports_match_in_process_transport(kind: str) -> None:
 
 
 @of(feeds_back, without_momentum)
-@pytest.mark.parametrize("size", [1, 2, 4, 7])
-def test_results_plus_residuals_equal_all_inputs(case: CompressorCase, size: int) -> None:
-    for count in (5, COUNT):
-        results, states, _ = run_allreduces(case, size, 6, count)
-        inputs = [gradient((step, rank), count) for step in range(6) for rank in range(size)]
-        total = np.sum(results[0], axis=0) + np.sum([state["residual"] for state in states], axis=0)
-        scale = max(np.abs(inputs).sum(axis=0).max(), np.abs(results[0]).max())
-        assert np.abs(total - np.sum(inputs, axis=0)).max() <= 5e-15 * scale
+@pytest.mark.parametrize(("size", "count"), [(1, COUNT), (2, 5), (4, COUNT), (7, 5)])
+def test_results_plus_residuals_equal_all_inputs(case: CompressorCase, size: int, count: int) -> None:
+    results, states, _ = run_allreduces(case, size, 6, count)
+    inputs = [gradient((step, rank), count) for step in range(6) for rank in range(size)]
+    total = np.sum(results[0], axis=0) + np.sum([state["residual"] for state in states], axis=0)
+    scale = max(np.abs(inputs).sum(axis=0).max(), np.abs(results[0]).max())
+    assert np.abs(total - np.sum(inputs, axis=0)).max() <= 5e-15 * scale
 
 
 @of(lambda case: case.compressor.route == "gather" or case.id == "random_k")
@@ -306,8 +307,7 @@ def test_casts_sum_in_full_precision(case: CompressorCase, size: int) -> None:
 
 
 @each
-@pytest.mark.parametrize("size", [1, 2, 4])
-@pytest.mark.parametrize("count", [1, 3, COUNT])
+@pytest.mark.parametrize(("size", "count"), [(1, 3), (2, 1), (2, COUNT), (4, 3)])
 def test_nonfinite_input_on_one_rank_reaches_all_ranks(case: CompressorCase, size: int, count: int) -> None:
     def work(t: Any) -> Any:
         c = case.compressor

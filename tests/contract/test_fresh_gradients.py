@@ -16,9 +16,10 @@ from sparkdl.nn.gradients import (
     zero_untouched_gradients,
 )
 from tests.catalogue import LAYERS, LayerCase
+from tests.support.case_groups import within
 
 
-@pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
+@within("case", LAYERS)
 def test_uninitialized_memory_does_not_affect_gradients(case: LayerCase) -> None:
     rng = np.random.default_rng(5)
     layout = Layout(case.layer.declare_params(case.in_shape))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import pickle
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,7 +18,6 @@ from tests.catalogue import LAYERS, LayerCase
 from tests.support.case_groups import within
 
 ROWS = 5
-each_layer = pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
 each_mode = within("train", (True, False))
 
 
@@ -29,21 +30,32 @@ class Result(NamedTuple):
 class Subject:
     """A catalogue layer with all parameters randomized, including those normally initialized to 0 or 1."""
 
-    def __init__(self, case: LayerCase, dtype: Any = np.float64) -> None:
+    def __init__(self, case: LayerCase) -> None:
         self.case, self.layer = case, case.layer
         self.layout = Layout(case.layer.declare_params(case.in_shape))
         self.rng = np.random.default_rng(7)
-        vec = self.layout.init(self.rng, np.float64)
-        vec += 0.1 * self.rng.standard_normal(vec.shape)
-        vec[self.layout.num_trainable :] = 0.5 + self.rng.random(self.layout.size - self.layout.num_trainable)
-        self.vec = vec.astype(dtype)
+        self.vec = self.layout.init(self.rng, np.float64)
+        self.vec += 0.1 * self.rng.standard_normal(self.vec.shape)
+        self.vec[self.layout.num_trainable :] = 0.5 + self.rng.random(self.layout.size - self.layout.num_trainable)
+        self._x, self._dy = self.draw_batch(ROWS)
+        self.initial_vec = self.vec.copy()
+        # The results for `batch()`, by training mode.
+        self.expected = {train: self.run(*self.batch(), train) for train in (True, False)}
 
-    def x(self, rows: int = ROWS) -> Array:
-        return self.case.make_x(self.rng, (rows, *self.case.in_shape)).astype(self.vec.dtype)
+    def draw_batch(self, rows: int) -> tuple[Array, Array]:
+        """Draw a new x and dy."""
+        x = self.case.make_x(self.rng, (rows, *self.case.in_shape)).astype(np.float64)
+        return x, self.rng.standard_normal((rows, *self.layer.out_shape(self.case.in_shape)))
 
-    def dy(self, rows: int = ROWS) -> Array:
-        shape = (rows, *self.layer.out_shape(self.case.in_shape))
-        return self.rng.standard_normal(shape).astype(self.vec.dtype)
+    def batch(self) -> tuple[Array, Array]:
+        """Copy the x and dy of the expected results."""
+        return self._x.copy(), self._dy.copy()
+
+    def astype(self, dtype: Any) -> Subject:
+        """Return the subject with a copy of its parameters in the given dtype."""
+        other = copy.copy(self)
+        other.vec = self.vec.astype(dtype)
+        return other
 
     def forward(self, vec: Array, x: Array, train: bool) -> tuple[Array, Any]:
         ctx = Ctx(train=train, rng=np.random.default_rng(3))  # the same draws in every pass
@@ -62,116 +74,125 @@ def assert_same_slope(numeric: float, analytic: float) -> None:
     assert abs(numeric - analytic) <= 1e-6 * max(1.0, abs(numeric)), f"numeric {numeric!r}, analytic {analytic!r}"
 
 
-@each_layer
+CHECKS: list[Callable[..., None]] = []
+
+
+def check(clause: Callable[..., None]) -> Callable[..., None]:
+    """Add a clause to the contract. A layer's clauses run as one test, so that they can share its subject."""
+    CHECKS.append(clause)
+    return clause
+
+
+@pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
+def test_layer_meets_the_contract(case: LayerCase) -> None:
+    subject = Subject(case)
+    for clause in CHECKS:
+        clause(s=subject)
+
+
+@check
 @each_mode
-def test_input_gradient_is_the_adjoint(case: LayerCase, train: bool) -> None:
-    s, eps = Subject(case), 1e-6
-    x, u = s.x(), s.dy()
-    if case.discrete:
-        assert not s.run(x, u, train).dx.any()
+def input_gradient_is_the_adjoint(s: Subject, train: bool) -> None:
+    dx, eps = s.expected[train].dx, 1e-6
+    if s.case.discrete:
+        assert not dx.any()
         return
-    v = np.where(x == case.mark, 0, s.rng.standard_normal(x.shape))  # a perturbed mask value no longer masks
+    x, u = s.batch()
+    v = np.where(x == s.case.mark, 0, s.rng.standard_normal(x.shape))  # a perturbed mask value no longer masks
     up, down = (s.forward(s.vec, x + e * v, train)[0] for e in (eps, -eps))
-    assert_same_slope(np.vdot(u, (up - down) / (2 * eps)), np.vdot(s.run(x, u, train).dx, v))
+    assert_same_slope(np.vdot(u, (up - down) / (2 * eps)), np.vdot(dx, v))
 
 
-@each_layer
+@check
 @each_mode
-def test_parameter_gradient_is_the_adjoint(case: LayerCase, train: bool) -> None:
-    s, eps = Subject(case), 1e-6
-    n = s.layout.num_trainable
+def parameter_gradient_is_the_adjoint(s: Subject, train: bool) -> None:
+    n, eps = s.layout.num_trainable, 1e-6
     if n == 0:
-        assert s.run(s.x(), s.dy(), train).g.size == s.layout.size - n
         return
-    x, u, v = s.x(), s.dy(), np.zeros_like(s.vec)
+    x, u = s.batch()
+    v = np.zeros_like(s.vec)
     v[:n] = s.rng.standard_normal(n)
     up, down = (s.forward(s.vec + e * v, x, train)[0] for e in (eps, -eps))
-    assert_same_slope(np.vdot(u, (up - down) / (2 * eps)), np.vdot(s.run(x, u, train).g[:n], v[:n]))
+    assert_same_slope(np.vdot(u, (up - down) / (2 * eps)), np.vdot(s.expected[train].g[:n], v[:n]))
 
 
-@each_layer
+@check
 @each_mode
-def test_outputs_are_bitwise_equal_without_cache(case: LayerCase, train: bool) -> None:
-    s = Subject(case)
-    x, p = s.x(), s.layout.view_by_layer(s.vec)
-    y, _ = s.layer.forward(p, x, Ctx(train=train, rng=np.random.default_rng(3), keep=False))
-    assert y.tobytes() == s.forward(s.vec, x, train)[0].tobytes()
+def outputs_are_bitwise_equal_without_cache(s: Subject, train: bool) -> None:
+    x, _ = s.batch()
+    y, _ = s.layer.forward(s.layout.view_by_layer(s.vec), x, Ctx(train=train, rng=np.random.default_rng(3), keep=False))
+    assert y.tobytes() == s.expected[train].y.tobytes()
 
 
-@each_layer
-@within("rows", (0, 1, 5))
-def test_output_and_gradient_shapes_match_declaration(case: LayerCase, rows: int) -> None:
-    s = Subject(case)
-    for train in (False, True):
-        y, dx, _ = s.run(s.x(rows), s.dy(rows), train)
-        assert y.shape == (rows, *case.layer.out_shape(case.in_shape))
-        assert dx.shape == (rows, *case.in_shape)
-        assert np.isfinite(y).all()
-        assert np.isfinite(dx).all()
+def assert_finite_with_declared_shapes(s: Subject, result: Result, rows: int) -> None:
+    assert result.y.shape == (rows, *s.layer.out_shape(s.case.in_shape))
+    assert result.dx.shape == (rows, *s.case.in_shape)
+    assert np.isfinite(result.y).all()
+    assert np.isfinite(result.dx).all()
 
 
-@each_layer
+@check
 @each_mode
-def test_empty_batch_adds_no_gradient(case: LayerCase, train: bool) -> None:
-    s = Subject(case)
+def output_and_gradient_shapes_match_declaration(s: Subject, train: bool) -> None:
+    assert_finite_with_declared_shapes(s, s.expected[train], ROWS)
+    assert_finite_with_declared_shapes(s, s.run(*s.draw_batch(1), train), 1)
+
+
+@check
+@each_mode
+def empty_batch_adds_no_gradient(s: Subject, train: bool) -> None:
     before = s.rng.standard_normal(s.layout.size)
-    assert np.array_equal(s.run(s.x(0), s.dy(0), train, before.copy()).g, before)
+    result = s.run(*s.draw_batch(0), train, before.copy())
+    assert_finite_with_declared_shapes(s, result, 0)
+    assert np.array_equal(result.g, before)
 
 
-@each_layer
-def test_gradients_are_added(case: LayerCase) -> None:
-    s = Subject(case)
-    x, dy = s.x(), s.dy()
+@check
+def gradients_are_added(s: Subject) -> None:
     before = s.rng.standard_normal(s.layout.size)
-    np.testing.assert_allclose(s.run(x, dy, g=before.copy()).g, before + s.run(x, dy).g, rtol=1e-12, atol=1e-12)
+    after = s.run(*s.batch(), g=before.copy()).g
+    np.testing.assert_allclose(after, before + s.expected[True].g, rtol=1e-12, atol=1e-12)
 
 
-@each_layer
+@check
 @each_mode
-def test_parameters_get_the_same_gradient_where_dx_is_not_wanted(case: LayerCase, train: bool) -> None:
-    s = Subject(case)
-    x, dy = s.x(), s.dy()
-    x0, dy0, g = x.copy(), dy.copy(), np.zeros_like(s.vec)
+def parameters_get_the_same_gradient_where_dx_is_not_wanted(s: Subject, train: bool) -> None:
+    x, dy = s.batch()
+    g = np.zeros_like(s.vec)
     _, cache = s.forward(s.vec, x, train)
-    case.layer.backward(s.layout.view_by_layer(s.vec), cache, dy, s.layout.view_by_layer(g), Ctx(train=train, dx=False))
-    assert np.array_equal(g, s.run(x0, dy0, train).g)
-    assert np.array_equal(x, x0)
-    assert np.array_equal(dy, dy0)
+    s.layer.backward(s.layout.view_by_layer(s.vec), cache, dy, s.layout.view_by_layer(g), Ctx(train=train, dx=False))
+    assert np.array_equal(g, s.expected[train].g)
+    assert all(map(np.array_equal, (x, dy), s.batch()))
 
 
-@each_layer
-def test_rows_are_independent_in_evaluation(case: LayerCase) -> None:
-    s = Subject(case)
-    x = s.x()
-    whole = s.forward(s.vec, x, train=False)[0]
+@check
+def rows_are_independent_in_evaluation(s: Subject) -> None:
+    x, _ = s.batch()
     parts = [s.forward(s.vec, x[i : i + 1], train=False)[0] for i in range(ROWS)]
-    np.testing.assert_allclose(whole, np.concatenate(parts), rtol=1e-12, atol=1e-12)
+    np.testing.assert_allclose(s.expected[False].y, np.concatenate(parts), rtol=1e-12, atol=1e-12)
 
 
-@each_layer
+@check
 @each_mode
-def test_float32_stays_float32(case: LayerCase, train: bool) -> None:
-    s, exact = Subject(case, np.float32), Subject(case)
-    y, dx, _ = s.run(s.x(), s.dy(), train)
+def float32_stays_float32(s: Subject, train: bool) -> None:
+    x, dy = (array.astype(np.float32) for array in s.batch())
+    y, dx, _ = s.astype(np.float32).run(x, dy, train)
     assert (y.dtype, dx.dtype) == (np.float32, np.float32)
-    reference = exact.run(exact.x(), exact.dy(), train)
     if not train:  # in training, dropout draws other masks in another dtype
-        np.testing.assert_allclose(y, reference.y, rtol=1e-4, atol=1e-4)
-        np.testing.assert_allclose(dx, reference.dx, rtol=1e-4, atol=1e-4)
+        np.testing.assert_allclose(y, s.expected[train].y, rtol=1e-4, atol=1e-4)
+        np.testing.assert_allclose(dx, s.expected[train].dx, rtol=1e-4, atol=1e-4)
 
 
-@each_layer
+@check
 @each_mode
-def test_inputs_are_not_modified(case: LayerCase, train: bool) -> None:
-    s = Subject(case)
-    x, dy, vec = s.x(), s.dy(), s.vec.copy()
-    x0, dy0 = x.copy(), dy.copy()
-    for array in (x, dy, s.vec):
+def inputs_are_not_modified(s: Subject, train: bool) -> None:
+    frozen = s.astype(np.float64)
+    x, dy = s.batch()
+    for array in (x, dy, frozen.vec):
         array.flags.writeable = False
-    s.run(x, dy, train)
-    assert np.array_equal(x, x0)
-    assert np.array_equal(dy, dy0)
-    assert np.array_equal(s.vec, vec)
+    frozen.run(x, dy, train)
+    assert all(map(np.array_equal, (x, dy), s.batch()))
+    assert np.array_equal(frozen.vec, s.initial_vec)
 
 
 def strided(a: Array) -> list[Array]:
@@ -183,51 +204,50 @@ def strided(a: Array) -> list[Array]:
     return [wide[..., ::2], tall[::2], a[:, ::-1].copy()[:, ::-1], a.T.copy().T]
 
 
-@each_layer
+@check
 @within("how", range(4))  # the last axis, rows, reversed, transposed
-def test_strides_do_not_matter(case: LayerCase, how: int) -> None:
-    s = Subject(case)
-    x, dy = s.x(), s.dy()
-    for got, expected in zip(s.run(strided(x)[how], strided(dy)[how]), s.run(x, dy), strict=True):
+def strides_do_not_matter(s: Subject, how: int) -> None:
+    x, dy = s.batch()
+    for got, expected in zip(s.run(strided(x)[how], strided(dy)[how]), s.expected[True], strict=True):
         np.testing.assert_allclose(got, expected, rtol=1e-12, atol=1e-12)
+
+
+@check
+def layers_are_hashable_and_pickle_small(s: Subject) -> None:
+    pickled = pickle.dumps(s.layer)
+    restored = pickle.loads(pickled)
+    assert restored == s.layer
+    assert hash(restored) == hash(s.layer)
+    assert len(pickled) < 4096
+    with pytest.raises((AttributeError, TypeError)):
+        s.layer.anything = 1
+
+
+@check
+def layers_round_trip_through_json(s: Subject) -> None:
+    data = json.loads(json.dumps(encode(s.layer)))
+    assert decode_layer(data) == s.layer
+
+
+@check
+def multiply_adds_are_counted(s: Subject) -> None:
+    madds = s.layer.count_multiply_adds(s.case.in_shape)
+    assert isinstance(madds, int)
+    names = {name.split("/")[-1] for name in s.layer.declare_params(s.case.in_shape)}
+    assert (madds > 0) == any(name.startswith(("W", "U")) for name in names)  # weight matrices, not embeddings
 
 
 NORMS = [case for case in LAYERS if isinstance(case.layer, BatchNorm)]
 
 
 @pytest.mark.parametrize("case", NORMS, ids=lambda case: case.id)
-@pytest.mark.parametrize("rows", [1, 2, 5])
+@within("rows", [1, 2, 5])
 def test_buffers_get_rows_times_their_new_value(case: LayerCase, rows: int) -> None:
     s = Subject(case)
-    x = s.x(rows)
-    added, old = s.layout.view_by_layer(s.run(x, s.dy(rows)).g), s.layout.view_by_layer(s.vec)
+    x, dy = s.draw_batch(rows)
+    added, old = s.layout.view_by_layer(s.run(x, dy).g), s.layout.view_by_layer(s.vec)
     values, kept = x.reshape(-1, x.shape[-1]), case.layer.momentum
     mean = kept * old["mean"] + (1 - kept) * values.mean(axis=0)
     var = kept * old["var"] + (1 - kept) * values.var(axis=0, ddof=1) if len(values) > 1 else old["var"]
     np.testing.assert_allclose(added["mean"], rows * mean, rtol=1e-12)
     np.testing.assert_allclose(added["var"], rows * var, rtol=1e-12)
-
-
-@each_layer
-def test_layers_are_hashable_and_pickle_small(case: LayerCase) -> None:
-    pickled = pickle.dumps(case.layer)
-    copy = pickle.loads(pickled)
-    assert copy == case.layer
-    assert hash(copy) == hash(case.layer)
-    assert len(pickled) < 4096
-    with pytest.raises((AttributeError, TypeError)):
-        case.layer.anything = 1
-
-
-@each_layer
-def test_layers_round_trip_through_json(case: LayerCase) -> None:
-    data = json.loads(json.dumps(encode(case.layer)))
-    assert decode_layer(data) == case.layer
-
-
-@each_layer
-def test_multiply_adds_are_counted(case: LayerCase) -> None:
-    madds = case.layer.count_multiply_adds(case.in_shape)
-    assert isinstance(madds, int)
-    names = {name.split("/")[-1] for name in case.layer.declare_params(case.in_shape)}
-    assert (madds > 0) == any(name.startswith(("W", "U")) for name in names)  # weight matrices, not embeddings

@@ -12,11 +12,12 @@ from sparkdl._typing import Array
 from sparkdl.nn import FunctionLoss, Quantile, Standardized
 from sparkdl.nn.codec import decode_loss, encode
 from tests.catalogue import LOSSES, LossCase
+from tests.support.case_groups import within
 
 ROWS = 6
 ROW_WISE = [case for case in LOSSES if case.loss._compared_rows is None]
-each_row_wise_loss = pytest.mark.parametrize("case", ROW_WISE, ids=lambda case: case.id)
-each_loss = pytest.mark.parametrize("case", LOSSES, ids=lambda case: case.id)
+each_row_wise_loss = within("case", ROW_WISE)
+each_loss = within("case", LOSSES)
 
 
 def batch(case: LossCase, rows: int = ROWS) -> tuple[Array, Array, Array]:
@@ -26,7 +27,7 @@ def batch(case: LossCase, rows: int = ROWS) -> tuple[Array, Array, Array]:
 
 
 @each_loss
-@pytest.mark.parametrize("weighted", [True, False])
+@within("weighted", [True, False])
 def test_dz_is_the_gradient_of_the_sum(case: LossCase, weighted: bool) -> None:
     z, y, w = batch(case)
     w = w if weighted else None
@@ -73,7 +74,7 @@ def test_default_sample_weight_is_one(case: LossCase) -> None:
 
 
 @each_loss
-@pytest.mark.parametrize("weighted", [True, False])
+@within("weighted", [True, False])
 def test_float32_stays_float32_and_sums_are_float64(case: LossCase, weighted: bool) -> None:
     z, y, w = batch(case)
     y = y.astype(np.float32) if case.loss.target == "values" else y

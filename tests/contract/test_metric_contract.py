@@ -17,11 +17,12 @@ from sparkdl.train import metrics as package
 from sparkdl.train.metrics import METRICS as REGISTRY
 from sparkdl.train.metrics import Metric, MetricSet, decode_metric, encode_metric
 from tests.catalogue import METRICS, MetricCase
+from tests.support.case_groups import within
 
 ROWS = 40
 ROW_WISE = [case for case in METRICS if case.loss._compared_rows is None]
-each_row_wise_metric = pytest.mark.parametrize("case", ROW_WISE, ids=lambda case: case.id)
-each_metric = pytest.mark.parametrize("case", METRICS, ids=lambda case: case.id)
+each_row_wise_metric = within("case", ROW_WISE)
+each_metric = within("case", METRICS)
 
 
 def batch(case: MetricCase, rows: int = ROWS) -> tuple[Array, Array, Array]:
@@ -48,8 +49,8 @@ def test_every_metric_is_in_the_catalogue_and_registry() -> None:
 
 
 @each_row_wise_metric
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("weighted", [True, False])
+@within("seed", range(3))
+@within("weighted", [True, False])
 def test_shard_sums_add_up_to_the_total(case: MetricCase, seed: int, weighted: bool) -> None:
     z, y, w = batch(case)
     shard = np.random.default_rng(seed).integers(0, 5, ROWS)
@@ -57,8 +58,9 @@ def test_shard_sums_add_up_to_the_total(case: MetricCase, seed: int, weighted: b
     parts = [sums(case, z[shard == s], y[shard == s], w[shard == s] if weighted else None) for s in range(5)]
     whole = sums(case, z, y, w if weighted else None)
     np.testing.assert_allclose(sum(parts), whole, rtol=1e-12, atol=1e-12)
+    merged = figures(case, np.sum(parts, axis=0))
     for name, value in figures(case, whole).items():
-        np.testing.assert_allclose(figures(case, np.sum(parts, axis=0))[name], value, rtol=1e-10, atol=1e-12)
+        np.testing.assert_allclose(merged[name], value, rtol=1e-10, atol=1e-12)
 
 
 @each_metric

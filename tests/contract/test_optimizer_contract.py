@@ -13,11 +13,10 @@ from sparkdl._typing import Array
 from sparkdl.optim import LARS, SGD, AdaGrad, ElementwiseRule, Muon, Optimizer, State
 from sparkdl.optim import OPTIMIZERS as REGISTRY
 from tests.catalogue import OPTIMIZERS, OptimizerCase
+from tests.support.case_groups import within
 
-each_optimizer = pytest.mark.parametrize("case", OPTIMIZERS, ids=lambda case: case.id)
-each_elementwise = pytest.mark.parametrize(
-    "case", [case for case in OPTIMIZERS if isinstance(case.optimizer, ElementwiseRule)], ids=lambda case: case.id
-)
+each_optimizer = within("case", OPTIMIZERS)
+each_elementwise = within("case", [case for case in OPTIMIZERS if isinstance(case.optimizer, ElementwiseRule)])
 
 
 class Seg(NamedTuple):

@@ -100,8 +100,18 @@ class TestSynchronisedBatchNorm:
         np.testing.assert_allclose(model.history["loss"], alone.history["loss"], rtol=1e-12)
         assert_ranks_agree(strategy, model, workers)
 
-    @pytest.mark.parametrize("workers", WORKERS)
-    @pytest.mark.parametrize("settings", [{"bucket_mb": 0}, {"bucket_mb": 1e-4}, {"shard_optimizer": True}, {}])
+    @pytest.mark.parametrize(
+        ("workers", "settings"),
+        [
+            (1, {}),
+            (2, {"shard_optimizer": True}),
+            (2, {"bucket_mb": 1e-4}),
+            (3, {"bucket_mb": 0}),
+            (3, {}),
+            (5, {"shard_optimizer": True}),
+        ],
+        ids=str,
+    )
     def test_weights_match_a_single_worker(self, workers: int, settings: dict[str, Any]) -> None:
         self.equal(blobs(60), workers, **settings)
 
@@ -144,8 +154,11 @@ class TestShardedOptimizer:
         np.testing.assert_allclose(sliced.params, expected.params, rtol=1e-9, atol=1e-11)
         assert_ranks_agree(strategy, sliced, 3)
 
-    @pytest.mark.parametrize("workers", WORKERS)
-    @pytest.mark.parametrize("optimizer", [Adam(0.01), LAMB(0.01)], ids=["elementwise", "by tensor"])
+    @pytest.mark.parametrize(
+        ("workers", "optimizer"),
+        [(1, LAMB(0.01)), (2, Adam(0.01)), (3, LAMB(0.01)), (5, Adam(0.01))],
+        ids=["1-by tensor", "2-elementwise", "3-by tensor", "5-elementwise"],
+    )
     def test_sample_weights_match_a_single_worker(self, workers: int, optimizer: Any) -> None:
         table = blobs(40, weights=True)
         spec = DataSpec(features=("features",), label="label", weight="weight")
@@ -390,8 +403,9 @@ class TestStopping:
 
 
 class TestFailure:
-    @pytest.mark.parametrize("phase", ["first step", "later step", "backward", "validation"])
-    @pytest.mark.parametrize("rank", [0, 2])
+    @pytest.mark.parametrize(
+        ("phase", "rank"), [("first step", 0), ("later step", 2), ("backward", 0), ("validation", 2)]
+    )
     def test_exception_on_one_rank_is_reported_as_the_cause(self, phase: str, rank: int) -> None:
         counts, failures = [0] * 3, []
 

@@ -12,8 +12,9 @@ import pytest
 from sparkdl.optim import SCHEDULES as REGISTRY
 from sparkdl.optim import WarmUp
 from tests.catalogue import SCHEDULES, ScheduleCase
+from tests.support.case_groups import within
 
-each_schedule = pytest.mark.parametrize("case", SCHEDULES, ids=lambda case: case.id)
+each_schedule = within("case", SCHEDULES)
 
 
 @each_schedule

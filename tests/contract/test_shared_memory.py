@@ -71,12 +71,13 @@ def test_result_is_exact_for_every_dtype_op_and_length(size, small_slots):
         for dtype in (DTYPES if count < 20_000 else ("float32",))
         for op in ("sum", "max")
     ]
+    results = [in_order(rows, op).tobytes() for rows, op in cases]
 
     def work(t):
-        for rows, op in cases:
+        for (rows, op), expected in zip(cases, results, strict=True):
             vec = rows[t.rank].copy()
             shared_memory_allreduce(t, vec, op)
-            assert vec.tobytes() == in_order(rows, op).tobytes(), (rows.dtype, rows.shape, op)
+            assert vec.tobytes() == expected, (rows.dtype, rows.shape, op)
 
     with group("shm", size) as ranks:
         run(ranks, work)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -48,6 +49,11 @@ def alone() -> TrainedModel:
     return train(TreeAggregate(), 1)
 
 
+@functools.cache
+def train_unclipped(strategy: Strategy, workers: int, rows: int) -> TrainedModel:
+    return train(strategy, workers, table=blobs(rows), training={"clip": Training().clip})
+
+
 @pytest.mark.long
 @GRIDS
 def test_bucketing_does_not_change_the_result(replicas: int, stages: int, slices: int, alone: TrainedModel) -> None:
@@ -72,8 +78,7 @@ def test_bucketing_does_not_change_the_result(replicas: int, stages: int, slices
 @pytest.mark.parametrize("rows", [90, 9])
 def test_bucketing_works_with_other_options(strategy: ModelParallel, rows: int) -> None:
     """Small minibatches leave some replicas without rows."""
-    settings: dict[str, Any] = {"table": blobs(rows), "training": {"clip": Training().clip}}
-    assert_equal(train(strategy, 8, **settings), train(TreeAggregate(), 1, **settings))
+    assert_equal(train_unclipped(strategy, 8, rows), train_unclipped(TreeAggregate(), 1, rows))
 
 
 def test_bucketing_does_not_change_asynchronous_results() -> None:

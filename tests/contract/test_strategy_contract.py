@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import pickle
 from collections import Counter
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -62,31 +62,19 @@ def first_weights(dtype: str) -> Array:
     return nn.Model(mlp(), nn.SoftmaxCrossEntropy(), (6,)).init(np.random.default_rng((3, 0)), np.dtype(dtype))
 
 
-@functools.cache
-def alone(case: StrategyCase, dtype: str) -> Array:
-    """Return the weights from training on a single worker."""
-    return train(case, blobs(50), 1, dtype).params
-
-
-# Pairwise coverage: each strategy meets each worker count and each dtype, and each worker count meets each dtype.
+# Worker counts rotate over the strategies. The long tests below run every strategy in float64 with 2, 3 and 5 workers.
 @pytest.mark.parametrize(
-    ("case", "workers", "dtype"),
-    [
-        pytest.param(case, workers, dtype, id=f"{case.id}-{workers}-{dtype}")
-        for i, case in enumerate(STRATEGIES)
-        for j, workers in enumerate([1, 2, 3, 5])
-        for dtype in [("float32", "float64")[(i + j) % 2]]
-    ],
+    ("case", "workers"),
+    [pytest.param(case, workers, id=f"{case.id}-{workers}") for case, workers in zip(STRATEGIES, cycle([3, 2, 5]))],
 )
-def test_any_number_of_workers_equals_a_plain_loop(
-    case: StrategyCase, workers: int, dtype: str, tmp_path: Path
-) -> None:
+def test_any_number_of_workers_equals_a_plain_loop(case: StrategyCase, workers: int, tmp_path: Path) -> None:
     table = blobs(50)  # three full batches, and one that leaves some workers without a row
-    model = train(case, table, workers, dtype)
+    model, alone = (train(case, table, count, "float32") for count in (workers, 1))
     expected = sgd_by_hand(first_weights("float64"), minibatches(table, model, tmp_path), LR, MOMENTUM)
-    assert model.params.dtype == dtype
-    np.testing.assert_allclose(model.params, expected, rtol=0, atol=50 * tolerance(dtype))
-    np.testing.assert_allclose(model.params, alone(case, dtype), rtol=0, atol=tolerance(dtype))
+    for params in (model.params, alone.params):
+        assert params.dtype == np.float32
+        np.testing.assert_allclose(params, expected, rtol=0, atol=50 * tolerance("float32"))
+    np.testing.assert_allclose(model.params, alone.params, rtol=0, atol=tolerance("float32"))
 
 
 @pytest.mark.long

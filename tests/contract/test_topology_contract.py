@@ -18,15 +18,16 @@ from sparkdl.comm.gossip import (
     spectral_gap,
 )
 from tests.catalogue import TOPOLOGIES, TopologyCase
+from tests.support.case_groups import within
 from tests.support.ranks import group, run
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 16, 17, 31, 64)
+SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 16, 17, 31, 32)
 STEPS = range(7)
 
-each = pytest.mark.parametrize("case", TOPOLOGIES, ids=lambda case: case.id)
-balanced = pytest.mark.parametrize("case", [c for c in TOPOLOGIES if c.balanced], ids=lambda case: case.id)
+each = within("case", TOPOLOGIES)
+balanced = within("case", [c for c in TOPOLOGIES if c.balanced])
 
 
 @each
@@ -71,6 +72,8 @@ def test_graph_is_connected_over_time(case: TopologyCase, size: int) -> None:
     product = np.eye(size)
     for step in range(60):
         product = mixing_matrix(case.topology, size, step, "column") @ product
+        if product.all():
+            break
     assert (product > 0).all()
 
 

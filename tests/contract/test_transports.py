@@ -39,6 +39,7 @@ from tests.support.ranks import (
 )
 
 MIB = 1 << 20
+PERIOD = 31  # of `numbers`
 
 
 @pytest.fixture(params=KINDS, scope="class")
@@ -53,14 +54,24 @@ def pair(kind):
         yield ranks
 
 
+def repeat(period: np.ndarray, count: int) -> np.ndarray:
+    return np.tile(period, count // len(period) + 1)[:count]
+
+
 def numbers(rank: int, count: int, dtype) -> np.ndarray:
     """Distinct by rank and index, small enough for every dtype and for the sum of a few ranks."""
-    return ((np.arange(count) * 7 + rank * 3) % 31).astype(dtype)
+    return repeat(((np.arange(PERIOD) * 7 + rank * 3) % PERIOD).astype(dtype), count)
+
+
+def assert_identical(got: np.ndarray, expected: np.ndarray) -> None:
+    """Compare bytes, which is far cheaper for megabytes than NumPy's assertion."""
+    assert got.dtype == expected.dtype
+    assert np.array_equal(got.view(np.uint8), expected.view(np.uint8))
 
 
 def swap(t: Transport, count: int, dtype, tag: int = 0) -> np.ndarray:
     """Exchange numbers with the other rank of two; what it sent."""
-    out = np.full(count, 99).astype(dtype)
+    out = np.full(count, 99, dtype)
     peer = 1 - t.rank
     pending = t.isend(peer, tag, numbers(t.rank, count, dtype))
     t.recv(peer, tag, out)
@@ -74,7 +85,7 @@ class TestMessages:
         counts = (0, 1, 1000, (4 if dtype == np.float32 else 1) * MIB // dtype.itemsize)
         for rank, received in enumerate(run(pair, lambda t: [swap(t, n, dtype) for n in counts])):
             for count, out in zip(counts, received, strict=True):
-                np.testing.assert_array_equal(out, numbers(1 - rank, count, dtype), strict=True)
+                assert_identical(out, numbers(1 - rank, count, dtype))
 
     @pytest.mark.parametrize("op", ["sum", "max"])
     @pytest.mark.parametrize("dtype", [d for d in DTYPES if d != np.bool_], ids=str)
@@ -90,9 +101,9 @@ class TestMessages:
 
         for received in run(pair, lambda t: [reduce(t, n) for n in counts]):
             for count, out in zip(counts, received, strict=True):
-                wide = [numbers(rank, count, np.float64) for rank in (0, 1)]
+                wide = [numbers(rank, PERIOD, np.float64) for rank in (0, 1)]
                 expected = np.sum(wide, axis=0) if op == "sum" else np.max(wide, axis=0)
-                np.testing.assert_array_equal(out, expected.astype(dtype), strict=True)
+                assert_identical(out, repeat(expected.astype(dtype), count))
 
     def test_float16_is_added_in_float32_and_rounded_once(self, pair):
         rng = np.random.default_rng(0)
@@ -117,7 +128,7 @@ class TestMessages:
     def test_two_ranks_that_both_send_first_do_not_deadlock(self, pair):
         count = 16 * MIB // 4
         for rank, out in enumerate(run(pair, lambda t: swap(t, count, np.float32))):
-            np.testing.assert_array_equal(out, numbers(1 - rank, count, np.float32))
+            assert_identical(out, numbers(1 - rank, count, np.float32))
 
     def test_wait_any_returns_the_peer_that_sent(self, kind):
         """A rank that serves others waits for all of them at once."""
@@ -171,7 +182,7 @@ class TestMessages:
 
         with group(kind, 3) as ranks:
             out = run(ranks, lambda t: (serve, first, second)[t.rank](t))[1]
-        np.testing.assert_array_equal(out, long)
+        assert_identical(out, long)
 
     def test_wait_any_ends_when_a_peer_aborts(self, kind):
         """There and then, or in the receive that follows: a closed channel may show before the reason does."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 
@@ -40,6 +40,7 @@ from sparkdl.comm.schedules import (
     tree_reduce,
 )
 from sparkdl.comm.topology import RankPlacement
+from tests.support.case_groups import within
 
 by_name = pytest.mark.parametrize("name", ALLREDUCE)
 
@@ -61,11 +62,12 @@ def test_allreduce_is_correct_for_up_to_64_ranks(name):
 
 
 @by_name
-@pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 16])
+@within("size", [1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 16])
 def test_allreduce_is_correct_for_edge_case_lengths(name, size):
-    for count in {0, 1, size - 1, size, size + 1, 64, 1000, 10**8}:
-        for segment in (7, 300) if count <= 1000 else (1 << 22,):
-            check_allreduce(ALLREDUCE[name], size, count, segment)
+    for count, segment in product({0, 1, size - 1, size, size + 1, 64}, (7, 300)):
+        check_allreduce(ALLREDUCE[name], size, count, segment)
+    check_allreduce(ALLREDUCE[name], size, 1000, 7 if size <= 3 else 300)
+    check_allreduce(ALLREDUCE[name], size, 10**8, 1 << 22)
 
 
 @pytest.mark.long
@@ -82,7 +84,7 @@ def test_rooted_and_scattered_collectives_for_all_sizes(size):
         check_allgather(RingAllgather(bounds), size, count, 1, bounds)
 
 
-@pytest.mark.parametrize("size", range(1, 33))
+@pytest.mark.parametrize("size", [*range(1, 14), 16, 17, 32])
 def test_hierarchical_allreduce_is_correct_for_any_host_layout(size):
     rng = random.Random(size)
     for count_hosts in {1, 2, 3, size}:

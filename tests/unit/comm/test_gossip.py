@@ -96,6 +96,7 @@ def test_metropolis_weights_of_a_star():
     assert mixing_weights(gossip.Star(), 0, 2, 5, "column") == (1 / 2, (1 / 5,))
 
 
+@pytest.mark.usefixtures("one_core")
 def test_only_push_sum_finds_the_mean_on_an_unbalanced_graph():
     start, topology = np.arange(6.0), gossip.RandomOut(2, seed=4)
 

@@ -10,6 +10,8 @@ from sparkdl.comm.arena_allreduce import matches_recursive_doubling_sum_order
 from sparkdl.comm.topology import RankPlacement
 from tests.support.ranks import group, on_ranks
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 COUNT = 1001
 
 

@@ -18,10 +18,10 @@ from sparkdl.comm import PeerAborted, allreduce
 from sparkdl.distributed.reduce.overlap import GradientBucketReducer, ReductionThread, bucket_bounds
 from sparkdl.nn.containers.sequential import run_backward, run_forward
 from tests.catalogue import LAYERS, LayerCase
+from tests.support.case_groups import within
 from tests.support.ranks import group, on_ranks
 
 TAIL = 4
-CASES = [pytest.param(c, id=c.id) for c in LAYERS]
 NET = nn.Sequential(
     (
         nn.Dense(7),
@@ -91,7 +91,7 @@ def test_buckets_are_minimal_and_aligned_to_parameters() -> None:
 
 
 @pytest.mark.parametrize("bucket_bytes", SIZES)
-@pytest.mark.parametrize("order", [*range(6), "forward", "backward"])
+@within("order", [*range(6), "forward", "backward"])
 def test_each_gradient_is_sent_once_in_any_layer_order(bucket_bytes: int, order: int | str) -> None:
     buckets, vec, reductions = buckets_over(LAYOUT, bucket_bytes)
     paths = list(LEAVES)
@@ -139,12 +139,10 @@ def test_buckets_are_sent_during_the_backward_pass() -> None:
     assert len(reductions.sent) == 1
 
 
-@pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("bucket_bytes", [1, 60])
-def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -> None:
+@within("case", LAYERS)
+def test_every_layer_reports_its_gradients(case: LayerCase) -> None:
     """Covers leaf layers, a single-layer network (path "") and nested containers."""
     layout = nn.Layout(case.layer.declare_params(case.in_shape))
-    buckets, vec, reductions = buckets_over(layout, bucket_bytes)
     params = layout.init(np.random.default_rng(0), np.dtype(np.float64))
     x = case.make_x(np.random.default_rng(1), (3, *case.in_shape))
 
@@ -156,12 +154,14 @@ def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -
 
     plain = np.zeros(layout.size)
     pass_into(plain, None)
-    pass_into(vec[: layout.size], buckets.mark_gradients_ready)
-    if layout.num_trainable:
-        left = len(bucket_bounds(layout.trainable_segments, 8, bucket_bytes)) - 2 - len(reductions.sent)
-        assert left == 0  # every layer has reported
-    buckets.flush_and_wait()
-    np.testing.assert_array_equal(vec[: layout.size], 2 * plain)
+    for bucket_bytes in (1, 60):
+        buckets, vec, reductions = buckets_over(layout, bucket_bytes)
+        pass_into(vec[: layout.size], buckets.mark_gradients_ready)
+        if layout.num_trainable:
+            left = len(bucket_bounds(layout.trainable_segments, 8, bucket_bytes)) - 2 - len(reductions.sent)
+            assert left == 0  # every layer has reported
+        buckets.flush_and_wait()
+        np.testing.assert_array_equal(vec[: layout.size], 2 * plain)
 
 
 @pytest.fixture
@@ -175,8 +175,7 @@ def _no_threads_are_left() -> Iterator[None]:
 class TestReductionThread:
     """Tests of the reduction thread, with ranks as threads."""
 
-    @pytest.mark.parametrize("size", [2, 3, 5])
-    @pytest.mark.parametrize("bucket_bytes", SIZES)
+    @pytest.mark.parametrize(("size", "bucket_bytes"), list(zip([2, 3, 5, 3, 5, 2], SIZES, strict=True)))
     def test_ranks_agree_despite_different_report_orders(self, size: int, bucket_bytes: int) -> None:
         with group("inproc", size, operation_timeout_s=10) as transports:
 

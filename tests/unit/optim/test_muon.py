@@ -15,6 +15,7 @@ from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Muon
 from sparkdl.optim.muon import _orthogonalize
 from sparkdl.train._matrices import bind_to_model
+from tests.support.case_groups import within
 
 SHAPES = [(24, 24), (40, 7), (7, 40), (1, 5), (5, 1)]
 COLUMNS = Inputs((Input("shop", (), size=9), Input("x", (1,))))
@@ -47,7 +48,7 @@ def list_orthogonalized(net, in_shape, **options):
 
 
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-@pytest.mark.parametrize("scale", [1e-6, 1.0, 1e30])
+@within("scale", [1e-6, 1.0, 1e30])
 @pytest.mark.parametrize("exact", [True, False])
 def test_orthogonalization_matches_the_svd(shape, scale, exact):
     matrix = np.random.default_rng(0).normal(size=shape).astype(np.float32) * np.float32(scale)

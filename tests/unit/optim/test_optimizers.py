@@ -13,6 +13,7 @@ import pytest
 from sparkdl._typing import Array
 from sparkdl.optim import LAMB, LARS, SGD, AdaGrad, Adam, AdamW, ElementwiseRule, Nadam, Optimizer, RMSProp, Rule
 from sparkdl.optim.blocks import BLOCK, ParameterSpan, iter_tensor_spans, merge_spans, norm
+from tests.support.case_groups import within
 
 Plain = Callable[[Any, float, list[float], list[float]], float]
 
@@ -264,7 +265,7 @@ def with_(rule: Rule, **changes: Any) -> Rule:
     ],
     ids=str,
 )
-@pytest.mark.parametrize("rule", DECAYING, ids=ids(DECAYING))
+@within("rule", DECAYING)
 def test_weight_decay_skips_excluded_weights(rule: Rule, options: dict[str, Any], decays: Any) -> None:
     """With no gradient decay is all that moves a weight."""
     w = np.linspace(1, 2, 9).astype(np.float32)
@@ -274,7 +275,7 @@ def test_weight_decay_skips_excluded_weights(rule: Rule, options: dict[str, Any]
     assert (after <= w).all()
 
 
-@pytest.mark.parametrize("rule", DECAYING, ids=ids(DECAYING))
+@within("rule", DECAYING)
 def test_no_decay_without_weight_decay(rule: Rule) -> None:
     w = np.linspace(1, 2, 9)
     path = run_updates(with_(rule, weight_decay=0.0), w, np.zeros((3, 9)), segments=SEGMENTS)

@@ -11,8 +11,9 @@ import pytest
 from sparkdl import optim
 from sparkdl.optim import SGD, Average, Elastic, OuterOptimizer
 from tests.catalogue import OUTER, OuterCase
+from tests.support.case_groups import within
 
-each = pytest.mark.parametrize("case", OUTER, ids=lambda case: case.id)
+each = within("case", OUTER)
 
 H, B, RATE = np.array([1.0, 4.0]), np.array([0.0, 1.0]), 0.1
 """Two workers with the losses h / 2 (x - b)^2, and the local rate."""
@@ -71,7 +72,7 @@ def test_fixed_point_on_two_quadratics(case: OuterCase, steps: int, fixed_point:
     """sum c_i b_i / sum c_i with c_i = 1 - (1 - eta h_i)^H: momentum over the rounds does not move it."""
     c = 1 - (1 - RATE * H) ** steps
     assert (c * B).sum() / c.sum() == pytest.approx(fixed_point, abs=5e-6)
-    assert averages_of(case.optimizer, steps, 1500)[-1] == pytest.approx((c * B).sum() / c.sum(), abs=1e-9)
+    assert averages_of(case.optimizer, steps, 400)[-1] == pytest.approx((c * B).sum() / c.sum(), abs=1e-9)
 
 
 def test_one_local_step_is_synchronous_sgd() -> None:

@@ -54,6 +54,7 @@ from sparkdl.simulate.choice import resolve_algorithm
 from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
 from sparkdl.simulate.lockstep import ROTATIONAL, compute_finish_times, vectorize_schedule, vectorize_symmetric_schedule
 from sparkdl.simulate.ports import simulate_collective_finish_times
+from tests.support.case_groups import within
 
 N = 25e6
 STEP = ComputeTimeModel(0.1)
@@ -74,7 +75,7 @@ def step_s(mode, cluster, compute=STEP, **settings):
 # ---- collectives
 
 
-@pytest.mark.parametrize("size", [1, 2, 3, 4, 7, 8, 16, 64])
+@within("size", [1, 2, 3, 4, 7, 8, 16, 64])
 @pytest.mark.parametrize("name", ALLREDUCE)
 def test_step_time_is_compute_plus_allreduce_cost(name, size):
     segment = choose_best_segment_bytes(size, N, ETHERNET) if name == "chain" else 1 << 19
@@ -112,8 +113,7 @@ def test_event_simulation_matches_the_cost_module(name, size):
     assert max(ends) == pytest.approx(expected, rel=1e-12)
 
 
-@pytest.mark.parametrize("per_host", [1, 3])
-@pytest.mark.parametrize("size", [2, 3, 4, 8, 13])
+@pytest.mark.parametrize(("size", "per_host"), [(2, 1), (2, 3), (3, 3), (4, 3), (8, 1), (13, 3)])
 @pytest.mark.parametrize("schedule", ROTATIONAL, ids=lambda s: s.__name__)
 def test_vectorized_ring_matches_event_simulation(schedule, size, per_host):
     cluster = Cluster(size, per_host=per_host, within=LinkCost(1e-6, 1e-10, 1e-10))
@@ -280,21 +280,21 @@ def test_stragglers_slow_only_synchronous_strategies():
     assert step_s(SimulatedServers(), cluster, compute, steps=60) == pytest.approx(0.1 * 8 / (7 + 1 / 3), rel=0.01)
 
 
-@pytest.mark.parametrize("size", [8, 64, 512])
-def test_step_time_is_the_expected_maximum_of_lognormal_times(size):
+def test_step_time_is_the_expected_maximum_of_lognormal_times():
     """E max of P draws is the integral of 1 - F(x)^P."""
     cv, x = 0.4, np.linspace(0, 20, 200_001)
     sigma = np.sqrt(np.log1p(cv**2))
     cdf = np.array(
         [0.5 * (1 + math.erf(z / math.sqrt(2))) for z in (np.log(np.maximum(x, 1e-12)) + sigma**2 / 2) / sigma]
     )
-    largest = np.sum(1 - cdf**size) * (x[1] - x[0])
-    fast = Cluster(size, LinkCost(1e-9, 0, 0))
-    report = simulate(
-        SimulatedAllReduce("recursive_doubling"), fast, ComputeTimeModel(1.0, "lognormal", cv=cv), 4, steps=3000
-    )
-    assert report.throughput.step_s == pytest.approx(largest, rel=0.01)
-    assert report.throughput.waiting == pytest.approx(1 - 1 / largest, abs=0.01)
+    for size in (8, 64, 512):
+        largest = np.sum(1 - cdf**size) * (x[1] - x[0])
+        fast = Cluster(size, LinkCost(1e-9, 0, 0))
+        report = simulate(
+            SimulatedAllReduce("recursive_doubling"), fast, ComputeTimeModel(1.0, "lognormal", cv=cv), 4, steps=3000
+        )
+        assert report.throughput.step_s == pytest.approx(largest, rel=0.01)
+        assert report.throughput.waiting == pytest.approx(1 - 1 / largest, abs=0.01)
 
 
 # ---- through the driver

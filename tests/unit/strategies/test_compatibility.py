@@ -11,6 +11,8 @@ from sparkdl.errors import ConfigError
 from sparkdl.strategies import STRATEGIES, AllReduce, ModelParallel, TreeAggregate, check_compatibility
 from sparkdl.strategies.compatibility import CONFLICTS
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 DENSE_ONLY = {
     "shard_optimizer": (AllReduce(shard_optimizer=True), {}),
     "virtual_workers": (AllReduce(), {"virtual_workers": 2}),
@@ -31,11 +33,11 @@ def train(strategy, rows=20_000, **training):
     ).params
 
 
-@pytest.mark.parametrize("name", DENSE_ONLY)
-def test_dense_updates_give_the_same_weights_with_every_synchronous_strategy(name, caplog):
-    strategy, training = DENSE_ONLY[name]
+def test_dense_updates_give_the_same_weights_with_every_synchronous_strategy(caplog):
     expected = train(TreeAggregate(), embedding_updates="dense")
-    np.testing.assert_allclose(train(strategy, embedding_updates="dense", **training), expected, atol=1e-10)
+    for name, (strategy, training) in DENSE_ONLY.items():
+        params = train(strategy, embedding_updates="dense", **training)
+        np.testing.assert_allclose(params, expected, atol=1e-10, err_msg=name)
     assert abs(train(TreeAggregate()) - expected).max() > 0.05  # lazy Adam is a different algorithm
     assert "embedding_updates" not in caplog.text
 

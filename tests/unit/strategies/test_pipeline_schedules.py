@@ -15,6 +15,7 @@ from sparkdl.strategies.model_parallel.schedule import (
     bubble_fraction,
     count_peak_in_flight,
 )
+from tests.support.case_groups import within
 
 SIZES = [(stages, microbatches) for stages in (1, 2, 3, 4, 8) for microbatches in (1, 2, 3, 8, 13, 24)]
 
@@ -45,8 +46,8 @@ def played(name: str, stages: int, microbatches: int, chunks: int, message: floa
     return max(clocks)
 
 
-@pytest.mark.parametrize("name", PIPELINE_SCHEDULES)
-@pytest.mark.parametrize("chunks", [1, 2, 3])
+@within("name", PIPELINE_SCHEDULES)
+@within("chunks", [1, 2, 3])
 @pytest.mark.parametrize(("stages", "microbatches"), SIZES)
 def test_idle_share_matches_the_formula(name: str, stages: int, microbatches: int, chunks: int) -> None:
     seconds = played(name, stages, microbatches, chunks)
@@ -62,8 +63,8 @@ def test_communication_overlaps_computation(name: str, stages: int) -> None:
     assert played(name, stages, 16, 1, message=0.5) == pytest.approx(3.0 * 16 + (stages - 1) * (3.0 + 2 * 0.5))
 
 
-@pytest.mark.parametrize("name", PIPELINE_SCHEDULES)
-@pytest.mark.parametrize("chunks", [1, 2])
+@within("name", PIPELINE_SCHEDULES)
+@within("chunks", [1, 2])
 @pytest.mark.parametrize(("stages", "microbatches"), SIZES)
 def test_every_pass_runs_once_in_order(name: str, stages: int, microbatches: int, chunks: int) -> None:
     """All stages have one order, so messages arrive as they are expected."""

@@ -27,6 +27,7 @@ def train(strategy, workers=4, net=None, epochs=3, batch_size=20, on_nonfinite="
 
 @pytest.mark.long
 @pytest.mark.parametrize(("pipeline", "tensor", "workers"), [(2, 1, 4), (1, 2, 6), (2, 2, 8), (3, 1, 6)])
+@pytest.mark.usefixtures("one_core")
 def test_distbelief_bsp_equals_one_process(pipeline, tensor, workers):
     model, expected = train(DistBelief(pipeline, tensor, consistency="bsp"), workers), train(TreeAggregate(), 1)
     np.testing.assert_allclose(model.params, expected.params, rtol=0, atol=1e-12)
@@ -85,6 +86,7 @@ def test_no_update_is_lost(threshold):
     assert sum(filtered.history["cross_site_mb"]) < sum(unfiltered.history["cross_site_mb"])
 
 
+@pytest.mark.usefixtures("one_core")
 def test_threshold_zero_equals_exchanging_all_weights_after_every_step(tmp_path):
     strategy, every_step = MultiSite(threshold=0, staleness=0), sparkdl.CheckpointPlan(str(tmp_path), every_steps=1)
     unfiltered = train(MultiSite(threshold=1e9), checkpoints=every_step, epochs=1)  # a checkpoint synchronizes densely
@@ -125,6 +127,7 @@ class InfiniteLoss(nn.SoftmaxCrossEntropy):
         (MultiSite(), 16),
     ],
 )
+@pytest.mark.usefixtures("one_core")
 def test_skipped_steps_are_counted_on_all_ranks(strategy, expected):
     class Recorder(sparkdl.Callback):
         def end(self, run):
