@@ -87,8 +87,11 @@ def trained(strategy: ModelParallel | TreeAggregate, workers: int, **settings: A
     return train(ROWS, strategy, workers, **{"net": NET, "optimizer": SGD(LR, MOMENTUM)} | settings)
 
 
-@pytest.mark.parametrize("stages", [2, 3, 4])
-@pytest.mark.parametrize(("microbatches", "replicas", "every"), [(1, 1, None), (2, 2, None), (1, 2, 3), (5, 1, 3)])
+@pytest.mark.usefixtures("one_core")
+@pytest.mark.parametrize(
+    ("stages", "microbatches", "replicas", "every"),
+    [(2, 1, 1, None), (2, 1, 2, 3), (3, 2, 2, None), (3, 5, 1, 3), (4, 1, 1, None), (4, 2, 2, None), (4, 1, 2, 3)],
+)
 def test_each_stage_uses_the_expected_stale_weights(
     stages: int, microbatches: int, replicas: int, every: int | None, tmp_path: Path
 ) -> None:
@@ -146,6 +149,7 @@ def test_all_stages_stop_after_the_same_step(microbatches: int) -> None:
     assert 5 <= strategy.peers[0][0].run.step < 3000
 
 
+@pytest.mark.usefixtures("one_core")
 @pytest.mark.parametrize("every_steps", [1, 2, 5])
 def test_resume_is_bitwise_identical(every_steps: int, tmp_path: Path) -> None:
     """A checkpoint drains the pipeline, so both runs must checkpoint after the same updates."""
@@ -175,9 +179,8 @@ def test_transient_failure_is_retried(tmp_path: Path, caplog: pytest.LogCaptureF
     assert model.params.tobytes() == trained(strategy, 1, net=net).params.tobytes()
 
 
-@pytest.mark.parametrize("recompute", [False, True])
-def test_recomputation_uses_the_stashed_weights(recompute: bool) -> None:
-    strategy = ModelParallel(4, 1, 1, recompute=recompute, cuts=CUTS[4], asynchronous=True)
+def test_recomputation_uses_the_stashed_weights() -> None:
+    strategy = ModelParallel(4, 1, 1, recompute=True, cuts=CUTS[4], asynchronous=True)
     plain = ModelParallel(4, 1, 1, cuts=CUTS[4], asynchronous=True)
     assert trained(strategy, 1).params.tobytes() == trained(plain, 1).params.tobytes()
 

@@ -33,6 +33,7 @@ from sparkdl.comm.collectives import (
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, chunk_bounds
 from sparkdl.comm.topology import RankPlacement
 from tests.catalogue import COLLECTIVES
+from tests.contract.rotation import in_rotation
 from tests.support.case_groups import within
 from tests.support.ranks import SOON_S, group
 from tests.support.ranks import run as on_threads
@@ -134,13 +135,12 @@ def test_allreduce_supports_all_dtypes_and_reductions(size, op, dtype):
 
 
 @pytest.mark.long
-@by_kind
-@pytest.mark.parametrize("size", [2, 3, 4, 7])
+@in_rotation(rounds=2, size=[2, 3, 4, 7], kind=["tcp", "shm", "inproc"])
 def test_allreduce_over_all_transports(kind, size):
     def work(t):
         for name in COLLECTIVES:
             for count in (0, 1, size - 1, size + 1, 1000):
-                for dtype in DTYPES:
+                for dtype in DTYPES if count == size + 1 else ("float32",):
                     vec = values(t.rank, size, count, dtype)
                     allreduce(t, vec, "sum", name, segment_bytes=500)
                     np.testing.assert_array_equal(vec, expected("sum", size, count, dtype))

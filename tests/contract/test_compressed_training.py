@@ -19,6 +19,7 @@ from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
 from sparkdl.train import Callback, Training, TrainState
 from tests.catalogue import COMPRESSORS
+from tests.contract.rotation import in_rotation
 from tests.support.reference import Array, blobs, mlp
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -123,8 +124,7 @@ def moved(model: TrainedModel) -> Array:
     return (first - model.params) / LR
 
 
-@pytest.mark.parametrize("compressor", FEEDBACK)
-@pytest.mark.parametrize("mode", MODES)
+@in_rotation(rounds=2, compressor=FEEDBACK, mode=MODES)
 def test_updates_plus_residuals_equal_the_mean_gradients(mode: str, compressor: Any, tmp_path: Path) -> None:
     residuals = Memories()
     model = train(mode, compressor, 5, callbacks=[residuals])

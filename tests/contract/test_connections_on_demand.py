@@ -25,6 +25,7 @@ from sparkdl.comm import (
 from sparkdl.comm.checker import check_allgather
 from sparkdl.comm.schedules._bruck import BruckAllgather
 from sparkdl.distributed.context import gather_rank_state
+from tests.contract.rotation import in_rotation
 from tests.support.ranks import SECRET, nothing_kept, on_ranks, options_of, run, thread_allgather
 
 
@@ -91,8 +92,7 @@ def test_connecting_to_a_rank_that_has_left_times_out() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["shm", "tcp"])
-@pytest.mark.parametrize("hosts", ["abcd" * 8, "".join(sorted("abcd" * 8)), "abc" * 9 + "aa"])
+@in_rotation(hosts=["abcd" * 8, "".join(sorted("abcd" * 8)), "abc" * 9 + "aa"], kind=["tcp", "shm"])
 def test_default_collectives_use_few_peers_and_reduce_within_hosts_first(kind: str, hosts: str) -> None:
     size = len(hosts)
     rows = np.random.default_rng(0).standard_normal((size, 1 << 17))

@@ -18,6 +18,7 @@ from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, ParameterServer
 from sparkdl.train import Callback, TrainState
+from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, lasting_threads, mlp
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -105,15 +106,15 @@ def test_reported_optimizer_state_is_from_a_training_rank(tmp_path: Path) -> Non
     assert models[0].params.tobytes() == models[1].params.tobytes()
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_mid_epoch_stop_leaves_a_consistent_state(way: dict[str, Any], tmp_path: Path) -> None:
+@in_rotation(way=WAYS, epochs=[1, 1, 2])
+def test_mid_epoch_stop_leaves_a_consistent_state(way: dict[str, Any], epochs: int, tmp_path: Path) -> None:
     plan, slow = CheckpointPlan(str(tmp_path), every_steps=1000), nn.Sequential((Slow(0.003), *mlp().layers))
-    given: dict[str, Any] = {"net": slow, "checkpoints": plan, "training": {"epochs": 2}}
+    given: dict[str, Any] = {"net": slow, "checkpoints": plan, "training": {"epochs": epochs}}
     stopped = train(blobs(1600), dedicated(way), callbacks=[StopAt(5)], **given)
     assert stopped.stop_reason == "interrupted"
     assert len(stopped.history) == 0
     resumed = train(blobs(1600), dedicated(way), **given)
-    assert resumed.history["step"] == [100, 200]
+    assert resumed.history["step"] == [100, 200][:epochs]
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -122,7 +123,7 @@ def test_failures_end_the_launch(way: dict[str, Any], error: type[Exception]) ->
     given: dict[str, Any] = {"net": nn.Sequential((Fails(error("no more"), after=17), *mlp().layers))}
     if error is ValueError:
         with pytest.raises(TrainingError, match=r"rank [2-4] \(host .* failed: ValueError: no more"):
-            train(blobs(16_000), dedicated(way), **given)
+            train(blobs(1600), dedicated(way), **given)
 
     else:
         assert train(blobs(96), dedicated(way), **given).history["step"] == [6, 12]

@@ -20,6 +20,8 @@ from sparkdl.strategies.parameter_server.factors import (
 )
 from sparkdl.train import Callback
 from tests.catalogue import LAYERS
+from tests.contract.rotation import in_rotation
+from tests.support.case_groups import within
 from tests.support.reference import blobs, mlp
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -41,9 +43,12 @@ def trained(strategy: Any, workers: int = 3, net: nn.Layer = WIDE, **settings: A
     return train(blobs(60, 24), strategy, workers, net=net, **settings)
 
 
-@pytest.mark.parametrize("servers", [1, 2, 3])
-@pytest.mark.parametrize("optimizer", [SGD(0.1, 0.9), Adam(0.01), LAMB(0.01)], ids=lambda o: type(o).__name__)
-@pytest.mark.parametrize("clip", [Clip(), Clip(norm=0.2)], ids=["free", "clipped"])
+@in_rotation(
+    rounds=2,
+    optimizer=[SGD(0.1, 0.9), Adam(0.01), LAMB(0.01)],
+    servers=[1, 2, 3],
+    clip=[pytest.param(Clip(), id="free"), pytest.param(Clip(norm=0.2), id="clipped")],
+)
 def test_factored_and_dense_pushes_give_the_same_weights(servers: int, optimizer: Any, clip: Clip) -> None:
     given: dict[str, Any] = {"optimizer": optimizer, "training": {"clip": clip}}
     norms = [Norms(), Norms()]
@@ -122,6 +127,7 @@ def test_every_consistency_model_converges_with_factors(settings: dict[str, Any]
 def test_factors_are_ignored_with_unsupported_options(settings: dict[str, Any], training: dict[str, Any]) -> None:
     settings = {"consistency": "bsp"} | settings
     workers = 1 if settings["consistency"] == "ssp" else 3  # for a deterministic result
+    training = {"epochs": 1} | training
     models = [trained(ParameterServer(factors=f, **settings), workers, training=training) for f in (True, False)]
     assert models[0].params.tobytes() == models[1].params.tobytes()
     assert models[0].history["sent_mb"] == models[1].history["sent_mb"]
@@ -144,7 +150,7 @@ def test_shared_layers_accumulate_factors(batch: int) -> None:
         nn.Node("end", ["one", "two"], nn.Dense(3)),
     ]
     net = nn.Graph(nodes, "end", [nn.Input("a", (12,)), nn.Input("b", (12,))])
-    given: dict[str, Any] = {"net": net, "training": {"batch_size": batch}}
+    given: dict[str, Any] = {"net": net, "training": {"batch_size": batch, "epochs": 1}}
     served = trained(ParameterServer("bsp", servers=1), **given)
     reduced = trained(AllReduce(), **given)
     np.testing.assert_allclose(served.params, reduced.params, rtol=0, atol=1e-12)
@@ -187,7 +193,7 @@ def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[GradientFactorCollecto
 
 
 @pytest.mark.parametrize(("cuts", "most"), [((), 11), ((300,), 7), ((30, 660), 7), ((600, 600), 11), ((30, 60), 5)])
-@pytest.mark.parametrize("rows", [1, 5, 6, 7, 8, 11, 12])
+@within("rows", [1, 5, 6, 7, 8, 11, 12])
 def test_codec_round_trip(rows: int, cuts: tuple[int, ...], most: int) -> None:
     """On p servers, factors of a 20 x 30 matrix are smaller while rows (20 + 30 p) < 600."""
     factors, vec, x, dy = taken(rows, cuts)

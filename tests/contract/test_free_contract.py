@@ -23,6 +23,7 @@ from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import Gossip, Hogwild, ParameterServer, TreeAggregate
 from sparkdl.train import Callback, Training, TrainState
 from tests.catalogue import FREE, StrategyCase
+from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, lasting_threads, mlp
 
 pytestmark = pytest.mark.long
@@ -51,14 +52,14 @@ class StopAt(Callback):
             run.stop("interrupted")
 
 
-@pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("workers", [1, 2, 3, 5])
+@in_rotation(case=CASES, workers=[3, 2, 5])
 def test_converges_with_any_worker_count(case: StrategyCase, workers: int) -> None:
-    model = train(blobs(200), case.strategy, workers, optimizer=Adam(0.02), training={"epochs": 8})
-    losses = model.history["loss"]
-    assert losses[-1] < 0.7 * losses[0]
-    assert model.history["accuracy"][-1] > 0.75
-    assert model.history["step"] == [13 * e for e in range(1, 9)]
+    for count in (1, workers):
+        model = train(blobs(200), case.strategy, count, optimizer=Adam(0.02), training={"epochs": 8})
+        losses = model.history["loss"]
+        assert losses[-1] < 0.7 * losses[0]
+        assert model.history["accuracy"][-1] > 0.75
+        assert model.history["step"] == [13 * e for e in range(1, 9)]
 
 
 @pytest.mark.parametrize("case", EXACT)
@@ -79,8 +80,7 @@ def test_validation_works_with_an_empty_shard(case: StrategyCase) -> None:
     assert np.isfinite(model.params).all()
 
 
-@pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("workers", [3, 2])
+@in_rotation(case=CASES, workers=[3, 2])
 def test_training_resumes_from_a_checkpoint(case: StrategyCase, workers: int, tmp_path: Path) -> None:
     plan, optimizer = CheckpointPlan(str(tmp_path), every_steps=4), Adam(0.01)
     stopped = train(blobs(90), case.strategy, checkpoints=plan, callbacks=[Interrupted(2)], optimizer=optimizer)
@@ -90,16 +90,16 @@ def test_training_resumes_from_a_checkpoint(case: StrategyCase, workers: int, tm
     assert resumed.history["loss"][-1] < stopped.history["loss"][-1]
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_mid_epoch_stop_leaves_a_consistent_state(case: StrategyCase, tmp_path: Path) -> None:
+@in_rotation(case=CASES, epochs=[1, 2])
+def test_mid_epoch_stop_leaves_a_consistent_state(case: StrategyCase, epochs: int, tmp_path: Path) -> None:
     plan = CheckpointPlan(str(tmp_path), every_steps=1000)
     slow = nn.Sequential((Slow(0.003), *mlp().layers))
-    given: dict[str, Any] = {"net": slow, "checkpoints": plan, "training": {"epochs": 3}}
+    given: dict[str, Any] = {"net": slow, "checkpoints": plan, "training": {"epochs": epochs}}
     stopped = train(blobs(1600), case.strategy, callbacks=[StopAt(5)], **given)
     assert stopped.stop_reason == "interrupted"
     assert len(stopped.history) == 0
     resumed = train(blobs(1600), case.strategy, **given)
-    assert resumed.history["step"] == [100, 200, 300]
+    assert resumed.history["step"] == [100, 200][:epochs]
 
 
 @pytest.mark.parametrize("case", CASES)

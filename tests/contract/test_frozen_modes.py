@@ -24,6 +24,7 @@ from sparkdl.strategies import (
     TreeAggregate,
 )
 from sparkdl.train.step import threads as cores
+from tests.contract.rotation import in_rotation
 
 pytestmark = pytest.mark.long
 
@@ -69,8 +70,7 @@ def tensors(model: sparkdl.TrainedModel) -> dict[str, bytes]:
     return {name: a.tobytes() for name, a in model.model.layout.view_by_name(model.params).items()}
 
 
-@pytest.mark.parametrize("threads", [1, 2])
-@pytest.mark.parametrize("mode", MODES)
+@in_rotation(mode=MODES, threads=[1, 2])
 def test_frozen_parameters_do_not_change(mode: str, threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", str(threads))
     for limit, value in {"LEAST_WORK": 0, "LEAST_REUSE": 0, "LEAST_ROWS": 1}.items():

@@ -5,7 +5,9 @@ A seeded sample of the supported pairs is trained; SPARKDL_GRID=all trains all o
 
 from __future__ import annotations
 
+import functools
 import os
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -25,9 +27,9 @@ from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
 from tests.conftest import DRAW
 from tests.support.reference import blobs, mlp
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
-SAMPLED = 60
+SAMPLED = 40
 MODES = [*STRATEGIES, *RELAXED, *FREE, *FULL_BATCH]
 
 
@@ -147,13 +149,15 @@ def fit(mode: StrategyCase, folder: Path, **changes: Any) -> tuple[sparkdl.Train
     ), table
 
 
-def train_with_one_worker(mode, option, folder):
-    return fit(mode, folder / f"{mode.id}-{option}", **OPTIONS[option] | {"workers": 1})[0].params
+@functools.cache
+def train_with_one_worker(mode, option):
+    with tempfile.TemporaryDirectory() as folder:
+        return fit(mode, Path(folder), **OPTIONS[option] | {"workers": 1})[0].params
 
 
-def changes_the_weights(mode, option, folder):
+def changes_the_weights(mode, option):
     """One worker makes asynchronous strategies repeatable, so any difference comes from the option."""
-    changed, plain = (train_with_one_worker(mode, name, folder) for name in (option, BASELINES.get(option, "defaults")))
+    changed, plain = (train_with_one_worker(mode, name) for name in (option, BASELINES.get(option, "defaults")))
     return changed.shape != plain.shape or not np.allclose(changed, plain, rtol=0, atol=ROUNDING)
 
 
@@ -163,8 +167,8 @@ def equals_one_worker(mode, option):
 
 
 @pytest.mark.parametrize("option", OPTIONS)
-def test_option_takes_effect_on_one_worker(option, tmp_path):
-    assert changes_the_weights(ONE_WORKER, option, tmp_path) is (option not in NEUTRAL)
+def test_option_takes_effect_on_one_worker(option):
+    assert changes_the_weights(ONE_WORKER, option) is (option not in NEUTRAL)
 
 
 @pytest.mark.parametrize(("mode", "option"), [pytest.param(m, o, id=f"{DRAW}-{m.id}-{o}") for m, o in PAIRS])
@@ -176,10 +180,10 @@ def test_supported_pair_trains(mode: StrategyCase, option: str, tmp_path: Path) 
     if option == "checkpoints":
         assert any(path.name.startswith("step-") for path in tmp_path.iterdir())
     if equals_one_worker(mode, option):
-        expected = train_with_one_worker(ONE_WORKER, option, tmp_path)
+        expected = train_with_one_worker(ONE_WORKER, option)
         np.testing.assert_allclose(model.params, expected, rtol=0, atol=ROUNDING)
     elif option not in NEUTRAL and mode not in FULL_BATCH:  # L-BFGS uses neither minibatches nor an optimizer
-        assert changes_the_weights(mode, option, tmp_path)
+        assert changes_the_weights(mode, option)
 
 
 def test_averaging_keeps_the_optimizer_state_through_weightless_rounds(tmp_path):

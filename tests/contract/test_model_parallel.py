@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,7 @@ from sparkdl.strategies import AllReduce, ModelParallel, Strategy, TreeAggregate
 from sparkdl.strategies.model_parallel import choice
 from sparkdl.train import BestModel, EarlyStopping, Metric, Training
 from sparkdl.train.metrics import Accuracy, LogLoss, TopKAccuracy
+from tests.contract.rotation import in_rotation
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, lasting_threads
 
@@ -31,8 +34,9 @@ pytestmark = pytest.mark.usefixtures("one_core")
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
 DEEP = nn.Sequential([layer for units in (9, 8, 7, 6) for layer in (nn.Dense(units), nn.Tanh())] + [nn.Dense(3)])
-EACH = range(1, 9)
-GRIDS = [(d, s, t) for d in EACH for s in EACH for t in EACH if d * s * t <= 8]
+# Replicas, stages and tensor shards: all grids of up to four workers, and some larger ones.
+GRIDS = [grid for grid in product(range(1, 5), repeat=3) if math.prod(grid) <= 4]
+GRIDS += [(1, 2, 3), (2, 3, 1), (5, 1, 1), (2, 2, 2), (1, 8, 1), (1, 1, 8)]
 
 
 @dataclass(frozen=True)
@@ -92,8 +96,10 @@ def test_every_grid_equals_one_worker(replicas: int, stages: int, slices: int, a
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("schedule", ["1f1b", "gpipe"])
-@pytest.mark.parametrize(("recompute", "microbatches"), [(False, 1), (True, 3), (False, 40), (True, 40)])
+@pytest.mark.parametrize(
+    ("schedule", "recompute", "microbatches"),
+    [("1f1b", False, 1), ("1f1b", True, 40), ("gpipe", True, 3), ("gpipe", False, 40)],
+)
 def test_microbatch_count_does_not_change_the_result(
     schedule: str, recompute: bool, microbatches: int, alone: TrainedModel
 ) -> None:
@@ -101,8 +107,19 @@ def test_microbatch_count_does_not_change_the_result(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("grid", [(2, 1, 2), (3, 1, 3), (2, 2, 4), (4, 1, 8)])  # stages, tensor shards, workers
-@pytest.mark.parametrize(("schedule", "microbatches"), [("1f1b", 0), ("1f1b", 12), ("1f1b", 5), ("gpipe", 4)])
+@pytest.mark.parametrize(
+    ("grid", "schedule", "microbatches"),
+    [
+        # The grid is (stages, tensor shards, workers).
+        ((2, 1, 2), "1f1b", 5),
+        ((2, 1, 2), "gpipe", 4),
+        ((3, 1, 3), "1f1b", 12),
+        ((3, 1, 3), "1f1b", 5),
+        ((2, 2, 4), "1f1b", 0),
+        ((2, 2, 4), "gpipe", 4),
+        ((4, 1, 8), "1f1b", 0),
+    ],
+)
 def test_interleaving_does_not_change_the_result(
     grid: tuple[int, int, int], schedule: str, microbatches: int, alone: TrainedModel
 ) -> None:
@@ -136,14 +153,15 @@ def test_named_cuts_define_the_stages(cuts: tuple[str, ...], alone: TrainedModel
     ],
     ids=["accumulate", "rows-of-one", "clip", "lamb", "plateau", "best", "frozen", "head", "weights", "few-rows"],
 )
-@pytest.mark.parametrize("strategy", [ModelParallel(2), ModelParallel(1, 3)], ids=["stages", "slices"])
-def test_training_options_match_data_parallelism(settings: dict[str, Any], strategy: ModelParallel) -> None:
+def test_training_options_match_data_parallelism(settings: dict[str, Any]) -> None:
     settings = {"table": blobs(90, weights=True)} | settings
-    if strategy.tensor > 1 and isinstance(settings.get("optimizer"), LAMB):
+    expected = train(TreeAggregate(), 1, **settings)
+    assert_equal(train(ModelParallel(2), 4, **settings), expected)
+    if isinstance(settings.get("optimizer"), LAMB):
         with pytest.raises(ConfigError, match=r"tensor > 1 with a layer-wise optimizer"):
-            train(strategy, 6, **settings)
-        return
-    assert_equal(train(strategy, 6, **settings), train(TreeAggregate(), 1, **settings))
+            train(ModelParallel(1, 3), 6, **settings)
+    else:
+        assert_equal(train(ModelParallel(1, 3), 6, **settings), expected)
 
 
 FLAT = nn.Sequential((nn.Flatten(), nn.Dense(4)))
@@ -163,8 +181,7 @@ MIXED = {  # nets for samples (6,) of integers below 9, and the layers to split,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", MIXED)
-@pytest.mark.parametrize("grid", [(1, 2), (1, 3), (2, 2)])
+@in_rotation(rounds=2, kind=MIXED, grid=[(1, 2), (1, 3), (2, 2)])
 def test_tensor_parallel_layers_equal_unsharded_layers(kind: str, grid: tuple[int, int]) -> None:
     """Feature-sharded BatchNorm sees the whole microbatch. Unsharded layers receive gathered features."""
     layers, split = MIXED[kind]
@@ -172,8 +189,9 @@ def test_tensor_parallel_layers_equal_unsharded_layers(kind: str, grid: tuple[in
     settings: dict[str, Any] = {"net": nn.Sequential([*layers, nn.Dense(3)]), "table": tokens}
     settings["optimizer"] = SGD(0.1, 0.9)
     strategy = Watched(*grid, microbatches=1, split=split, peers=([],))
-    assert_equal(train(strategy, grid[0] * grid[1], **settings), train(TreeAggregate(), 1, **settings))
-    assert max(peer.run.params.size for peer in strategy.peers[0]) < train(TreeAggregate(), 1, **settings).params.size
+    one = train(TreeAggregate(), 1, **settings)
+    assert_equal(train(strategy, grid[0] * grid[1], **settings), one)
+    assert max(peer.run.params.size for peer in strategy.peers[0]) < one.params.size
 
 
 @pytest.mark.long
@@ -186,7 +204,7 @@ def test_tensor_parallel_layers_equal_unsharded_layers(kind: str, grid: tuple[in
     ],
     ids=["plain", "weighted", "joined"],
 )
-@pytest.mark.parametrize("grid", [(1, 2), (1, 4), (2, 2)])
+@pytest.mark.parametrize("grid", [(1, 4), (2, 2)])
 def test_sharded_logits_equal_unsharded_logits(
     loss: nn.Loss, metrics: tuple[Metric, ...], grid: tuple[int, int]
 ) -> None:

@@ -15,7 +15,7 @@ from sparkdl.strategies import AllReduce, ModelParallel, ParameterServer, TreeAg
 from sparkdl.train import Callback, divided_muon
 from sparkdl.train.sparse import working_set
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 NET = nn.Sequential((nn.Embedding(13_000, 8), nn.Flatten(), nn.Dense(8), nn.Tanh(), nn.Dense(8), nn.Dense(3)))
 IDS = np.random.default_rng(0).integers(0, 60, (120, 2))

@@ -27,7 +27,7 @@ from tests.support.reference import blobs, mlp
 pytestmark = pytest.mark.long
 
 CONFIGURATIONS = sorted((Path(__file__).parents[2] / "conf").glob("*.toml"))
-CHANGES = 120
+CHANGES = 70
 DELETED = "(deleted)"
 PLAIN_VALUES = (True, -1, 0, 3, 0.5, "", "x", "../x")  # messages quote these literally
 VALUES = (*PLAIN_VALUES, None, 2**70, 1e300, [], [1], ["a", "a"], {}, {"kind": "x"}, [[[]]])

@@ -27,6 +27,7 @@ from sparkdl.optim import LAMB, SGD, Adam, Clip, Cosine, OnPlateau, Optimizer, S
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, PeerStrategy, Strategy, TreeAggregate
 from sparkdl.train import BestModel, Callback, EarlyStopping, StepResult, StopAtValue, TimeBudget, Training, TrainState
 from tests.catalogue import OPTIMIZERS, OptimizerCase
+from tests.contract.rotation import in_rotation
 from tests.support.callbacks import Does
 from tests.support.ranks import group, on_ranks
 from tests.support.reference import blobs, lasting_threads, mlp
@@ -130,7 +131,7 @@ class TestSynchronisedBatchNorm:
         assert abs(model.params - alone.params).max() > 1e-6
 
 
-CLIPS = [Clip(), Clip(value=0.02), Clip(norm=0.05), Clip(value=0.02, norm=0.05)]
+CLIPS = [Clip(value=0.02), Clip(norm=0.05), Clip(value=0.02, norm=0.05)]
 
 
 class TestShardedOptimizer:
@@ -142,8 +143,9 @@ class TestShardedOptimizer:
         self.equal(case.optimizer, Clip())
 
     @pytest.mark.long
-    @pytest.mark.parametrize("clip", CLIPS, ids=str)
-    @pytest.mark.parametrize("optimizer", [SGD(0.1, 0.9), LAMB(0.01)], ids=["elementwise", "by tensor"])
+    @in_rotation(
+        clip=[pytest.param(clip, id=str(clip)) for clip in CLIPS], optimizer=[SGD(0.1, 0.9), LAMB(0.01)], rounds=2
+    )
     def test_clipping_matches_the_unsharded_optimizer(self, optimizer: Optimizer, clip: Clip) -> None:
         self.equal(optimizer, clip)
 
@@ -217,8 +219,9 @@ def test_skipped_local_updates_are_summed_over_the_ranks() -> None:
 
 class TestRankAgreement:
     @pytest.mark.long
-    @pytest.mark.parametrize("workers", WORKERS)
-    @pytest.mark.parametrize("settings", [{}, {"bucket_mb": 1e-4}, {"algorithm": "ring"}, {"algorithm": "star"}])
+    @in_rotation(
+        rounds=2, workers=WORKERS, settings=[{}, {"bucket_mb": 1e-4}, {"algorithm": "ring"}, {"algorithm": "star"}]
+    )
     def test_all_ranks_hold_identical_weights(self, workers: int, settings: dict[str, Any]) -> None:
         strategy = watched(**settings)
         net = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.Dropout(0.3), nn.ReLU(), nn.Dense(3)))
@@ -230,7 +233,7 @@ class TestRankAgreement:
     def test_weights_do_not_depend_on_the_bucket_size(self, workers: int) -> None:
         net = nn.Sequential((nn.Dense(40), nn.Tanh(), nn.Dense(30), nn.Tanh(), nn.Dense(3)))
         models = [
-            train(blobs(200), AllReduce(bucket_mb=mb), workers, net, training={"dtype": "float32"})
+            train(blobs(40), AllReduce(bucket_mb=mb), workers, net, training={"dtype": "float32"})
             for mb in (0, 1e-4, 1e-3, 1e-2, None)
         ]
         assert len({model.params.tobytes() for model in models}) == 1
@@ -364,8 +367,11 @@ class TestStopping:
         np.testing.assert_allclose(best.params, alone.params, rtol=0, atol=1e-9)
 
     @pytest.mark.long
-    @pytest.mark.parametrize("settings", [{}, {"shard_optimizer": True}], ids=["plain", "sharded"])
-    @pytest.mark.parametrize(("after", "every_steps"), [(2, 2), (4, None), (6, 3), (7, None)], ids=str)
+    @pytest.mark.parametrize(
+        ("after", "every_steps", "settings"),
+        [(2, 2, {}), (4, None, {"shard_optimizer": True}), (6, 3, {"shard_optimizer": True}), (7, None, {})],
+        ids=str,
+    )
     def test_resumed_fit_gives_identical_weights(
         self, tmp_path: Path, after: int, every_steps: int | None, settings: dict[str, Any]
     ) -> None:

@@ -17,6 +17,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.strategies import Gossip, ModelAveraging
 from tests.catalogue import RELAXED, StrategyCase
+from tests.contract.rotation import in_rotation
 from tests.support.reference import Array, blobs, sgd_by_hand
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -24,14 +25,14 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 CASES = [pytest.param(c, id=c.id) for c in RELAXED]
 
 
-@pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("workers", [1, 2, 3, 5])
+@in_rotation(case=CASES, workers=[3, 2, 5])
 def test_converges_with_any_worker_count(case: StrategyCase, workers: int) -> None:
-    model = train(blobs(200), case.strategy, workers, optimizer=Adam(0.02), training={"epochs": 8})
-    losses = model.history["loss"]
-    assert losses[-1] < 0.6 * losses[0]
-    assert model.history["accuracy"][-1] > 0.75
-    assert sum(model.data.train_counts) == 200
+    for count in (1, workers):
+        model = train(blobs(200), case.strategy, count, optimizer=Adam(0.02), training={"epochs": 8})
+        losses = model.history["loss"]
+        assert losses[-1] < 0.6 * losses[0]
+        assert model.history["accuracy"][-1] > 0.75
+        assert sum(model.data.train_counts) == 200
 
 
 @pytest.mark.parametrize("case", CASES)

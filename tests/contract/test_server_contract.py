@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from dataclasses import replace
@@ -13,19 +14,19 @@ from test_averaging_contract import train
 from test_free_contract import Base
 
 from sparkdl import nn
-from sparkdl.api import CheckpointPlan
+from sparkdl.api import CheckpointPlan, TrainedModel
 from sparkdl.comm.compress import Float16, PowerSGD
 from sparkdl.errors import ConfigError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, OnPlateau
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
 from sparkdl.train import Callback
+from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, mlp
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 
-@pytest.mark.parametrize("servers", [1, 2, 3])
-@pytest.mark.parametrize("optimizer", [SGD(0.1, 0.9), Adam(0.01), LAMB(0.01)], ids=lambda o: type(o).__name__)
+@in_rotation(optimizer=[SGD(0.1, 0.9), Adam(0.01), LAMB(0.01)], servers=[1, 3, 2])
 def test_bsp_equals_allreduce(servers: int, optimizer: Any) -> None:
     net = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.Tanh(), nn.Dense(3)))
     given: dict[str, Any] = {
@@ -64,22 +65,30 @@ def test_bsp_windows_equal_model_averaging(window: int) -> None:
     np.testing.assert_allclose(served.params, averaged.params, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("clip", [Clip(norm=0.1), Clip(value=0.02), Clip(value=0.05, norm=0.1)], ids=repr)
-@pytest.mark.parametrize("settings", [{}, {"servers": 1}, {"compressor": Float16()}, {"replicate": True}], ids=repr)
+@functools.cache
+def clip_with_allreduce(clip: Clip) -> TrainedModel:
+    return train(blobs(96), AllReduce(), training={"clip": clip})
+
+
+@in_rotation(
+    rounds=2,
+    settings=[{}, {"servers": 1}, {"compressor": Float16()}, {"replicate": True}],
+    clip=[pytest.param(clip, id=repr(clip)) for clip in (Clip(norm=0.1), Clip(value=0.02), Clip(value=0.05, norm=0.1))],
+)
 def test_servers_clip_the_gradient_of_all_workers(clip: Clip, settings: dict[str, Any]) -> None:
     served = train(blobs(96), ParameterServer("bsp", **settings), training={"clip": clip})
-    reduced = train(blobs(96), AllReduce(), training={"clip": clip})
+    reduced = clip_with_allreduce(clip)
     atol = 1e-3 if "compressor" in settings else 1e-12
     np.testing.assert_allclose(served.params, reduced.params, rtol=0, atol=atol)
 
 
-@pytest.mark.parametrize("compressor", [Float16(), PowerSGD(2)], ids=lambda c: type(c).__name__)
-def test_pushes_are_compressed(compressor: Any) -> None:
+def test_pushes_are_compressed() -> None:
     given: dict[str, Any] = {"training": {"epochs": 6}, "net": mlp(64)}  # more numbers than there are headers
     plain = train(blobs(200), ParameterServer("bsp", factors=False), **given)
-    short = train(blobs(200), ParameterServer("bsp", compressor=compressor), **given)
-    assert short.history["sent_mb"][-1] < plain.history["sent_mb"][-1]
-    assert abs(short.history["loss"][-1] - plain.history["loss"][-1]) < 0.05
+    for compressor in (Float16(), PowerSGD(2)):
+        short = train(blobs(200), ParameterServer("bsp", compressor=compressor), **given)
+        assert short.history["sent_mb"][-1] < plain.history["sent_mb"][-1], compressor
+        assert abs(short.history["loss"][-1] - plain.history["loss"][-1]) < 0.05, compressor
 
 
 class Naps(Base):

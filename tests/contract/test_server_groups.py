@@ -19,6 +19,7 @@ from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
+from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, lasting_threads, mlp
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -31,8 +32,7 @@ def _no_threads_are_left() -> Iterator[None]:
     assert lasting_threads() <= before
 
 
-@pytest.mark.parametrize("group", [2, 3, 5, 9])
-@pytest.mark.parametrize("optimizer", [SGD(0.1, 0.9), Adam(0.01), LAMB(0.01)], ids=lambda o: type(o).__name__)
+@in_rotation(group=[2, 3, 5, 9], optimizer=[LAMB(0.01), Adam(0.01), SGD(0.1, 0.9)])
 def test_bsp_groups_equal_allreduce(group: int, optimizer: Any) -> None:
     served = train(blobs(96), ParameterServer("bsp", group=group), 5, optimizer=optimizer)
     reduced = train(blobs(96), AllReduce(), 5, optimizer=optimizer)

@@ -100,15 +100,17 @@ def test_short_and_long_vectors_use_the_same_reduction_order(size):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("dtype", ["float32", "float16"])
+@pytest.mark.parametrize(("size", "dtype"), [(2, "float16"), (3, "float32")])
 def test_vector_larger_than_the_buffers_is_reduced(size, dtype):
     count = 16 * MIB // np.dtype(dtype).itemsize
 
+    def sawtooth(offset):
+        return np.tile((np.arange(101) + offset).astype(dtype), count // 101 + 1)[:count]
+
     def work(t):
-        vec = (np.arange(count, dtype=np.int64) % 101 + t.rank).astype(dtype)
+        vec = sawtooth(t.rank)
         shared_memory_allreduce(t, vec, "mean")
-        np.testing.assert_array_equal(vec, (np.arange(count) % 101 + (size - 1) / 2).astype(dtype))
+        assert np.array_equal(vec, sawtooth((size - 1) / 2))
 
     with group("shm", size) as ranks:
         run(ranks, work)

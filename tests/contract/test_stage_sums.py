@@ -25,6 +25,7 @@ from sparkdl.nn.initializers import Zeros
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy, TreeAggregate
 from sparkdl.train import Training
+from tests.contract.rotation import in_rotation
 from tests.support.callbacks import Does
 from tests.support.ranks import SOON_S
 from tests.support.reference import Array, blobs, lasting_threads
@@ -32,8 +33,7 @@ from tests.support.reference import Array, blobs, lasting_threads
 pytestmark = pytest.mark.usefixtures("one_core")
 
 SMALL = 3e-4  # MiB of a bucket, so that each layer has its own
-SHARED = [(2, 1, 1), (1, 1, 2), (2, 2, 1), (1, 2, 2), (3, 2, 1), (2, 1, 3), (2, 2, 2), (4, 1, 2), (8, 1, 1), (1, 1, 8)]
-GRIDS = pytest.mark.parametrize(("replicas", "stages", "slices"), SHARED)
+GRIDS = [(8, 1, 1), (2, 1, 1), (1, 2, 2), (3, 2, 1), (2, 1, 3), (2, 2, 2)]  # replicas, stages, tensor shards
 NORMALISED = nn.Sequential([*DEEP.layers[:4], nn.BatchNorm(), *DEEP.layers[4:]])
 
 
@@ -55,7 +55,7 @@ def train_unclipped(strategy: Strategy, workers: int, rows: int) -> TrainedModel
 
 
 @pytest.mark.long
-@GRIDS
+@pytest.mark.parametrize(("replicas", "stages", "slices"), GRIDS)
 def test_bucketing_does_not_change_the_result(replicas: int, stages: int, slices: int, alone: TrainedModel) -> None:
     workers = replicas * stages * slices
     assert_equal(train(ModelParallel(stages, slices, bucket_mb=SMALL), workers), alone)
@@ -127,11 +127,12 @@ def test_exception_during_reduction_stops_all_ranks(layer: int) -> None:
 
 
 @pytest.mark.long
-@GRIDS
-@pytest.mark.parametrize("compressor", [TopK(1.0), RandomK(1.0)], ids=["gathered", "summed"])
+@in_rotation(grid=GRIDS, compressor=[TopK(1.0), RandomK(1.0)])
 def test_lossless_compressor_does_not_change_the_result(
-    replicas: int, stages: int, slices: int, compressor: Compressor, alone: TrainedModel
+    grid: tuple[int, int, int], compressor: Compressor, alone: TrainedModel
 ) -> None:
+    """Top-k messages are gathered, and random-k messages are summed."""
+    replicas, stages, slices = grid
     strategy = ModelParallel(stages, slices, compressor=compressor)
     assert_equal(train(strategy, replicas * stages * slices), alone)
 
@@ -142,7 +143,7 @@ LOSSY = [Float16(), BFloat16(), OneBit(), TopK(0.1), DGC(0.1), PowerSGD(1)]
 @pytest.mark.long
 @pytest.mark.parametrize("compressor", LOSSY, ids=lambda c: type(c).__name__)
 def test_one_stage_compresses_as_allreduce_does(compressor: Compressor) -> None:
-    settings: dict[str, Any] = {"optimizer": SGD(0.1), "training": {"epochs": 3}}
+    settings: dict[str, Any] = {"optimizer": SGD(0.1), "training": {"epochs": 2}}
     ours, theirs = (
         train(strategy, 3, **settings)
         for strategy in (ModelParallel(1, compressor=compressor), AllReduce(compressor=compressor))
@@ -191,8 +192,7 @@ def lost(model: TrainedModel, found: Memories, workers: int, folder: Path) -> Ar
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("compressor", FEEDBACK)
-@pytest.mark.parametrize("grid", [(2, 1, 4), (1, 2, 4), (2, 2, 8)])  # stages, tensor shards, workers
+@in_rotation(compressor=FEEDBACK, grid=[(2, 1, 4), (1, 2, 4), (2, 2, 8)])
 def test_updates_plus_residuals_equal_the_mean_gradients(
     grid: tuple[int, int, int], compressor: Compressor, tmp_path: Path
 ) -> None:

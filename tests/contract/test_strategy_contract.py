@@ -79,12 +79,13 @@ def test_any_number_of_workers_equals_a_plain_loop(case: StrategyCase, workers: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
-def test_training_works_with_an_empty_shard(case: StrategyCase) -> None:
+def test_training_works_with_an_empty_shard(case: StrategyCase, tmp_path: Path) -> None:
     table = blobs(7)
-    model, single = train(case, table, 5), train(case, table, 1)
+    model = train(case, table, 5)
     assert 0 in model.data.train_counts
     assert sum(model.data.train_counts) == 7
-    np.testing.assert_allclose(model.params, single.params, rtol=0, atol=1e-12)
+    expected = sgd_by_hand(first_weights("float64"), minibatches(table, model, tmp_path), LR, MOMENTUM)
+    np.testing.assert_allclose(model.params, expected, rtol=0, atol=1e-12)
 
 
 @pytest.mark.long
@@ -92,15 +93,15 @@ def test_training_works_with_an_empty_shard(case: StrategyCase) -> None:
 def test_sample_weights_count_as_repeated_rows(case: StrategyCase, tmp_path: Path) -> None:
     table = blobs(60, weights=True)
     spec = DataSpec(features=("features",), label="label", weight="weight")
-    model = train(case, table, 3, spec=spec)
-    expected = sgd_by_hand(first_weights("float64"), minibatches(table, model, tmp_path), LR, MOMENTUM)
+    model = train(case, table, 3, spec=spec, epochs=1)
+    expected = sgd_by_hand(first_weights("float64"), minibatches(table, model, tmp_path, 1), LR, MOMENTUM)
     np.testing.assert_allclose(model.params, expected, rtol=0, atol=1e-11)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_accumulation_equals_one_big_batch(case: StrategyCase, tmp_path: Path) -> None:
-    table = blobs(100)
+    table = blobs(52)  # a full group of three batches, and a group of one short batch
     model = train(case, table, 2, accumulate=3, epochs=2)
     small = minibatches(table, model, tmp_path, epochs=2)
     per_epoch = len(small) // 2
@@ -113,17 +114,17 @@ def test_accumulation_equals_one_big_batch(case: StrategyCase, tmp_path: Path) -
 @pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_two_runs_are_bitwise_identical(case: StrategyCase) -> None:
-    table = blobs(80)
-    first, second = (train(case, table, 3, "float32") for _ in range(2))
+    table = blobs(40)
+    first, second = (train(case, table, 3, "float32", epochs=2) for _ in range(2))
     assert np.array_equal(first.params, second.params)
     assert first.history["loss"] == second.history["loss"]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", CASES)
-def test_every_row_counts_once_an_epoch(case: StrategyCase, tmp_path: Path) -> None:
+def test_every_row_counts_once_an_epoch(tmp_path: Path) -> None:
+    """The tests above compare every strategy with a loop over these minibatches."""
     table = blobs(50)
-    model = train(case, table, 3, epochs=1)
+    model = train(STRATEGIES[0], table, 3, epochs=1)
     rows = Counter(x.tobytes() for batch in minibatches(table, model, tmp_path, 1) for x in batch[0])
     assert rows == Counter(np.asarray(x, float).tobytes() for x in table["features"].to_pylist())
 

@@ -19,6 +19,8 @@ from sparkdl.train._averaging import LAG, move_to_average, prepare_average, upda
 from sparkdl.train.checkpoint.reader import read_latest_checkpoint
 from sparkdl.train.sparse import working_set
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 TABLE = (13_000, 8)
 HEAD = (nn.Dense(6), nn.Tanh(), nn.Dense(3))
 PLAIN = nn.Sequential((nn.Embedding(*TABLE), nn.Flatten(), *HEAD))

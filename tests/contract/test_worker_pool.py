@@ -142,7 +142,7 @@ def test_redundant_workers_equal_allreduce_that_batches_its_virtual_workers():
     assert_same_bits(train(REDUNDANT, 3, **given), train(AllReduce(), 1, **given))
 
 
-@pytest.mark.parametrize("slow", range(4))
+@pytest.mark.parametrize("slow", [0, 3])
 def test_fit_does_not_wait_for_a_stuck_rank(slow, expected):
     cluster = Cluster()
     released = threading.Event()

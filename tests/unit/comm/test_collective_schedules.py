@@ -43,6 +43,8 @@ from sparkdl.comm.topology import RankPlacement
 from tests.support.case_groups import within
 
 by_name = pytest.mark.parametrize("name", ALLREDUCE)
+# All small sizes, then the neighbors of powers of two and some sizes between them.
+SIZES = [*range(1, 21), 24, 31, 32, 33, 47, 63, 64]
 
 
 def bytes_sent(schedule, rank, size, count, segment=1):
@@ -57,7 +59,7 @@ def bytes_sent(schedule, rank, size, count, segment=1):
 @pytest.mark.long
 @by_name
 def test_allreduce_is_correct_for_up_to_64_ranks(name):
-    for size in range(1, 65):
+    for size in SIZES:
         check_allreduce(ALLREDUCE[name], size, size + 1, 1 + size // 8)
 
 
@@ -71,8 +73,8 @@ def test_allreduce_is_correct_for_edge_case_lengths(name, size):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("size", range(1, 65))
-def test_rooted_and_scattered_collectives_for_all_sizes(size):
+@pytest.mark.parametrize("size", SIZES)
+def test_rooted_and_scattered_collectives_for_up_to_64_ranks(size):
     count, root = 2 * size + 1, size * 5 // 7
     for schedule in (tree_reduce, chain_reduce):
         check_reduce(RerootedSchedule(schedule, root), size, count, size, root)

@@ -215,6 +215,7 @@ def test_network_transports_match_in_process_transport(kind):
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, compress.Compressor) else "",
 )
+@pytest.mark.usefixtures("one_core")
 def test_compressed_mixing_reaches_the_mean(compressor, rate, steps):
     start = np.random.default_rng(3).standard_normal((4, 40))
 

@@ -20,6 +20,7 @@ def list_needed_rows(rank: int) -> np.ndarray:
 @pytest.mark.parametrize(
     "hosts", ["a", "aa", "aba", "abab", "abcabca", "a" * 12, pytest.param("abcdefgh" * 8, marks=pytest.mark.long)]
 )
+@pytest.mark.usefixtures("one_core")
 def test_values_are_fetched_and_gradients_summed_in_logarithmic_traffic(hosts: str) -> None:
     size = len(hosts)
     table = np.arange(2.0 * ROWS).reshape(ROWS, 2)

@@ -29,7 +29,8 @@ def train(strategy, workers=4, net=None, epochs=3, batch_size=20, on_nonfinite="
 @pytest.mark.parametrize(("pipeline", "tensor", "workers"), [(2, 1, 4), (1, 2, 6), (2, 2, 8), (3, 1, 6)])
 @pytest.mark.usefixtures("one_core")
 def test_distbelief_bsp_equals_one_process(pipeline, tensor, workers):
-    model, expected = train(DistBelief(pipeline, tensor, consistency="bsp"), workers), train(TreeAggregate(), 1)
+    model = train(DistBelief(pipeline, tensor, consistency="bsp"), workers, epochs=2, batch_size=40)
+    expected = train(TreeAggregate(), 1, epochs=2, batch_size=40)
     np.testing.assert_allclose(model.params, expected.params, rtol=0, atol=1e-12)
     np.testing.assert_allclose(model.history["val_loss"], expected.history["val_loss"], rtol=0, atol=1e-12)
 
@@ -50,6 +51,7 @@ def test_distbelief_rank_pushes_only_its_partition():
 
 @pytest.mark.long
 @pytest.mark.parametrize("strategy", [DistBelief(consistency="bsp"), MultiSite()], ids=["distbelief", "multi_site"])
+@pytest.mark.usefixtures("one_core")
 def test_restart_after_a_lost_worker_is_bitwise_identical(strategy):
     calls = itertools.count()
 
@@ -77,13 +79,14 @@ class LinearLoss(nn.SoftmaxCrossEntropy):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("threshold", [0.05, 1, 1e9])
-def test_no_update_is_lost(threshold):
+@pytest.mark.usefixtures("one_core")
+def test_no_update_is_lost():
     options = {"net": [nn.Dense(3)], "loss": LinearLoss(), "workers": 5}
-    filtered = train(MultiSite(sites=3, threshold=threshold, staleness=3), **options)
     unfiltered = train(MultiSite(sites=3, threshold=0, staleness=0), **options)
-    np.testing.assert_allclose(filtered.params, unfiltered.params, rtol=0, atol=1e-12)
-    assert sum(filtered.history["cross_site_mb"]) < sum(unfiltered.history["cross_site_mb"])
+    for threshold in (0.05, 1, 1e9):
+        filtered = train(MultiSite(sites=3, threshold=threshold, staleness=3), **options)
+        np.testing.assert_allclose(filtered.params, unfiltered.params, rtol=0, atol=1e-12, err_msg=str(threshold))
+        assert sum(filtered.history["cross_site_mb"]) < sum(unfiltered.history["cross_site_mb"]), threshold
 
 
 @pytest.mark.usefixtures("one_core")

@@ -1,0 +1,34 @@
+"""Cover every value of several test parameters without running their full product."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+__all__ = ["in_rotation"]
+
+
+def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
+    """Parametrize a test with each value of the first axis, while the other axes cycle through their values.
+
+    Each further round repeats the first axis with other partners. A value may be a `pytest.param` with an id.
+    """
+    leading, *others = ([as_param(value) for value in values] for values in axes.values())
+    assert all(rounds <= len(other) <= len(leading) for other in others), "a value would be omitted or repeated"
+    cases = []
+    for i, first in enumerate(leading):
+        for turn in range(rounds):
+            params = [first, *(other[(i + turn * len(other) // rounds) % len(other)] for other in others)]
+            values = [param.values[0] for param in params]
+            cases.append(pytest.param(*values, id="-".join(param.id for param in params)))
+    return pytest.mark.parametrize(tuple(axes), cases)
+
+
+def as_param(value: Any) -> Any:
+    """Name plain data by its text, and other objects by their class."""
+    if isinstance(value, type(pytest.param())):
+        return value
+    is_plain = value is None or isinstance(value, str | int | float | tuple | dict)
+    return pytest.param(value, id=str(value) if is_plain else type(value).__name__)
