@@ -5,8 +5,9 @@ of this checkout:
 
     PYTHONPATH=. python CURRENT/tests/support/quality.py CURRENT/tests/golden/releases/COMMIT [PROGRAM ...]
 
-A seed draws the rows and the initial weights. Errors are computed here, from predictions for new rows. After changing a
-program, record it again with every release. Records are never made with later code.
+The rows are always the same, and a seed draws only the training's random numbers, so errors differ little between
+seeds. They are computed here, from predictions for new rows. After changing a program, record it again with every
+release. Records are never made with later code.
 """
 
 from __future__ import annotations
@@ -24,9 +25,12 @@ import pandas as pd
 import sparkdl
 from sparkdl import nn
 
-SEEDS = range(5)
-TRAIN_ROWS, TEST_ROWS = 1500, 1000
+SEEDS = range(3)
+DATA_SEED = 1
+TRAIN_ROWS, TEST_ROWS = 1500, 4000
 CODES = 60
+STORES = 48
+USERS = 1500
 NOISE = 0.3
 ENCODER = Path(__file__).resolve().parents[1] / "golden" / "pretrained" / "bert"
 EFFECTS = np.random.default_rng(0).normal(size=(4, CODES))  # of each code, in no order
@@ -51,7 +55,7 @@ def compute_mse(predicted, expected):
 
 def regress(columns, signal, seed, net="tabular"):
     """Learn a noisy signal from the columns. The last rows are the test set."""
-    noise = np.random.default_rng((seed, 1)).normal(0, NOISE, len(signal))
+    noise = np.random.default_rng((DATA_SEED, 1)).normal(0, NOISE, len(signal))
     rows = pd.DataFrame({**columns, "y": signal + noise})
     model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(list(columns), "y"), seed, net, loss=nn.MSE())
     test = rows[TRAIN_ROWS:]
@@ -60,21 +64,21 @@ def regress(columns, signal, seed, net="tabular"):
 
 def learn_codes(spellings, seed, net="tabular"):
     """Each column holds codes with unrelated effects. `spellings` maps its name to the value of the i-th code."""
-    codes = np.random.default_rng(seed).integers(0, CODES, (len(spellings), TRAIN_ROWS + TEST_ROWS))
+    codes = np.random.default_rng(DATA_SEED).integers(0, CODES, (len(spellings), TRAIN_ROWS + TEST_ROWS))
     columns = {name: list(map(spell, own)) for (name, spell), own in zip(spellings.items(), codes, strict=True)}
     return regress(columns, np.take_along_axis(EFFECTS[: len(codes)], codes, axis=1).sum(axis=0), seed, net)
 
 
 def learn_quantities(spellings, seed, net="tabular"):
     """Each column holds a quantity that rarely repeats. `spellings` maps its name to a function of x in (0, 1)."""
-    x = np.random.default_rng(seed).random((len(spellings), TRAIN_ROWS + TEST_ROWS))
+    x = np.random.default_rng(DATA_SEED).random((len(spellings), TRAIN_ROWS + TEST_ROWS))
     columns = {name: list(map(spell, own)) for (name, spell), own in zip(spellings.items(), x, strict=True)}
     return regress(columns, np.sin(5 * x).sum(axis=0), seed, net)
 
 
 def learn_days(seed, *, is_test_later):
     """Dates as strings, with a weekly pattern and an effect of each day. Later days can only show the pattern."""
-    days = np.random.default_rng(seed).integers(0, CODES, TRAIN_ROWS + TEST_ROWS)
+    days = np.random.default_rng(DATA_SEED).integers(0, CODES, TRAIN_ROWS + TEST_ROWS)
     signal = 2.0 * (days % 7 > 4) + EFFECTS[0, days]
     if is_test_later:
         days[TRAIN_ROWS:] = CODES + days[TRAIN_ROWS:] % 14
@@ -83,9 +87,9 @@ def learn_days(seed, *, is_test_later):
     return regress({"day": dates.strftime("%m/%d/%Y")}, signal, seed)
 
 
-def make_typed_rows(seed):
+def make_typed_rows():
     """Return rows with a number, a category, a boolean and a timestamp, and two signals that depend on them."""
-    rng = np.random.default_rng(seed)
+    rng = np.random.default_rng(DATA_SEED)
     count = TRAIN_ROWS + TEST_ROWS
     x = rng.normal(size=count)
     city = rng.integers(0, 8, count)
@@ -97,15 +101,15 @@ def make_typed_rows(seed):
 
 
 def regress_typed_columns(seed):
-    rows, first, second = make_typed_rows(seed)
+    rows, first, second = make_typed_rows()
     return regress(dict(rows.items()), first + second, seed)
 
 
 def classify(seed):
-    rows, first, second = make_typed_rows(seed)
+    rows, first, second = make_typed_rows()
     spec = sparkdl.DataSpec(list(rows), "y")
     scores = 2 * np.column_stack([first, second, np.zeros(len(rows))])
-    classes = (scores + np.random.default_rng((seed, 1)).gumbel(size=scores.shape)).argmax(axis=1)
+    classes = (scores + np.random.default_rng((DATA_SEED, 1)).gumbel(size=scores.shape)).argmax(axis=1)
     rows["y"] = np.array(["a", "b", "c"])[classes]
     model = fit(rows[:TRAIN_ROWS], spec, seed)
     test = rows[TRAIN_ROWS:]
@@ -113,9 +117,9 @@ def classify(seed):
 
 
 def predict_tags(seed):
-    rows, first, second = make_typed_rows(seed)
+    rows, first, second = make_typed_rows()
     spec = sparkdl.DataSpec(list(rows), "y")
-    has_tag = 3 * np.column_stack([first, second]) > np.random.default_rng((seed, 1)).logistic(size=(len(rows), 2))
+    has_tag = 3 * np.column_stack([first, second]) > np.random.default_rng((DATA_SEED, 1)).logistic(size=(len(rows), 2))
     rows["y"] = [["a"] * int(a) + ["b"] * int(b) for a, b in has_tag]
     model = fit(rows[:TRAIN_ROWS], spec, seed)
     test = rows[TRAIN_ROWS:]
@@ -124,9 +128,9 @@ def predict_tags(seed):
 
 
 def predict_quantiles(seed):
-    rows, first, second = make_typed_rows(seed)
+    rows, first, second = make_typed_rows()
     spec = sparkdl.DataSpec(list(rows), "y")
-    rows["y"] = first + np.random.default_rng((seed, 1)).normal(0, 0.3 * np.exp(second / 2))
+    rows["y"] = first + np.random.default_rng((DATA_SEED, 1)).normal(0, 0.3 * np.exp(second / 2))
     levels = np.array([0.1, 0.5, 0.9])
     model = fit(rows[:TRAIN_ROWS], spec, seed, loss=nn.Quantile(levels.tolist()))
     test = rows[TRAIN_ROWS:]
@@ -135,7 +139,7 @@ def predict_quantiles(seed):
 
 
 def classify_text(seed):
-    rng = np.random.default_rng(seed)
+    rng = np.random.default_rng(DATA_SEED)
     topics = rng.integers(0, 3, TRAIN_ROWS + TEST_ROWS)
     words = np.array(["".join(letters) for letters in np.random.default_rng(0).choice(list("abcdefgh"), (90, 5))])
     is_on_topic = rng.random((len(topics), 8)) < 0.4
@@ -149,7 +153,7 @@ def classify_text(seed):
 
 def match_pairs(seed):
     """A query and its answer share two of three letters. The error is the share of wrong answers that rank higher."""
-    rng = np.random.default_rng(seed)
+    rng = np.random.default_rng(DATA_SEED)
     letters = rng.choice(list("abcdefghijkl"), (TRAIN_ROWS + TEST_ROWS, 4))
     texts = {"query": letters[:, :3], "answer": letters[:, :0:-1]}
     rows = pd.DataFrame({name: [" ".join(row) for row in own] for name, own in texts.items()})
@@ -160,9 +164,9 @@ def match_pairs(seed):
     return Outcome(float(np.mean(wrong.reshape(-1, 1) >= model.predict(test).reshape(1, -1))), model, test)
 
 
-def make_related_rows(seed):
+def make_related_rows():
     """Return four columns that follow from two hidden values."""
-    rng = np.random.default_rng(seed)
+    rng = np.random.default_rng(DATA_SEED)
     a, b = rng.normal(size=(2, TRAIN_ROWS + TEST_ROWS))
     values = np.column_stack([a, b, a + b, a - b]) + rng.normal(0, NOISE, (len(a), 4))
     return pd.DataFrame(values, columns=list("abcd"))
@@ -170,24 +174,29 @@ def make_related_rows(seed):
 
 def find_anomalies(seed):
     """An anomaly has one value of another row. The error is 1 - AUC."""
-    rows = make_related_rows(seed)
+    rows = make_related_rows()
     model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(list(rows)), seed, "anomaly")
     test = rows[TRAIN_ROWS:]
     anomalies = model.predict(test.assign(c=np.roll(test["c"], 1)))
     return Outcome(float(np.mean(anomalies[:, None] <= model.predict(test))), model, test)
 
 
-def restore_rows(seed, net):
-    rows = make_related_rows(seed)
+def make_wide_rows():
+    """Return so many independent columns that an MLP cannot simply copy them, which would leave an erratic error."""
+    return pd.DataFrame(np.random.default_rng(DATA_SEED).normal(size=(TRAIN_ROWS + TEST_ROWS, 100))).add_prefix("x")
+
+
+def restore_rows(make_rows, net, seed):
+    rows = make_rows()
     model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(list(rows), task="autoencoder"), seed, net)
     test = rows[TRAIN_ROWS:]
     return Outcome(compute_mse(model.predict(test), test), model, test)
 
 
 def forecast(seed):
-    rng = np.random.default_rng(seed)
-    store, day = np.divmod(np.arange(12 * 91), 91)
-    sales = 10 + store + 2 * EFFECTS[store % 4, day % 7] + rng.normal(0, 0.5, len(day))
+    rng = np.random.default_rng(DATA_SEED)
+    store, day = np.divmod(np.arange(STORES * 91), 91)
+    sales = 10 + store % 12 + 2 * EFFECTS[store % 4, day % 7] + rng.normal(0, 0.5, len(day))
     rows = pd.DataFrame({"store": store, "day": pd.Timestamp("2024-01-01") + pd.to_timedelta(day, "D"), "y": sales})
     history = rows[day < 84]
     model = fit(history, sparkdl.TimeSeries("store", "day", "y", horizon=7), seed, "forecaster")
@@ -197,9 +206,9 @@ def forecast(seed):
 
 def recommend(seed):
     """Users move through a ring of items in small steps. The error is the share of next items outside the top 3."""
-    rng = np.random.default_rng(seed)
-    items = (rng.integers(0, CODES, (300, 1)) + rng.geometric(0.5, (300, 7)).cumsum(axis=1)) % CODES
-    user, time = np.divmod(np.arange(300 * 6), 6)
+    rng = np.random.default_rng(DATA_SEED)
+    items = (rng.integers(0, CODES, (USERS, 1)) + rng.geometric(0.5, (USERS, 7)).cumsum(axis=1)) % CODES
+    user, time = np.divmod(np.arange(USERS * 6), 6)
     events = pd.DataFrame({"user": user, "item": items[:, :-1].ravel(), "time": time})
     model = fit(events, sparkdl.Interactions("user", "item", time="time"), seed, "recommender")
     table = model.recommend(events, k=3).sort_values("user")
@@ -211,8 +220,8 @@ def recommend(seed):
 NEWER_PROGRAMS = {
     "text_pairs": match_pairs,
     "anomaly": find_anomalies,
-    "autoencoder": partial(restore_rows, net="autoencoder"),
-    "reconstruction": partial(restore_rows, net="mlp"),
+    "autoencoder": partial(restore_rows, make_related_rows, "autoencoder"),
+    "reconstruction": partial(restore_rows, make_wide_rows, "mlp"),
     "forecasting": forecast,
     "recommendation": recommend,
 }

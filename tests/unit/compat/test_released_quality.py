@@ -15,48 +15,86 @@ from tests.support.releases import GOLDEN
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-# Over five seeds, so a sixth seed would exceed it in 1 of 200 draws. The test repeats the first seed, and another
-# processor changes only its rounding, not its rows or its initial weights.
-STANDARD_DEVIATIONS = 5
+# Halfway to the 10 % more error that must be detected. Another processor or other random numbers change the error as
+# another seed does, which is by much less.
+TOLERANCE = 0.05
+# If the seeds' standard deviation exceeds this share of the error, a program runs with all of them instead of one.
+MAX_SPREAD = 0.01
 FILES = [json.loads(path.read_text()) for path in GOLDEN.glob("*/quality.json")]
 FILES.sort(key=lambda file: tuple(map(int, file["version"].split("."))))
 RECORDS = {file["version"]: file["programs"] for file in FILES}
+LATEST = FILES[-1]["programs"]
+# The releases that are known to be better, as docs/upgrading.md says. The other releases still bound the error.
+# A code with under 10 training rows has no embedding in a column that is also read as a number, which costs 9 % here.
+BETTER_RELEASES = {"ids_as_digit_strings": ["0.2.0"]}
 
 
-def compute_limit(errors):
-    """Return the error above which a model is clearly worse than those with these errors."""
-    return statistics.fmean(errors) + STANDARD_DEVIATIONS * statistics.stdev(errors)
+def compute_spread(name):
+    errors = LATEST[name]["errors"]
+    return statistics.stdev(errors) / statistics.fmean(errors)
+
+
+def choose_seeds(name):
+    return quality.SEEDS if compute_spread(name) > MAX_SPREAD else quality.SEEDS[:1]
+
+
+def run_program(name):
+    """Return the program's mean error, and the outcome of its first seed."""
+    outcomes = [quality.PROGRAMS[name](seed=seed) for seed in choose_seeds(name)]
+    return statistics.fmean(outcome.error for outcome in outcomes), outcomes[0]
 
 
 def list_better_releases(name, error):
-    records = {version: programs[name] for version, programs in RECORDS.items() if name in programs}
-    return [version for version, record in records.items() if error > compute_limit(record["errors"])]
+    records = {version: programs[name]["errors"] for version, programs in RECORDS.items() if name in programs}
+    return [version for version, errors in records.items() if error > (1 + TOLERANCE) * statistics.fmean(errors)]
 
 
 @pytest.mark.parametrize("name", quality.PROGRAMS)
 def test_program_is_no_worse_than_in_any_release(name, spark):
-    outcome = quality.PROGRAMS[name](seed=0)
-    assert math.isfinite(outcome.error)
-    assert not list_better_releases(name, outcome.error), f"the error is {outcome.error:.4g}"
-    assert quality.describe_outputs(outcome, spark) == FILES[-1]["programs"][name]["outputs"]
+    error, outcome = run_program(name)
+    assert math.isfinite(error)
+    assert list_better_releases(name, error) == BETTER_RELEASES.get(name, []), f"the error is {error:.4g}"
+    assert quality.describe_outputs(outcome, spark) == LATEST[name]["outputs"]
+
+
+@pytest.mark.parametrize("name", quality.PROGRAMS)
+def test_tolerance_is_three_standard_errors_from_no_change_and_from_ten_percent(name):
+    standard_error = compute_spread(name) / math.sqrt(len(choose_seeds(name)))
+    assert 3 * standard_error < min(TOLERANCE, 0.1 - TOLERANCE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "default", "value"),
+    [
+        ("zeros_money_and_percent", "sparkdl.api.training.defaults._bagging.DEFAULT_BAGS", 1),  # 11 % more error
+        ("forecasting", "sparkdl.tasks._forecasting.seasons.HALF_LIFE", 1.5),  # 10 %
+        ("recommendation", "sparkdl.tasks._recommendation.defaults.STEP_BUDGET", 64),  # 19 %
+    ],
+)
+def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch):
+    monkeypatch.setattr(default, value)
+    error, _ = run_program(name)
+    assert FILES[-1]["version"] in list_better_releases(name, error)
+    assert error < 1.25 * statistics.fmean(LATEST[name]["errors"])
 
 
 def test_every_task_has_a_program_and_every_program_its_records():
     assert {task.name for task in BUILT_IN} <= quality.PROGRAMS.keys()
-    assert FILES[-1]["programs"].keys() == quality.PROGRAMS.keys()
+    assert LATEST.keys() == quality.PROGRAMS.keys()
     assert RECORDS["0.2.0"].keys() == quality.PROGRAMS.keys() - quality.NEWER_PROGRAMS.keys()
 
 
 @pytest.mark.parametrize("name", ["ids_as_float_strings", "ids_in_an_mlp", "ordered_ids"])
 def test_limits_reject_the_identifiers_of_0_3_0(name):
     for error in RECORDS["0.3.0"][name]["errors"]:
-        assert list_better_releases(name, error) == ["0.2.0"]
+        assert list_better_releases(name, error) == ["0.2.0", "0.4.0"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("net", "spec"), [({"name": "tabular", "bags": 1}, {}), ("tabular", {"defaults_version": 2})])
 def test_one_network_gives_the_embedding_width_of_0_2_0(net, spec):
-    rows, signal, _ = quality.make_typed_rows(0)
+    rows, signal, _ = quality.make_typed_rows()
     spec = sparkdl.DataSpec(list(rows), "y", task="regression", **spec)
     model = quality.fit(rows.assign(y=signal)[: quality.TRAIN_ROWS], spec, 0, net)
     assert list(model.embed(rows[:2]).shape[1:]) == RECORDS["0.2.0"]["regression"]["outputs"]["embed"] == [512]
