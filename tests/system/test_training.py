@@ -269,15 +269,17 @@ def test_loaded_modules_are_exempt_from_worker_gc(spark: SparkSession) -> None:
     """Spark's daemon collects garbage after every task: what numba and the like brought along must be exempt."""
     train(spark.createDataFrame(blobs(40)))
 
-    def watched(_: int) -> tuple[bool, int]:  # in here, so that workers need not load this module, and pytest with it
-
+    def watched(_: int) -> tuple[bool, int, int]:  # in here, so that workers need not load this module and pytest
+        from sparkdl.data.spark import handles
         from sparkdl.train.step import gradient
 
-        return bool(gradient._open), len(gc.get_objects())
+        return bool(gradient._open), handles._frozen_modules, len(gc.get_objects())
 
     result = spark.sparkContext.range(8, numSlices=8).map(watched).collect()
-    assert any(trained for trained, _ in result)
-    assert max(count for trained, count in result if trained) < 20_000
+    assert any(trained for trained, _, _ in result)
+    # The tests' daemon exempts most modules itself, so the count of objects alone would not show that the fit does.
+    assert all(modules for trained, modules, _ in result if trained)
+    assert max(count for trained, _, count in result if trained) < 20_000
 
 
 def test_concurrent_fits_do_not_interfere(spark: SparkSession) -> None:
