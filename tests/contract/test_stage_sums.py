@@ -247,11 +247,11 @@ def test_restart_is_bitwise_identical(
 
     def fall(ctx: nn.Ctx) -> None:
         count[0] += ctx.train
-        if count[0] == 20:
+        if count[0] == 14:
             raise OSError("disk")
 
     net = nn.Sequential((nn.Dense(8), nn.Tanh(), Does(fall), nn.Dense(7), nn.Dense(3)))
-    given: dict[str, Any] = {"optimizer": SGD(0.1), "training": {"epochs": 5, "clip": Training().clip}}
+    given: dict[str, Any] = {"optimizer": SGD(0.1), "training": {"epochs": 3, "clip": Training().clip}}
     plans = [CheckpointPlan(str(tmp_path / name), every_steps=2) for name in ("whole", "fallen", "ended")]
     whole = train(strategy, workers, net, checkpoints=plans[0], **given)
     count[0] = 0

@@ -53,6 +53,7 @@ COLUMNS = {
 LABELS["alerting"] = LABELS["classification"]
 COLUMNS["alerting"] = lambda y: ["high" if p[0] > 0.1 else ("high", "low", "mid")[p.argmax()] for p in y]
 OPTIONS = {"optimizer": {"name": "adam", "lr": 0.03}, "workers": 1}
+ON_THREADS = ("--set", "training.backend=threads")
 
 
 def make_rows(name, count=300, seed=0):
@@ -477,7 +478,9 @@ def test_histories_on_the_command_line(history_task, histories, tmp_path):
         word for flag, name in history_task.flags.items() if name in fields for word in (f"--{flag}", fields[name])
     ]
     model = tmp_path / "model"
-    require_success("train", "--data", data, *flags, "--output", model, "--set", "training.epochs=1")
+    # One task with histories is enough to cover the command's default backend, Spark.
+    backend = () if history_task.name == "forecasting" else ON_THREADS
+    require_success("train", "--data", data, *flags, "--output", model, "--set", "training.epochs=1", *backend)
     assert '"comparison"' in (model / "report.html").read_text()
     require_success("evaluate", model, data, "--json", tmp_path / "metrics.json")
     assert history_task.primary_metric.name in json.loads((tmp_path / "metrics.json").read_text())
@@ -616,7 +619,9 @@ def test_a_denoiser_on_the_command_line(denoising, tmp_path):
     require_success("init", *options, "--output", tmp_path / "config.toml")
     assert sparkdl.config.load(tmp_path / "config.toml").data.spec.features == tuple(MIXED)
     flagging = ("--contamination", "0.1") if denoising == "anomaly" else ()
-    require_success("train", *options, *flagging, "--output", tmp_path / "model", "--set", "training.epochs=2")
+    # One denoiser is enough to cover the command's default backend, Spark.
+    settings = ("--set", "training.epochs=2", *(() if flagging else ON_THREADS))
+    require_success("train", *options, *flagging, "--output", tmp_path / "model", *settings)
     require_success("evaluate", tmp_path / "model", data, "--label", "y", "--json", tmp_path / "metrics.json")
     assert "average_precision" in json.loads((tmp_path / "metrics.json").read_text())
     model = sparkdl.load(tmp_path / "model")

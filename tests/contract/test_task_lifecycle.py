@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -28,6 +29,8 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 ROWS = 520  # enough for the default model to be bagged
 BRIEFLY = {"epochs": 2}
+# These tasks share their default recipe with classification, regression or anomaly, which are trained in full.
+SHORTENED = {name: {"bags": 2} for name in ("multilabel", "quantile", "rating", "alerting")} | {"autoencoder": {}}
 WITHOUT_ONNX = ("text_pairs", "forecasting", "recommendation")
 
 
@@ -42,7 +45,9 @@ def case(name):
 
 
 @pytest.fixture(scope="module")
-def model(case):
+def model(name, case):
+    if name in SHORTENED:
+        case = replace(case, model={**case.model, **SHORTENED[name]}, training={"epochs": 6})
     return case.fit(case.make_rows(ROWS, 0))
 
 
