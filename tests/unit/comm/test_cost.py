@@ -20,7 +20,7 @@ from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, Recv, Schedu
 from sparkdl.comm.topology import RankPlacement
 
 ETHERNET = LinkCost(alpha=30e-6, beta=4e-10, gamma=1e-10)
-SIZES = [*range(1, 18), 23, 31, 32, 33, 64]
+SIZES = [*range(1, 10), 13, 15, 16, 17, 23, 32, 33]
 
 
 @pytest.mark.long

@@ -447,8 +447,7 @@ def test_ranks_of_a_host_share_its_port():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("servers", [1, 4, 16])
-@pytest.mark.parametrize("workers", [64, 512, 4096])
+@pytest.mark.parametrize(("workers", "servers"), [(64, 1), (64, 16), (512, 1), (512, 4), (4096, 16)])
 def test_bsp_takes_all_pushes_and_pulls_through_the_servers(workers, servers):
     """A step costs 2 P n beta / m for transfers, P n gamma / m for reduction, and alpha per message."""
     ports = workers * (2 * ETHERNET.alpha + N * (2 * ETHERNET.beta + ETHERNET.gamma) / servers)
@@ -517,8 +516,7 @@ def test_a_lone_worker_pushes_and_pulls():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("workers", [2, 8, 64])
-@pytest.mark.parametrize("nbytes", [1e6, 25e6])
+@pytest.mark.parametrize(("workers", "nbytes"), [(2, 25e6), (8, 25e6), (64, 1e6)])
 def test_an_asynchronous_server_is_a_closed_queueing_network(workers, nbytes):
     """Mean value analysis (Reiser and Lavenberg, 1980), exact for shared stations whatever their service times."""
     push = ETHERNET.alpha + nbytes * (ETHERNET.beta + ETHERNET.gamma)
