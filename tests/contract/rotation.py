@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import os
 from collections.abc import Iterable
 from typing import Any
 
@@ -14,15 +16,21 @@ def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
     """Parametrize a test with each value of the first axis, while the other axes cycle through their values.
 
     Each further round repeats the first axis with other partners. A value may be a `pytest.param` with an id.
+    SPARKDL_GRID=all runs the full product.
     """
     leading, *others = ([as_param(value) for value in values] for values in axes.values())
     assert all(rounds <= len(other) <= len(leading) for other in others), "a value would be omitted or repeated"
+    combinations = [
+        (first, *(other[(i + turn * len(other) // rounds) % len(other)] for other in others))
+        for i, first in enumerate(leading)
+        for turn in range(rounds)
+    ]
+    if os.environ.get("SPARKDL_GRID") == "all":
+        combinations = list(itertools.product(leading, *others))
     cases = []
-    for i, first in enumerate(leading):
-        for turn in range(rounds):
-            params = [first, *(other[(i + turn * len(other) // rounds) % len(other)] for other in others)]
-            values = [param.values[0] for param in params]
-            cases.append(pytest.param(*values, id="-".join(param.id for param in params)))
+    for params in combinations:
+        values = [param.values[0] for param in params]
+        cases.append(pytest.param(*values, id="-".join(param.id for param in params)))
     return pytest.mark.parametrize(tuple(axes), cases)
 
 
