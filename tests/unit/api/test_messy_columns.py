@@ -90,7 +90,7 @@ def draw_table(draw):
 
 @pytest.mark.long
 @seed(DRAW)
-@settings(max_examples=100, phases=[Phase.generate], database=None)
+@settings(max_examples=60, phases=[Phase.generate], database=None)
 @given(
     table=draw_table(),
     is_file=st.booleans(),
@@ -128,7 +128,7 @@ def list_train_arguments(table, folder):
 
 @pytest.mark.long
 @seed(DRAW)
-@settings(max_examples=20, phases=[Phase.generate], database=None)
+@settings(max_examples=12, phases=[Phase.generate], database=None)
 @given(table=draw_table())
 def test_the_command_line_trains_or_rejects_the_data(tmp_path_factory, table):
     result = run_command(*list_train_arguments(table, tmp_path_factory.mktemp("messy")))

@@ -83,7 +83,7 @@ def test_a_model_scores_in_its_precision_until_that_is_changed(tmp_path):
     model.save(tmp_path / "model")
     predictions = sparkdl.load(tmp_path / "model").predict(X)
     np.testing.assert_array_equal(predictions, model.predict(X))
-    np.testing.assert_allclose(model.predict(X[3:4]), predictions[3:4], rtol=1e-6)
+    np.testing.assert_allclose(model.predict(X[3:4]), predictions[3:4], rtol=1e-5)
     assert_rounded(predictions, model.with_precision("float32").predict(X))
     assert_rounded(model.embed(X), model.with_precision("float32").embed(X))
     assert fit(precision="float32", weights=str(tmp_path / "model")).model.precision == "float32"

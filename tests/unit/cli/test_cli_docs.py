@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import re
 import shlex
 import shutil
@@ -20,21 +21,34 @@ from tests.support.commands import require_success
 from tests.support.spark_processes import ROOT, environment
 
 
+@functools.cache
+def extract_messages(source: str) -> str:
+    """Return the strings of a module other than docstrings, one per line, with "{}" for each formatted value."""
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    messages = []
+    for node in nodes:
+        if isinstance(node, ast.JoinedStr):
+            messages.append("".join(part.value if isinstance(part, ast.Constant) else "{}" for part in node.values))
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings:
+            messages.append(node.value)
+    return "\n".join(messages)
+
+
 @pytest.mark.long
 def test_troubleshooting_quotes_only_messages_from_the_package() -> None:
-    messages = []
-    for path in (ROOT / "sparkdl").rglob("*.py"):
-        nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
-        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-        for node in nodes:
-            if isinstance(node, ast.JoinedStr):
-                messages.append("".join(part.value if isinstance(part, ast.Constant) else "{}" for part in node.values))
-            elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings:
-                messages.append(node.value)
+    sources = [path.read_text("utf-8") for path in (ROOT / "sparkdl").rglob("*.py")]
+
+    def is_message(quote: str) -> bool:
+        parts = quote.split("...")
+        pattern = ".*".join(map(re.escape, parts))
+        # Parsing is slow, so the modules that contain the most parts of the quote come first.
+        ranked = sorted(sources, key=lambda source: -sum(len(part) for part in parts if part in source))
+        return any(re.search(pattern, extract_messages(source)) for source in ranked)
+
     quotes = re.findall(r"^\| `([^`]+)`", (ROOT / "docs/troubleshooting.md").read_text(), re.MULTILINE)
     assert len(quotes) >= 10
-    text = "\n".join(messages)
-    assert [quote for quote in quotes if not re.search(".*".join(map(re.escape, quote.split("..."))), text)] == []
+    assert [quote for quote in quotes if not is_message(quote)] == []
 
 
 @pytest.mark.long

@@ -282,9 +282,11 @@ def test_missing_command_prints_the_available_commands(capsys: pytest.CaptureFix
 @pytest.mark.parametrize("case", [*catalogue.STRATEGIES, *catalogue.RELAXED, *catalogue.FREE], ids=lambda case: case.id)
 def test_every_strategy_can_be_simulated(case: Any) -> None:
     assert type(case.strategy) in STRATEGIES.values()
+    # Every bucket is simulated, and those in the catalogue hold about 100 bytes.
+    model_bytes = 4e3 if case.id.endswith("-buckets") else 4e6
     for workers in (1, 2, 8):
         mode = case.strategy.simulated(workers)
-        report = simulate(mode, Cluster(workers), ComputeTimeModel(0.1), 4e6, steps=8, slots=2)
+        report = simulate(mode, Cluster(workers), ComputeTimeModel(0.1), model_bytes, steps=8, slots=2)
         assert 0 < report.throughput.efficiency <= 1.0001
         # A single worker still sends to a driver or server. Hogwild workers never send.
         is_centralized = isinstance(mode, SimulatedDriverAggregation) or "colocated=False" in repr(mode)

@@ -39,6 +39,13 @@ def fit(rows, spec=SPEC):
     return sparkdl.fit(rows, "forecaster", spec, **BRIEFLY)
 
 
+@pytest.fixture
+def without_spark(monkeypatch):
+    """Keep the commands from using a session that another test has started."""
+    for module in ("_engine", "commands.predict"):
+        monkeypatch.setattr(f"sparkdl.cli.{module}.is_spark_requested", lambda _: False)
+
+
 @pytest.fixture(scope="module")
 def model():
     return fit(tabulate(DAYS, draw_noise(30, 100)))
@@ -176,6 +183,7 @@ def test_transactions_are_aggregated_as_pandas_does(frequency, how, spark):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("without_spark")
 def test_a_wide_table_of_transactions_in_a_backtest_and_on_the_command_line(tmp_path):
     times = pd.date_range("2024-01-01", periods=240, freq="6h")
     rows = pd.DataFrame({"t": times, "tea": draw_noise(1, 240)[0], "rice": 5.0})
@@ -306,6 +314,7 @@ def test_a_forecast_starts_with_an_incomplete_week():
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("without_spark")
 def test_the_command_line_can_say_how_to_read_ambiguous_dates(tmp_path):
     days = pd.date_range("2024-01-01", periods=12).strftime("%d/%m/%Y")
     tabulate(days, draw_noise(5, 12)).to_csv(tmp_path / "sales.csv", index=False)

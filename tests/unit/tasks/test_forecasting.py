@@ -303,7 +303,9 @@ def test_mase_and_coverage_on_new_series(model):
 
 
 @pytest.mark.long
-def test_future_columns_are_used_and_required(tmp_path):
+def test_future_columns_are_used_and_required(tmp_path, monkeypatch):
+    # The command would otherwise use a session that another test has started.
+    monkeypatch.setattr("sparkdl.cli.commands.predict.is_spark_requested", lambda _: False)
     rows = make_sales()
     rows["offer"] = np.random.default_rng(1).choice(["none", "half price"], len(rows), p=[0.8, 0.2])
     rows = rows.assign(y=rows.y * np.where(rows.offer == "none", 1, 2), size=rows.id.str[-1].astype(int))

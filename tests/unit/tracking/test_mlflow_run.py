@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -36,8 +37,19 @@ def table(rows: int = 120) -> pa.Table:
     return pa.table({"size": size, "count": count, "colour": colour, "big": np.where(size > 0, "yes", "no")})
 
 
+@pytest.fixture(scope="module")
+def empty_database(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A database with MLflow's tables, whose migrations take seconds."""
+    path = tmp_path_factory.mktemp("mlflow") / "mlflow.db"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(path.parent)  # for the artifacts of the default experiment
+        mlflow.MlflowClient(f"sqlite:///{path}").search_experiments()
+    return path
+
+
 @pytest.fixture
-def uri(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+def uri(empty_database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    shutil.copy(empty_database, tmp_path)
     monkeypatch.chdir(tmp_path)  # MLflow stores artifacts in the working directory
     monkeypatch.setattr(sys, "path", [*sys.path])  # and prepends the code folder of each loaded model
     return f"sqlite:///{tmp_path}/mlflow.db"

@@ -219,8 +219,9 @@ def test_train_guesses_codes_only_where_the_other_settings_allow(tmp_path, monke
 @pytest.mark.long
 def test_search_reads_both_and_resumes(tmp_path):
     spec = DataSpec(FEATURES, "y", task="regression", valid_fraction=0.2)
+    options = {"sampler": "grid", "training": {"epochs": 1}, "folder": str(tmp_path)}
     for _ in range(2):
-        result = search(ROWS, "mlp", spec, {"optimizer.lr": [0.1, 0.01]}, training={"epochs": 1}, folder=str(tmp_path))
+        result = search(ROWS, "mlp", spec, {"optimizer.lr": [0.1, 0.01]}, **options)
         assert list_inputs(result.model) == INPUTS
 
 

@@ -72,7 +72,10 @@ def test_the_default_has_five_networks_and_keeps_them_when_resumed_with_more_epo
     model = fit(rows, "tabular", training={"dashboard": False}, checkpoints=tmp_path)
     assert count(model) == 5
     assert model.evaluate(make_rows(1000, seed=1))["accuracy"] > 0.87
-    assert count(fit(rows, "tabular", training=SHORT | {"epochs": 31}, checkpoints=tmp_path)) == 5
+    impatient = EarlyStopping(patience=1, min_delta=100.0)
+    assert (
+        count(fit(rows, "tabular", training=SHORT | {"epochs": 31}, checkpoints=tmp_path, callbacks=[impatient])) == 5
+    )
     assert "the first of the model's 5 networks beats the baseline" in str(model.verdict)
 
 

@@ -284,8 +284,9 @@ def test_rows_without_a_usable_feature():
 def test_search_infers_the_same_kinds_and_resumes(tmp_path):
     rows = pd.DataFrame({"user_id": np.arange(60) % 7, "x": AMOUNTS, "y": [0, 1] * 30})
     spec = DataSpec(["user_id", "x"], "y", valid_fraction=0.3)
+    options = {"sampler": "grid", "training": {"epochs": 1}, "folder": str(tmp_path)}
     for _ in range(2):
-        result = search(rows, "mlp", spec, {"optimizer.lr": [0.1, 0.01]}, training={"epochs": 1}, folder=str(tmp_path))
+        result = search(rows, "mlp", spec, {"optimizer.lr": [0.1, 0.01]}, **options)
         assert get_kinds(result.model)["user_id"] == Category()
 
 

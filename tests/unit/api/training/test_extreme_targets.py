@@ -52,7 +52,7 @@ def test_quantiles_of_groups_that_differ_by_orders_of_magnitude():
     rng = np.random.default_rng(0)
     big = rng.integers(0, 2, 3000)
     rows = pa.table({"group": np.where(big, "big", "small"), "y": rng.lognormal(0, 0.5, 3000) * np.where(big, 1e4, 10)})
-    model = sparkdl.fit(rows, "tabular", DataSpec(["group"], "y"), loss="quantile", workers=1)
+    model = sparkdl.fit(rows, {"name": "tabular", "bags": 1}, DataSpec(["group"], "y"), loss="quantile", workers=1)
     expected = np.outer([10, 1e4], np.exp(0.5 * np.array([-1.2816, 0, 1.2816])))
     np.testing.assert_allclose(model.predict({"group": ["small", "big"]}), expected, rtol=0.3)
     assert all(nn.unwrap_loss(model.model.loss).offsets)

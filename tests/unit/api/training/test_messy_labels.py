@@ -170,7 +170,7 @@ def test_sixty_tags_are_learned(feature):
     topics = rng.integers(0, 60, 1500)
     texts = [" ".join([words[k], *rng.choice(words[60:], 5)]) for k in topics]
     rows = pd.DataFrame({"text": texts, "code": [words[k] for k in topics], "y": [[f"t{k}"] for k in topics]})
-    model = sparkdl.fit(rows[:1200], "tabular", DataSpec([feature], "y"), workers=1)
+    model = sparkdl.fit(rows[:1200], {"name": "tabular", "bags": 1}, DataSpec([feature], "y"), workers=1)
     assert model.evaluate(rows[1200:])["f1_binary"] > 0.9
 
 

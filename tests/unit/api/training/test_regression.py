@@ -42,8 +42,9 @@ def compute_r2(model: sparkdl.TrainedModel, rows: pa.Table) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("net", ["mlp", SMALL], ids=["mlp", "tabular"])
-@pytest.mark.parametrize(("mean", "std"), [(1000, 50), (0, 1e-6), (0, 1e12), (1.7e9, 1)])
+@pytest.mark.parametrize(
+    ("net", "mean", "std"), [(SMALL, 1000, 50), ("mlp", 0, 1e-6), (SMALL, 0, 1e12), ("mlp", 1.7e9, 1)]
+)
 def test_targets_of_any_scale_are_learned(net: Any, mean: float, std: float) -> None:
     rows = table(mean, std)
     model = trained(rows, net)

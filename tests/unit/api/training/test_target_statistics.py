@@ -297,8 +297,12 @@ def test_the_settings_of_an_evolved_network_keep_them():
 def test_retraining_counts_each_new_row_once(tmp_path, policy):
     days = {day: pa.table(draw(day, 600, first_user=0 if day < 5 else 100)) for day in range(1, 8)}
     window = {"policy": policy} | ({"lookback": 2} if policy == "holdout" else {})
-    sections = {"data": {"features": FEATURES, "valid_fraction": 0.0}, "window": window}
-    nights = Nights(tmp_path, days, **sections, training=SHORT if policy == "holdout" else {})
+    sections = {
+        "data": {"features": FEATURES, "valid_fraction": 0.0},
+        "model": {"members": 1, "hidden": 32},
+        "window": window,
+    }
+    nights = Nights(tmp_path, days, **sections, training=SHORT if policy == "holdout" else {"batch_size": 256})
     nights.run(4, force=True)
     first = nights.production
     for day in (5, 6, 7):

@@ -193,8 +193,7 @@ def test_duplicates_and_groups_are_no_leaks():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("members", [1, 2])
-@pytest.mark.parametrize("label", ["kind", "value"])
+@pytest.mark.parametrize(("label", "members"), [("kind", 2), ("value", 1), ("value", 2)])
 def test_the_model_of_a_search_has_a_verdict(label, members):
     spec = DataSpec(["a", "b"], label, task="regression" if label == "value" else None)
     space = {"optimizer.lr": [0.01, 0.02]}

@@ -13,7 +13,7 @@ import pytest
 
 from sparkdl.config.retraining import TrainingWindowConfig
 from sparkdl.errors import ConfigError, ModelFormatError
-from sparkdl.lake._adaptive import categories
+from sparkdl.lake._adaptive import categories, update
 from sparkdl.lake._adaptive.state import read_state
 from sparkdl.lake.run._policy import choose_policy
 from sparkdl.storage.files import LocalFiles
@@ -21,6 +21,15 @@ from sparkdl.storage.records import encode_checksummed_json
 from tests.support.lakes import Nights, line
 
 pytestmark = pytest.mark.usefixtures("one_core")
+
+# Setting the epochs would turn off the mixture of three networks, so large minibatches shorten these fits instead.
+SMALL = {"model": {"members": 1, "hidden": 16}, "training": {"batch_size": 1024}}
+FEW_EPOCHS = {"epochs": 6}
+
+
+@pytest.fixture
+def short_updates(monkeypatch):
+    monkeypatch.setattr(update, "STEPS", 6)
 
 
 @pytest.mark.long
@@ -44,8 +53,9 @@ def test_steady_noisy_data_is_left_to_the_long_memory(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("short_updates")
 def test_a_routine_run_reads_a_bounded_number_of_partitions(tmp_path):
-    nights = Nights(tmp_path, {day: line(day, rows=30) for day in range(1, 43)})
+    nights = Nights(tmp_path, {day: line(day, rows=30) for day in range(1, 43)}, **SMALL)
     nights.run(40)
     read = []
     for day in (41, 42):
@@ -63,7 +73,9 @@ def test_a_feature_that_leaves_its_range_is_encoded_anew(tmp_path):
         x = np.random.default_rng(number).uniform(0, 1, 600) + (10 if number > 3 else 0)
         return pa.table({"x": x, "z": np.zeros(600), "y": np.sin(12 * x)})
 
-    nights = Nights(tmp_path, {number: day(number) for number in range(1, 7)}, checks={"quarantine": False})
+    nights = Nights(
+        tmp_path, {number: day(number) for number in range(1, 7)}, checks={"quarantine": False}, training=FEW_EPOCHS
+    )
     nights.run(3)
     assert nights.run(4).record["training"]["refit"].startswith("x has left its range of 0.00")
     assert nights.measure(day(9)) < 0.1
@@ -79,7 +91,7 @@ def test_a_column_that_was_empty_is_learned(tmp_path, kind):
         values = pa.array(z if kind == "number" else np.where(z > 0, "up", "down"))
         return rows.set_column(1, "z", values if number > 2 else pa.nulls(len(z), values.type))
 
-    nights = Nights(tmp_path, {number: day(number) for number in range(1, 4)})
+    nights = Nights(tmp_path, {number: day(number) for number in range(1, 4)}, training=FEW_EPOCHS)
     nights.run(2)
     assert nights.run(3).record["training"]["refit"] == "z is no longer empty"
     assert nights.measure(day(9)) < 0.6  # z explains a variance of 1, and its sign one of 0.64
@@ -109,7 +121,7 @@ def test_quantiles_can_be_replaced_by_a_mean(tmp_path):
 
 @pytest.mark.long
 def test_features_can_be_added_and_dropped(tmp_path):
-    nights = Nights(tmp_path, {day: line(day) for day in range(1, 6)})
+    nights = Nights(tmp_path, {day: line(day) for day in range(1, 6)}, training=FEW_EPOCHS)
     errors = []
     for day, features in ((3, ["x"]), (4, ["x", "z"]), (5, ["z"])):
         assert nights.run(day, data={"features": features}).decision == "promoted"
@@ -127,7 +139,7 @@ def test_a_category_with_one_row_a_day_is_learned_from_its_carried_count(tmp_pat
         shops = np.arange(120).repeat(60) if number == 1 else np.arange(240)
         return pa.table({"x": [f"s{shop}" for shop in shops], "z": np.zeros(len(shops)), "y": effects[shops]})
 
-    nights = Nights(tmp_path, {number: day(number) for number in range(1, 15)})
+    nights = Nights(tmp_path, {number: day(number) for number in range(1, 15)}, model={"members": 1, "hidden": 32})
     for number in (1, 5, 9):
         nights.run(number)
     assert nights.production.measure_unseen_categories(day(2)[120:])["x"] == 1
@@ -137,6 +149,7 @@ def test_a_category_with_one_row_a_day_is_learned_from_its_carried_count(tmp_pat
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("short_updates")
 def test_the_vocabulary_stays_bounded_when_categories_come_and_go(tmp_path, monkeypatch):
     monkeypatch.setattr(categories, "LIFETIME", 2)
     monkeypatch.setattr(categories, "SMALL_VOCABULARY", 30)
@@ -145,7 +158,9 @@ def test_the_vocabulary_stays_bounded_when_categories_come_and_go(tmp_path, monk
         rows = line(number)
         return rows.set_column(1, "z", pa.array([f"order-{number}-{i % 20}" for i in range(len(rows))]))
 
-    nights = Nights(tmp_path, {number: day(number) for number in range(1, 12)}, data={"columns": {"z": "category"}})
+    nights = Nights(
+        tmp_path, {number: day(number) for number in range(1, 12)}, data={"columns": {"z": "category"}}, **SMALL
+    )
     sizes = []
     for number in range(5, 12):
         nights.run(number)
@@ -162,7 +177,12 @@ def test_a_new_class_is_added_to_every_network(tmp_path):
         x = rows["x"].to_numpy()
         return rows.set_column(2, "y", pa.array(np.where((x > 0.5) & (number > 6), "c", np.where(x > -0.5, "b", "a"))))
 
-    nights = Nights(tmp_path, {number: day(number) for number in range(1, 11)}, data={"task": "classification"})
+    nights = Nights(
+        tmp_path,
+        {number: day(number) for number in range(1, 11)},
+        data={"task": "classification"},
+        model=SMALL["model"],
+    )
     assert "quarantined" not in [nights.run(number).decision for number in range(6, 11)]
     assert nights.production.classes == ("a", "b", "c")
     assert nights.production.evaluate(day(99))["accuracy"] > 0.85
@@ -178,8 +198,9 @@ def test_a_diverged_update_fails_the_safety_check(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("short_updates")
 def test_a_rollback_and_a_forced_run_reproduce_the_same_model(tmp_path):
-    nights = Nights(tmp_path, {day: line(day) for day in range(1, 9)})
+    nights = Nights(tmp_path, {day: line(day) for day in range(1, 9)}, **SMALL)
     for day in (6, 7, 8):
         nights.run(day)
     expected = nights.production.params
@@ -191,8 +212,9 @@ def test_a_rollback_and_a_forced_run_reproduce_the_same_model(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("short_updates")
 def test_with_a_label_delay_the_mixtures_of_the_version_in_production_then_are_scored(tmp_path):
-    nights = Nights(tmp_path, {day: line(day) for day in range(1, 13)}, lake={"label_delay": 2})
+    nights = Nights(tmp_path, {day: line(day) for day in range(1, 13)}, lake={"label_delay": 2}, **SMALL)
     has_scores = []
     for day in range(8, 12):
         nights.run(day)
@@ -202,8 +224,9 @@ def test_with_a_label_delay_the_mixtures_of_the_version_in_production_then_are_s
 
 @pytest.mark.parametrize("name", ["adaptation.json", "networks.safetensors", "categories.arrow"])
 @pytest.mark.long
+@pytest.mark.usefixtures("short_updates")
 def test_a_damaged_state_costs_one_fit_from_scratch(tmp_path, name):
-    nights = Nights(tmp_path, {day: line(day) for day in range(1, 5)})
+    nights = Nights(tmp_path, {day: line(day) for day in range(1, 5)}, **SMALL)
     nights.run(3)
     path = Path(nights.registry.latest().folder, name)
     path.write_bytes(path.read_bytes()[:-5])
@@ -283,8 +306,9 @@ def test_a_text_model_learns_new_words(tmp_path):
         y = rng.integers(0, 2, 300)
         return pa.table({"x": [f"this film number {rng.integers(99)} was just {words[i]}" for i in y], "y": y == 1})
 
-    data = {"features": ["x"], "task": "classification", "columns": {"x": "text"}}
-    nights = Nights(tmp_path, {number: day(number) for number in range(1, 5)}, data=data, checks={"quarantine": False})
+    data = {"features": ["x"], "task": "classification", "columns": {"x": {"kind": "text", "hash": 4096}}}
+    tables = {number: day(number) for number in range(1, 5)}
+    nights = Nights(tmp_path, tables, data=data, checks={"quarantine": False}, training=FEW_EPOCHS)
     nights.run(3)
     assert nights.run(4).decision == "promoted"
     assert [nights.production.evaluate(day(number))["accuracy"] > 0.95 for number in (0, 9)] == [True, True]

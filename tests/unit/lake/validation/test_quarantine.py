@@ -35,7 +35,8 @@ def list_quarantined(result):
 @pytest.mark.parametrize("reason", FAULTS)
 @pytest.mark.long
 def test_two_broken_partitions_are_never_trained_on(tmp_path, reason):
-    nights = Nights(tmp_path, {day: spoil(day, FAULTS[reason]) if day in (7, 8) else line(day) for day in range(1, 11)})
+    tables = {day: spoil(day, FAULTS[reason]) if day in (7, 8) else line(day) for day in range(1, 11)}
+    nights = Nights(tmp_path, tables, training={"epochs": 4})
     nights.run(6)
     results = [nights.run(day) for day in (7, 8, 9)]
     assert [result.decision for result in results] == ["quarantined", "quarantined", "promoted"]
