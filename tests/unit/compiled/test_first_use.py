@@ -46,6 +46,12 @@ from sparkdl.compiled._background import compile_in_background
 first, second = compile_in_background.__wrapped__(), compile_in_background.__wrapped__()
 result = [first and first.wait(), second, "numba" in sys.modules]
 """
+USE_ADAM_KERNEL = """
+import sys
+from sparkdl.optim import fast
+fast._update_adam_moments_kernel.load_or_compile("float32")
+has_library = "numba.np.arraymath" in sys.modules
+"""
 RAISE_IN_HELPER = """
 from sparkdl.compiled.cache import KernelCache
 from sparkdl.compiled.kernels import Kernel, inline
@@ -91,12 +97,17 @@ def run(package_zip: Path, tmp_path: Path) -> RunProgram:
 
 
 @pytest.mark.long
-def test_concurrent_processes_compile_only_the_needed_kernel_and_only_once(run: RunProgram, tmp_path: Path) -> None:
+def test_processes_that_share_a_home_compile_only_the_needed_kernel_once_per_cpu(
+    run: RunProgram, tmp_path: Path
+) -> None:
     with ThreadPoolExecutor(2) as pool:
         reports = list(pool.map(run, [SUM] * 2))
     assert [(r["path"], r["loaded"], r["log"]) for r in reports] == [("compiled", 1, "")] * 2
     assert sorted(r["compiled"] for r in reports) == [0, 1]
     assert len(list(tmp_path.rglob("*.kernel"))) == 1
+    other_cpu = run(SUM, NUMBA_CPU_NAME="generic")
+    assert (other_cpu["cpu"], other_cpu["compiled"]) == ("generic", 1)
+    assert run(SUM)["compiled"] == 0
 
 
 @pytest.mark.long
@@ -120,13 +131,6 @@ def test_one_background_process_per_host_compiles_the_common_kernels(run: RunPro
 
 
 @pytest.mark.long
-def test_different_cpus_can_share_a_home(run: RunProgram) -> None:
-    reports = [run(SUM), run(SUM, NUMBA_CPU_NAME="generic"), run(SUM)]
-    assert [r["compiled"] for r in reports] == [1, 1, 0]
-    assert reports[1]["cpu"] == "generic"
-
-
-@pytest.mark.long
 def test_portable_code_runs_on_this_cpu_without_compiling(run: RunProgram, tmp_path: Path) -> None:
     cache = str(tmp_path / "portable")
     program = "from sparkdl.ops.fast import norm; norm._sum_columns.load_or_compile('float32')"
@@ -137,18 +141,11 @@ def test_portable_code_runs_on_this_cpu_without_compiling(run: RunProgram, tmp_p
 
 
 @pytest.mark.long
-def test_loading_a_kernel_does_not_import_numbas_library_of_numpy_functions(run: RunProgram) -> None:
-    program = (
-        "import sys; from sparkdl.optim import fast; fast._update_adam_moments_kernel.load_or_compile('float32')\n"
-        "result = 'numba.np.arraymath' in sys.modules"
-    )
-    assert [run(program)["result"] for _ in ("compiling", "loading")] == [True, False]
-
-
-@pytest.mark.long
 @pytest.mark.versions
-def test_loaded_kernel_raises_its_helpers_error(run: RunProgram) -> None:
-    assert [run(RAISE_IN_HELPER)["result"] for _ in ("compiling", "loading")] == [["too many rows", 3]] * 2
+def test_loaded_kernels_raise_their_helpers_errors_and_need_no_library_of_numpy_functions(run: RunProgram) -> None:
+    compiling, loading = (run(USE_ADAM_KERNEL + RAISE_IN_HELPER + "result = [*result, has_library]") for _ in range(2))
+    assert compiling["result"] == ["too many rows", 3, True]
+    assert loading["result"] == ["too many rows", 3, False]
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ import pkgutil
 import pytest
 
 from sparkdl.versions import tomllib
+from tests.support.case_groups import within
 from tests.support.spark_processes import ROOT
 
 pytestmark = pytest.mark.long
@@ -58,7 +59,7 @@ def find_undocumented_names(source):
     return sorted(private | {path for path in paths if path.split(".")[0] == "sparkdl" and not is_documented(path)})
 
 
-@pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
+@within("path", EXAMPLES)
 def test_example_uses_only_the_documented_api(path):
     assert find_undocumented_names(path.read_text(encoding="utf-8")) == []
 

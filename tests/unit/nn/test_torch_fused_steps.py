@@ -14,6 +14,7 @@ pytestmark = pytest.mark.long
 from torch.nn import functional as F  # noqa: E402
 
 from sparkdl import nn  # noqa: E402
+from sparkdl.compiled import use_compiled_kernels  # noqa: E402
 from sparkdl.nn._operators.patterns import replace_patterns  # noqa: E402
 from tests.support.torch_parity import assert_matches_torch  # noqa: E402
 
@@ -25,7 +26,8 @@ class Function(torch.nn.Module):
         super().__init__()
         self.function = function
         self.scale = torch.nn.Parameter(torch.ones(()))
-        self.weights = torch.nn.ParameterList(0.3 * torch.randn(shape) for shape in shapes)
+        generator = torch.Generator().manual_seed(0)
+        self.weights = torch.nn.ParameterList(0.3 * torch.randn(shape, generator=generator) for shape in shapes)
 
     def forward(self, x):
         return self.function(x * self.scale, *self.weights)
@@ -104,17 +106,28 @@ OTHERS = {
 }
 
 
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.parametrize("name", FUSED | OTHERS)
-def test_outputs_and_gradients_are_those_of_pytorch(name, dtype):
+def import_and_compare(name, dtype):
+    """Check the outputs and gradients of a case against PyTorch, and return its imported graph."""
     module, shape = (FUSED | OTHERS)[name]
-    assert_matches_torch(module, lambda rows: [torch.randn(rows, *shape, dtype=getattr(torch, dtype))], dtype)
+    torch.manual_seed(0)
+    return assert_matches_torch(module, lambda rows: [torch.randn(rows, *shape, dtype=getattr(torch, dtype))], dtype)
+
+
+# One case for each kernel. The others differ from these in their patterns and shapes, whatever the dtype.
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("gelu", "scale_by_rms", "rotate_halves", "gate_by_silu", "gather_log_softmax", "hard swish"),
+        *("wide bags", "distinct indices", "padded and causal attention", "wide filters"),
+    ],
+)
+def test_float64_outputs_and_gradients_are_those_of_pytorch(name):
+    import_and_compare(name, "float64")
 
 
 @pytest.mark.parametrize("name", FUSED | OTHERS)
-def test_only_exact_patterns_are_replaced_and_a_pass_leaves_no_garbage(name):
-    module, shape = (FUSED | OTHERS)[name]
-    graph = nn.from_torch(module, torch.randn(2, *shape))
+def test_only_exact_patterns_are_replaced_and_a_pass_matches_pytorch_without_garbage(name):
+    graph = import_and_compare(name, "float32")
     replaced = replace_patterns(graph.steps, [graph.outputs[0].name])
     new = {step.operator for step in replaced} - {step.operator for step in graph.steps}
     assert new == ({name.split()[0]} if name in FUSED else set())
@@ -122,7 +135,7 @@ def test_only_exact_patterns_are_replaced_and_a_pass_leaves_no_garbage(name):
     params = model.init(np.random.default_rng(0))
     gc.disable()  # a reference cycle would keep the activations of many steps
     try:
-        tape = weakref.ref(model.forward(params, np.ones((2, *shape)), nn.Ctx(train=True))[1]._tape)
+        tape = weakref.ref(model.forward(params, np.ones((2, *graph.in_shape)), nn.Ctx(train=True))[1]._tape)
         assert tape() is None
     finally:
         gc.enable()
@@ -140,6 +153,7 @@ def test_imported_products_follow_the_precision(module):
     assert 1e-4 < np.linalg.norm(actual - exact) / np.linalg.norm(exact) < 1e-2
 
 
+@use_compiled_kernels(True)
 def test_the_output_of_batch_normalization_is_not_copied():
     x = torch.randn(4096, 16)
     graph = nn.from_torch(torch.nn.BatchNorm1d(16), x)

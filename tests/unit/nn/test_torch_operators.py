@@ -222,12 +222,14 @@ MERGES = [
 
 
 class RandomGraph(nn.Module):
-    """Applies random blocks, some of them several times, to random pairs of earlier results."""
+    """Applies five blocks in random order, some of them several times, to random pairs of earlier results."""
 
-    def __init__(self, rng):
+    def __init__(self, blocks, rng):
         super().__init__()
-        self.blocks = nn.ModuleList(block() for block in rng.sample(BLOCKS, 5))
-        self.plan = [(rng.randrange(5), rng.choice(MERGES), rng.randrange(i + 1)) for i in range(7)]
+        self.blocks = nn.ModuleList(block() for block in blocks)
+        order = [*rng.sample(range(5), 5), *rng.choices(range(5), k=2)]
+        merges = [*rng.sample(MERGES, 5), *rng.choices(MERGES, k=2)]
+        self.plan = [(order[i], merges[i], rng.randrange(i + 1)) for i in range(7)]
 
     def forward(self, x):
         results = [x]
@@ -236,7 +238,8 @@ class RandomGraph(nn.Module):
         return results[-1]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(3))
 def test_random_compositions_match_torch(seed):
     torch.manual_seed(seed)
-    assert_matches_torch(RandomGraph(random.Random(seed)), lambda n: [torch.randn(n, *SEQUENCE)], steps=2)
+    module = RandomGraph(BLOCKS[seed::3], random.Random(seed))  # the seeds together use every block
+    assert_matches_torch(module, lambda n: [torch.randn(n, *SEQUENCE)], steps=2)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Callable, Iterator
-from typing import Any
 
 import numpy as np
 import pytest
@@ -64,32 +64,49 @@ def drawn(*shape: int, dtype: str = "f4") -> Array:
     return array
 
 
-def check(got: Array, a: Array, b: Array, plus: Any = 0) -> None:
+def multiply_precisely(a: Array, b: Array) -> Array:
     exact = np.float64 if a.dtype == np.float32 else np.longdouble
-    expected = a.astype(exact) @ b.astype(exact) + plus
+    return a.astype(exact) @ b.astype(exact)
+
+
+def check(got: Array, a: Array, b: Array) -> None:
+    check_against(got, a, multiply_precisely(a, b))
+
+
+def check_against(got: Array, a: Array, expected: Array) -> None:
+    """Compare with a precise result, within the rounding error that the dtype and the columns of `a` allow."""
     assert got.dtype == a.dtype
     assert got.shape == expected.shape
     limit = ERROR[a.dtype.str[1:]] * a.shape[-1] ** 0.5 * max(1, np.abs(expected).max())
     np.testing.assert_allclose(got, expected.astype(float), rtol=0, atol=float(limit))
 
 
+@functools.cache
+def draw_product(shape: tuple[int, int, int], dtype: str) -> tuple[Array, Array, Array]:
+    """Return two matrices and their precise product, which is slow to compute in extended precision."""
+    rows, inner, cols = shape
+    a, b = drawn(rows, inner, dtype=dtype), drawn(inner, cols, dtype=dtype)
+    return a, b, multiply_precisely(a, b)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-@pytest.mark.parametrize("dtype", ERROR)
-@pytest.mark.parametrize("layouts", PAIRS, ids="-".join)
+@within("dtype", ERROR)
+@within("layouts", PAIRS)
 def test_all_layouts_match_the_reference(shape: tuple[int, int, int], dtype: str, layouts: tuple[str, str]) -> None:
-    rows, inner, cols = shape
-    first, second = (LAYOUTS[name] for name in layouts)
-    a, b, bias = first(drawn(rows, inner, dtype=dtype)), second(drawn(inner, cols, dtype=dtype)), drawn(cols)
-    check(matmul(a, b), a, b)
-    check(matmul(a, b, bias=bias), a, b, bias)
+    rows, _, cols = shape
+    *operands, product = draw_product(shape, dtype)
+    a, b = (LAYOUTS[name](operand) for name, operand in zip(layouts, operands, strict=True))
+    bias = drawn(cols)
+    check_against(matmul(a, b), a, product)
+    check_against(matmul(a, b, bias=bias), a, product + bias)
     around = np.full((rows + 2, cols + 3), 7, dtype)
     out = around[1:-1, 1:-2]
     assert matmul(a, b, out, bias.astype(dtype)) is out
-    check(out, a, b, bias)
+    check_against(out, a, product + bias)
     before = out.copy()
     assert add_matmul(a, b, out) is out
-    check(out, a, b, before)
+    check_against(out, a, product + before)
     out[...] = 7
     assert (around == 7).all(), "something is written beside the product"
 
@@ -109,7 +126,7 @@ def test_batched_products_match_the_reference(layouts: tuple[str, str]) -> None:
     a, b = (LAYOUTS[name](x) for name, x in zip(layouts, (drawn(5, 40, 300), drawn(5, 300, 34)), strict=True))
     check(matmul(a, b), a, b)
     M = np.ones((5, 40, 100), np.float32)
-    check(add_matmul(a, b, M[:, :, 50:84]), a, b, 1)
+    check_against(add_matmul(a, b, M[:, :, 50:84]), a, multiply_precisely(a, b) + 1)
     assert (M[:, :, :50] == 1).all()
     assert (M[:, :, 84:] == 1).all()
 

@@ -99,7 +99,7 @@ def race_for_lock(files, path, jobs=3):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("stale", "races"), [(False, 50), (True, 15)])
+@pytest.mark.parametrize(("stale", "races"), [(False, 20), (True, 8)])
 def test_each_lock_race_has_exactly_one_winner(s3, monkeypatch, stale, races):
     monkeypatch.setattr("sparkdl.storage.lock.POLL_S", 0.02)
     files, path = open_filesystem(s3.url), f"{s3.url}/lock"

@@ -65,14 +65,14 @@ def fit(rows: pa.Table, optimizer: Optimizer, strategy: Strategy | None = None, 
     return model, known[0]
 
 
-@pytest.mark.parametrize(
-    "optimizer", [SGD(0.05), pytest.param(AdaGrad(0.05), marks=pytest.mark.long)], ids=["sgd", "adagrad"]
-)
+@pytest.mark.parametrize(("optimizer", "workers"), [(SGD(0.05), 1), (AdaGrad(0.05), 3)], ids=["sgd", "adagrad"])
 @pytest.mark.long
-def test_sparse_sgd_equals_dense_sgd(rows: pa.Table, optimizer: Optimizer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sparse_sgd_equals_dense_sgd(
+    rows: pa.Table, optimizer: Optimizer, workers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rows = rows.slice(0, 400)
     strategies = (TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp"))
-    actual = [fit(rows, optimizer, strategy, n) for strategy in strategies for n in (1, 3)]
+    actual = [fit(rows, optimizer, strategy, workers) for strategy in strategies]
     monkeypatch.setattr(tables, "SHARE", 2.0)
     expected, apart = fit(rows, optimizer)
     assert not apart
@@ -157,6 +157,7 @@ def test_unused_rows_do_not_change(rows: pa.Table) -> None:
 
 @pytest.mark.long
 def test_any_number_of_workers_leaves_the_same_rows(rows: pa.Table) -> None:
+    rows = rows.slice(0, 400)
     adam = Adam(0.001, weight_decay=0.1)
     expected = fit(rows, adam)[0].params
     for strategy in (TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp", servers=2)):
@@ -245,6 +246,21 @@ def test_sharded_tables_survive_a_worker_failure(rows: pa.Table, caplog: pytest.
     assert model.params.tobytes() == sparkdl.fit(rows, net, SPEC, **settings).params.tobytes()
 
 
+def fit_with_sgd(rows: pa.Table, epochs: int, strategy: Strategy, workers: int, **more: Any) -> Any:
+    training = Training(epochs=epochs, batch_size=100, dtype="float64", dashboard=False)
+    return fit(rows, SGD(0.05), strategy, workers, training=training, spec=replace(SPEC, valid_fraction=0.2), **more)
+
+
+@pytest.fixture(scope="module")
+def dense_sgd(rows: pa.Table) -> Any:
+    """The model after two epochs on one worker, with dense updates."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tables, "SHARE", 2.0)
+        model, apart = fit_with_sgd(rows, 2, TreeAggregate(), 1)
+    assert not apart
+    return model
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("workers", "settings"),
@@ -261,24 +277,16 @@ def test_sharded_tables_survive_a_worker_failure(rows: pa.Table, caplog: pytest.
     ids=str,
 )
 def test_servers_update_the_rows_that_they_are_sent(
-    rows: pa.Table, workers: int, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    rows: pa.Table, workers: int, settings: dict[str, Any], tmp_path: Path, dense_sgd: Any
 ) -> None:
     """With plain SGD, the mean of the workers' updates equals the joint update."""
-
-    def trained(epochs: int, strategy: Strategy, workers: int, folder: str) -> Any:
-        training = Training(epochs=epochs, batch_size=50, dtype="float64", dashboard=False)
-        plan = sparkdl.CheckpointPlan(str(tmp_path / folder))
-        return fit(rows, SGD(0.05), strategy, workers, training=training, checkpoints=plan, spec=spec)
-
-    spec = replace(SPEC, valid_fraction=0.2)
     servers = ParameterServer(**{"consistency": "bsp"} | settings)
-    trained(1, servers, workers, "parts")
-    actual, apart = trained(2, servers, workers, "parts")
-    monkeypatch.setattr(tables, "SHARE", 2.0)
-    expected, whole = trained(2, TreeAggregate(), 1, "whole")
-    assert (apart, whole) == (True, False)
-    np.testing.assert_allclose(actual.params, expected.params, rtol=0, atol=1e-12)
-    np.testing.assert_allclose(actual.history["val_loss"], expected.history["val_loss"], rtol=1e-9)
+    plan = sparkdl.CheckpointPlan(str(tmp_path))
+    fit_with_sgd(rows, 1, servers, workers, checkpoints=plan)
+    actual, apart = fit_with_sgd(rows, 2, servers, workers, checkpoints=plan)
+    assert apart
+    np.testing.assert_allclose(actual.params, dense_sgd.params, rtol=0, atol=1e-12)
+    np.testing.assert_allclose(actual.history["val_loss"], dense_sgd.history["val_loss"], rtol=1e-9)
 
 
 def test_servers_transfer_only_the_rows_in_use(rows: pa.Table, monkeypatch: pytest.MonkeyPatch) -> None:

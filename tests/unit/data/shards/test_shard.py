@@ -194,11 +194,8 @@ def test_checksum_mismatch_is_detected(tmp_path):
 
 def resident(path):
     """Bytes of a mapped file that are in this process's memory."""
-    size, here = 0, False
-    for line in Path("/proc/self/smaps").read_text().splitlines():
-        here = line.endswith(path) if "-" in line.split(":")[0] else here
-        size += int(line.split()[1]) << 10 if here and line.startswith("Rss:") else 0
-    return size
+    mappings = Path("/proc/self/smaps").read_text().split(f"{path}\n")[1:]
+    return sum(int(mapping.partition("Rss:")[2].split(maxsplit=1)[0]) << 10 for mapping in mappings)
 
 
 @pytest.mark.long
@@ -218,10 +215,11 @@ def test_resident_memory_is_bounded(tmp_path, monkeypatch):
         monkeypatch.setattr(shard_module, "RESIDENT_BYTES", limit)
         with Shard.open(piece) as shard:
             largest = 0
-            for _ in range(60):
+            for step in range(1, 61):
                 rows_read = shard.gather(rng.integers(0, rows, 64))
                 np.testing.assert_array_equal(rows_read.x, x[rows_read.y])
-                largest = max(largest, resident(piece.path))
+                if step % 5 == 0:  # the kernel walks all pages of the process to answer
+                    largest = max(largest, resident(piece.path))
             kept[limit] = largest
     assert kept[1 << 40] > 24 << 20  # most of the 32 MiB, when nothing is given back
     assert kept[4 << 20] < 4 << 20  # nothing but the ends of a huge page

@@ -114,9 +114,9 @@ def test_float32_matches_onnxruntime(cls: type) -> None:
 
 @pytest.mark.long
 @each_layer
-@pytest.mark.parametrize("bidirectional", [True, False])
-@pytest.mark.parametrize("return_sequences", [True, False])
-@pytest.mark.parametrize("recompute", [True, False])
+@within("bidirectional", [True, False])
+@within("return_sequences", [True, False])
+@within("recompute", [True, False])
 def test_gradients_match_torch(cls: type, bidirectional: bool, return_sequences: bool, recompute: bool) -> None:
     torch = pytest.importorskip("torch")
     options = {"layers": 2, "bidirectional": bidirectional, "recompute": recompute}

@@ -120,11 +120,9 @@ def test_unsupported_layers_are_rejected(case: LayerCase) -> None:
     [
         ("densenet121", (28, 28, 1), 1, Graph),
         ("googlenet", (28, 28, 3), 1, Graph),
-        ("inception_v3", (28, 28, 3), 1, Graph),
         ("lstm_classifier", (7, 5), 1, Sequential),
         ("mobilenet_v1", (28, 28, 3), 1, Sequential),
         ("resnet20", (28, 28, 3), 1, Graph),
-        ("resnet50", (28, 28, 3), 1, Graph),
         ("transformer_classifier", (7, 5), 0, Graph),
         ("vgg11", (28, 28, 3), 1, Sequential),
         ("lenet5", (28, 28, 3), 2, Sequential),

@@ -95,14 +95,22 @@ def test_damaged_files_give_a_network_or_a_clear_error() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", sorted({path.stem.partition("-")[0] for path in FILES}))
-@pytest.mark.parametrize("exporter", ["dynamo", "script"])
+@pytest.mark.parametrize(
+    ("name", "exporter"),
+    [
+        *((name, "script") for name in sorted({path.stem.partition("-")[0] for path in FILES})),
+        # This exporter takes seconds per network. The stored files cover its output for all of them.
+        ("lstm", "dynamo"),
+        ("resnet", "dynamo"),
+    ],
+)
 def test_fresh_exports_match_torch(name: str, exporter: str, monkeypatch: pytest.MonkeyPatch) -> None:
     torch = pytest.importorskip("torch")
     pytest.importorskip("onnxscript")
     monkeypatch.syspath_prepend(ROOT / "bench")
     bench = pytest.importorskip("onnx_models")
     make, inputs = bench.NETS[name]
+    torch.manual_seed(0)
     net, x = make().eval(), inputs()
     got = from_onnx(bench.exported(net, x, exporter, "any"))
     with torch.no_grad():
