@@ -9,10 +9,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 # These JVMs spend most of their short lives loading classes. They compile only hot methods, and only with C1; they do
 # not verify classes (and do not warn about that); and they do not collect garbage merely because classes were loaded.
-# With C1 alone, the code cache defaults to 48 MB, which the shared session would fill.
 PLAIN_JVM = (
-    "-XX:TieredStopAtLevel=1 -XX:CompileThresholdScaling=4 -XX:ReservedCodeCacheSize=240m"
-    " -XX:+UseSerialGC -XX:MetaspaceSize=256m"
+    "-XX:TieredStopAtLevel=1 -XX:CompileThresholdScaling=4 -XX:+UseSerialGC -XX:MetaspaceSize=256m"
     " -XX:-PrintWarnings -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
 )
 # The class archive built by `make test`. The JVM ignores a missing or incompatible archive.
@@ -31,7 +29,6 @@ PRELOADED_WORKERS = {"spark.python.daemon.module": "tests.support.worker_daemon"
 def environment(**extra: str) -> dict[str, str]:
     """Build a subprocess environment that finds Python and sparkdl but not the current Spark session."""
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("SPARK", "PYSPARK", "PYTHON", "PYTEST_ADDOPTS"))}
-    kept["SPARKDL_COMPILED"] = os.environ.get("SPARKDL_COMPILED", "auto")  # so that both processes round alike
     own = {"PYSPARK_PYTHON": sys.executable, "PYTHONPATH": str(ROOT), "SPARK_LOCAL_IP": "127.0.0.1"}
     options = {"SPARK_SUBMIT_OPTS": JVM, "SPARK_DAEMON_JAVA_OPTS": JVM, "SPARK_LAUNCHER_OPTS": PLAIN_JVM}
     return kept | own | options | extra
