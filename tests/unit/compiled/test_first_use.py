@@ -50,7 +50,7 @@ USE_ADAM_KERNEL = """
 import sys
 from sparkdl.optim import fast
 fast._update_adam_moments_kernel.load_or_compile("float32")
-has_library = "numba.np.arraymath" in sys.modules
+result = "numba.np.arraymath" in sys.modules
 """
 RAISE_IN_HELPER = """
 from sparkdl.compiled.cache import KernelCache
@@ -141,11 +141,14 @@ def test_portable_code_runs_on_this_cpu_without_compiling(run: RunProgram, tmp_p
 
 
 @pytest.mark.long
+def test_loading_a_kernel_does_not_import_numbas_library_of_numpy_functions(run: RunProgram) -> None:
+    assert [run(USE_ADAM_KERNEL)["result"] for _ in ("compiling", "loading")] == [True, False]
+
+
+@pytest.mark.long
 @pytest.mark.versions
-def test_loaded_kernels_raise_their_helpers_errors_and_need_no_library_of_numpy_functions(run: RunProgram) -> None:
-    compiling, loading = (run(USE_ADAM_KERNEL + RAISE_IN_HELPER + "result = [*result, has_library]") for _ in range(2))
-    assert compiling["result"] == ["too many rows", 3, True]
-    assert loading["result"] == ["too many rows", 3, False]
+def test_loaded_kernel_raises_its_helpers_error(run: RunProgram) -> None:
+    assert [run(RAISE_IN_HELPER)["result"] for _ in ("compiling", "loading")] == [["too many rows", 3]] * 2
 
 
 @pytest.mark.long
