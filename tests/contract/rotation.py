@@ -15,8 +15,8 @@ __all__ = ["in_rotation"]
 def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
     """Parametrize a test with each value of the first axis, while the other axes cycle through their values.
 
-    Each further round repeats the first axis with other partners. A value may be a `pytest.param` with an id.
-    SPARKDL_GRID=all runs the full product.
+    Each further round repeats the first axis with other partners. A value may be a `pytest.param` with an id,
+    and keeps its marks. SPARKDL_GRID=all runs the full product.
     """
     leading, *others = ([as_param(value) for value in values] for values in axes.values())
     assert all(rounds <= len(other) <= len(leading) for other in others), "a value would be omitted or repeated"
@@ -30,7 +30,8 @@ def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
     cases = []
     for params in combinations:
         values = [param.values[0] for param in params]
-        cases.append(pytest.param(*values, id="-".join(param.id for param in params)))
+        marks = [mark for param in params for mark in param.marks]
+        cases.append(pytest.param(*values, marks=marks, id="-".join(param.id for param in params)))
     return pytest.mark.parametrize(tuple(axes), cases)
 
 
