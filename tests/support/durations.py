@@ -23,6 +23,7 @@ SLOWER_S = {"quick": 5.0, "long": 30.0}  # the first long file of a process also
 # The machine's speed is estimated from at least this many files of at least this duration.
 MIN_REFERENCE_FILES = 5
 MIN_REFERENCE_S = 2.0
+FINISHED = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
 class Entry(NamedTuple):
@@ -130,11 +131,14 @@ class DurationRecorder:
         self.is_recording = config.getoption("--record-durations")
         self.record = read_record(self.root, tier)
         paths = [Path(config.invocation_params.dir, argument) for argument in config.args if "::" not in argument]
-        files = list_test_files(self.root, [path for path in paths if path.exists()])
+        if missing := [path for path in paths if not path.exists()]:
+            raise pytest.UsageError(f"Test files and folders must exist; got {missing[0]}. Check the spelling.")
+        files = list_test_files(self.root, paths)
         # Hashed before the run, so that a file that is edited meanwhile counts as changed.
         self.digests = {file: hash_file(self.root / file) for file in files}
         self.seconds = Counter()
         self.failed = set()
+        self.failed_to_collect = set()
 
     def pytest_runtest_logreport(self, report):
         file = report.nodeid.partition("::")[0]
@@ -143,11 +147,12 @@ class DurationRecorder:
             self.failed.add(file)
 
     def pytest_collectreport(self, report):
-        if not report.passed:  # a skipped module would seem to have no tests, and leave the rotation
-            self.failed.add(report.nodeid.partition("::")[0])
+        if not report.passed:  # a skipped module would seem to have no tests
+            self.failed_to_collect.add(report.nodeid.partition("::")[0])
 
     def pytest_terminal_summary(self, terminalreporter, exitstatus):
-        passed = {file: digest for file, digest in self.digests.items() if file not in self.failed}
+        failed = self.failed | self.failed_to_collect
+        passed = {file: digest for file, digest in self.digests.items() if file not in failed}
         seconds = {file: self.seconds[file] for file in passed if file in self.seconds}
         slower = find_slower_files(self.record, seconds, SLOWER_S[self.tier])
         path = locate_record(Path(), self.tier)
@@ -155,11 +160,8 @@ class DurationRecorder:
             terminalreporter.section(f"files that took much longer than in {path}", yellow=True)
         for file, usual in sorted(slower.items()):
             terminalreporter.line(f"{file}: {seconds[file]:.0f} s instead of {usual:.0f} s")
-        has_finished = exitstatus in (
-            pytest.ExitCode.OK,
-            pytest.ExitCode.TESTS_FAILED,
-            pytest.ExitCode.NO_TESTS_COLLECTED,
-        )
+        # A failure outside the files, such as processes that collect different tests, means that they did not run.
+        has_finished = exitstatus in FINISHED and self.failed_to_collect <= self.digests.keys()
         if self.is_recording and has_finished:
             write_record(self.root, self.tier, update_record(self.record, passed, seconds))
             terminalreporter.line(f"Recorded {len(passed)} files that passed in {path}.")

@@ -34,13 +34,18 @@ def sort_longest_first(files, record):
     return sorted(files, key=lambda file: (file in record, -record[file].seconds if file in record else 0, file))
 
 
+def choose_share(entry):
+    """A file without long tests has a turn too, because a change in a fixture or a helper can give it some."""
+    return entry.share or SHARES[int(entry.digest, 16) % len(SHARES)]
+
+
 def select_share(root, share):
     """Return the core tests, the changed files and one share of the other long tests, and an explanation."""
     record = read_record(root, "long")
     changed = list_changed_files(root, record)
     core = read_core_tests(root)
     files = {*changed, *(test for test in core if "::" not in test)}
-    files |= {file for file, entry in record.items() if entry.share == share}
+    files |= {file for file, entry in record.items() if choose_share(entry) == share}
     single_tests = [test for test in core if test.partition("::")[0] not in files]
     lines = [
         f"Running the tests of {CORE_TESTS}, share {share} of {len(SHARES)}, and {len(changed)} new or changed files."
@@ -95,7 +100,7 @@ def main():
     if arguments.share:
         tests, explanation = select_share(root, arguments.share)
         print(explanation, file=sys.stderr)
-    elif arguments.package:
+    elif arguments.package is not None:
         tests = select_package(root, arguments.package)
     else:
         tests = list_changed_files(root, read_record(root, arguments.changed))

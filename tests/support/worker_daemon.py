@@ -6,7 +6,6 @@ that submit jobs use Spark's own daemon, so their workers import sparkdl as they
 
 import gc
 import importlib
-from contextlib import suppress
 
 from pyspark import daemon
 
@@ -35,7 +34,10 @@ def preload():
 
 
 if __name__ == "__main__":
-    with suppress(ImportError):  # some tests give the workers an interpreter without packages
+    try:
         preload()
+    except ImportError as error:  # some tests give the workers an interpreter without packages
+        if error.name in MODULES and error.name.startswith("sparkdl."):
+            raise
     gc.freeze()  # PySpark collects garbage after every task, which would copy these pages into each worker
     daemon.manager()

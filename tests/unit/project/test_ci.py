@@ -10,10 +10,10 @@ from tests.support.durations import SHARES
 from tests.support.spark_processes import ROOT
 
 ALWAYS = ["run", "test", "check", "test-long"]
-CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms", "test-arm", "test-rounding"]
+CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms", "test-arm"]
 # The real targets include this test.
 MAKEFILE = f"""
-{" ".join([*ALWAYS, *CONDITIONAL])}:
+{" ".join([*ALWAYS, *CONDITIONAL, "test-rounding"])}:
 \t@echo $@ >>targets
 \t@echo $(SHARE) >>shares
 \t@[ "$@" != "$$FAILING" ]
@@ -55,7 +55,7 @@ def test_tier_runs_again_after_an_input_is_changed_added_or_deleted(project):
         path = project / "notebooks" / name
         path.unlink() if text is None else path.write_text(text)
         assert run(project) == (0, [*ALWAYS, "test-notebooks"])
-    assert run(project, "--all") == (0, ALWAYS + CONDITIONAL)
+    assert run(project, "--all") == (0, [*ALWAYS, *CONDITIONAL, "test-rounding"])
     assert run(project, "versions") == (0, ["test-versions"])
     assert run(project, "version") == (2, [])
 

@@ -63,6 +63,12 @@ def test_new_and_changed_files_run_in_every_share_and_the_rest_is_listed(project
         assert f"make test-long SHARE={share}" in explanation
 
 
+def test_a_file_without_long_tests_is_collected_in_one_share(project):
+    digests = {FILES[1]: hash_file(project / FILES[1])}
+    write_record(project, "long", update_record(read_record(project, "long"), digests, {}))
+    assert [FILES[1] in select_share(project, share)[0] for share in SHARES].count(True) == 1
+
+
 def test_measuring_some_files_moves_no_file_to_another_share(project):
     before = read_record(project, "long")
     after = update_record(before, {FILES[0]: "0", "new": "1", "quick": "2"}, {FILES[0]: 0.5, "new": 100.0})
@@ -90,10 +96,11 @@ def test_only_whole_files_that_pass_are_recorded(project, processes):
     assert (record[passing].share, record[quick].share) == (1, 0)
 
 
-def test_a_filtered_run_cannot_be_recorded(project):
-    done = run_pytest(project, "-m", "long", "-k", "it", "--record-durations")
+@pytest.mark.parametrize(("argument", "message"), [("-kit", b"whole files"), ("tests/typo", b"must exist")])
+def test_a_run_that_would_omit_tests_cannot_be_recorded(project, argument, message):
+    done = run_pytest(project, "-m", "long", "--record-durations", "tests/unit", argument)
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
-    assert b"whole files" in done.stderr
+    assert message in done.stderr
 
 
 def test_a_package_selects_its_folder_and_the_files_that_use_it(tmp_path):
