@@ -31,8 +31,6 @@ task = "regression"
 [model]
 name = "tabular"
 bags = 1
-hidden = 32
-members = 2
 [training]
 workers = 1
 [lake]
