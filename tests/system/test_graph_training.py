@@ -35,7 +35,8 @@ def test_auto_encoder_needs_no_targets(tmp_path: Path) -> None:
     nodes = [nn.Node("code", "input", nn.Dense(2)), nn.Node("decoded", "code", nn.Dense(6))]
     net = nn.Graph(nodes, ("decoded", "input"))
     spec = sparkdl.DataSpec(features=("x",), label="unread", valid_fraction=0.2)
-    model = sparkdl.fit(table, net, spec, loss=nn.Reconstruction(), training=TRAINING, optimizer=ADAM, workers=2)
+    training = sparkdl.Training(epochs=16)
+    model = sparkdl.fit(table, net, spec, loss=nn.Reconstruction(), training=training, optimizer=ADAM, workers=2)
     figures = model.evaluate(table)
     assert list(figures) == ["loss"]
     assert figures["loss"] < 0.2 * x.var()

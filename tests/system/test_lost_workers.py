@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import time
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from sparkdl import nn
 from sparkdl.api import TrainedModel, fit
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm.gossip import Full
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.data import DataSpec
 from sparkdl.optim import SGD
 from sparkdl.strategies import Gossip, Hogwild, ParameterServer, PeerStrategy
@@ -29,6 +31,13 @@ pytestmark = pytest.mark.long
 
 SPEC = DataSpec(features=("features",), label="label", dtype="float64")
 STEPS = 100  # in an epoch
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _numpy_kernels() -> Iterator[None]:
+    """Use the kernels that the worker processes use."""
+    with use_compiled_kernels(False):
+        yield
 
 
 class Nap(nn.Layer):
@@ -47,6 +56,7 @@ class Nap(nn.Layer):
 
 def arrange_death(victim: int, marker: Path, rank: int) -> None:
     """Make the victim's process kill itself once, in the middle of an epoch after the first."""
+    os.environ["SPARKDL_COMPILED"] = "0"  # loading numba would take each new process longer than the fit
     step_end = TrainingLoop.notify_step_end
 
     def die_or_continue(loop: TrainingLoop, *args: Any) -> None:
