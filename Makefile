@@ -52,8 +52,9 @@ TEST_EXTRAS := cloud pretrained plot image excel onnx delta iceberg serve test
 PYTEST      := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 TIMED       := -p tests.support.durations
 QUICK_TESTS := $(PYTEST) $(TIMED) $(LONG)
-# Many long tests wait for Spark or for a deadline, so a third process keeps two cores busy.
-LONG_TESTS  := $(PYTEST) $(TIMED) -n 3 -m long
+# Many long tests wait for Spark or for a deadline, so a third process keeps two cores busy. The shared
+# sessions fill the 48 MB code cache that a JVM has without C2. With C2, they would take more time in total.
+LONG_TESTS  := env SPARK_SUBMIT_OPTS=-XX:ReservedCodeCacheSize=240m $(PYTEST) $(TIMED) -n 3 -m long
 SELECT      := $(BIN)/python -m tests.support.selection
 SELECTION   := $(if $(SHARE),--share $(SHARE)) $(if $(PACKAGE),--package $(PACKAGE))
 
