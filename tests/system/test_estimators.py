@@ -223,7 +223,7 @@ def test_tabular_preset_splits_vector_columns(points: DataFrame) -> None:
     model = sparkdl.fit(points, SMALL, spec, training=training, workers=1)
     entries = {"features": ("features[0]", "features[1]", "features[2]")}
     assert model.data.spec.entries == entries
-    tuned = tuning.search(points, SMALL, spec, {"optimizer.lr": [0.01]}, training=training)
+    tuned = tuning.search(points, SMALL, spec, {"optimizer.lr": [0.01]}, sampler="grid", training=training)
     assert tuned.model.data.spec.entries == entries
     rows = model.transform(points).collect()
     expected = model.predict(np.array([row.features.toArray() for row in rows]))
