@@ -119,9 +119,10 @@ def test_mixed_images_are_converted_and_corrupt_ones_reported(
     files[3], files[4] = png(pixels[3].repeat(2, axis=0)), b"<html>404</html>"
     rows = pa.table({"image": files, "label": labels})
     df = spark.createDataFrame(rows)
-    with pytest.raises(DataError, match=r"2 of 30 rows .*not an image in 1.*wrong size in 1") as e:
+    with pytest.raises(DataError, match="2 of 30 rows") as caught:
         train(df, BYTES)
-    assert "data.resize" in str(e.value)
+    for part in ("not an image in 1", "wrong size in 1", "data.resize"):
+        assert part in str(caught.value)
     skipping = DataSpec(**{**vars(BYTES), "handle_invalid": "skip"})
     with caplog.at_level(logging.WARNING, logger="sparkdl"):
         model = train(df, skipping, workers=1)
