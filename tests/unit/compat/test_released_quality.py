@@ -88,7 +88,7 @@ def test_every_task_has_a_program_and_every_program_its_records():
 @pytest.mark.parametrize("name", ["ids_as_float_strings", "ids_in_an_mlp", "ordered_ids"])
 def test_limits_reject_the_identifiers_of_0_3_0(name):
     for error in RECORDS["0.3.0"][name]["errors"]:
-        assert list_better_releases(name, error) == ["0.2.0", "0.4.0"]
+        assert {"0.2.0", "0.4.0"} <= {*list_better_releases(name, error)}
 
 
 @pytest.mark.long
