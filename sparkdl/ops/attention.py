@@ -17,6 +17,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["attention", "attention_grad", "softmax_grad_in_place", "softmax_in_place"]
 
@@ -30,7 +31,8 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
 
     Return the attention probabilities (N, h, T, S) of the T queries over the S keys.
     """
-    P, d = np.empty((*q.shape[:3], k.shape[2]), q.dtype), q.shape[3]
+    P = allocate_aligned((*q.shape[:3], k.shape[2]), q.dtype)
+    d = q.shape[3]
     future = np.triu(np.ones(P.shape[2:], bool), 1) if causal else None
     for rows in _iter_batch_slices(P):
         S = P[rows]
@@ -65,11 +67,12 @@ def attention_grad(
 def _biased_attention(q: Array, k: Array, v: Array, bias: Array, out: Array) -> Array:
     """Like `attention` without masks, but add the top left corner of `bias` (h, >= T, >= S) to the scaled scores."""
     scale = 1 / math.sqrt(q.shape[3])
-    P = q @ k.transpose(0, 1, 3, 2)
+    P = allocate_aligned((*q.shape[:3], k.shape[2]), q.dtype)
+    np.matmul(q, k.transpose(0, 1, 3, 2), out=P)
     P += bias[:, : P.shape[2], : P.shape[3]] / scale
     softmax_in_place(P, scale)
     np.matmul(P, v, out=out)
-    return np.asarray(P)
+    return P
 
 
 def _add_bias_grad(v: Array, P: Array, dy: Array, dbias: Array) -> None:

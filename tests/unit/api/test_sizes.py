@@ -13,6 +13,7 @@ import pytest
 
 import sparkdl
 from sparkdl import limits, nn, tuning
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.config.sections import SimulateConfig
 from sparkdl.data import Cutout, RandomCrop
 from sparkdl.errors import ConfigError, DataError
@@ -122,6 +123,11 @@ def test_error_names_the_setting_and_the_value(setting: str, value: int, call: C
     with pytest.raises((ConfigError, DataError), match=rf"\b{setting}\b") as error:
         call(value)
     assert str(value) in str(error.value).replace(",", "")
+
+
+def test_attention_checks_its_memory_without_compiled_kernels() -> None:
+    with use_compiled_kernels(False), pytest.raises(ConfigError, match=r"10000, 10000.*\blength\b"):
+        attend_to_list(10_000)
 
 
 def test_horizon_may_exceed_the_series() -> None:
