@@ -28,7 +28,8 @@ PRELOADED_WORKERS = {"spark.python.daemon.module": "tests.support.worker_daemon"
 
 def environment(**extra: str) -> dict[str, str]:
     """Build a subprocess environment that finds Python and sparkdl but not the current Spark session."""
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("SPARK", "PYSPARK", "PYTHON", "PYTEST_ADDOPTS"))}
+    dropped = ("SPARK", "PYSPARK", "PYTHON", "PYTEST_ADDOPTS")
+    kept = {k: v for k, v in os.environ.items() if k == "SPARKDL_COMPILED" or not k.startswith(dropped)}
     own = {"PYSPARK_PYTHON": sys.executable, "PYTHONPATH": str(ROOT), "SPARK_LOCAL_IP": "127.0.0.1"}
     options = {"SPARK_SUBMIT_OPTS": JVM, "SPARK_DAEMON_JAVA_OPTS": JVM, "SPARK_LAUNCHER_OPTS": PLAIN_JVM}
     return kept | own | options | extra
