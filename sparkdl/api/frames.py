@@ -1,4 +1,4 @@
-"""Conversion of other libraries' frames to an Arrow table or a Spark DataFrame.
+"""Conversion of RDDs and other libraries' frames to an Arrow table or a Spark DataFrame.
 
 Each public function converts its frames first and only once, because a stream cannot be read twice.
 """
@@ -16,6 +16,8 @@ from sparkdl.errors import DataError
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
+
+    from sparkdl.data import DataSpec
 
 log = logging.getLogger(__name__)
 
@@ -36,12 +38,23 @@ def is_instance(data: object, module: str, name: str) -> bool:
     return isinstance(data, getattr(sys.modules.get(module), name, ()))
 
 
-def convert_frame(data: Any) -> Any:
-    """Read an Arrow stream into a table, and convert pandas-on-Spark to Spark. Return anything else unchanged.
+def is_rdd(data: object) -> bool:
+    """Return whether `data` is an RDD. The Connect-only client package has no such class."""
+    return is_instance(data, "pyspark", "RDD")
+
+
+def convert_frame(data: Any, spec: DataSpec | None = None) -> Any:
+    """Read an Arrow stream into a table, and convert an RDD or pandas-on-Spark to a Spark DataFrame.
+
+    Anything else is returned unchanged. `spec` names the columns of an RDD of vectors, pairs or LabeledPoints.
 
     Raises:
-        DataError: If the stream fails, or has a type that Arrow lacks.
+        DataError: If the stream fails or has a type that Arrow lacks, or if the RDD's elements do not form a table.
     """
+    if is_rdd(data):
+        from sparkdl.api._rdds import convert_rdd
+
+        return convert_rdd(data, spec)
     if is_instance(data, "pyspark.pandas", "Series"):
         data = data.to_frame()
     if is_instance(data, "pyspark.pandas", "DataFrame"):

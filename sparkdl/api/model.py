@@ -48,6 +48,7 @@ from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, sav
 
 # Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
 if TYPE_CHECKING:
+    from pyspark import RDD
     from pyspark.sql import Column, DataFrame
 
     from sparkdl.api.inference.inputs import Dataset, Features
@@ -259,7 +260,7 @@ class TrainedModel:
 
     def transform(
         self,
-        df: DataFrame,
+        df: DataFrame | RDD[Any],
         prediction: str = "prediction",
         probability: str = "probability",
         raw: str = "",
@@ -273,10 +274,11 @@ class TrainedModel:
         permutations: int = PERMUTATIONS,
         flag: str = "is_anomaly",
     ) -> DataFrame:
-        """Add prediction columns to a Spark DataFrame. An output with an empty name is omitted.
+        """Add prediction columns to a Spark DataFrame or an RDD. An output with an empty name is omitted.
 
         Args:
             df: Batch or streaming DataFrame with the feature columns. Names follow `spark.sql.caseSensitive`.
+                An RDD holds bare vectors, or any elements that `fit` accepts.
             prediction: Name of the column for the predicted label or regression value.
             probability: Name of the column for the probabilities, in the order of `classes`. Classification only.
             raw: Name of the column for the centered logits. Classification only.
@@ -293,7 +295,7 @@ class TrainedModel:
                 default name, the name gets `prediction` as a prefix.
 
         Returns:
-            `df` with the new columns, which are null for skipped rows (see `with_invalid_rows_allowed`).
+            `df` as a DataFrame with the new columns, which are null for skipped rows (see `with_invalid_rows_allowed`).
 
         Raises:
             DataError: If a feature is missing, has the wrong type or is encoded differently than in training, or an
@@ -301,9 +303,9 @@ class TrainedModel:
         """
         check_choice("transform", "output_types", output_types, ("ml", "plain"))
         kind = f"{type(df).__module__.partition('.')[0]}.{type(df).__name__}"
-        df = convert_frame(df)
+        df = convert_frame(df, self.data.spec)
         if not is_spark_frame(df):
-            raise DataError(f"transform takes a Spark DataFrame; got a {kind}. Call predict for rows outside Spark.")
+            raise DataError(f"transform takes a Spark DataFrame or an RDD; got a {kind}. Call predict for local rows.")
         from sparkdl.api.inference.spark import transform
 
         outputs = OutputColumns(prediction, probability, raw, unseen=unseen, plain_types=output_types == "plain")
@@ -453,7 +455,11 @@ class TrainedModel:
         return convert_like(getattr(task, method)(self._network, task.open_frame(data), **options), data)
 
     def embed(
-        self, data: DataFrame | Features, column: str = "embedding", *, output_types: Literal["ml", "plain"] = "ml"
+        self,
+        data: DataFrame | RDD[Any] | Features,
+        column: str = "embedding",
+        *,
+        output_types: Literal["ml", "plain"] = "ml",
     ) -> DataFrame | Array:
         """Compute each row's embedding, which is the flattened input of the network's final dense layer.
 
@@ -462,7 +468,7 @@ class TrainedModel:
         `column` names the output column. The inputs are always the model's feature columns.
 
         Args:
-            data: A Spark DataFrame, or local rows in any form that `predict` accepts.
+            data: A Spark DataFrame, an RDD, or local rows in any form that `predict` accepts.
             column: Name of the output column that is added to a Spark DataFrame.
             output_types: "ml" gives a vector column and "plain" gives `array<double>`.
 
@@ -472,13 +478,14 @@ class TrainedModel:
         Raises:
             DataError: If a feature is missing or invalid, or `column` already exists.
         """
-        return embeddings.embed(self._to_layers("embed")._scorer, convert_frame(data), column, output_types)
+        scorer = self._to_layers("embed")._scorer
+        return embeddings.embed(scorer, convert_frame(data, self.data.spec), column, output_types)
 
-    def reconstruct(self, data: DataFrame | Features) -> Any:
+    def reconstruct(self, data: DataFrame | RDD[Any] | Features) -> Any:
         """Restore rows from their embeddings with an autoencoder. Missing values get an estimate.
 
         Args:
-            data: A Spark DataFrame, or local rows in any form that `predict` accepts.
+            data: A Spark DataFrame, an RDD, or local rows in any form that `predict` accepts.
 
         Returns:
             The feature columns in their own units and category names, as a Spark or pandas DataFrame or an array if
@@ -488,7 +495,7 @@ class TrainedModel:
             ConfigError: If the network is not "autoencoder".
             DataError: If a feature is missing or invalid.
         """
-        return embeddings.reconstruct(self._scorer, convert_frame(data))
+        return embeddings.reconstruct(self._scorer, convert_frame(data, self.data.spec))
 
     def get_encoder(self, column: str | None = None) -> Encoder:
         """Return the pretrained encoder of a text or image column, with the weights that this model uses.
@@ -529,7 +536,7 @@ class TrainedModel:
         """Measure how often categories fall outside the training vocabulary. This does not run the network.
 
         Args:
-            data: A frame or a path, as for `fit`. Labels are not required.
+            data: A frame, an RDD or a path, as for `fit`. Labels are not required.
 
         Returns:
             For each categorical feature that is not hashed, the fraction of rows with an unseen value.
@@ -539,7 +546,7 @@ class TrainedModel:
         )
         if not (names := scorer.categorical_input_slices):
             return {}
-        data = convert_frame(data)
+        data = convert_frame(data, self.data.spec)
         if is_spark_frame(data):
             from sparkdl.api.inference.spark import count_unseen_categories
 
@@ -593,7 +600,7 @@ class TrainedModel:
         """Compute the loss and the model's metrics on labelled data.
 
         Args:
-            data: A frame or a path, as for `fit`.
+            data: A frame, an RDD or a path, as for `fit`.
             workers: Number of parallel workers. 0 uses all task slots or cores.
             label: For an anomaly detector or an autoencoder, the column that marks known anomalies, if it differs from
                 the label in training. If it marks some rows, the metrics include "auc" and "average_precision".
@@ -613,7 +620,7 @@ class TrainedModel:
         if label is not None:
             return self._with_label(label).evaluate(data, workers)
         task = self._task
-        rows = task.open_frame(convert_frame(data))
+        rows = task.open_frame(convert_frame(data, self.data.spec))
         scorer = Scorer(self.model, self.params, self.data)
         metrics = task._list_evaluation_metrics(self.metrics, self.data)
         return task.evaluate_frame(self._network, rows) or evaluate(scorer, rows, metrics, workers)
@@ -659,7 +666,8 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.importance import permutation_importance
 
-        return permutation_importance(self._scorer, convert_frame(data), metric, repeats, rows, seed, workers)
+        data = convert_frame(data, self.data.spec)
+        return permutation_importance(self._scorer, data, metric, repeats, rows, seed, workers)
 
     def calibration(self, data: Dataset, workers: int = 0) -> Calibration:
         """Compute a binary classifier's calibration curve and its precision and recall by threshold.
@@ -676,7 +684,7 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.calibration import compute_calibration
 
-        return compute_calibration(self._scorer, convert_frame(data), workers)
+        return compute_calibration(self._scorer, convert_frame(data, self.data.spec), workers)
 
     def report(self, data: Dataset | None = None) -> ModelReport:
         """Build a self-contained HTML report of the model and its training.
@@ -693,7 +701,7 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.report import build_report
 
-        data = convert_frame(data)
+        data = convert_frame(data, self.data.spec)
         outcome = self._describe_outcome()
         evaluation = None if data is None else self._task.describe_frame(self._network, data, self.evaluate)
         if evaluation is not None:

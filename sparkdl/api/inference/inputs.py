@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api.frames import ArrowStream, convert_frame
+from sparkdl.api.frames import ArrowStream, convert_frame, is_rdd
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import DataInfo
@@ -21,10 +21,11 @@ from sparkdl.inputs import Inputs
 
 if TYPE_CHECKING:
     import pandas as pd
+    from pyspark import RDD
     from pyspark.sql import DataFrame
 
     LocalData: TypeAlias = pa.Table | pd.DataFrame | ArrowStream | str | os.PathLike[str]
-    Dataset: TypeAlias = LocalData | DataFrame
+    Dataset: TypeAlias = LocalData | DataFrame | RDD[Any]
     Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
 
 __all__ = ["convert_prediction_input"]
@@ -32,6 +33,8 @@ __all__ = ["convert_prediction_input"]
 
 def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
     """Convert the input of `predict` to Arrow batches if it has named columns, and otherwise to a NumPy array."""
+    if is_rdd(x):
+        raise ConfigError("predict runs in this process and cannot read an RDD. Call transform(rdd) instead.")
     x = convert_frame(x)
     if is_spark_frame(x):
         raise ConfigError("predict runs in this process and cannot read a Spark DataFrame. Call transform(df) instead.")

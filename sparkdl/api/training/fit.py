@@ -128,14 +128,15 @@ def fit(
     on_interrupt: OnInterrupt = "raise",
     **deprecated: Never,
 ) -> TrainedModel:
-    """Train a neural network on a Spark DataFrame, or on local data without Spark.
+    """Train a neural network on a Spark DataFrame or an RDD, or on local data without Spark.
 
     Wherever an argument is an object, a name or a dict with the keys of the configuration file works too, as in
     `loss="mse"` or `training={"epochs": 5}`.
 
     Args:
-        data: A Spark or pandas-on-Spark DataFrame. A path, a pandas DataFrame, or any frame that exports an Arrow
-            stream, as those of PyArrow, Polars and DuckDB do, trains without Spark.
+        data: A Spark or pandas-on-Spark DataFrame, or an RDD of Rows, LabeledPoints or pairs of a vector and a label.
+            A path, a pandas DataFrame, or any frame that exports an Arrow stream, as those of PyArrow, Polars and
+            DuckDB do, trains without Spark.
         net: A layer that outputs logits or regression values, a list of layers, a function `(input_shape, outputs) ->
             Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
             chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
@@ -188,13 +189,13 @@ def fit(
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
-    data = convert_frame(data)
-    valid = convert_frame(valid)
+    data_spec = resolve_spec(spec)
+    data = convert_frame(data, data_spec)
+    valid = convert_frame(valid, data_spec)
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
     converted = convert_torch_optimization(net, given)
     rules = converted["optimizer"], converted["schedule"]
     training = resolve_training_options(converted["training"])
-    data_spec = resolve_spec(spec)
     display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
 
     def announce(fit_spec: FitSpec, run: TrainState) -> None:

@@ -46,6 +46,6 @@ def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
     if isinstance(data, pa.RecordBatch):
         return pa.Table.from_batches([data])
     raise ConfigError(
-        "The data must be a Spark DataFrame, a pandas DataFrame, a frame that exports an Arrow stream (PyArrow, "
-        f"Polars, DuckDB), or a path; got {type(data).__name__}."
+        "The data must be a Spark DataFrame, an RDD, a pandas DataFrame, a frame that exports an Arrow stream "
+        f"(PyArrow, Polars, DuckDB), or a path; got {type(data).__name__}."
     )

@@ -167,7 +167,7 @@ class TestPython:
         with pytest.raises(DataError, match=r"a single type.*note.*astype"):
             sparkdl.fit(mixed, "mlp", DataSpec(("note",), "label"))
         assert len(repr(model)) < 200
-        with pytest.raises(DataError, match=r"transform takes a Spark DataFrame; got a pyarrow.Table. Call predict"):
+        with pytest.raises(DataError, match=r"Spark DataFrame or an RDD; got a pyarrow.Table. Call predict"):
             model.transform(rows)
 
     def test_predicted_labels_are_the_original_values(self) -> None:

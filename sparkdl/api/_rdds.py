@@ -1,0 +1,184 @@
+"""Conversion of an RDD to a Spark DataFrame, on the executors.
+
+`RDD.toDF` takes the types from the first rows, and turns later values of another type into nulls. Here one job reads
+all rows for their types, and sends only those types to the driver.
+"""
+
+from __future__ import annotations
+
+import array
+import reprlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import types as T
+
+from sparkdl.data.spark.session import fail_if_no_executors, use_driver_python
+from sparkdl.errors import DataError
+
+if TYPE_CHECKING:
+    from pyspark import RDD
+
+    from sparkdl.data import DataSpec
+
+Record = dict[str, Any]
+ColumnTypes = dict[str, T.DataType]
+
+
+def convert_rdd(rdd: RDD[Any], spec: DataSpec | None) -> DataFrame:
+    """Convert an RDD. A vector and a label without names get those in `spec`, or else "features" and "label".
+
+    Raises:
+        DataError: If the RDD is empty, an element is unsupported, or a column mixes types other than int and float.
+    """
+    spark = SparkSession.builder.getOrCreate()
+    use_driver_python(spark)
+    records = rdd.map(partial(_to_record, *_name_columns(spec)))
+    with fail_if_no_executors(rdd.context):
+        partitions = records.mapPartitions(_infer_partition_types).collect()
+    types: ColumnTypes = {}
+    for result in partitions:
+        if isinstance(result, DataError):
+            raise result
+        _add_types(types, result)
+    if not types:
+        raise DataError("An RDD must have a row to take the columns from; got an empty one. Check its source.")
+    schema = T.StructType([T.StructField(name, kind) for name, kind in types.items()])
+    # Spark's check is slow on vectors, and only the contents of maps and structs are still unchecked.
+    is_nested = any(isinstance(kind, T.MapType | T.StructType) for kind in types.values())
+    return spark.createDataFrame(records.map(partial(_to_row, types)), schema, verifySchema=is_nested)
+
+
+def _name_columns(spec: DataSpec | None) -> tuple[list[str], str]:
+    """Return the feature columns, and the name for the label of a pair."""
+    if spec is None:
+        return ["features"], "label"
+    sources = {entry: name for name, entries in spec.entries.items() for entry in entries}
+    features = list(dict.fromkeys(sources.get(name, name) for name in spec.features))
+    labels = [name for name in spec.label_columns if name not in features]
+    return features, labels[0] if len(labels) == 1 else "label"
+
+
+def _to_record(features: Sequence[str], label: str, element: Any) -> Record:
+    """Return the values of an RDD's element by column name."""
+    if isinstance(element, Mapping) and all(isinstance(name, str) for name in element):
+        return {name: _to_python(value) for name, value in element.items()}
+    if names := _get_field_names(element):
+        if len(set(names)) < len(names):
+            raise DataError(f"The fields of an RDD's rows must have unique names; got {list(names)}. Rename them.")
+        return dict(zip(names, map(_to_python, element), strict=False))
+    values = _split_vector_and_label(element)
+    if len(features) != 1:
+        raise DataError(
+            f"An RDD of vectors fills one feature column; got the features {reprlib.repr(features)}. Name a single "
+            "feature in the DataSpec, or map each element to a Row with these fields."
+        )
+    return dict(zip((features[0], label), values, strict=False))
+
+
+def _get_field_names(value: Any) -> Sequence[str]:
+    """Return the field names of a Row or a named tuple, and none for any other value."""
+    return getattr(value, "__fields__", ()) or getattr(value, "_fields", ())
+
+
+def _split_vector_and_label(element: Any) -> list[Any]:
+    """Return the vector of a LabeledPoint, a pair or a bare vector, followed by the label if there is one."""
+    is_point = hasattr(element, "features") and hasattr(element, "label")
+    value = _to_python((element.features, element.label) if is_point else element)
+    is_tuple = is_point or isinstance(element, tuple)
+    if isinstance(value, list) and len(value) == 2:
+        are_vectors = [_is_vector(item) for item in value]
+        if is_tuple and not any(are_vectors):  # the vector may be missing
+            are_vectors = [item is None for item in value]
+        # A list of two vectors is one sample with two rows.
+        if any(are_vectors) and (is_tuple or not all(are_vectors)):
+            return value if are_vectors[0] else value[::-1]
+    if _is_vector(value) and not is_tuple:
+        return [value]
+    raise DataError(
+        "An RDD must hold Rows, named tuples, dicts with string keys, LabeledPoints, vectors, or pairs of a vector and "
+        f"a label; got the {type(element).__name__} {reprlib.repr(element)}. Map each element to a Row with named "
+        "fields."
+    )
+
+
+def _is_vector(value: Any) -> bool:
+    return isinstance(value, list) or hasattr(value, "__UDT__")
+
+
+def _to_python(value: Any) -> Any:
+    """Convert NumPy scalars to Python's, and arrays and plain tuples to lists, since Spark takes no others."""
+    if hasattr(value, "asML"):  # the default model and Spark ML take no pyspark.mllib vectors
+        return value.asML()
+    if isinstance(value, np.datetime64):
+        value = value.astype("datetime64[us]")  # nanoseconds would become an integer
+    if isinstance(value, np.ndarray | np.generic | array.array):
+        value = value.tolist()
+    if not isinstance(value, list | tuple) or _get_field_names(value):
+        return value
+    return list(value if set(map(type, value)) <= {int, float} else map(_to_python, value))
+
+
+def _infer_partition_types(records: Iterable[Record]) -> Iterator[ColumnTypes | DataError]:
+    """Yield the types of a partition, or its error, which Spark would retry and wrap in a Java stack trace."""
+    types: ColumnTypes = {}
+    try:
+        for record in records:
+            _add_types(types, {name: _infer_type(name, value) for name, value in record.items()})
+    except DataError as error:
+        yield error
+    else:
+        yield types
+
+
+def _infer_type(name: str, value: Any) -> T.DataType:
+    if isinstance(value, list):
+        items = (min(value), max(value)) if set(map(type, value)) in ({int}, {float}) else value
+        kinds = (_infer_type(name, item) for item in items)
+        return T.ArrayType(reduce(partial(_merge_types, name), kinds, T.NullType()))
+    if isinstance(value, int) and not -(2**63) <= value < 2**63:
+        raise DataError(f"The integers in column {name!r} of an RDD must fit 64 bits; got {value}. Map them to str.")
+    try:
+        return T._infer_type(value)
+    except TypeError:
+        raise DataError(
+            f"Column {name!r} of an RDD must have a Spark SQL type; got the {type(value).__name__} "
+            f"{reprlib.repr(value)}. Map it to a number, a string or a list."
+        ) from None
+
+
+def _add_types(types: ColumnTypes, more: ColumnTypes) -> None:
+    """Widen `types` to hold the values of `more` too, in place."""
+    for name, kind in more.items():
+        types[name] = _merge_types(name, types.get(name, kind), kind)
+
+
+def _merge_types(name: str, a: T.DataType, b: T.DataType) -> T.DataType:
+    if a == b or isinstance(b, T.NullType):
+        return a
+    if isinstance(a, T.NullType):
+        return b
+    if isinstance(a, T.ArrayType) and isinstance(b, T.ArrayType):
+        return T.ArrayType(_merge_types(name, a.elementType, b.elementType))
+    if {type(a), type(b)} == {T.LongType, T.DoubleType}:
+        return T.DoubleType()
+    if isinstance(a, T.MapType | T.StructType):
+        with suppress(TypeError):
+            return T._merge_type(a, b)
+    got = f"{a.simpleString()} and {b.simpleString()}"
+    raise DataError(f"Column {name!r} of an RDD must have one type; got {got}. Map its values to one of them.")
+
+
+def _to_row(types: ColumnTypes, record: Record) -> tuple[Any, ...]:
+    return tuple(_widen_integers(record.get(name), kind) for name, kind in types.items())
+
+
+def _widen_integers(value: Any, kind: T.DataType) -> Any:
+    """Convert the integers in a column of doubles, which Spark would replace by nulls."""
+    if isinstance(value, list) and isinstance(kind, T.ArrayType):
+        return [item if isinstance(item, float) else _widen_integers(item, kind.elementType) for item in value]
+    return float(value) if isinstance(value, int) and isinstance(kind, T.DoubleType) else value
