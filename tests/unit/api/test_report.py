@@ -15,6 +15,7 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.__main__ import main
 from sparkdl.api.inspection.error_analysis import _encode_thumbnails
+from sparkdl.compiled import kernel_status
 from sparkdl.dashboard.page import extract_embedded_report_data
 from sparkdl.errors import DataError
 from tests.support.browser import opened
@@ -72,7 +73,8 @@ def test_report_command_compares_a_report_with_a_model_folder(
     rendered = opened(page.read_text(), tmp_path)
     assert "<h2>Worst predictions</h2>" in rendered
     assert "<h2>Confusion matrix</h2>" in rendered
-    assert "parameters · Kernels: compiled</p>" in rendered
+    kernels = "compiled</p>" if kernel_status().path == "compiled" else "NumPy fallback on"
+    assert f"parameters · Kernels: {kernels}" in rendered
     assert "2 fits: loss" in rendered
 
 

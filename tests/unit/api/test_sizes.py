@@ -17,6 +17,7 @@ from sparkdl.compiled import use_compiled_kernels
 from sparkdl.config.sections import SimulateConfig
 from sparkdl.data import Cutout, RandomCrop
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.ops.attention import _biased_attention
 from sparkdl.strategies import LBFGS
 from sparkdl.train.metrics import AUC
 
@@ -128,6 +129,12 @@ def test_error_names_the_setting_and_the_value(setting: str, value: int, call: C
 def test_attention_checks_its_memory_without_compiled_kernels() -> None:
     with use_compiled_kernels(False), pytest.raises(ConfigError, match=r"10000, 10000.*\blength\b"):
         attend_to_list(10_000)
+
+
+def test_attention_with_a_position_bias_checks_its_memory() -> None:
+    q = np.broadcast_to(np.float32(0), (64, 16, 10_000, 1))
+    with pytest.raises(ConfigError, match="10000, 10000"):
+        _biased_attention(q, q, q, np.broadcast_to(np.float32(0), (16, 10_000, 10_000)), q)
 
 
 def test_horizon_may_exceed_the_series() -> None:

@@ -146,6 +146,7 @@ print(kernel.cache.name, kernel.numba_dispatcher.inspect_asm(kernel.signature("f
 """
     features = "+avx,+avx2,+fma,+avx512f,+avx512bw,+avx512dq,+avx512vl,+avx512bf16"
     target = {"NUMBA_CPU_NAME": "x86-64", "NUMBA_CPU_FEATURES": features, "NUMBA_CACHE_DIR": str(tmp_path)}
+    target["SPARKDL_COMPILED"] = "auto"
     printed = subprocess.check_output([sys.executable, "-c", program], env=os.environ | target, text=True)
     assert "_multiply_packed-native-" in printed
     assert printed.count("vdpbf16ps") >= 24

@@ -111,7 +111,9 @@ def test_a_student_of_several_targets_learns_from_a_file_without_labels(tmp_path
     rows[["x", "z"]].to_csv(tmp_path / "new.csv", sep=";", decimal=",", index=False)
     spec = {"features": ["x", "z"], "label": ["a", "b"], "standardize_target": True}
     teacher = sparkdl.fit(tmp_path / "labelled.csv", "mlp", spec, loss="mse", workers=1, **BRIEFLY)
-    student = tuning.distill(teacher, tmp_path / "new.csv", "mlp", soft=0.5, workers=1, **BRIEFLY).model
+    # The teacher's rounding decides the order of the rows, so the student must converge in any order.
+    converging = BRIEFLY | {"schedule": "cosine", "training": {"epochs": 16, "batch_size": 32}}
+    student = tuning.distill(teacher, tmp_path / "new.csv", "mlp", soft=0.5, workers=1, **converging).model
     assert np.abs(student.predict(rows) - rows[["a", "b"]]).mean(axis=None) < 0.3
     (tmp_path / "large.csv").write_text("x;z\n1.250;2.500\n")  # ambiguous without the format of the training files
     np.testing.assert_allclose(student.predict(tmp_path / "large.csv"), student.predict({"x": 1250, "z": 2500}), 1e-5)
