@@ -110,8 +110,8 @@ def distill(
     training = replace(resolve_training_options(training), dtype=teacher.data.spec.dtype)
     fit_settings = FitSettings(net, training=training, **{"loss": loss} | settings)
     options: dict[str, Any] = {"strategy": strategy, "workers": workers, "backend": backend}
-    data = convert_frame(data)
-    valid = convert_frame(valid)
+    data = convert_frame(data, teacher.data.spec)
+    valid = convert_frame(valid, teacher.data.spec)
     with supervise(data) as stop, ExitStack() as cached:
         is_unlabelled = lacks_labels(teacher, data)
         if is_unlabelled and valid is None and not _list_token_columns(teacher):

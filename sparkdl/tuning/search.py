@@ -248,8 +248,8 @@ def run_search(
         ConfigError: If a key or value is invalid, or there is no validation data.
         TrainingError: If all trials fail or exceed a limit.
     """
-    data = convert_frame(data)
-    valid = convert_frame(valid)
+    data = convert_frame(data, settings.data)
+    valid = convert_frame(valid, settings.data)
     with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
         settings, request = resolve_search(settings, tune, data, valid, classes)
         backend = create_backend(data, tune.workers, master)

@@ -12,7 +12,6 @@ import pytest
 from pyspark.ml.linalg import Vectors
 from pyspark.mllib.linalg import Vectors as MLlibVectors
 from pyspark.mllib.regression import LabeledPoint
-from pyspark.mllib.util import MLUtils
 from pyspark.sql import DataFrame, Row, SparkSession
 
 import sparkdl
@@ -44,8 +43,7 @@ def test_labeled_points_train_like_their_dataframe(spark: SparkSession, net) -> 
     vectors = [x if y else MLlibVectors.sparse(2, {1: x[1]}) for x, y in zip(X, Y, strict=True)]
     points = spark.sparkContext.parallelize(list(map(LabeledPoint, Y, vectors)), 2)
     spec = sparkdl.DataSpec(["features"], "label")
-    df = points.toDF() if net == "mlp" else MLUtils.convertVectorColumnsToML(points.toDF())
-    got, expected = (sparkdl.fit(data, net, spec, **QUICK) for data in (points, df))
+    got, expected = (sparkdl.fit(data, net, spec, **QUICK) for data in (points, points.toDF()))
     assert got.classes == (0.0, 1.0)
     np.testing.assert_array_equal(got.params, expected.params)
 

@@ -80,10 +80,8 @@ def _get_spark_ml_metadata(df: DataFrame, name: str) -> Mapping[str, Any]:
 
 def _get_vector_length(df: DataFrame, name: str) -> int:
     """Return the length of a vector or numeric array column, or 0 if it has another type or only nulls."""
-    from pyspark.ml.linalg import VectorUDT  # a slow import that scoring workers do not need
-
     kind = df.schema[name].dataType
-    if not isinstance(kind, VectorUDT | T.ArrayType):
+    if not (isinstance(kind, T.ArrayType) or kind.simpleString() == "vector"):  # of pyspark.ml or pyspark.mllib
         return 0
     if isinstance(kind, T.ArrayType) and not isinstance(kind.elementType, T.NumericType):
         return 0
