@@ -31,7 +31,7 @@ from sparkdl.strategies import AllReduce
 from sparkdl.train import Callback, FitSpec, ShardWorker, StepResult, StepRunner, StepVector, TrainingLoop, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization, is_orthogonalization_divided
 from sparkdl.train.read_ahead import read_ahead
-from sparkdl.train.sparse._exchange import EmbeddingExchange
+from sparkdl.train.sparse.exchange import EmbeddingExchange
 
 CORES_PER_HOST = 16
 BETWEEN_HOSTS = LinkCost(alpha=100e-6, beta=8e-10, gamma=1e-10)  # 10 Gbit/s

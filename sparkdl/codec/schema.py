@@ -31,7 +31,7 @@ from sparkdl.codec.annotations import (
 )
 from sparkdl.codec.location import ConfigLocation, format_choices, format_value, resolve_path
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import PATH, Interval
+from sparkdl.fields import PATH, Interval, is_omitted
 
 T = TypeVar("T")
 
@@ -291,6 +291,8 @@ class Schema:
         for name, key in self._list_dataclass_keys(type(obj)).items():
             value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
             if value is None and not self.tagged:  # TOML has no null
+                continue
+            if is_omitted(value) and name in getattr(obj, "_derived_fields", ()):
                 continue
             try:
                 data = self.dump(value, key.kind)

@@ -12,7 +12,7 @@ from typing import Any
 
 from sparkdl.data.spec import DataSpec
 
-NEWEST_VERSION = 5
+NEWEST_VERSION = 6
 SMALL_BATCH_VERSION = 3  # the last one without large batches and bagging
 
 
@@ -42,6 +42,9 @@ class Rules:
         bags_small_tables: The networks of a bagged model train separately, and small tables are bagged by default.
         marks_ambiguous_columns: A column whose kind is a guess is read in both ways.
         adds_target_statistics: The "tabular" network reads label means for categories with many rare values.
+        keeps_recipe: A setting or a strategy changes only the defaults that it names or cannot work with.
+        adapts_local_steps: Model averaging and gossip derive their omitted options, and adapt the default optimizer.
+        embeds_rare_codes: A number that is also read as a category keeps its rare values if it has few.
     """
 
     uses_tuned_hyperparameters: bool = _since(2)
@@ -61,6 +64,9 @@ class Rules:
     bags_small_tables: bool = _since(4)
     marks_ambiguous_columns: bool = _since(5)
     adds_target_statistics: bool = _since(5)
+    keeps_recipe: bool = _since(6)
+    adapts_local_steps: bool = _since(6)
+    embeds_rare_codes: bool = _since(6)
 
     @staticmethod
     @cache

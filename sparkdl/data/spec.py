@@ -133,8 +133,9 @@ class DataSpec:
             label.
         defaults_version: The rules for defaults: 1 for those of sparkdl 0.1.0 and 2 for those of 0.2.0. 3 adds checks
             and encodings for messy columns and labels, 4 adds large batches on large data and bagging on small
-            tables, and 5 adds `ambiguous` columns and `target_statistics`. If omitted, a new model gets the newest
-            rules that its strategy supports. Resuming and fine-tuning use the version of the stored model.
+            tables, 5 adds `ambiguous` columns and `target_statistics`, and 6 keeps the other defaults when a setting
+            or a strategy is named. If omitted, a new model gets the newest rules that its strategy supports. Resuming
+            and fine-tuning use the version of the stored model.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -208,7 +209,7 @@ class DataSpec:
             ("resize", self.resize, ("none", "stretch", "crop")),
             ("channels", self.channels, (None, 1, 3, 4)),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
-            ("defaults_version", self.defaults_version, (1, 2, 3, 4, 5)),
+            ("defaults_version", self.defaults_version, (1, 2, 3, 4, 5, 6)),
             ("target_statistics", self.target_statistics, (None, True, False)),
             ("dtype", self.dtype, ("float32", "float64")),
         ):

@@ -8,14 +8,14 @@ pulled toward a central copy.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import FRACTION, POSITIVE, Interval, check_fields
+from sparkdl.fields import FRACTION, POSITIVE, Interval, check_fields, derive_if_omitted, is_omitted
 from sparkdl.optim.base import State
 
 __all__ = ["BMUF", "OUTER", "Average", "DiLoCo", "Elastic", "OuterOptimizer", "SlowMo"]
@@ -50,7 +50,7 @@ class OuterOptimizer(ABC):
             params: The weights (n,) that the workers started the round with.
             mean: The average (n,) of the workers' weights after the round. May be overwritten.
             state: The state created by `init`.
-            lr: Learning rate of the local steps.
+            lr: Mean learning rate of the local steps, which may be 0.
             workers: Number of workers.
         """
         assert params.shape == mean.shape, (params.shape, mean.shape)
@@ -65,9 +65,25 @@ class OuterOptimizer(ABC):
             params: The weights (n,) that the workers started the averaging round with.
             mean: The average (n,) of the workers' weights after the round. May be overwritten.
             state: The state created by `init`.
-            lr: Learning rate of the local steps.
+            lr: Mean learning rate of the local steps, which may be 0.
             workers: Number of workers.
         """
+
+    def get_momentum(self, workers: int) -> float:
+        """Return the momentum factor, which is 0 by default.
+
+        Args:
+            workers: Number of workers.
+        """
+        return 0.0
+
+    def fill_momentum(self, momentum: float) -> OuterOptimizer:
+        """Return an optimizer with a derived momentum, unless the user has set one.
+
+        Args:
+            momentum: The factor that suits the fit.
+        """
+        return self
 
 
 @dataclass(frozen=True)
@@ -78,6 +94,7 @@ class Average(OuterOptimizer):
         params[...] = mean
 
 
+@derive_if_omitted("beta")
 @dataclass(frozen=True)
 class SlowMo(OuterOptimizer):
     """SlowMo: momentum on the weight change of each model averaging round (Wang et al. 2020, arXiv:1910.00643).
@@ -86,7 +103,7 @@ class SlowMo(OuterOptimizer):
     local learning rate keeps u valid when that rate changes. beta = 0 and alpha = 1 give plain averaging.
 
     Args:
-        beta: Outer momentum factor.
+        beta: Outer momentum factor. If omitted, a fit with the default optimizer derives it.
         alpha: Outer learning rate.
     """
 
@@ -95,6 +112,8 @@ class SlowMo(OuterOptimizer):
     alpha: float = field(default=1.0, metadata=POSITIVE)
 
     def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
+        if not lr:  # the workers have not moved, so the round says nothing about the velocity
+            return
         np.subtract(params, mean, out=mean)
         mean /= lr
         velocity = state["velocity"]
@@ -102,6 +121,12 @@ class SlowMo(OuterOptimizer):
         velocity += mean
         np.multiply(velocity, self.alpha * lr, out=mean)
         params -= mean
+
+    def get_momentum(self, workers: int) -> float:
+        return self.beta
+
+    def fill_momentum(self, momentum: float) -> OuterOptimizer:
+        return replace(self, beta=momentum) if is_omitted(self.beta) else self
 
 
 @dataclass(frozen=True)
@@ -112,7 +137,8 @@ class BMUF(OuterOptimizer):
     Nesterov variant.
 
     Args:
-        momentum: Block momentum. Defaults to 1 - 1 / workers, which over time undoes the division in the average.
+        momentum: Block momentum. If omitted, a fit with the default optimizer derives it. Other fits use
+            1 - 1 / workers, which over time undoes the division in the average.
         zeta: Block learning rate.
     """
 
@@ -121,15 +147,21 @@ class BMUF(OuterOptimizer):
     zeta: float = field(default=1.0, metadata=POSITIVE)
 
     def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
-        mu = 1 - 1 / workers if self.momentum is None else self.momentum
         np.subtract(params, mean, out=mean)
         mean *= self.zeta
         velocity = state["velocity"]
-        velocity *= mu
+        velocity *= self.get_momentum(workers)
         velocity += mean
         params -= velocity
 
+    def get_momentum(self, workers: int) -> float:
+        return 1 - 1 / workers if self.momentum is None else self.momentum
 
+    def fill_momentum(self, momentum: float) -> OuterOptimizer:
+        return replace(self, momentum=momentum) if self.momentum is None else self
+
+
+@derive_if_omitted("lr", "momentum")
 @dataclass(frozen=True)
 class DiLoCo(OuterOptimizer):
     """Nesterov SGD on each averaging round's weight change (Douillard et al. 2023, arXiv:2311.08105).
@@ -139,7 +171,8 @@ class DiLoCo(OuterOptimizer):
 
     Args:
         lr: Outer learning rate.
-        momentum: Outer momentum factor.
+        momentum: Outer momentum factor. If omitted, a fit with the default optimizer derives it, and an omitted `lr`
+            is then 1.
     """
 
     slots: ClassVar[tuple[str, ...]] = ("velocity",)
@@ -153,6 +186,14 @@ class DiLoCo(OuterOptimizer):
         delta += self.momentum * velocity
         delta *= self.lr
         params -= delta
+
+    def get_momentum(self, workers: int) -> float:
+        return self.momentum
+
+    def fill_momentum(self, momentum: float) -> OuterOptimizer:
+        if not is_omitted(self.momentum):
+            return self
+        return replace(self, lr=1.0 if is_omitted(self.lr) else self.lr, momentum=momentum)
 
 
 OUTER: dict[str, type[OuterOptimizer]] = {"average": Average, "slowmo": SlowMo, "bmuf": BMUF, "diloco": DiLoCo}

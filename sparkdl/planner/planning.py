@@ -15,7 +15,8 @@ from sparkdl._text import format_table
 from sparkdl.api.frames import ArrowStream, convert_frame
 from sparkdl.api.sources import create_backend
 from sparkdl.api.training._workload import estimate_start_s
-from sparkdl.api.training.plan import FitPlan, _drop_conflicting_defaults
+from sparkdl.api.training.hyperparameters import drop_conflicting_defaults
+from sparkdl.api.training.plan import FitPlan
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config, load
 from sparkdl.data import read_path
@@ -246,8 +247,8 @@ def plan(
         'allreduce'
     """
     config = config if isinstance(config, Config) else load(config)
-    data = convert_frame(data)
-    valid = convert_frame(valid)
+    data = convert_frame(data, config.data.spec)
+    valid = convert_frame(valid, config.data.spec)
     spark = get_session(data)
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))
@@ -349,7 +350,7 @@ def _supported_strategies(configured: Strategy, task: FitSpec, given: Training) 
     for name in MODES:
         strategy = configured if type(configured) is STRATEGIES[name] else STRATEGIES[name]()
         with suppress(ConfigError):
-            training = _drop_conflicting_defaults(task.training, given, strategy)
+            training = drop_conflicting_defaults(task.training, given, strategy)
             check_compatibility(strategy, training, optimizer=task.optimizer, net=task.model.net)
             strategies[name] = strategy
     return strategies

@@ -24,6 +24,7 @@ from sparkdl.simulate import (
     simulate,
 )
 from sparkdl.strategies import ModelParallel, Strategy
+from sparkdl.strategies._traits import get_traits
 from sparkdl.train import FitSpec
 
 __all__ = ["ScalingEstimate", "format_scaling_table", "simulate_scaling", "simulate_worker_counts"]
@@ -129,7 +130,7 @@ def _simulate_worker_count(
     training = task.training
     batch = training.batch_size * training.accumulate
     worker_rows = float(settings.rows or batch / workers)
-    mode = _build_simulated_strategy(conditions, config.strategy, workers)
+    mode = _build_simulated_strategy(conditions, config.strategy, task, workers)
     parallel = config.strategy if isinstance(config.strategy, ModelParallel) and workers > 1 else None
     if parallel is not None:
         parallel = parallel.resolve_stage_count(task, workers)
@@ -173,9 +174,12 @@ def _estimate_compute_time_per_update(step_time: StepTime, compute: ComputePerUp
     return compute.number * step_time.gradient_s + compute.updated * step_time.update_s
 
 
-def _build_simulated_strategy(conditions: ClusterProfile, strategy: Strategy, workers: int) -> SimulatedStrategy:
+def _build_simulated_strategy(
+    conditions: ClusterProfile, strategy: Strategy, task: FitSpec, workers: int
+) -> SimulatedStrategy:
+    simulate_fit = get_traits(strategy).simulate
     try:
-        mode = strategy.simulated(workers)
+        mode = strategy.simulated(workers) if simulate_fit is None else simulate_fit(task, workers)
     except ValueError as e:
         raise _build_simulation_error(workers, e) from e
     if conditions.job_s is not None and isinstance(mode, SimulatedDriverAggregation):

@@ -33,19 +33,21 @@ class SimulatedGossip(SimulatedStrategy):
         period: Local steps between exchanges.
         compressor: The compressor for the exchanged vectors.
         listen: Steps between rank 0's broadcasts of the stop flag. 0 disables them.
+        vectors: Vectors of the model's size in a message, which are several if it has the optimizer state.
     """
 
     topology: Topology = field(default_factory=Ring)
     period: int = field(default=1, metadata=COUNT)
     compressor: Compressor = field(default_factory=Uncompressed)
     listen: int = field(default=0, metadata=NATURAL)
+    vectors: int = field(default=1, metadata=COUNT, kw_only=True)
 
     def run(self, setting: SimulationInputs) -> RawSimulationResult:
         size, decision = setting.cluster.workers, None
         if self.listen and size > 1:
             decision = CollectiveScheduleSimulator(tree_broadcast, setting.cluster, 1, 1, 1)
         clocks, messages, waited = np.zeros(size), 0, 0.0
-        nbytes = message_bytes(setting, self.compressor)[0]
+        nbytes = self.vectors * message_bytes(setting, self.compressor)[0]
         for step, seconds in enumerate(setting.sample_compute_times(setting.steps), 1):
             clocks = starts = clocks + seconds
             if step % self.period == 0:
@@ -87,14 +89,17 @@ class SimulatedAsyncGossip(SimulatedStrategy):
     Args:
         pairs: The rule that decides which workers are active and draws their partners.
         period: Local steps between an active worker's exchanges.
+        vectors: Vectors of the model's size in a message, which are several if it has the optimizer state.
     """
 
     pairs: BipartitePairing = field(default_factory=BipartitePairing)
     period: int = field(default=1, metadata=COUNT)
+    vectors: int = field(default=1, metadata=COUNT, kw_only=True)
 
     def run(self, setting: SimulationInputs) -> RawSimulationResult:
         size, period, steps = setting.cluster.workers, self.period, -(-setting.steps // self.period)
         seconds = setting.sample_compute_times(steps * period).reshape(steps, period, size).sum(axis=1)
+        nbytes = self.vectors * setting.nbytes
         ports = SendReceiveAvailability(setting.cluster, np.zeros(size))
         active = [rank for rank in range(size) if self.pairs.initiates_exchanges(rank) and size > 1]
         ends = seconds.sum(axis=0)  # final for passive and unpaired workers
@@ -106,7 +111,7 @@ class SimulatedAsyncGossip(SimulatedStrategy):
             if (start := max(when, ports.get_earliest_send_time(sender, receiver))) > when:  # the port has become busy
                 heapq.heappush(heap, (start, sender, receiver, step))
                 continue
-            ports.reserve_for_message(sender, receiver, start, setting.nbytes, reduced=True)
+            ports.reserve_for_message(sender, receiver, start, nbytes, reduced=True)
             now = ports.into[receiver]
             if self.pairs.initiates_exchanges(sender):
                 heapq.heappush(heap, (now, receiver, sender, step))
@@ -116,7 +121,7 @@ class SimulatedAsyncGossip(SimulatedStrategy):
             else:
                 ends[receiver] = now
         rates = steps * period / ends
-        sent = 2 * setting.nbytes / period * float(rates[active].sum() / rates.sum())
+        sent = 2 * nbytes / period * float(rates[active].sum() / rates.sum())
         return RawSimulationResult(float(rates.sum()), 1.0, sent, np.zeros(1), 0.0)
 
     def _choose_peer(self, step: int, rank: int, size: int) -> int:

@@ -15,9 +15,11 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.gossip import OnePeerExponential
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
+from sparkdl.fields import is_omitted
 from sparkdl.nn import BatchNorm, Dropout, Layer, OperatorGraph, Sequential
 from sparkdl.optim import Muon, Optimizer
 from sparkdl.optim.groups import ElementwiseOptimizer
+from sparkdl.strategies._traits import get_traits
 from sparkdl.strategies.base import Strategy
 from sparkdl.train import FitSpec, Training
 
@@ -62,7 +64,11 @@ def _make_boolean_option(name: str) -> Option:
 
 
 def _make_choice_option(name: str, value: str) -> Option:
-    return Option(f'{name}="{value}"', lambda s: getattr(s.strategy, name) == value)
+    def is_chosen(setup: TrainingSetup) -> bool:
+        choice = getattr(setup.strategy, name)
+        return choice == value and not is_omitted(choice)
+
+    return Option(f'{name}="{value}"', is_chosen)
 
 
 def _make_count_option(name: str) -> Option:
@@ -137,32 +143,26 @@ CONFLICTS = (
         "the workers may run different numbers of forward passes",
     ),
     Conflict("ModelAveraging", None, (VIRTUAL,), _PER_WORKER),
-    Conflict("ModelAveraging", None, (_EMA,), _NO_SHARED_WEIGHTS),
     Conflict(
         "ModelAveraging",
         _make_choice_option("through", "driver"),
         (
             _make_choice_option("optimizer_state", "keep"),
             _make_choice_option("statistics", "keep"),
+            _make_choice_option("replicas", "hosts"),
             _make_boolean_option("elastic"),
             COMPRESSOR,
         ),
-        "workers keep no state between rounds",
+        "workers keep no state between rounds, and have no connections",
     ),
     Conflict(
         "ModelAveraging",
         SPARSE,
-        (
-            _make_choice_option("through", "driver"),
-            _make_boolean_option("elastic"),
-            _make_boolean_option("start_step"),
-            COMPRESSOR,
-        ),
+        (_make_boolean_option("elastic"), _make_boolean_option("start_step"), COMPRESSOR),
         _WHOLE_VECTOR,
     ),
     Conflict("Gossip", None, (VIRTUAL,), _PER_WORKER),
-    Conflict("Gossip", None, (_EMA,), _NO_SHARED_WEIGHTS),
-    Conflict("Gossip", None, (SPARSE,), _WHOLE_VECTOR),
+    Conflict("Gossip", SPARSE, (_make_boolean_option("push_sum"), COMPRESSOR), _WHOLE_VECTOR),
     Conflict(
         "Gossip",
         _make_boolean_option("asynchronous"),
@@ -408,6 +408,8 @@ def build_shard_placement_function(strategy: Strategy, training: Training) -> Ca
     """
     check_compatibility(strategy, training)
     count = training.virtual_workers
+    if get_traits(strategy).has_local_updates:
+        return lambda workers: replace(strategy.placement(workers), spreads_copies=True)
     if count is None:
         return strategy.placement
     return lambda workers: replace(strategy.placement(min(workers, count)), ranges=count)

@@ -15,6 +15,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.fields import NATURAL
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.model_parallel import ModelParallel
 from sparkdl.strategies.model_parallel.channels import StageChannels
 from sparkdl.strategies.model_parallel.division import Partitioning
@@ -45,6 +46,10 @@ class DistBelief(ModelParallel):
     consistency: Literal["bsp", "ssp", "async"] = "async"
     staleness: int = field(default=2, metadata=NATURAL)
     damping: Damping = "staleness"
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return super()._traits._replace(has_local_updates=self.consistency != "bsp")
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         servers = ParameterServer(self.consistency, self.staleness, damping=self.damping, factors=False)

@@ -43,7 +43,7 @@ class Hogwild(PeerStrategy):
 
     @property
     def _traits(self) -> StrategyTraits:
-        return super()._traits._replace(is_resizable=True, exchange="rare", state="shared")
+        return super()._traits._replace(is_resizable=True, has_local_updates=True, exchange="rare", state="shared")
 
     def simulated(self, workers: int) -> SimulatedStrategy:
         return SimulatedHogwild()

@@ -28,7 +28,9 @@ from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
 from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, check_fields
+from sparkdl.strategies._advice import CommunicationMonitor, Remedy
 from sparkdl.strategies._deprecated import add_spare_property
+from sparkdl.strategies._local_steps import MUON_VECTORS, derive_period, needs_shared_optimizer_state
 from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
@@ -235,6 +237,14 @@ class PeerStrategy(Strategy, ABC):
         """Return whether every pair of ranks exchanges messages, so that the descriptor check must allow for it."""
         return False
 
+    def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
+        """List the settings that would shorten a fit that spends most of its time communicating."""
+        if task.training.virtual_workers is not None or self.get_state_partitioning(task, workers) is not None:
+            return []
+        vectors = MUON_VECTORS if needs_shared_optimizer_state(task) else 1
+        kept = vectors / derive_period(task, workers)
+        return [Remedy('strategy = "model_averaging"', kept)] if kept < 1 else []
+
     def _launch_workers(
         self, loop: TrainingLoop, shards: Shards, backend: Backend, attempt: int, requested_workers: int
     ) -> LaunchFailure | None:
@@ -281,7 +291,9 @@ class PeerStrategy(Strategy, ABC):
             def can_add_workers() -> bool:
                 return self._poll_scale_up_worker_count(backend, size, requested_workers) > size
 
-            return LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers).wait_for_completion()
+            on_epoch = CommunicationMonitor(run, self._list_remedies(loop.task, size)).record_epoch
+            monitor = LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers, on_epoch=on_epoch)
+            return monitor.wait_for_completion()
 
     def _restore_state_for_restart(
         self, loop: TrainingLoop, failure: LaunchFailure, workers: int, restart: int

@@ -7,12 +7,10 @@ driver applies the update. Executors need no connections besides Spark's own.
 from __future__ import annotations
 
 import functools
-import logging
 import math
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from statistics import median
 
 from sparkdl import simulate
 from sparkdl._typing import Array
@@ -20,6 +18,7 @@ from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
+from sparkdl.strategies._advice import JobOverheadMonitor
 from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.allreduce.deterministic_steps import list_reduction_subtrees_by_rank
@@ -37,20 +36,14 @@ from sparkdl.train import (
 )
 from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_enabled
 from sparkdl.train.divided_muon import divide_orthogonalization
-from sparkdl.train.sparse._exchange import StepGradient
+from sparkdl.train.sparse.exchange import StepGradient
 
 __all__ = ["JobOverheadMonitor", "TreeAggregate", "choose_tree_depth", "evaluate_shard"]
-
-log = logging.getLogger(__name__)
 
 # Measured on local Spark 4.3: a vector that reaches the driver costs pickling, a socket and an addition; one more
 # level of the tree costs a stage and moves every vector once more, though in parallel.
 DRIVER_BYTES_PER_S = 120e6
 STAGE_S = 0.1
-
-TIMED_STEPS = 11  # steps timed to estimate the overhead of a job
-OVERHEAD_RATIO = 5.0  # ratio of step time to compute time above which the overhead dominates
-WARN_AFTER_S = 60.0  # total overhead that justifies a warning
 
 
 @add_spare_property
@@ -99,31 +92,8 @@ class TreeAggregate(Strategy):
         depth = self.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
         with backend.share(task) as shared:
             paces = AdaptiveTimeout(self.timeout_s), AdaptiveTimeout(self.timeout_s)
-            loop.run_remaining_epochs(_TreeAggregateTrainer(loop, shards, backend, shared, depth, *paces))
-
-
-class JobOverheadMonitor:
-    """Warns once if Spark's per-job overhead dominates the step time."""
-
-    def __init__(self) -> None:
-        self._seconds: list[tuple[float, float]] = []
-
-    def record_step_time(self, job_s: float, work_s: float, left: int) -> None:
-        """Record a step's wall time `job_s` and total compute time `work_s`, with `left` steps remaining."""
-        if len(self._seconds) == TIMED_STEPS:
-            return
-        self._seconds.append((job_s, work_s))
-        if len(self._seconds) < TIMED_STEPS:
-            return
-        job_s, work_s = (median(column) for column in zip(*self._seconds, strict=True))
-        if job_s > OVERHEAD_RATIO * work_s and (job_s - work_s) * left > WARN_AFTER_S:
-            log.warning(
-                "A step takes %.2g s, of which the workers compute for %.2g s. The rest is Spark job overhead and will "
-                'add %.0f s to this fit. Use the "allreduce" strategy or a larger batch_size.',
-                job_s,
-                work_s,
-                (job_s - work_s) * left,
-            )
+            overhead = JobOverheadMonitor.for_tree_aggregation(task, parts, backend.slots())
+            loop.run_remaining_epochs(_TreeAggregateTrainer(loop, shards, backend, shared, depth, *paces, overhead))
 
 
 @dataclass(frozen=True)
@@ -135,7 +105,7 @@ class _TreeAggregateTrainer(StepRunner):
     depth: int
     pace: AdaptiveTimeout
     evaluation_pace: AdaptiveTimeout
-    fixed_cost: JobOverheadMonitor = field(default_factory=JobOverheadMonitor)
+    overhead: JobOverheadMonitor
 
     @functools.cached_property
     def _update_task(self) -> FitSpec:
@@ -150,12 +120,11 @@ class _TreeAggregateTrainer(StepRunner):
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
             plus = functools.partial(_add_gradients, self.task)
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
-        loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
+        job_s = time.perf_counter() - started
+        loop.run.record_job_usage(part.usage, job_s, kernels=part.kernels)
         with loop.time_phase("update"):
             sums = _wrap_gradient(loop.task, part).apply(self._update_task, loop.run)
-        self.fixed_cost.record_step_time(
-            time.perf_counter() - started, part.work_s, loop.task.total_steps - loop.run.step
-        )
+        self.overhead.record_step_time(job_s, part.work_s, loop.task.total_steps - loop.run.step)
         return StepResult(sums, part.metrics, part.profile, changed=part.rows)
 
     def evaluate(self, params: Array) -> Array:

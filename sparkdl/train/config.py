@@ -65,7 +65,7 @@ class Training:
             Adam), and "dense" updates all rows. "auto" is sparse if the strategy supports it, and warns otherwise.
         ema_decay: Decay per update of an exponential moving average of the weights, such as 0.99. Validation and the
             trained model then use the average. Update t uses at most (1 - 1/t)^4. 0 turns averaging off. None leaves
-            the choice to the defaults, which average the weights of bagged and some large-batch "tabular" models.
+            the choice to the defaults, which average the weights of recommenders and of most "tabular" models.
             The average includes BatchNorm's statistics, and takes one more copy of the parameters in memory and in
             checkpoints, or two with sparse updates. In a callback, `run.params` holds the raw weights, and
             `run.copy_model_params()` returns the average.
@@ -126,6 +126,7 @@ class FitSpec:
         metrics: Metrics to compute.
         schedule: Learning rate schedule.
         teacher: Teacher model for knowledge distillation.
+        has_default_optimizer: Whether the defaults chose the optimizer, so that a strategy may adapt it.
 
     Raises:
         ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a
@@ -140,6 +141,7 @@ class FitSpec:
     metrics: MetricSet
     schedule: Schedule = field(default_factory=ConstantRate)
     teacher: Teacher | None = None
+    has_default_optimizer: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.model.precision != self.training.precision:

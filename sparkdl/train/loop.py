@@ -9,9 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from sparkdl._stopping import get_stop_request, shield_from_stop
-from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
-from sparkdl.train._averaging import move_to_average, prepare_average
 from sparkdl.train.callbacks.base import Callback, Callbacks
 from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.config import FitSpec
@@ -22,6 +20,7 @@ from sparkdl.train.state import TrainState
 from sparkdl.train.step import allocator
 from sparkdl.train.steps import StepRunner
 from sparkdl.train.update import StepStats, learning_rate_at
+from sparkdl.train.weight_average import move_to_average, prepare_average
 
 __all__ = ["TrainingLoop"]
 
@@ -170,19 +169,6 @@ class TrainingLoop:
         move_to_average(run.opt_state, run.params, run.step, run.ema_decay)
         run.ema_decay = None
 
-    def _evaluate(self, steps: StepRunner) -> Array:
-        """Return the validation sums of the weights, or of their moving average if there is one."""
-        run = self.run
-        if not run.ema_decay:
-            return steps.evaluate(run.params)
-        raw = run.params.copy()
-        try:
-            # In place, because a strategy that partitions the model evaluates the weights that it trains.
-            move_to_average(run.opt_state, run.params, run.step, run.ema_decay)
-            return steps.evaluate(run.params)
-        finally:
-            run.params[...] = raw
-
     def _list_metric_names(self) -> tuple[str, ...]:
         names = self.task.metrics.names
         return (*names, *(f"val_{name}" for name in names)) if self.task.info.valid_rows else tuple(names)
@@ -247,7 +233,7 @@ class TrainingLoop:
         last = run.epoch + 1 == task.training.epochs
         if task.info.valid_rows and (last or (run.epoch + 1) % task.training.validate_every == 0):
             with self.time_phase("evaluate"):
-                sums = self._evaluate(steps)
+                sums = steps._evaluate_moving_average(run) if run.ema_decay else steps.evaluate(run.params)
             record |= {f"val_{name}": value for name, value in task.metrics.results(sums).items()}
         record["lr"] = learning_rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update
         record["seconds"] = run.epoch_seconds

@@ -13,11 +13,11 @@ from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
 from sparkdl.storage.mapped import spill_to_file_if_large
 from sparkdl.storage.tensors import select_and_strip_prefix
-from sparkdl.train._averaging import move_to_average
 from sparkdl.train.history import History
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 from sparkdl.train.sparse.dirty_rows import ROWS, DirtyRowTracker, EmbeddingRowSelection
+from sparkdl.train.weight_average import move_to_average
 
 __all__ = ["StateSnapshot", "TrainState", "split_arrays_from_state"]
 

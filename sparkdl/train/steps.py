@@ -7,7 +7,9 @@ from typing import Any, NamedTuple
 
 from sparkdl._typing import Array
 from sparkdl.train.profiling.profile import Profile
+from sparkdl.train.state import TrainState
 from sparkdl.train.update import StepStats
+from sparkdl.train.weight_average import move_to_average
 
 __all__ = ["StepResult", "StepRunner"]
 
@@ -57,6 +59,16 @@ class StepRunner(ABC):
         Args:
             params: Flat parameter vector to evaluate.
         """
+
+    def _evaluate_moving_average(self, run: TrainState) -> Array:
+        """Run `evaluate` on the moving average of the weights."""
+        raw = run.params.copy()
+        try:
+            # In place, because a strategy that partitions the model evaluates the weights that it trains.
+            move_to_average(run.opt_state, run.params, run.step, run.ema_decay)
+            return self.evaluate(run.params)
+        finally:
+            run.params[...] = raw
 
     def reduce_metric_sums(self, sums: Array) -> Array:
         """Reduce an epoch's training metric sums over all workers.

@@ -20,10 +20,10 @@ from sparkdl.optim.base import State
 from sparkdl.optim.blocks import divide_and_compute_norm
 from sparkdl.optim.clip import norm
 from sparkdl.optim.groups import GroupSchedule
-from sparkdl.train._averaging import update_average
 from sparkdl.train.config import FitSpec
 from sparkdl.train.state import TrainState
 from sparkdl.train.step.vector import StepVector
+from sparkdl.train.weight_average import update_average
 
 __all__ = [
     "ParameterShard",

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, cast
 
 from sparkdl._typing import Label
-from sparkdl.api.training.dataset import adapt_to_columns
+from sparkdl.api.training.dataset import adapt_to_columns, limit_defaults_version
 from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.backends import LocalBackend
 from sparkdl.config import ModelConfig, TuneConfig
-from sparkdl.data.rules import SMALL_BATCH_VERSION
 from sparkdl.errors import ConfigError
 from sparkdl.samplers import Evolution
 from sparkdl.strategies import Auto, Strategy
@@ -113,8 +113,10 @@ def pin_defaults_version(
     settings: TrialSettings, tune: TuneConfig, version: int, saved_settings: Mapping[str, Any]
 ) -> TrialSettings:
     """Give all trials one version of the defaults: that of the journal, or else `version`, which a fit would choose."""
-    if {"strategy", "strategy.name"} & {*tune.space.distributions}:
-        version = min(version, SMALL_BATCH_VERSION)  # which suits every strategy
+    for key in {"strategy", "strategy.name"} & {*tune.space.distributions}:
+        for choice in getattr(tune.space.distributions[key], "values", ()):
+            with suppress(ConfigError):  # an invalid choice fails as a trial
+                version = limit_defaults_version(version, settings.with_overrides({key: choice}).strategy or Auto())
     if saved_settings:
         version = saved_settings.get("data.defaults_version", 1)
     return replace(settings, data=replace(settings.data, defaults_version=version))

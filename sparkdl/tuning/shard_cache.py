@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sparkdl.api.sources import Master, create_backend
+from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import Inference, open_examples
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.target_statistics import add_target_statistics
@@ -105,10 +106,15 @@ class ShardCache:
                 precision=self._precision,
             )
             backend = create_backend(self.data, self.workers, self._master)
-            entry = backend, self._stack.enter_context(source.write_shards(final, ranks))
-            add_target_statistics(entry[1], backend, self._start, self.adds_statistics)
-            self._cache.append((cache_key, entry))
-            return entry
+            shards = self._stack.enter_context(source.write_shards(final, ranks))
+            add_target_statistics(shards, backend, self._start, self.adds_statistics)
+            if drop_needless_spreading(ranks, shards, backend).spreads_copies:
+                clustered = shards
+                shards = backend.spread(clustered, ranks)
+                self._stack.callback(shards.delete)
+                clustered.delete()
+            self._cache.append((cache_key, (backend, shards)))
+            return backend, shards
 
     def __enter__(self) -> ShardCache:
         return self

@@ -15,9 +15,9 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import from_safetensors
 from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
 from sparkdl.train import BestModel, Callback
-from sparkdl.train._averaging import LAG, move_to_average, prepare_average, update_average
 from sparkdl.train.checkpoint.reader import read_latest_checkpoint
 from sparkdl.train.sparse import working_set
+from sparkdl.train.weight_average import LAG, move_to_average, prepare_average, update_average
 
 pytestmark = pytest.mark.usefixtures("one_core")
 

@@ -115,11 +115,19 @@ def regroup(spark: SparkSession, folder: Path) -> dict[str, Any]:
         source.rename(folder / "hidden")
         regrouped = first.reshard(Placement.from_rank_count(2))
         (folder / "hidden").rename(source)
+    results["spread"] = spread_copies(lambda: write_shards(df.unionAll(df), SPEC, 2))
     with regrouped:
         results["regrouped"] = [handle.train.checksum for handle in regrouped.handles]
         regrouped.rebuild()
         results["rebuilt"] = [handle.train.checksum for handle in regrouped.handles]
     return results
+
+
+def spread_copies(write: Callable[[], Any]) -> list[list[int]]:
+    """Spread the copies in some shards, regroup those, and return the training checksums of both."""
+    two = Placement((0, 1), spreads_copies=True)
+    with write() as first, first.reshard(two) as spread, spread.reshard(Placement.from_rank_count(3)) as regrouped:
+        return [[handle.train.checksum for handle in shards.handles] for shards in (spread, regrouped)]
 
 
 def cancel_fits(spark: SparkSession) -> list[str]:

@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 
+from sparkdl.data import write_local_shards
 from tests.support import connect_client
 from tests.support.spark_processes import PRELOADED_WORKERS, SMALL_QUERIES, environment
 
@@ -67,6 +69,12 @@ def test_large_network_is_sent_as_an_artifact(folder: Path, results: dict[str, A
 def test_search_scores_match_threads(results: dict[str, Any]) -> None:
     near = connect_client.search(str(connect_client.DIGITS / "train.parquet"), slots=1)
     assert results["search"] == pytest.approx([record.score for record in near.records], rel=1e-6)
+
+
+def test_copies_are_spread_as_without_spark(results: dict[str, Any], tmp_path: Path) -> None:
+    batches = 2 * pq.read_table(connect_client.DIGITS / "train.parquet").to_batches()
+    expected = connect_client.spread_copies(lambda: write_local_shards(batches, connect_client.SPEC, 2, tmp_path))
+    assert results["regroup"]["spread"] == expected
 
 
 def test_regrouped_shards_equal_those_of_a_direct_write(results: dict[str, Any]) -> None:

@@ -8,10 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 from test_allreduce import QUICK, SPEC, Saboteur, assert_same, net_with, train
 
+import sparkdl
 from sparkdl import nn
 from sparkdl.backends import TaskSlots
 from sparkdl.backends.spark.classic.backend import SparkBackend
@@ -21,6 +24,7 @@ from sparkdl.errors import TrainingError
 from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import (
     AllReduce,
+    ModelAveraging,
     ModelParallel,
     ParameterServer,
     PeerStrategy,
@@ -176,3 +180,31 @@ def test_virtual_workers_keep_weights_identical_when_the_worker_count_changes(
     said = [r.getMessage() for r in caplog.records if r.getMessage().startswith("continuing with")]
     assert said == ["continuing with 1 workers instead of 2", "continuing with 2 workers instead of 1"]
     assert_same(model, alone)
+
+
+@pytest.mark.parametrize("is_file", [False, True], ids=["frame", "parquet"])
+def test_spread_copies_and_sparse_rounds_match_threads_after_lost_shards(
+    is_file: bool, spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Executors read a Parquet file without Spark SQL, so their shuffles are those of RDDs."""
+    words = np.random.default_rng(0).integers(12, size=(120, 1))
+    rows = pa.table({"text": [f"word{i} again" for (i,) in words], "label": words[:, 0] % 3})
+    pq.write_table(rows, tmp_path / "rows.parquet")
+    frame = spark.read.parquet(str(tmp_path / "rows.parquet")) if is_file else create_dataframe(spark, rows)
+    spec = {"features": ["text"], "label": "label", "columns": {"text": "text"}, "valid_fraction": 0.2}
+    options: dict[str, Any] = {"training": {"epochs": 2, "batch_size": 32}, "workers": 2}
+    options["strategy"] = {"name": "model_averaging", "through": "driver"}
+    here = sparkdl.fit(rows, "tabular", spec, **options)
+    train_rounds = ModelAveraging.train
+
+    def rebuild_and_train(self: ModelAveraging, loop: Any, shards: Any, backend: Any) -> None:
+        assert loop.task.sparse_embeddings is not None
+        shards.rebuild()
+        with shards.reshard(Placement.from_rank_count(3)) as more:
+            assert min(more.info.train_counts) > 20
+        train_rounds(self, loop, shards, backend)
+
+    monkeypatch.setattr(ModelAveraging, "train", rebuild_and_train)
+    there = sparkdl.fit(frame, "tabular", spec, **options)
+    assert there.data.train_counts == here.data.train_counts
+    assert np.array_equal(there.params, here.params)

@@ -43,7 +43,7 @@ from sparkdl.train import (
 )
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.interrupt import stop_on_interrupt
-from sparkdl.train.sparse._exchange import EmbeddingExchange
+from sparkdl.train.sparse.exchange import EmbeddingExchange
 from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 
 log = logging.getLogger(__name__)

@@ -1,6 +1,7 @@
 """Fixed groups of rows for a loss that compares rows, so that its value does not depend on the number of workers.
 
-Each group is the share of one virtual worker in a minibatch.
+Each group is the share of one virtual worker in a minibatch. A strategy without virtual workers depends on the number
+of workers anyway. There each worker cuts its own share into groups, as microbatches.
 """
 
 from __future__ import annotations
@@ -13,35 +14,40 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import is_omitted
 from sparkdl.nn import Loss
 from sparkdl.strategies import Strategy, check_compatibility
+from sparkdl.strategies._traits import get_traits
+from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import FitSpec, History, Training
 
 DEFAULT_GROUPS = 4  # per minibatch, and thus the most workers that the default batch size can use
+SLACK = 1.25  # a worker's share of a minibatch varies, and a few extra rows should not halve its groups
 MIN_GROUP_ROWS = 4  # with fewer, chance alone picks a third of the positives
 
 
 def fill_groups(training: Training, loss: Loss, strategy: Strategy) -> Training:
-    """Fill in the batch size and virtual workers that the loss needs. Raise ConfigError if the strategy has none."""
+    """Fill in the batch size and the groups that the loss needs. Raise ConfigError if the strategy cannot form them."""
     if (rows := loss._compared_rows) is None:
         return training
     batch_size = training.batch_size
     if is_omitted(batch_size):
         batch_size = rows * (training.virtual_workers or DEFAULT_GROUPS)
     count = training.virtual_workers or math.ceil(batch_size / rows)
-    training = replace(training, batch_size=batch_size, virtual_workers=count)
-    check_groups(training, loss)
+    grouped = replace(training, batch_size=batch_size, virtual_workers=count)
+    check_groups(grouped, loss)
+    is_rejected = any(find_conflicts(TrainingSetup(strategy, Training(virtual_workers=count))))
+    if is_rejected and training.virtual_workers is None and not get_traits(strategy).is_full_batch:
+        grouped = replace(grouped, virtual_workers=None, microbatch_size=math.ceil(SLACK * rows))
     try:
-        check_compatibility(strategy, training)
+        check_compatibility(strategy, grouped)
     except ConfigError as e:
-        raise ConfigError(
-            f"{type(loss).__name__} compares the rows of a minibatch in fixed groups, so it always trains with "
-            f"virtual_workers. {e}"
-        ) from e
-    return training
+        raise ConfigError(f"{type(loss).__name__} compares the rows of a minibatch in fixed groups. {e}") from e
+    return grouped
 
 
 def check_groups(training: Training, loss: Loss) -> None:
     """Raise ConfigError unless each forward pass gets one of the groups that the loss asks for."""
     if (rows := loss._compared_rows) is None:
+        return
+    if training.virtual_workers is None and training.microbatch_size == math.ceil(SLACK * rows):
         return
     rule = f"{type(loss).__name__} compares groups of {rows} rows (loss.group_size)"
     count = math.ceil(training.batch_size / rows)
@@ -61,7 +67,12 @@ def list_group_warnings(task: FitSpec, history: History) -> Iterator[str]:
     """Yield a warning for each split whose groups held no negatives, or too few rows for a meaningful loss."""
     if (size := task.model.loss._compared_rows) is None or not history:
         return
-    groups = task.training.virtual_workers or 1
+    groups = task.training.virtual_workers or sum(count > 0 for count in task.info.train_counts)
+    if task.training.virtual_workers is None and task.training.batch_size < groups * size / 2:
+        yield (
+            f"each of the {groups} workers compares only {task.training.batch_size / groups:.3g} rows instead of "
+            f"{size}, which leaves each query few negatives. Set training.batch_size = {groups * size}"
+        )
     splits = (
         ("training", "loss", task.info.train_rows, "the model learned"),
         ("validation", "val_loss", task.info.valid_rows, "the validation metrics say"),

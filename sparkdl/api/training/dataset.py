@@ -25,7 +25,8 @@ from sparkdl.data.rules import NEWEST_VERSION, SMALL_BATCH_VERSION, Rules
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
-from sparkdl.strategies._traits import get_traits
+from sparkdl.strategies import Strategy
+from sparkdl.strategies._traits import get_traits, is_built_in
 from sparkdl.tasks.registry import choose_task
 
 
@@ -133,17 +134,23 @@ def prepare_spec(request: FitRequest) -> DataSpec:
 def choose_defaults_version(request: FitRequest, start: StartingPoint) -> int:
     """Return the version of the defaults: the user's for a new model, and otherwise the stored one.
 
-    Large batches are tuned for exact, replicated data parallelism, so other strategies get small ones unless the user
-    asks for a later version.
+    A strategy that the version's large batches and bagging were not made for gets the last version without them, unless
+    the user asks for a later one.
     """
     stored = start.known or request.encoding
     version = request.spec.defaults_version if stored is None else stored.spec.defaults_version
     if start.checkpoint is not None:
         return version
-    newest = NEWEST_VERSION if get_traits(request.strategy).suits_large_batches else SMALL_BATCH_VERSION
-    if stored is not None:
-        return min(version, newest)
-    return newest if "data.defaults_version" in request.omitted else version
+    if stored is None and "data.defaults_version" not in request.omitted:
+        return version
+    return limit_defaults_version(NEWEST_VERSION if stored is None else version, request.strategy)
+
+
+def limit_defaults_version(version: int, strategy: Strategy) -> int:
+    """Return `version`, or an earlier one if its recipe does not suit the strategy."""
+    traits = get_traits(strategy)
+    is_adapted = Rules.for_version(version).keeps_recipe and is_built_in(strategy) and not traits.is_full_batch
+    return version if traits.suits_large_batches or is_adapted else min(version, SMALL_BATCH_VERSION)
 
 
 def choose_inference(request: FitRequest) -> Inference:

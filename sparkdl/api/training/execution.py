@@ -7,14 +7,18 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 
+import numpy as np
+
 from sparkdl import nn
 from sparkdl._stopping import StopRequest
+from sparkdl._typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training import finetune
 from sparkdl.api.training._bags import add_bags, needs_more_bags, warn_of_seen_validation_rows
 from sparkdl.api.training._collapse import check_loss_cannot_collapse
 from sparkdl.api.training._memory import check_training_memory
 from sparkdl.api.training._verdict import add_verdict
+from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.quantiles import calibrate_quantiles
@@ -23,6 +27,8 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
+from sparkdl.errors import TrainingError
+from sparkdl.optim.blocks import iter_block_slices
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
 from sparkdl.train import INTERRUPTED, Callback, CheckpointManager, FitSpec, TrainingLoop, TrainState
@@ -78,6 +84,8 @@ def train(
         TrainingError: If training fails.
     """
     with regroup(plan, dataset) as (plan, dataset):
+        for level, message in plan.departures:
+            log.log(level, "%s", message)
         fit_spec, run, writer = _initialize(plan, dataset)
         if on_start is not None:
             on_start(fit_spec, run)
@@ -92,16 +100,18 @@ def train(
 @contextmanager
 def regroup(plan: FitPlan, dataset: Dataset) -> Iterator[tuple[FitPlan, Dataset]]:
     """Give each planned worker a shard. Shards that are replaced are deleted at once."""
-    if plan.placement == dataset.placement:
+    placement = drop_needless_spreading(plan.placement, dataset.shards, dataset.backend)
+    if plan.placement == dataset.placement and not placement.spreads_copies:
         yield plan, dataset
         return
-    shards = dataset.backend.spread(dataset.shards, plan.placement)
+    shards = dataset.backend.spread(dataset.shards, placement)
     try:
         dataset.shards.delete()
+        final = replace(placement, spreads_copies=False)  # which has been done
         info = replace(plan.fit_spec.info, train_counts=shards.info.train_counts, valid_counts=shards.info.valid_counts)
         yield (
-            replace(plan, fit_spec=replace(plan.fit_spec, info=info)),
-            replace(dataset, shards=shards, placement=plan.placement),
+            replace(plan, fit_spec=replace(plan.fit_spec, info=info), placement=final),
+            replace(dataset, shards=shards, placement=final),
         )
     finally:
         shards.delete()
@@ -174,6 +184,7 @@ def train_on_shards(
         if not run.step:
             finetune.fit_output_layer(task, run, pretrained, shards, backend)
     first_step = run.step
+    nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
     loop = TrainingLoop(task, run, callbacks, checkpoints)
     training = task.training
     batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
@@ -181,6 +192,11 @@ def train_on_shards(
     serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
     with single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext():
         strategy.train(loop, shards, backend)
+    if _count_nonfinite(run.params) > nonfinite:
+        raise TrainingError(
+            f"The trained weights must be finite; after step {run.step}, {_count_nonfinite(run.params):,} of "
+            f"{run.params.size:,} are not. Lower optimizer.lr, or the rate and momentum in strategy.outer."
+        )
     model, params = nn.unfreeze(task.model, run.params)
     metrics = task.metrics.metrics
     updates = run.step - first_step
@@ -188,3 +204,8 @@ def train_on_shards(
     return TrainedModel(
         model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates, saved_epoch=epoch
     )
+
+
+def _count_nonfinite(params: Array) -> int:
+    """Count the NaN and infinite values in blocks, because a partitioned model may exceed the driver's memory."""
+    return params.size - sum(np.count_nonzero(np.isfinite(params[at])) for at in iter_block_slices(0, params.size))

@@ -38,12 +38,12 @@ from sparkdl.storage.lock import Lock
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import CheckpointManager, FitSpec, TrainState
-from sparkdl.train._averaging import prepare_average
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.checkpoint._deprecated import accept_config_hash
 from sparkdl.train.checkpoint.reader import Checkpoint, read_latest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
 from sparkdl.train.update import learning_rate_at
+from sparkdl.train.weight_average import prepare_average
 
 __all__ = ["CheckpointPlan", "StartingPoint", "find_starting_point", "lock_checkpoint_folder"]
 

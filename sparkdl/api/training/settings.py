@@ -168,7 +168,9 @@ class FitSettings:
         fit_spec, callbacks = self._follow_recipe(recipe, info, Origin(saved_network_config, is_warm_start))
         return self._scale_learning_rate(fit_spec, workers), callbacks
 
-    def _follow_recipe(self, recipe: Recipe, info: DataInfo, origin: Origin) -> tuple[FitSpec, Sequence[Callback]]:
+    def _follow_recipe(
+        self, recipe: Recipe, info: DataInfo, origin: Origin, *, grows_batches: bool = True
+    ) -> tuple[FitSpec, Sequence[Callback]]:
         """Build the model, and fill in the hyperparameters for one worker."""
         given = self._user_specified_components
         chosen = self._apply_defaults(recipe.fill_defaults(info, given, origin))
@@ -176,7 +178,7 @@ class FitSettings:
         requested = cast(Sequence[Metric], self.metrics) or get_task(info, given.loss)._choose_metrics_for_data(info)
         metrics = recipe.choose_metrics(info, requested, chosen.loss)
         model, metric_set, info = build_model(recipe.build_network(info, origin), chosen.loss, metrics, info)
-        if recipe.supports("large batches") and self._setting_against_large_batches is None:
+        if grows_batches and recipe.supports("large batches") and self._setting_against_large_batches is None:
             is_preset = self.hyperparameter_preset is not None
             chosen = scale_to_large_batches(
                 chosen, given, info, model, is_preset=is_preset, is_warm_start=origin.is_warm_start
@@ -185,7 +187,10 @@ class FitSettings:
         assert optimizer is not None
         assert schedule is not None
         check_groups(training, model.loss)
-        fit_spec = FitSpec(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule)
+        is_default = self.optimizer is None and not self.scale_lr
+        fit_spec = FitSpec(
+            uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule, has_default_optimizer=is_default
+        )
         return record_schedule(fit_spec), callbacks
 
     def _scale_learning_rate(self, fit_spec: FitSpec, workers: int) -> FitSpec:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from itertools import chain, starmap
 
 import numpy as np
 import pyarrow as pa
 
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards._encrypted import read_encrypted_batches
+from sparkdl.data.shards.duplicates import DuplicateRowTrainValidSplitter, OccurrenceCounter
+from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.data.shards.pack import ShardWriterMessage, group_rows_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle, ShardMissing
@@ -40,7 +44,28 @@ def _read_batches(file: ShardFileInfo) -> Iterator[pa.RecordBatch]:
         yield from (batch for batch, _ in read_encrypted_batches(encrypted))
 
 
-def regroup_blocks(blocks: Iterable[ShardWriterMessage], placement: Placement) -> Iterator[ShardWriterMessage]:
-    """Group the rows of `blocks` by their shard in `placement`, and drop the statistics that came with them."""
-    batches = ((block.rows, np.full(block.rows.num_rows, block.valid)) for block in blocks if block.rows is not None)
-    return group_rows_by_shard(batches, placement)
+def regroup_blocks(
+    blocks: Iterable[ShardWriterMessage], placement: Placement, packing: RowStorageSpec | None = None
+) -> Iterator[ShardWriterMessage]:
+    """Group the rows of `blocks` by their shard in `placement`, and drop the statistics that came with them.
+
+    If the placement spreads copies, `blocks` must hold all copies of each of its rows. Pass `packing` if the copies
+    are not divided between training and validation yet.
+    """
+    sides: Iterable[tuple[bool, pa.RecordBatch]] = ((b.valid, b.rows) for b in blocks if b.rows is not None)
+    if placement.spreads_copies and packing is not None:
+        sides = chain.from_iterable(starmap(DuplicateRowTrainValidSplitter(packing), sides))
+    if placement.spreads_copies:
+        sides = _rehash_training_rows(sides)
+    return group_rows_by_shard(((rows, np.full(rows.num_rows, valid)) for valid, rows in sides), placement)
+
+
+def _rehash_training_rows(sides: Iterable[tuple[bool, pa.RecordBatch]]) -> Iterator[tuple[bool, pa.RecordBatch]]:
+    """Give unrelated hashes to the copies of a row, and to the rows of a key, whatever their order."""
+    seen = OccurrenceCounter()
+    for valid, rows in sides:
+        if not valid:
+            h = rows.column("h").to_numpy()
+            copy = seen.count_earlier_duplicates(h).astype(np.uint64)
+            rows = rows.set_column(rows.schema.get_field_index("h"), "h", pa.array(mix64(h + copy * GOLDEN)))
+        yield valid, rows

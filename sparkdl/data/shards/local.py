@@ -121,7 +121,8 @@ def _regroup(shards: LocalShards, folder: str, placement: Placement) -> LocalSha
     with _create_shard_folder(folder) as directory:
         blocks = regroup_blocks(read_shard_blocks(shards.handles), placement)
         handles = _write_blocks(blocks, len(placement.parts), directory)
-        return _create_shards(handles, update_shard_counts(shards.info, handles, placement), directory)
+        info = update_shard_counts(shards.info, handles, placement, previous=shards.handles)
+        return _create_shards(handles, info, directory)
 
 
 def _create_shards(handles: Iterable[ShardHandle], info: DataInfo, directory: str) -> LocalShards:

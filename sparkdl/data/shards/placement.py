@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import numpy as np
@@ -24,6 +24,8 @@ class Placement:
     Args:
         parts: Partition index for each rank, or None for a rank that reads no data, such as a parameter server.
         ranges: If given, rows are first cut into this many hash ranges, and no range spans two partitions.
+        spreads_copies: Whether every partition must be a random sample. Regrouping shards then gives each training row
+            a hash of its own, which separates the copies of a row and the rows of a key.
 
     Raises:
         ValueError: If the partition indices are not a permutation of 0..P-1.
@@ -31,6 +33,7 @@ class Placement:
 
     parts: tuple[int | None, ...]
     ranges: int | None = None
+    spreads_copies: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         indices = sorted(part for part in self.parts if part is not None)

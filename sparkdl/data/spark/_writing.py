@@ -66,11 +66,14 @@ class ShardJobs:
         tables: The training data, and any separate validation data.
         packings: A reference whose `value` lists the storage settings of `tables`, for tasks to read.
         key: The key that encrypts the shard files, or "".
+        is_spread: Whether the copies of a row have been spread over the blocks' partitions. They were divided between
+            training and validation before that.
     """
 
     tables: Sequence[InputTable]
     packings: Any
     key: str = field(default="", repr=False)
+    is_spread: bool = False
 
     def shuffle_source(self, placement: Placement, allow_direct_read: bool) -> DataFrame | RDD[pa.RecordBatch]:
         """Convert the source rows to blocks, with one partition per shard.
@@ -98,9 +101,18 @@ class ShardJobs:
         blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
         return blocks if is_connect_session(spark) else _pin_shuffle(blocks)
 
+    def shuffle_blocks(
+        self, blocks: DataFrame | RDD[pa.RecordBatch], placement: Placement
+    ) -> DataFrame | RDD[pa.RecordBatch]:
+        """Shuffle the blocks of an earlier shuffle again, into one partition per shard of `placement`."""
+        regroup = partial(_regroup_shuffled_blocks, placement, None if self.is_spread else self.packings)
+        if isinstance(blocks, DataFrame):
+            return repartition_by_id(blocks.mapInArrow(regroup, BLOCKS), len(placement.parts), "part")
+        return repartition_batches(blocks.mapPartitions(regroup), len(placement.parts), "part")
+
     def plan_writing(self, blocks: DataFrame | RDD[pa.RecordBatch], shards: int, folder: str) -> CachedShardLocations:
         """Build the job that writes each partition of `blocks` as a shard in the executors' scratch `folder`."""
-        write = partial(_write_shard, folder, self.packings, self.key)
+        write = partial(_write_shard, folder, None if self.is_spread else self.packings, self.key)
         if isinstance(blocks, DataFrame):
             return persist_shard_locations(blocks.mapInArrow(write, HANDLES), shards=shards)
         return ShardLocationRdd(blocks.mapPartitions(write).mapPartitions(shard_handles_from_arrow))
@@ -110,13 +122,8 @@ class ShardJobs:
     ) -> CachedShardLocations:
         """Build the job that writes the rows of the shards `old` as new shards. `blocks` is from `shuffle_source`."""
         parts = len(placement.parts)
-        regroup = partial(_regroup_shuffled_blocks, placement)
-        if not isinstance(blocks, DataFrame):
-            return self.plan_writing(repartition_batches(blocks.mapPartitions(regroup), parts, "part"), parts, folder)
-        if not isinstance(old, ShardLocationDataFrame):
-            return self.plan_writing(
-                repartition_by_id(blocks.mapInArrow(regroup, BLOCKS), parts, "part"), parts, folder
-            )
+        if self.is_spread or not isinstance(old, ShardLocationDataFrame):
+            return self.plan_writing(self.shuffle_blocks(blocks, placement), parts, folder)
         new = self.plan_writing(self.shuffle_source(placement, allow_direct_read=False), parts, folder)
         assert isinstance(new, ShardLocationDataFrame)
         try:
@@ -174,8 +181,10 @@ def _encode_partition(
     )
 
 
-def _regroup_shuffled_blocks(placement: Placement, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    return _serialize_blocks(regroup_blocks(_deserialize_blocks(batches), placement))
+def _regroup_shuffled_blocks(
+    placement: Placement, packings: Any, batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    return _serialize_blocks(regroup_blocks(_deserialize_blocks(batches), placement, packings and packings.value[0]))
 
 
 def _regroup_shard_files(placement: Placement, handles: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -185,7 +194,8 @@ def _regroup_shard_files(placement: Placement, handles: Iterable[pa.RecordBatch]
 def _write_shard(folder: str, packings: Any, key: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Write one shard's rows to the executor's disk, and yield rows with the file paths and statistics."""
     part = _get_partition_index()
-    with TrainValidWriter(part, claim_scratch_folder(folder, part), packing=packings.value[0], key=key) as writer:
+    packing = packings and packings.value[0]
+    with TrainValidWriter(part, claim_scratch_folder(folder, part), packing=packing, key=key) as writer:
         for block in _join_notes(_deserialize_blocks(batches)):
             assert block.part == writer.part, (block.part, writer.part)
             writer.add(block)

@@ -243,10 +243,15 @@ def _regroup(
     """Write the rows of `shards` as new shards. `blocks` is the shuffled source from which the first were written."""
     started = time.monotonic()
     folder = f"sparkdl-{uuid.uuid4().hex}"
-    kept = jobs.plan_regrouping(blocks, shards.kept, placement, folder)
+    if placement.spreads_copies:  # any later regrouping starts from the new hashes
+        blocks = jobs.shuffle_blocks(blocks, placement)
+        jobs = replace(jobs, is_spread=True)
+        kept = jobs.plan_writing(blocks, len(placement.parts), folder)
+    else:
+        kept = jobs.plan_regrouping(blocks, shards.kept, placement, folder)
     try:
         handles = kept.collect()
-        info = update_shard_counts(shards.info, handles, placement)
+        info = update_shard_counts(shards.info, handles, placement, previous=shards.handles)
     except BaseException:
         _delete_shards(kept, folder)
         raise

@@ -109,14 +109,20 @@ def build_data_info(
     )
 
 
-def update_shard_counts(info: DataInfo, handles: Sequence[ShardHandle], placement: Placement) -> DataInfo:
-    """Return `info` with the row counts of new shards of the same data. Raise TrainingError if their rows differ."""
+def update_shard_counts(
+    info: DataInfo, handles: Sequence[ShardHandle], placement: Placement, *, previous: Sequence[ShardHandle] = ()
+) -> DataInfo:
+    """Return `info` with the row counts of new shards. Raise TrainingError if the `previous` shards had other rows."""
     counted = replace(
         info,
         train_counts=tuple(handle.train.rows for handle in handles),
         valid_counts=tuple(handle.valid.rows for handle in handles),
     )
-    if _sum_checksums(handles) != info.checksum:
+    if placement.spreads_copies:  # the training rows have new hashes
+        is_same = (counted.train_rows, counted.valid_rows) == (info.train_rows, info.valid_rows)
+    else:
+        is_same = _sum_checksums(handles) == (_sum_checksums(previous) if previous else info.checksum)
+    if not is_same:
         raise TrainingError(
             f"The source data has changed since the fit began: it had {info.train_rows:,} training and "
             f"{info.valid_rows:,} validation rows, and rereading gave different content, with {counted.train_rows:,} "
@@ -297,6 +303,8 @@ def _count_rows_per_class(stats: DatasetStats, labels: LabelMap) -> tuple[int, .
 
 
 def _warn_of_uneven_shard_sizes(handles: Sequence[ShardHandle], spec: DataSpec, placement: Placement) -> None:
+    if placement.spreads_copies:
+        return
     rows_per_shard = [handle.train.rows + handle.valid.rows for handle in handles]
     share = sum(rows_per_shard) * placement.largest_partition_fraction
     part, largest = max(enumerate(rows_per_shard), key=lambda item: item[1])

@@ -21,6 +21,7 @@ from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.io.values import DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular._kinds.base import ColumnStats, Feature, Markers, TableColumn, read_floats
+from sparkdl.data.tabular._kinds.categories import MANY_VALUES
 from sparkdl.data.tabular._kinds.times import NO_TIME
 from sparkdl.data.tabular.column_types import Category, Number, Time
 from sparkdl.errors import ConfigError
@@ -104,8 +105,13 @@ def _spell_numbers(values: pa.Array, stored: Array, markers: Markers, missing: M
     return pc.if_else(pc.is_in(texts, pa.array(markers, pa.string())), texts, spelled)
 
 
-def fit_companion(column: TableColumn, stats: ColumnStats, origin: Feature, origin_stats: ColumnStats) -> Feature:
-    """Fit a companion of a new model, or return an `UnusedCompanion` if it would add nothing to its origin."""
+def fit_companion(
+    column: TableColumn, stats: ColumnStats, origin: Feature, origin_stats: ColumnStats, *, keeps_rare: bool = False
+) -> Feature:
+    """Fit a companion of a new model, or return an `UnusedCompanion` if it would add nothing to its origin.
+
+    With `keeps_rare`, a companion with few values embeds every repeated one, whatever `min_category_count` is.
+    """
     if origin_stats.counts is not None:
         counts = origin_stats.counts
         is_useful = _compute_share(counts, pc.invert(_is_learnable(counts, origin))) >= MIN_SHARE
@@ -115,7 +121,8 @@ def fit_companion(column: TableColumn, stats: ColumnStats, origin: Feature, orig
         markers = getattr(origin.column.kind, "markers", ())
         has_marker = bool(markers) and not set(markers).isdisjoint(counts["value"].filter(is_frequent).to_pylist())
         is_useful = has_marker or _compute_share(counts, is_frequent) >= MIN_SHARE
-        column = replace(column, kind=Category(min_count=stats.min_category_count))
+        min_count = MIN_COUNT if keeps_rare and len(counts) <= MANY_VALUES else stats.min_category_count
+        column = replace(column, kind=Category(min_count=min_count))
     else:
         is_useful = True  # hashed categories are not counted
     return column.kind._fit(column, stats) if is_useful else UnusedCompanion(column)

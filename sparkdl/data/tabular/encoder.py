@@ -95,7 +95,8 @@ class TableEncoder:
                 legacy_defaults=spec is not None and not get_rules(spec).adapts_encodings,
             )
             if previous is None and column.origin:
-                features.append(fit_companion(column, own, features[-1], by_column[i - 1]))
+                keeps_rare = spec is not None and get_rules(spec).embeds_rare_codes
+                features.append(fit_companion(column, own, features[-1], by_column[i - 1], keeps_rare=keeps_rare))
             elif previous is None:
                 features.append(column.kind._fit(column, own))
             elif column.kind._is_refitted and not isinstance(previous, UnusedCompanion):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import Any
 
 from sparkdl.backends.base import LaunchHandle, ScheduledLaunchHandle, WorkerStartupProgress
 from sparkdl.backends.errors import InsufficientSlotsError
@@ -46,6 +47,7 @@ class LaunchMonitor:
     Workers' reports are passed to the training loop and to a `Supervisor`, which decides when to stop or cancel the
     workers. `parts` says which rank stores which parameters, if the model is split across ranks. `pause` is called
     after each epoch. If `pause` returns True, the workers exit so that training can continue with another worker count.
+    `on_epoch` receives each epoch's history record.
     """
 
     def __init__(
@@ -56,6 +58,8 @@ class LaunchMonitor:
         options: TransportOptions,
         parts: StatePartitioning | None = None,
         pause: Callable[[], bool] = lambda: False,
+        *,
+        on_epoch: Callable[[Mapping[str, Any]], None] = lambda record: None,
     ) -> None:
         self._loop, self._coordinator, self._peers = loop, coordinator, peers
         self._parts = None if parts is None else StatePartitionCollector(parts, loop.run)
@@ -68,6 +72,7 @@ class LaunchMonitor:
         self._next_notice_s = NOTICE_S
         self._saved_counters = loop.run.get_progress_counters()  # from the last full state that rank 0 sent
         self._pause = pause
+        self._on_epoch = on_epoch
         self._pause_reason: str | None = None  # reason for ending this launch but not the fit
         self._workers = loop.run.workers = ResourceUsageByRank(coordinator.size)
         self._job_over = False
@@ -189,6 +194,7 @@ class LaunchMonitor:
             self._saved_counters = loop.run.get_progress_counters()
             if kind == MessageKind.EPOCH:
                 loop.record_finished_epoch(data["record"])
+                self._on_epoch(data["record"])
                 self._pause_reason = "the fit goes on with other workers" if self._pause() else None
         elif kind == MessageKind.END and data["profile"] is not None and loop.profile is not None:
             loop.profile.merge(Profile.from_dict(data["profile"]))

@@ -14,7 +14,7 @@ from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.tensors import from_safetensors, read_metadata, select_and_strip_prefix, to_safetensors
 from sparkdl.train import Callback, FitSpec, TrainState
-from sparkdl.train._averaging import without_average
+from sparkdl.train.weight_average import without_average
 
 __all__ = ["OptimizerState", "read_optimizer_state"]
 

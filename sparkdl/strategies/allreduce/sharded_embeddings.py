@@ -44,7 +44,7 @@ class RoundRobinEmbeddingSharding:
         sizes = zip(self.tables.tables, self._count_rows_per_embedding(rank), strict=True)
         tables = SparseEmbeddings(tuple(table._replace(size=size) for table, size in sizes))
         model = self.model.with_resized_embeddings(self._count_rows_per_parameter(rank))
-        return EmbeddingWorkingSet._without_rows(model, tables)
+        return EmbeddingWorkingSet.without_rows(model, tables)
 
     def split_rows_by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
         """Group embedding row indices (n,) by the rank that stores each row.
@@ -58,7 +58,7 @@ class RoundRobinEmbeddingSharding:
 
     def get_dense_partition(self, rank: int) -> ModelPartition:
         """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
-        nothing = EmbeddingWorkingSet._without_rows(self.model, self.tables)
+        nothing = EmbeddingWorkingSet.without_rows(self.model, self.tables)
         return ModelPartition(
             self.create_empty_row_selection(rank).layout, nothing.layout, self._get_parameter_slices(rank)
         )

@@ -31,8 +31,8 @@ from sparkdl.strategies.allreduce.sharded_embeddings import (
 from sparkdl.train import StepResult
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.read_ahead import read_ahead
-from sparkdl.train.sparse._exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
+from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
 __all__ = ["ReplicatedEmbeddingTrainer", "ShardedEmbeddingTrainer"]
@@ -142,7 +142,7 @@ class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
             return worker.threads.compute_model_outputs(needed.reduced_model, pulled, needed.remap_sample_indices(x))
 
         sums = worker.evaluate(params, predict_batch).metrics
-        nothing = EmbeddingWorkingSet._without_rows(model, self._shards.tables)
+        nothing = EmbeddingWorkingSet.without_rows(model, self._shards.tables)
         while self._count_active_ranks(0):
             self.pull_rows(nothing)
         self.allreduce(sums)
@@ -183,7 +183,7 @@ class _OwnedRowsTrainer(_RoutedEmbeddingTrainer):
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
-        self._held = EmbeddingWorkingSet._without_rows(context.task.model, self._shards.tables)
+        self._held = EmbeddingWorkingSet.without_rows(context.task.model, self._shards.tables)
         self._unreported = np.zeros(self._shards.tables.table_row_boundaries[-1], np.bool_)
 
     def parameters(self) -> Array:

@@ -1,24 +1,28 @@
-"""Model averaging through the driver, with one ordinary Spark job per round of local steps."""
+"""Model averaging through the driver, with one ordinary Spark job per round: broadcast, local steps, tree reduction.
+
+A task's result depends only on the broadcast and on its shard, so Spark may repeat the task anywhere.
+"""
 
 from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
-from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.data import ShardHandle
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import OuterOptimizer
+from sparkdl.strategies._advice import JobOverheadMonitor
+from sparkdl.strategies.averaging.rounds import AveragingRoundState, compute_mean_learning_rate
 from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import (
+    EmbeddingWorkingSet,
     FitSpec,
     PartialResult,
     StepResult,
@@ -27,10 +31,10 @@ from sparkdl.train import (
     StepVector,
     TrainingLoop,
     TrainState,
-    apply_update,
     get_cached_shard_worker,
 )
-from sparkdl.train.update import learning_rate
+from sparkdl.train.sparse.exchange import EmbeddingExchange
+from sparkdl.train.weight_average import select_average, without_average
 
 __all__ = ["OUTER_SLOTS", "DriverAveragingTrainer", "LocalSgdConfig", "get_outer_optimizer_state"]
 
@@ -66,39 +70,37 @@ def get_outer_optimizer_state(outer: OuterOptimizer, run: TrainState, trainable:
     return {n.removeprefix(OUTER_SLOTS): a for n, a in run.strategy_state.items() if n.startswith(OUTER_SLOTS)}
 
 
-@dataclass(frozen=True)
-class _LocalSgdUpdateVector:
-    """The flat vector that is summed over the workers after each round of local SGD steps.
+class _Steps(NamedTuple):
+    """The steps of a round, as positions in an epoch."""
 
-    The vector holds a worker's parameter changes and optimizer state. Both are multiplied by the total weight of the
-    samples that the worker trained on.
+    epoch: int
+    indices: range
+
+
+class _Round(NamedTuple):
+    """What a task needs besides the broadcast, which holds the weights and then each vector in `slots`.
+
+    Attributes:
+        steps: The steps to take.
+        following: The steps of the next round, whose embedding rows the task lists.
+        rows: The embedding rows that the broadcast and the result cover, or None for the whole model.
+        slots: The names of the optimizer's floating-point vectors.
+        counts: The rest of the optimizer's state.
+        progress: The progress counters of the fit.
+        schedule: The state of the learning rate schedule.
     """
 
-    values: Array
-    step: StepVector
-    slots: dict[str, Array]
+    steps: _Steps
+    following: _Steps
+    rows: Array | None
+    slots: list[str]
+    counts: Mapping[str, Array]
+    progress: Mapping[str, Any]
+    schedule: Mapping[str, Any]
 
-    @classmethod
-    def from_flat_array(cls, layout: Layout, optimizer_state_names: list[str], values: Array) -> Self:
-        """Wrap a flat array, with views of its parameter changes and of each named optimizer state vector."""
-        head, m = StepVector.compute_buffer_length(layout), layout.num_trainable
-        step = StepVector.wrap_array(layout, values[:head])
-        return cls(
-            values, step, {n: values[head + i * m : head + (i + 1) * m] for i, n in enumerate(optimizer_state_names)}
-        )
-
-    @staticmethod
-    def length(layout: Layout, optimizer_state_names: list[str]) -> int:
-        """Return the length of the vector that a worker sends after its local steps.
-
-        The vector holds parameter changes, loss totals, optimizer state and a count of skipped steps.
-        """
-        return StepVector.compute_buffer_length(layout) + len(optimizer_state_names) * layout.num_trainable + 1
-
-
-def _list_float_optimizer_states(run: TrainState) -> list[str]:
-    """List the floating-point optimizer state vectors, which can be averaged."""
-    return sorted(name for name, slot in run.opt_state.items() if slot.dtype.kind == "f")
+    def split(self, layout: Layout, values: Array) -> list[Array]:
+        """Return views of the weights, of each optimizer vector, and of whatever follows them."""
+        return np.split(values, layout.size + layout.num_trainable * np.arange(len(self.slots) + 1))
 
 
 class DriverAveragingTrainer(StepRunner):
@@ -106,108 +108,169 @@ class DriverAveragingTrainer(StepRunner):
 
     In a round, each worker takes up to `period` steps independently. The driver then averages their weights and updates
     the global model. A round never crosses an epoch boundary. With plain SGD, a one-step round equals a synchronous
-    step.
+    step. Of sparse embedding tables, only the rows that the round looks up travel.
     """
 
     def __init__(
         self, rounds: LocalSgdConfig, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
     ) -> None:
-        self._rounds, self._loop, self._shards, self._backend, self._task = rounds, loop, shards, backend, task
-        run, layout = loop.run, loop.task.model.layout
-        self._outer = get_outer_optimizer_state(rounds.outer, run, layout.num_trainable)
-        self._slots = _list_float_optimizer_states(run)
-        nbytes = _LocalSgdUpdateVector.length(layout, self._slots) * run.params.itemsize
-        self._depth = choose_tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
-        self._pace, self._evaluation_pace = AdaptiveTimeout(rounds.timeout_s), AdaptiveTimeout(rounds.timeout_s)
+        self._rounds = rounds
+        self._loop = loop
+        self._shards = shards
+        self._backend = backend
+        self._task = task
+        run = loop.run
+        trainable = loop.task.model.layout.num_trainable
+        outer = get_outer_optimizer_state(rounds.outer, run, trainable)
+        slots = {name: slot for name, slot in sorted(without_average(run.opt_state).items()) if slot.dtype.kind == "f"}
+        self._state = AveragingRoundState(
+            run.params, run.params, outer, slots, trainable, select_average(run.opt_state)
+        )
+        self._pace = AdaptiveTimeout(rounds.timeout_s)
+        self._evaluation_pace = AdaptiveTimeout(rounds.timeout_s)
+        self._overhead = JobOverheadMonitor.for_rounds(rounds.period, len(shards.handles), backend.slots())
+        self._listed_rows: dict[_Steps, Array | None] = {}  # by the last job, for the next round
+        self._num_rounds = 0
 
     def step(self, epoch: int, index: int) -> StepResult:
-        loop, run = self._loop, self._loop.run
-        count = 1 if run.step < self._rounds.start_step else self._rounds.period
-        count = min(count, loop.task.steps_per_epoch - index)
+        loop = self._loop
+        run = loop.run
         started = time.perf_counter()
-        with ExitStack() as stack, loop.time_phase("job"):
-            params = stack.enter_context(self._backend.share(run.params))
-            slots = {n: stack.enter_context(self._backend.share(a)) for n, a in sorted(run.opt_state.items())}
-            state = {"run": run.get_progress_counters(), "schedule": run.schedule_state}
-            fn = functools.partial(
-                _run_local_steps_and_record_usage, self._task, params, slots, state, epoch, index, count
-            )
-            part = self._backend.tree_aggregate(self._shards, fn, PartialResult.add_in_place, self._depth, self._pace)
-        run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
-        with loop.time_phase("update"):
-            sums = self._apply_averaged_update(
-                _LocalSgdUpdateVector.from_flat_array(loop.task.model.layout, self._slots, part.vec), count
-            )
-        return StepResult(sums, part.metrics, part.profile, updates=count)
+        plan = self._plan_round(epoch, index)
+        steps = range(run.step, run.step + len(plan.steps.indices))
+        working = _select_rows(loop.task, plan.rows)
+        with self._state.restrict_to_embedding_rows(working) as state:
+            start = np.concatenate([state.shared, *state.slots.values()])
+            with loop.time_phase("job"), self._backend.share(start) as shared:
+                part = self._aggregate(functools.partial(_run_round, self._task, shared, plan), start.nbytes)
+            job_s = time.perf_counter() - started
+            with loop.time_phase("update"):
+                sums = self._apply_round(state, plan.split((working or loop.task.model).layout, part.vec), steps)
+        self._listed_rows = {plan.following: part.rows}
+        self._num_rounds += 1
+        run.record_job_usage(part.usage, job_s, kernels=part.kernels)
+        self._overhead.record_step_time(job_s, part.work_s, (loop.task.total_steps - run.step) // self._rounds.period)
+        return StepResult(sums, part.metrics, part.profile, updates=len(steps), changed=plan.rows)
 
     def evaluate(self, params: Array) -> Array:
         with self._backend.share(params) as weights:
             fn = functools.partial(evaluate_shard, self._task, weights)
-            part = self._backend.tree_aggregate(
-                self._shards, fn, PartialResult.add_in_place, self._depth, self._evaluation_pace
-            )
-            return part.metrics
+            return self._aggregate(fn, 0, self._evaluation_pace).metrics
 
-    def _apply_averaged_update(self, summed_update: _LocalSgdUpdateVector, num_steps: int) -> StepStats:
-        """Update the global model in place with the workers' mean weight change over `num_steps` local SGD steps."""
-        rounds, run, sums = self._rounds, self._loop.run, summed_update.step
-        weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
-        if sums.sample_weight_sum > 0:
-            lr = learning_rate(self._loop.task, run)
-            rounds.outer.step(
-                weights, weights + sums.average_gradient_in_place(), self._outer, lr, len(self._shards.handles)
-            )
-            statistics += sums.average_gradient_in_place(sums.batch_norm_sums)
-            for name, slot in summed_update.slots.items():
-                run.opt_state[name][...] = sums.average_gradient_in_place(slot) if rounds.average_slots else 0
-        if "t" in run.opt_state:
-            run.opt_state["t"] += num_steps if rounds.average_slots else 0
-        run.step += num_steps
-        run.skipped += int(summed_update.values[-1])
-        return StepStats(sums.loss, sums.sample_weight_sum, sums.num_rows, learning_rate(self._loop.task, run), 0.0)
+    def collect_epoch_metrics(self) -> dict[str, Any]:
+        record = {"rounds": self._num_rounds, "period": self._rounds.period}
+        self._num_rounds = 0
+        return record
+
+    def _aggregate(
+        self, fn: Callable[[ShardHandle], PartialResult], nbytes: int, pace: AdaptiveTimeout | None = None
+    ) -> PartialResult:
+        """Run one job, and sum its results of `nbytes` bytes each."""
+        depth = choose_tree_depth(len(self._shards.handles), nbytes, self._backend.max_result_bytes)
+        return self._backend.tree_aggregate(self._shards, fn, _add_results, depth, pace or self._pace)
+
+    def _plan_round(self, epoch: int, index: int) -> _Round:
+        task = self._loop.task
+        run = self._loop.run
+        steps = self._list_steps(run.step, epoch, index)
+        position = divmod(epoch * task.steps_per_epoch + steps.indices.stop, task.steps_per_epoch)
+        following = self._list_steps(run.step + len(steps.indices), *position)
+        rows = self._listed_rows.get(steps)
+        if rows is None and task.sparse_embeddings is not None:
+            rows = self._aggregate(functools.partial(_list_rows, self._task, steps), 0, AdaptiveTimeout()).rows
+        slots = list(self._state.slots)
+        counts = {name: slot for name, slot in without_average(run.opt_state).items() if name not in slots}
+        return _Round(steps, following, rows, slots, counts, run.get_progress_counters(), run.schedule_state)
+
+    def _list_steps(self, step: int, epoch: int, index: int) -> _Steps:
+        count = 1 if step < self._rounds.start_step else self._rounds.period
+        return _Steps(epoch, range(index, min(index + count, self._loop.task.steps_per_epoch)))
+
+    def _apply_round(self, state: AveragingRoundState, sums: list[Array], steps: range) -> StepStats:
+        """Update the global model in place from the workers' summed results, which `_Round.split` has divided."""
+        rounds = self._rounds
+        task = self._loop.task
+        run = self._loop.run
+        change, *slots, totals = sums
+        loss, weight, rows, skipped = totals.tolist()
+        lr = compute_mean_learning_rate(task, run, steps)
+        with state.track_moving_average(task, steps):
+            if weight > 0:
+                state.apply_mean_change(change / weight, rounds.outer, lr, len(self._shards.handles))
+                state.params[...] = state.shared
+                for slot, total in zip(state.slots.values(), slots, strict=True):
+                    slot[...] = total / weight if rounds.average_slots else 0
+        if "t" in run.opt_state and rounds.average_slots:
+            run.opt_state["t"] += len(steps)
+        run.step = steps.stop
+        run.skipped += int(skipped)
+        return StepStats(loss, weight, int(rows), lr, 0.0)
 
 
-def _run_local_steps_and_record_usage(*args: Any) -> PartialResult:
-    """Run one worker's local SGD steps, and return its weight changes together with its resource usage."""
-    return PartialResult.compute_and_measure_usage(args[-1].part, functools.partial(_run_local_sgd_steps, *args))
+def _select_rows(task: FitSpec, rows: Array | None) -> EmbeddingWorkingSet | None:
+    if rows is None or task.sparse_embeddings is None:
+        return None
+    return EmbeddingWorkingSet(task.model, task.sparse_embeddings, rows)
 
 
-def _run_local_sgd_steps(
-    task: BroadcastRef[FitSpec],
-    params: BroadcastRef[Array],
-    optimizer_state: Mapping[str, BroadcastRef[Array]],
-    state: Mapping[str, Any],
-    epoch: int,
-    first_step: int,
-    num_steps: int,
-    shard: ShardHandle,
+def _add_results(a: PartialResult, b: PartialResult) -> PartialResult:
+    rows = None if a.rows is None or b.rows is None else np.union1d(a.rows, b.rows)
+    return a.add_in_place(b)._replace(rows=rows)
+
+
+def _list_rows(task: BroadcastRef[FitSpec], steps: _Steps, shard: ShardHandle) -> PartialResult:
+    """Return a result that holds only the sparse embedding rows that a shard looks up in some steps."""
+    worker = get_cached_shard_worker(task.value, shard)
+    selections = (worker.prefetch_minibatches(steps.epoch, index) for index in steps.indices)
+    rows = [selection.rows for selection in selections if selection is not None]
+    return PartialResult(np.zeros(0), np.zeros(0), rows=np.unique(np.concatenate(rows)) if rows else None)
+
+
+def _run_round(
+    task: BroadcastRef[FitSpec], start: BroadcastRef[Array], plan: _Round, shard: ShardHandle
 ) -> PartialResult:
-    """Train a copy of the broadcast weights for `num_steps` steps on one data shard, and return the weight changes."""
-    spec, worker = task.value, get_cached_shard_worker(task.value, shard)
-    layout = spec.model.layout
-    run = TrainState(params.value.copy(), {name: shared.value.copy() for name, shared in optimizer_state.items()})
-    run.schedule_state = dict(state["schedule"])
-    run.restore_counters(state["run"])
-    sums, loss, weight, rows = StepVector.empty(layout, run.params.dtype), 0.0, 0.0, 0
-    metrics, data_s, profile = spec.metrics.create_accumulator(), 0.0, None
-    for i in range(first_step, first_step + num_steps):
-        part = worker.gradient(run.params, epoch, i, sums)
-        metrics += part.metrics
-        data_s += part.data_s
-        if profile is None:
-            profile = part.profile
-        elif part.profile is not None:
-            profile.merge(part.profile)
-        summary = apply_update(spec, run, sums)
-        loss, weight, rows = loss + summary.loss, weight + summary.weight, rows + summary.rows
-    names = _list_float_optimizer_states(run)
-    total = _LocalSgdUpdateVector.from_flat_array(
-        layout, names, np.empty(_LocalSgdUpdateVector.length(layout, names), run.params.dtype)
-    )
-    total.step.set_totals(loss, weight, rows)
-    np.subtract(run.params, params.value, out=total.step.gradient_and_buffer_sums)
-    total.step.gradient_and_buffer_sums[...] *= weight
-    for name, slot in total.slots.items():
-        np.multiply(run.opt_state[name], weight, out=slot)
-    total.values[-1] = run.skipped - state["run"]["skipped"]
-    return PartialResult(total.values, metrics, data_s, profile)
+    """Run one worker's round. The result also has its resource usage, and its embedding rows of the next round."""
+    train = functools.partial(_train_locally, task.value, start.value, plan, shard)
+    part = PartialResult.compute_and_measure_usage(shard.part, train)
+    return part._replace(rows=_list_rows(task, plan.following, shard).rows)
+
+
+def _train_locally(task: FitSpec, start: Array, plan: _Round, shard: ShardHandle) -> PartialResult:
+    """Train a copy of the broadcast state on one shard.
+
+    The result's vector holds the change of the weights and the new optimizer state, both times the sum of the sample
+    weights. The sums of the loss, the sample weights, the rows and the skipped steps follow.
+    """
+    started = time.perf_counter()
+    worker = get_cached_shard_worker(task, shard)
+    layout = task.model.layout
+    working = _select_rows(task, plan.rows)
+    params, *slots, _ = plan.split((working or task.model).layout, start)
+    opt_state = {n: _expand(working, slot, layout.num_trainable) for n, slot in zip(plan.slots, slots, strict=True)}
+    opt_state |= {name: count.copy() for name, count in plan.counts.items()}
+    run = TrainState(_expand(working, params, layout.size), opt_state, schedule_state=dict(plan.schedule))
+    run.restore_counters(plan.progress)
+    sums = StepVector.empty(layout, start.dtype) if working is None else None
+    totals = np.zeros(3)
+    total = PartialResult(np.zeros(0), task.metrics.create_accumulator())
+    epoch, indices = plan.steps
+    for index in indices:
+        part, gradient, _ = worker._compute_step_gradient(EmbeddingExchange(), run.params, epoch, index, sums)
+        stats = gradient.apply(task, run)
+        totals += stats.loss, stats.weight, stats.rows
+        total = total.add_in_place(part._replace(vec=total.vec))
+    ends = [run.params, *(opt_state[name] for name in plan.slots)]
+    ends = ends if working is None else [working.gather_from_full_vector(end) for end in ends]
+    ends[0] -= params
+    vec = np.concatenate([*ends, totals, [run.skipped - plan.progress["skipped"]]], dtype=start.dtype)
+    vec[: start.size] *= totals[1]
+    return total._replace(vec=vec, work_s=time.perf_counter() - started)
+
+
+def _expand(working: EmbeddingWorkingSet | None, values: Array, size: int) -> Array:
+    """Copy broadcast values into a new vector of the whole model. Embedding rows that the round never reads are 0."""
+    if working is None:
+        return values.copy()
+    whole = np.zeros(size, values.dtype)
+    working.scatter_into_full_vector(values, whole)
+    return whole

@@ -1,9 +1,10 @@
-"""Sparse weight averaging for local SGD: only embedding rows changed since the last average are exchanged."""
+"""The end of a round of local SGD. Of sparse embedding tables, it covers only the rows that the round changed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -11,9 +12,12 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
 from sparkdl.nn import Model
-from sparkdl.train.sparse._exchange import EmbeddingExchange
+from sparkdl.optim import OuterOptimizer
+from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
+from sparkdl.train.update import learning_rate_at
+from sparkdl.train.weight_average import update_average
 
 __all__ = ["AveragingRoundState", "ChangedEmbeddingRowTracker"]
 
@@ -27,6 +31,7 @@ class AveragingRoundState(NamedTuple):
         outer: State of the optimizer that is applied to the averaged weights.
         slots: State of the local optimizer.
         trainable: Number of leading entries that are trainable; buffers follow.
+        average: State of the moving average of the global parameters.
     """
 
     params: Array
@@ -34,31 +39,57 @@ class AveragingRoundState(NamedTuple):
     outer: Mapping[str, Array]
     slots: Mapping[str, Array]
     trainable: int
+    average: Mapping[str, Array] = {}
+
+    def apply_mean_change(self, change: Array, outer: OuterOptimizer, lr: float, replicas: int) -> None:
+        """Update the global weights from the workers' mean change, and restart the local ones from them, in place.
+
+        With the default `outer`, the new weights are the plain mean. Buffers always are.
+        """
+        m = self.trainable
+        mean = self.shared[:m] + change[:m]
+        outer.step(self.shared[:m], mean, dict(self.outer), lr, replicas)
+        self.shared[m:] += change[m:]
+        self.params[:m] = self.shared[:m]
+
+    def track_moving_average(self, task: FitSpec, steps: range) -> AbstractContextManager[None]:
+        """Return a context that updates the moving average around the change of the global weights in a round."""
+        return update_average(self.average, self.shared, steps.start, task.training.ema_decay, steps=len(steps))
 
     def list_parameter_vectors(self) -> list[Array]:
         """List the local weights, the global weights and all optimizer state vectors except step counters."""
-        slots = [slot for state in (self.outer, self.slots) for name, slot in state.items() if name != "t"]
+        states = self.outer, self.slots, self.average
+        slots = [slot for state in states for name, slot in state.items() if name != "t"]
         return [self.params, self.shared, *slots]
 
     @contextmanager
-    def restrict_to_embedding_rows(self, working: EmbeddingWorkingSet) -> Iterator[AveragingRoundState]:
+    def restrict_to_embedding_rows(self, working: EmbeddingWorkingSet | None) -> Iterator[AveragingRoundState]:
         """Yield a copy of the weights and optimizer state with only the embedding rows selected by `working`.
 
-        Changes to the copy are written back when the context exits.
+        Changes to the copy are written back when the context exits. If `working` is None, yield the whole state.
         """
+        if working is None:
+            yield self
+            return
         part = AveragingRoundState(
             working.gather_from_full_vector(self.params),
             working.gather_from_full_vector(self.shared),
-            working._gather_state(self.outer),
-            working._gather_state(self.slots),
+            working.gather_state(self.outer),
+            working.gather_state(self.slots),
             working.layout.num_trainable,
+            working.gather_state(self.average),
         )
         yield part
         for own, whole in zip(part.list_parameter_vectors(), self.list_parameter_vectors(), strict=True):
             working.scatter_into_full_vector(own, whole)
 
 
-class ChangedEmbeddingRowTracker(EmbeddingExchange):
+def compute_mean_learning_rate(task: FitSpec, run: TrainState, steps: range) -> float:
+    """Return the mean of the scheduled learning rates of a round's steps."""
+    return fmean(learning_rate_at(task, step, run.schedule_state) for step in steps)
+
+
+class ChangedEmbeddingRowTracker:
     """Tracks the embedding rows that this worker modified since the workers last averaged their weights.
 
     All other rows are equal on every worker, so averaging only the modified rows equals a full average. Any momentum on
@@ -66,12 +97,8 @@ class ChangedEmbeddingRowTracker(EmbeddingExchange):
     """
 
     def __init__(self, model: Model, tables: SparseEmbeddings, params: Array, shared: Array) -> None:
-        self._empty = EmbeddingWorkingSet._without_rows(model, tables)
+        self._empty = EmbeddingWorkingSet.without_rows(model, tables)
         self._own = self._empty.union_with_rows([_find_differing_embedding_rows(model, tables, params, shared)])
-
-    def pull_rows(self, needed: EmbeddingWorkingSet) -> tuple[EmbeddingWorkingSet, None]:
-        self.add(needed)
-        return needed, None
 
     def add(self, working: EmbeddingWorkingSet) -> None:
         """Record the embedding rows that a training step modified."""

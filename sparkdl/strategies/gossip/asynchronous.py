@@ -2,32 +2,31 @@
 
 from __future__ import annotations
 
-import threading
+import math
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+import numpy as np
+
 from sparkdl._typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, Transport
-from sparkdl.comm.gossip import (
-    BipartitePairing,
-    consensus_distance,
-    notify_averaging_done,
-    request_average,
-    serve_averaging_request,
-)
+from sparkdl.comm.gossip import BipartitePairing, notify_averaging_done
+from sparkdl.comm.gossip.pairwise import DONE, REQUEST
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer, ServiceThread
-from sparkdl.train import PartialResult, StepStats, StepVector, apply_update
+from sparkdl.strategies._local_steps import ReplicaSteps, needs_shared_optimizer_state
+from sparkdl.strategies.gossip._replica import NO_ROWS, TAG, Replica
+from sparkdl.train import PartialResult, StepResult, StepStats, StepVector
 
 __all__ = ["AsyncGossipTrainer"]
 
 
-class AsyncGossipTrainer(AsyncWorkerTrainer):
+class AsyncGossipTrainer(ReplicaSteps, AsyncWorkerTrainer):
     """Runs asynchronous decentralized SGD (AD-PSGD) on one rank, averaging its weights with random peers.
 
     Each gradient is computed on a copy of the weights, because a peer may change them during the computation.
@@ -35,18 +34,22 @@ class AsyncGossipTrainer(AsyncWorkerTrainer):
 
     def __init__(self, period: int, pairs: BipartitePairing, context: WorkerContext) -> None:
         super().__init__(context)
-        run, rank, size = context.run, context.comm.rank, context.comm.size
-        self._period, self._pairs = period, pairs
+        rank = context.comm.rank
+        size = context.comm.size
+        self._period = period
+        self._pairs = pairs
         self._reducer = create_reducer("auto", context)
-        self._sums = StepVector.empty(context.task.model.layout, run.params.dtype)
-        self._lock = threading.Lock()
+        self._sums = StepVector.empty(context.task.model.layout, context.run.params.dtype)
+        hops = 2 * math.ceil(math.log2(size))  # random pairs may meet again before they meet others
+        self._replica = Replica(context, self.allreduce, needs_shared_optimizer_state(context.task), hops)
         self._updates = self._sent = 0
-        self._active, self._passive = pairs.initiates_exchanges(rank), list(pairs.peers(rank, size))
+        self._active = pairs.initiates_exchanges(rank)
+        self._peers = list(pairs.peers(rank, size))
         context.restore_rank_state(self.per_rank_state())  # otherwise start from the mean in run.params
         self._pair_comm: MeteredTransport | None = None
         self._answering: ServiceThread | None = None
         if size > 1:
-            peers = tuple(self._passive) if self._active else ()
+            peers = tuple(self._peers) if self._active else ()
             self._pair_comm = MeteredTransport(context.new_group("pairs", [GroupMembership(rank, size, peers)])[0])
         if self._pair_comm is not None and not self._active:
             self._answering = ServiceThread(self._serve_requests, self._pair_comm, "answers")
@@ -54,42 +57,40 @@ class AsyncGossipTrainer(AsyncWorkerTrainer):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
+    def step(self, epoch: int, index: int) -> StepResult:
+        result = super().step(epoch, index)
+        return result._replace(changed=NO_ROWS) if self._replica.is_sparse else result  # the mean marks the rows
+
     def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
-        context, started = self.context, time.perf_counter()
-        with self._lock:
-            params = context.run.params.copy()
-        part = context.worker.gradient(params, epoch, index, self._sums)
-        with self._lock:
-            summary = apply_update(context.task, context.run, self._sums)
+        context = self.context
+        replica = self._replica
+        started = time.perf_counter()
+        with replica.lock:
+            params = context.run.params if replica.is_sparse else context.run.params.copy()  # `pull_rows` copies
+        part, gradient, _ = context.worker._compute_step_gradient(replica, params, epoch, index, self._sums)
+        summary = replica.apply(gradient)
         self._updates += 1
         exposed_s = self._average_with_peer() if self._updates % self._period == 0 else 0.0
         context.record_time_breakdown(started, part.data_s, exposed_s)
         return part, summary
 
     def parameters(self) -> Array:
-        """The mean of all workers' weights."""
-        mean: Array = self.context.run.params.copy()  # no exchange runs during a collective
-        self.allreduce(mean)
-        mean /= self.context.comm.size
-        return mean
-
-    def reports_skipped_updates(self) -> bool:
-        return True
+        """Return the mean of all workers' weights."""
+        return self._replica.compute_mean()  # no exchange runs during a collective
 
     def per_rank_state(self) -> Mapping[str, Array]:
-        slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
-        return {"params": self.context.run.params, **slots}
+        return self._replica.get_state_arrays()
 
     def get_recovery_state(self) -> Mapping[str, Array]:
-        with self._lock:
+        with self._replica.lock:
             return {name: array.copy() for name, array in self.per_rank_state().items()}
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
-        distance = consensus_distance(self.context.comm, self.context.run.params)
         sent = 0 if self._pair_comm is None else self._pair_comm.sent_bytes
         metrics = super().collect_epoch_metrics() | {
-            "consensus_distance": distance,
+            "consensus_distance": self._replica.measure_consensus_distance(self.parameters()),
             "sent_mb": (sent - self._sent) / 1e6,
+            "period": int(self._period),
         }
         self._sent = sent
         return metrics
@@ -99,7 +100,7 @@ class AsyncGossipTrainer(AsyncWorkerTrainer):
             self._pair_comm.abort(f"{type(error).__name__}: {error}")
         if self._pair_comm is not None and self._active:
             with suppress(CommError), self._pair_comm:  # the rank that failed has reported it
-                for passive in self._passive:
+                for passive in self._peers:
                     notify_averaging_done(self._pair_comm, passive)
         if self._answering is not None:
             self._answering.close()
@@ -110,20 +111,27 @@ class AsyncGossipTrainer(AsyncWorkerTrainer):
 
         Only even ranks start an exchange. On odd ranks, this method does nothing.
         """
-        if not self._active or not self._passive or self._pair_comm is None:
+        if not self._active or not self._peers or self._pair_comm is None:
             return 0.0
-        started, turn = time.perf_counter(), self._updates // self._period
+        started = time.perf_counter()
+        turn = self._updates // self._period
         passive = self._pairs.draw_partner(turn, self.context.comm.rank, self.context.comm.size)
         assert passive is not None
-        request_average(self._pair_comm, passive, self.context.run.params, self._lock)
+        self._pair_comm.isend(passive, TAG, np.array([REQUEST])).wait()
+        self._replica.mix(self._pair_comm, [passive], {passive: 0.5})
+        # The passive rank must have finished too before this rank may enter a collective.
+        self._pair_comm.recv(passive, TAG, np.empty(1, np.int64))
         return time.perf_counter() - started
 
     def _serve_requests(self, transport: Transport) -> None:
         """Answer other ranks' requests to average model weights, until all requesting ranks have disconnected."""
-        present = list(self._passive)
+        present = list(self._peers)
         while present:
             rank = transport.wait_any(present)
             assert rank is not None
             present.remove(rank)
-            if serve_averaging_request(transport, rank, self.context.run.params, self._lock):
+            transport.recv(rank, TAG, request := np.empty(1, np.int64))
+            if request[0] != DONE:
+                self._replica.mix(transport, [rank], {rank: 0.5})
+                transport.isend(rank, TAG, request).wait()
                 present.append(rank)  # round-robin for fairness

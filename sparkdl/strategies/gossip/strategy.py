@@ -6,6 +6,7 @@ et al. 2019 (compressed: CHOCO, arXiv:1902.00340).
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -22,42 +23,60 @@ from sparkdl.comm.gossip import (
     Topology,
     check_topology,
     compressed_gossip_average,
-    consensus_distance,
     gossip_average,
     init_compressed_gossip_state,
+    mixing_matrix,
+    mixing_weights,
     push_sum_average,
 )
 from sparkdl.comm.transport.metered import MeteredTransport
+from sparkdl.data.rules import get_rules
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import create_reducer, export_compressor_states, restore_compressor_states
 from sparkdl.errors import ConfigError
-from sparkdl.fields import COUNT, NATURAL, Interval
+from sparkdl.fields import COUNT, NATURAL, Interval, derive_if_omitted, is_omitted
+from sparkdl.strategies._advice import Remedy
+from sparkdl.strategies._local_steps import (
+    MUON_VECTORS,
+    ReplicaSteps,
+    derive_period,
+    needs_shared_optimizer_state,
+    warn_of_drift,
+)
 from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.compatibility import check_compatibility
+from sparkdl.strategies.gossip._replica import NO_ROWS, Replica
 from sparkdl.strategies.gossip.asynchronous import AsyncGossipTrainer
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import FitSpec, StepResult, StepVector, TrainState, apply_update
+from sparkdl.train import FitSpec, StepResult, StepVector, TrainState
+from sparkdl.train.read_ahead import read_ahead
 
 __all__ = ["Gossip"]
 
 LOOK_AHEAD = 64  # steps of a changing topology that are checked before the launch
+MAX_HOPS = 16  # exchanges for which a change of an embedding row spreads
+EVEN = 0.5  # a change has spread once the norm of the ranks' deviations is this fraction of an even share
 
 
+@derive_if_omitted("period")
 @dataclass(frozen=True)
 class Gossip(PeerStrategy):
     """Average each worker's weights with its neighbors in a communication graph (decentralized SGD).
 
-    The trained model is the mean over all workers. Optimizer state stays local. The history records
-    `consensus_distance`, the root mean square distance of the workers from their mean. After a failure, surviving
-    workers keep their weights and a replacement starts from their mean; if the worker count changes, all workers do.
+    The trained model is the mean over all workers. Muon's state is averaged with the weights, and other optimizers'
+    state stays local. Of sparse embedding tables, only recently changed rows are exchanged. `push_sum` and `compressor`
+    exchange the whole weights and nothing else. The history records `consensus_distance`, the root mean square distance
+    of the workers from their mean. After a failure, surviving workers keep their weights and a replacement starts from
+    their mean; if the worker count changes, all workers do.
 
     Args:
         topology: The communication graph, from `sparkdl.comm.gossip`.
         order: "adapt_then_combine" applies the update before mixing. "combine_then_adapt" mixes between computing the
             gradient and applying it.
         push_sum: Use stochastic gradient push, which unbalanced directed graphs require.
-        period: Local steps between two exchanges.
+        period: Local steps between two exchanges. If omitted with Muon, it follows from the numbers of workers and
+            updates.
         compressor: Compressor for weight changes (CHOCO-SGD). Requires a static topology.
         rate: Consensus step size of compressed gossip.
         listen: Steps between checks for a stop request.
@@ -90,6 +109,8 @@ class Gossip(PeerStrategy):
             task: The model, data description and hyperparameters of the fit.
             workers: Total number of ranks.
         """
+        if get_rules(task.info.spec).adapts_local_steps:
+            warn_of_drift(task, workers, self._choose_period(task, workers), _derive_gossip_period(task, workers))
         if self.asynchronous:
             return
         steps = range(1 if self.topology.static else LOOK_AHEAD)
@@ -100,12 +121,21 @@ class Gossip(PeerStrategy):
 
     @property
     def _traits(self) -> StrategyTraits:
-        return super()._traits._replace(is_resizable=True, exchange="rare", state="replicated")
+        return super()._traits._replace(
+            is_resizable=True, has_local_updates=True, exchange="rare", state="replicated", simulate=self._simulate_fit
+        )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
+        return self._simulate(self.period, vectors=1)
+
+    def _simulate_fit(self, task: FitSpec, workers: int) -> simulate.SimulatedStrategy:
+        vectors = MUON_VECTORS if self._mixes_optimizer_state(task) else 1
+        return self._simulate(self._choose_period(task, workers), vectors)
+
+    def _simulate(self, period: int, vectors: int) -> simulate.SimulatedStrategy:
         if self.asynchronous:
-            return simulate.SimulatedAsyncGossip(BipartitePairing(self.seed), self.period)
-        return simulate.SimulatedGossip(self.topology, self.period, self.compressor, self.listen)
+            return simulate.SimulatedAsyncGossip(BipartitePairing(self.seed), period, vectors=vectors)
+        return simulate.SimulatedGossip(self.topology, period, self.compressor, self.listen, vectors=vectors)
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
         # The survivors keep their weights, and the replacement worker starts from their mean.
@@ -116,14 +146,42 @@ class Gossip(PeerStrategy):
         return True
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
-        return (
-            AsyncGossipTrainer(self.period, BipartitePairing(self.seed), context)
-            if self.asynchronous
-            else _GossipTrainer(self, context)
-        )
+        if not self.asynchronous:
+            return _GossipTrainer(self, context)
+        period = self._choose_period(context.task, context.comm.size)
+        return AsyncGossipTrainer(period, BipartitePairing(self.seed), context)
+
+    @property
+    def _is_plain(self) -> bool:
+        return not self.push_sum and self.compressor == Uncompressed()
+
+    def _mixes_optimizer_state(self, task: FitSpec) -> bool:
+        return self._is_plain and needs_shared_optimizer_state(task)
+
+    def _choose_period(self, task: FitSpec, workers: int) -> int:
+        is_derived = is_omitted(self.period) and self._mixes_optimizer_state(task)
+        return _derive_gossip_period(task, workers) if is_derived else self.period
+
+    def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
+        return [Remedy(f"strategy.period = {2 * self._choose_period(task, workers)}", 0.5)]
 
 
-class _GossipTrainer(WorkerSteps):
+def _derive_gossip_period(task: FitSpec, workers: int) -> int:
+    """Return the period at which gossip mixes as fast as averaging does. The mean takes log2(workers) exchanges."""
+    return math.ceil(derive_period(task, workers) / max(1.0, math.log2(workers)))
+
+
+def _count_hops(topology: Topology, size: int) -> int:
+    """Return after how many exchanges a change on one rank has spread almost evenly over all ranks."""
+    shares = np.eye(1, size)[0]
+    for hops in range(MAX_HOPS):
+        if np.linalg.norm(shares - 1 / size) <= EVEN / size:
+            return hops
+        shares = mixing_matrix(topology, size, hops) @ shares
+    return MAX_HOPS
+
+
+class _GossipTrainer(ReplicaSteps):
     """Runs synchronous decentralized SGD on one rank, averaging its parameters with those of its neighbors.
 
     With the push-sum algorithm, each rank also tracks a scalar that corrects the bias of uneven averaging. `run.params`
@@ -132,12 +190,17 @@ class _GossipTrainer(WorkerSteps):
 
     def __init__(self, strategy: Gossip, context: WorkerContext) -> None:
         super().__init__(context)
+        task = context.task
         run = context.run
-        layout = context.task.model.layout
+        layout = task.model.layout
         self._strategy = strategy
+        self._period = strategy._choose_period(task, context.comm.size)
         self._meter = MeteredTransport(context.comm)
         self._reducer = create_reducer("auto", context)
         self._sums = StepVector.empty(layout, run.params.dtype)
+        is_sparse = strategy._is_plain and task.sparse_embeddings is not None
+        hops = _count_hops(strategy.topology, context.comm.size) if is_sparse else None
+        self._replica = Replica(context, self.allreduce, strategy._mixes_optimizer_state(task), hops)
         self._weight = np.ones(1)
         self._memory: dict[str, Array] = {}
         if strategy.compressor != Uncompressed():
@@ -155,14 +218,16 @@ class _GossipTrainer(WorkerSteps):
         run = self.context.run
         strategy = self._strategy
         started = time.perf_counter()
-        part = context.worker.gradient(run.params, epoch, index, self._sums)
-        due = (run.step + 1) % strategy.period == 0
+        read_s = read_ahead(context.worker, epoch, index)
+        exchange = self._replica if self._replica.is_sparse else None
+        part, gradient, _ = context.worker._compute_step_gradient(exchange, run.params, epoch, index, self._sums)
+        due = (run.step + 1) % self._period == 0
         exposed_s = 0.0
         if due and strategy.order == "combine_then_adapt":
             exposed_s += self._average_with_neighbors()
         if strategy.push_sum:
             run.params *= float(self._weight[0])  # x = w z
-        summary = apply_update(context.task, run, self._sums)
+        summary = self._replica.apply(gradient)
         if strategy.push_sum:
             run.params /= float(self._weight[0])
         if due and strategy.order == "adapt_then_combine":
@@ -171,18 +236,14 @@ class _GossipTrainer(WorkerSteps):
             wait_started = time.perf_counter()
             self.sync_stop_decision()
             exposed_s += time.perf_counter() - wait_started
-        context.record_time_breakdown(started, part.data_s, exposed_s)
-        return StepResult(summary._replace(rows=context.task.count_rows_in_step(index)), part.metrics, part.profile)
+        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
+        summary = summary._replace(rows=context.task.count_rows_in_step(index))
+        changed = NO_ROWS if self._replica.is_sparse else None  # the mean marks the rows
+        return StepResult(summary, part.metrics, part.profile, changed=changed)
 
     def parameters(self) -> Array:
         """Return the mean of all workers' parameters, weighted by their bias-correction scalars if push-sum is on."""
-        mean: Array = self.context.run.params * float(self._weight[0])
-        self.allreduce(mean)
-        mean /= self.context.comm.size
-        return mean
-
-    def reports_skipped_updates(self) -> bool:
-        return True
+        return self._replica.compute_mean(float(self._weight[0]))
 
     def per_rank_state(self) -> Mapping[str, Array]:
         return self._get_local_state_arrays() | export_compressor_states([self._memory])
@@ -191,32 +252,40 @@ class _GossipTrainer(WorkerSteps):
         return self.per_rank_state()
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
-        distance = consensus_distance(self.context.comm, self.context.run.params)
-        sent, self._sent = self._meter.sent_bytes - self._sent, self._meter.sent_bytes
-        return super().collect_epoch_metrics() | {"consensus_distance": distance, "sent_mb": sent / 1e6}
+        metrics = super().collect_epoch_metrics() | {
+            "consensus_distance": self._replica.measure_consensus_distance(self.parameters()),
+            "sent_mb": (self._meter.sent_bytes - self._sent) / 1e6,
+            "period": int(self._period),
+        }
+        self._sent = self._meter.sent_bytes
+        return metrics
 
     def _get_local_state_arrays(self) -> dict[str, Array]:
-        """Return this rank's parameters, optimizer state and gossip bias-correction scalar (push-sum) by name."""
-        slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
-        return {"params": self.context.run.params, "weight": self._weight, **slots}
+        """Return this rank's replica and its gossip bias-correction scalar (push-sum) by name."""
+        return self._replica.get_state_arrays() | {"weight": self._weight}
 
     def _average_with_neighbors(self) -> float:
         """Average this rank's weights with its neighbors in place, and return the elapsed seconds."""
         strategy = self._strategy
+        topology = strategy.topology
         run = self.context.run
+        t = self._meter
         started = time.perf_counter()
-        turn = run.step // strategy.period  # the same on all ranks, before an update as after it
+        turn = run.step // self._period  # the same on all ranks, before an update as after it
         if strategy.push_sum:
             run.params *= float(self._weight[0])
-            self._weight[0] = push_sum_average(self._meter, strategy.topology, run.params, float(self._weight[0]), turn)
+            self._weight[0] = push_sum_average(t, topology, run.params, float(self._weight[0]), turn)
             run.params /= float(self._weight[0])
         elif self._memory:
             seed = self.context.task.training.seed
-            state = self._memory
-            rate = strategy.rate
             compressed_gossip_average(
-                self._meter, strategy.topology, strategy.compressor, run.params, state, seed, turn, rate
+                t, topology, strategy.compressor, run.params, self._memory, seed, turn, strategy.rate
             )
+        elif self._replica.is_sparse:
+            targets, sources = topology(turn, t.rank, t.size)
+            weights = mixing_weights(topology, turn, t.rank, t.size).sources
+            self._replica.mix(t, targets, dict(zip(sources, weights, strict=True)))
         else:
-            gossip_average(self._meter, strategy.topology, run.params, turn)
+            for vec in self._replica.vectors:
+                gossip_average(t, topology, vec, turn)
         return time.perf_counter() - started

@@ -20,6 +20,7 @@ from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
+from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.multi_site.mirror import CrossSiteWeightShard
 from sparkdl.strategies.parameter_server import ParameterServer
 from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
@@ -60,6 +61,10 @@ class MultiSite(PeerStrategy):
             raise ConfigError(
                 f'strategy.hosts must list host name globs or subnets like "10.0.1.0/24": {error}.'
             ) from None
+
+    @property
+    def _traits(self) -> StrategyTraits:
+        return super()._traits._replace(has_local_updates=True)
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         return _MultiSiteTrainer(self, context, self._assign_sites(context.comm))

@@ -16,7 +16,7 @@ from sparkdl.optim.clip import norm
 from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.slices import ServerSettings
 from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepStats, StepVector
-from sparkdl.train.sparse._exchange import EmbeddingExchange, StepGradient
+from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.update import check_finite_or_record_skip, learning_rate
 
 __all__ = ["GradientPusher"]

@@ -149,8 +149,9 @@ class ParameterServer(PeerStrategy):
     @property
     def _traits(self) -> StrategyTraits:
         if self._is_on_driver:  # the planner's cost model knows nothing of slow or lost workers
-            return super()._traits._replace(state="driver", check_backend=check_backend)
-        return super()._traits._replace(is_resizable=True)
+            return super()._traits._replace(state="driver", check_backend=check_backend, has_local_updates=self.elastic)
+        is_exact = self.is_bulk_synchronous and self.update_on == "servers" and not self.backup
+        return super()._traits._replace(is_resizable=True, has_local_updates=not is_exact)
 
     @property
     def _is_on_driver(self) -> bool:

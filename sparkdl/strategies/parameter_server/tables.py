@@ -48,7 +48,7 @@ class RowWiseSharding(ContiguousSharding):
         task = context.task
         assert task.sparse_embeddings is not None
         self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, settings.servers, divided=True)
-        self.nothing = EmbeddingWorkingSet._without_rows(task.model, task.sparse_embeddings)
+        self.nothing = EmbeddingWorkingSet.without_rows(task.model, task.sparse_embeddings)
         self.whole = replace(self.nothing, rows=np.arange(task.sparse_embeddings.table_row_boundaries[-1]))
 
     @staticmethod
@@ -240,10 +240,10 @@ class EmbeddingServerShard(ShardState):
             return
         working = self._held.union_with_rows([numbers])
         params = working.gather_from_full_vector(self.params)
-        slots = working._gather_state(self.slots)
+        slots = working.gather_state(self.slots)
         self._update_of(params, slots, working.layout.trainable_segments)(mean, factor, step)
         working.scatter_into_full_vector(params, self.params)
-        working._scatter_state(slots, self.slots)
+        working.scatter_state(slots, self.slots)
 
 
 class EmbeddingServer(Server):

@@ -25,7 +25,6 @@ from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, select_and_strip_prefix, to_safetensors
-from sparkdl.train._averaging import without_average
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.checkpoint._deprecated import accept_config_hash
 from sparkdl.train.checkpoint.incremental import CheckpointDelta, LastFullCheckpoint, hash_callback_arrays
@@ -41,6 +40,7 @@ from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder
 from sparkdl.train.checkpoint.warm_start import check_parameter_shapes
 from sparkdl.train.history import History
 from sparkdl.train.state import StateSnapshot, TrainState, split_arrays_from_state
+from sparkdl.train.weight_average import without_average
 
 __all__ = ["CheckpointManager"]
 

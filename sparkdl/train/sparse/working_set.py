@@ -19,7 +19,6 @@ from sparkdl._typing import Array
 from sparkdl.nn import Layout, Model
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.optim.clip import norm
-from sparkdl.train._averaging import update_average
 from sparkdl.train.config import FitSpec
 from sparkdl.train.sparse.bag_lookups import find_used_embedding_rows, remap_embedding_indices
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
@@ -27,6 +26,7 @@ from sparkdl.train.state import TrainState
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
 from sparkdl.train.update import ParameterShard, StepStats, apply_update, get_optimizer_at, prepare_optimizer_step
+from sparkdl.train.weight_average import update_average
 
 __all__ = ["EmbeddingWorkingSet"]
 
@@ -63,7 +63,13 @@ class EmbeddingWorkingSet:
         )
 
     @classmethod
-    def _without_rows(cls, whole: Model, tables: SparseEmbeddings) -> EmbeddingWorkingSet:
+    def without_rows(cls, whole: Model, tables: SparseEmbeddings) -> EmbeddingWorkingSet:
+        """Build a reduced model that has only the non-embedding parameters.
+
+        Args:
+            whole: The full model.
+            tables: The model's sparsely updated embedding tables.
+        """
         return cls(whole, tables, np.empty(0, np.int64))
 
     def union_with_rows(self, rows: Sequence[Array]) -> EmbeddingWorkingSet:
@@ -134,11 +140,24 @@ class EmbeddingWorkingSet:
         for local, full, rows in self._iter_reduced_and_full_views(own, whole):
             full[... if rows is None else rows] = local
 
-    def _gather_state(self, state: Mapping[str, Array]) -> dict[str, Array]:
-        """Apply `gather_from_full_vector` to an optimizer state. Its step count "t" is shared instead."""
+    def gather_state(self, state: Mapping[str, Array]) -> dict[str, Array]:
+        """Apply `gather_from_full_vector` to an optimizer state. Its step count "t" is shared instead.
+
+        Args:
+            state: Vectors of the full model, by name.
+
+        Returns:
+            The vectors of the reduced model.
+        """
         return {name: slot if name == "t" else self.gather_from_full_vector(slot) for name, slot in state.items()}
 
-    def _scatter_state(self, own: Mapping[str, Array], state: Mapping[str, Array]) -> None:
+    def scatter_state(self, own: Mapping[str, Array], state: Mapping[str, Array]) -> None:
+        """Apply `scatter_into_full_vector` to an optimizer state, in place.
+
+        Args:
+            own: The result of `gather_state`.
+            state: Vectors of the full model, by name.
+        """
         for name in state.keys() - {"t"}:
             self.scatter_into_full_vector(own[name], state[name])
 
@@ -171,12 +190,12 @@ class EmbeddingWorkingSet:
                 task, run, sums, own=replace(own, step=partial(self._run_optimizer_in_place, task, run))
             )
         run.params = self.gather_from_full_vector(params) if taken is None else taken
-        run.opt_state = self._gather_state(slots)
+        run.opt_state = self.gather_state(slots)
         try:
             return apply_update(task, run, sums, own=own)
         finally:
             self.scatter_into_full_vector(run.params, params)
-            self._scatter_state(run.opt_state, slots)
+            self.scatter_state(run.opt_state, slots)
             run.params = params
             run.opt_state = slots
 

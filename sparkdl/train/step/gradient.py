@@ -24,7 +24,7 @@ from sparkdl.nn.model import Objective
 from sparkdl.resources import available_cpus
 from sparkdl.train.config import FitSpec
 from sparkdl.train.profiling.profile import Profile
-from sparkdl.train.sparse._exchange import EmbeddingExchange, StepGradient
+from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step import allocator
 from sparkdl.train.step.category_dropout import CategoryDropout
@@ -128,7 +128,8 @@ class ShardWorker:
         self._targets: Array | None = None  # cached teacher predictions (rows, ...); NaN until computed
         self._category_dropout = CategoryDropout(task.info, task.training.seed)
         self.exchange = CommunicationHooks()
-        self.threads = MinibatchThreadPool(get_worker_core_count() if share is None else 1)
+        is_divisible = share is None and not task.model.loss._compared_rows  # threads would split its groups
+        self.threads = MinibatchThreadPool(get_worker_core_count() if is_divisible else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
         self._prefetched: Sequence[_Batch] = ()  # set by `prefetch_minibatches`
         self._prefetch_s = 0.0

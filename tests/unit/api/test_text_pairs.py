@@ -245,8 +245,8 @@ def test_a_configuration_file_needs_no_label(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"strategy": "model_averaging"}, "InBatchContrastive.*ModelAveraging"),
-        ({"strategy": "parameter_server"}, "InBatchContrastive.*ParameterServer"),
+        ({"strategy": "gossip", "training": {"virtual_workers": 4}}, "InBatchContrastive.*Gossip"),
+        ({"strategy": "model_parallel"}, "InBatchContrastive.*ModelParallel"),
         ({"strategy": "lbfgs"}, "InBatchContrastive.*LBFGS"),
         ({"training": {"microbatch_size": 4}}, "microbatch_size = 4"),
         ({"training": {"batch_size": 32, "virtual_workers": 2}}, "virtual_workers = 4; got 2"),

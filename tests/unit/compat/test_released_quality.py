@@ -24,9 +24,6 @@ FILES = [json.loads(path.read_text()) for path in GOLDEN.glob("*/quality.json")]
 FILES.sort(key=lambda file: tuple(map(int, file["version"].split("."))))
 RECORDS = {file["version"]: file["programs"] for file in FILES}
 LATEST = FILES[-1]["programs"]
-# The releases that are known to be better, as docs/upgrading.md says. The other releases still bound the error.
-# A code with under 10 training rows has no embedding in a column that is also read as a number, which costs 9 % here.
-BETTER_RELEASES = {"ids_as_digit_strings": ["0.2.0"]}
 
 
 def compute_spread(name):
@@ -53,7 +50,7 @@ def list_better_releases(name, error):
 def test_program_is_no_worse_than_in_any_release(name, spark):
     error, outcome = run_program(name)
     assert math.isfinite(error)
-    assert list_better_releases(name, error) == BETTER_RELEASES.get(name, []), f"the error is {error:.4g}"
+    assert list_better_releases(name, error) == [], f"the error is {error:.4g}"
     assert quality.describe_outputs(outcome, spark) == LATEST[name]["outputs"]
 
 

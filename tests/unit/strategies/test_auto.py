@@ -177,7 +177,7 @@ def test_default_worker_count_covers_one_model_replica() -> None:
 
 @pytest.mark.parametrize(
     ("job_s", "work_s", "left", "warns"),
-    [(0.11, 0.01, 1000, True), (0.11, 0.01, 100, False), (0.11, 0.05, 10_000, False), (2.0, 1.95, 10_000, False)],
+    [(0.11, 0.01, 1000, True), (0.11, 0.01, 100, False), (0.11, 0.06, 10_000, False), (2.0, 1.95, 10_000, False)],
 )
 def test_warning_is_logged_when_job_overhead_dominates(
     job_s: float, work_s: float, left: int, warns: bool, caplog: pytest.LogCaptureFixture

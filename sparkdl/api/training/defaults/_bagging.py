@@ -1,10 +1,10 @@
-"""Version 4 of the defaults: on a small table, the "tabular" network is a bagged ensemble."""
+"""Version 4 of the defaults: on a small table, the "tabular" network is a bagged ensemble, trained with Muon."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 
 from sparkdl.api.training.defaults._large_batch import MANY_ROWS
 from sparkdl.data import DataInfo
@@ -44,7 +44,7 @@ def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
     adam = fit_spec.optimizer
     if keeps_optimizer or not isinstance(adam, AdamW):
         return fit_spec
-    muon = Muon(adam.lr, beta2=adam.beta2, weight_decay=adam.weight_decay, exclude=adam.exclude, rates=adam.rates)
+    muon = Muon(**{option.name: getattr(adam, option.name) for option in fields(AdamW)})
     return replace(fit_spec, optimizer=muon)
 
 

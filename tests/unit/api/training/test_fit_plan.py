@@ -20,9 +20,11 @@ from sparkdl.api.training.plan import plan_for_data
 from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.backends.base import TaskSlots
+from sparkdl.comm.compress import TopK
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, Gossip, ModelParallel, ParameterServer, TreeAggregate
+from sparkdl.train import TimeBudget
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -45,7 +47,7 @@ def plan(case, rows, slots, workers=0, strategy=None, spec=None, shard_bytes=0, 
     """Plan a fit on a cluster of `slots` task slots, as if the case's data had `rows` training rows."""
     data, net, columns = CASES[case]
     spec = {**columns, "label": "y", **(spec or {})}
-    request = resolve_arguments(data, spec, FitSettings(net, **settings), strategy=strategy)
+    request = resolve_arguments(data, spec, FitSettings(**{"net": net} | settings), strategy=strategy)
     with read_data(replace(request, workers=8 if isinstance(strategy, ParameterServer) else 0)) as dataset:
         info = replace(dataset.shards.info, train_counts=(rows,), valid_counts=(rows // 10,))
     request = replace(request, workers=workers, settings=replace(request.settings, loss=dataset.loss))
@@ -109,7 +111,12 @@ def test_table_batch_size_grows_with_the_rows(rows, batch_size):
 
 @pytest.mark.parametrize(
     ("setting", "decay"),
-    [({"training": {"ema_decay": 0.0}}, 0.0), ({"strategy": "gossip", "spec": {"defaults_version": 4}}, None)],
+    [
+        ({"training": {"ema_decay": 0.0}}, 0.0),
+        ({"strategy": "gossip"}, 0.98),
+        ({"strategy": "parameter_server"}, None),
+        ({"strategy": "parameter_server", "spec": {"defaults_version": 4}}, None),
+    ],
 )
 def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, decay):
     assert plan("table", 130_000, 2, **setting).fit_spec.training.ema_decay == decay
@@ -127,14 +134,70 @@ def test_default_weight_averaging_yields_to_the_user_and_the_strategy(setting, d
         {"training": {"accumulate": 2}},
         {"training": {"steps_per_epoch": 500}},
         {"scale_lr": True},
-        {"strategy": "parameter_server"},
-        {"strategy": AllReduce(shard_optimizer=True)},
+        {"strategy": ModelParallel(1, tensor=2)},
     ],
     ids=str,
 )
 def test_settings_made_for_small_batches_keep_them(setting):
     task = plan("table", 400_000, 2, **setting).fit_spec
     assert (task.training.batch_size, type(task.optimizer)) == (512, optim.AdamW)
+
+
+class OwnGossip(Gossip):
+    """A user's strategy, which the defaults know nothing about."""
+
+
+@pytest.mark.parametrize(("rows", "bags"), [(30_000, 5), (400_000, 1)])
+def test_every_data_parallel_strategy_keeps_the_recipe_and_reports_what_it_drops(rows, bags):
+    default = plan("table", rows, 2).fit_spec
+    keep_average = ("tree_aggregate", "allreduce", "model_averaging", "gossip", AllReduce(compressor=TopK(0.1)))
+    for strategy in (*keep_average, "parameter_server", "hogwild", "multi_site", AllReduce(shard_optimizer=True)):
+        planned = plan("table", rows, 2, strategy=strategy)
+        task = planned.fit_spec
+        assert (task.optimizer, task.schedule, planned.bags) == (default.optimizer, default.schedule, bags)
+        if strategy in keep_average:
+            assert (task.training, planned.departures) == (default.training, [])
+        else:
+            assert task.training == replace(default.training, ema_decay=None)
+            assert ["no moving average" in message for _, message in planned.departures] == [True]
+
+
+@pytest.mark.parametrize(
+    ("strategy", "message"), [(ModelParallel(1, tensor=2), "trains with Adam"), (OwnGossip(), "follows version 3")]
+)
+def test_a_strategy_that_cannot_keep_muon_says_so(strategy, message):
+    planned = plan("table", 400_000, 2, strategy=strategy)
+    assert type(planned.fit_spec.optimizer) is optim.AdamW
+    assert message in planned.departures[0].message
+
+
+@pytest.mark.parametrize(
+    ("setting", "bags"),
+    [
+        ({"training": {"epochs": 3}}, 1),
+        ({"training": {"steps_per_epoch": 20}}, 1),
+        ({"callbacks": [TimeBudget(60)]}, 1),
+        ({"net": {"name": "tabular", "bags": 1}}, 1),
+        ({"net": {"name": "tabular", "hidden": 64}}, 5),
+        ({"training": {"batch_size": 100}}, 5),
+        ({"optimizer": {"lr": 0.015}}, 5),
+        ({"schedule": "cosine"}, 5),
+    ],
+    ids=str,
+)
+def test_a_setting_changes_only_what_it_names_and_a_budget_also_bagging(setting, bags):
+    planned = plan("table", 30_000, 2, **setting)
+    assert planned.fit_spec.optimizer == plan("table", 30_000, 2).fit_spec.optimizer
+    assert (planned.fit_spec.training.ema_decay, planned.bags) == (0.99, bags)
+    is_side_effect = bags == 1 and "net" not in setting
+    assert ["training one network" in message for _, message in planned.departures] == [True] * is_side_effect
+    stored = plan("table", 30_000, 2, spec={"defaults_version": 5}, **setting)
+    assert (type(stored.fit_spec.optimizer), stored.fit_spec.training.ema_decay, stored.bags) == (optim.AdamW, None, 1)
+
+
+def test_keys_of_the_optimizer_apply_to_muon():
+    optimizer = plan("table", 30_000, 2, optimizer={"beta1": 0.8, "eps": 1e-6}).fit_spec.optimizer
+    assert (type(optimizer), optimizer.beta1, optimizer.eps) == (optim.Muon, 0.8, 1e-6)
 
 
 def test_explicit_workers_win_with_a_warning(caplog):
@@ -247,7 +310,7 @@ def fit_table(**arguments):
 
 def test_stored_models_and_checkpoints_keep_their_rules(few_rows_are_many, tmp_path):
     new, optimizer = fit_table(training={"epochs": 1})
-    assert (new.data.spec.defaults_version, optimizer) == (5, optim.Muon)
+    assert (new.data.spec.defaults_version, optimizer) == (6, optim.Muon)
     old, _ = fit_table(spec={"defaults_version": 2}, training={"epochs": 1}, checkpoints=tmp_path / "checkpoints")
     old.save(tmp_path / "model")
     for start in ({"checkpoints": tmp_path / "checkpoints"}, {"weights": tmp_path / "model"}):

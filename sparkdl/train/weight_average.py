@@ -40,9 +40,19 @@ def without_average(state: Mapping[str, Array]) -> dict[str, Array]:
     return {name: vector for name, vector in state.items() if name not in (LAG, LAST_STEP)}
 
 
+def select_average(state: Mapping[str, Array]) -> dict[str, Array]:
+    """Return the entries of the optimizer state that belong to the average."""
+    return {name: state[name] for name in (LAG, LAST_STEP) if name in state}
+
+
 @contextmanager
-def update_average(state: Mapping[str, Array], params: Array, step: int, decay: float | None) -> Iterator[None]:
-    """Update the average in place around a block that changes `params`. `step` counts the earlier updates."""
+def update_average(
+    state: Mapping[str, Array], params: Array, step: int, decay: float | None, *, steps: int = 1
+) -> Iterator[None]:
+    """Update the average in place around a block that changes `params`.
+
+    `step` counts the earlier updates, and the block stands for `steps` more.
+    """
     if not decay or LAG not in state:
         yield
         return
@@ -51,9 +61,18 @@ def update_average(state: Mapping[str, Array], params: Array, step: int, decay: 
         np.add(current, params[at], out=lag[at])
     yield
     lag -= params
-    lag *= float(_compute_decays(np.array(step + 1), decay))
+    lag *= math.prod(_compute_decays(np.arange(step + 1, step + steps + 1), decay).tolist())
     if LAST_STEP in state:
-        state[LAST_STEP].fill(step + 1)
+        state[LAST_STEP].fill(step + steps)
+
+
+def refresh_lag(state: Mapping[str, Array], step: int, decay: float) -> Array:
+    """Apply the decay that unused embedding rows have missed until `step`, in place, and return the lag."""
+    if LAST_STEP in state:
+        for at, current in _iter_current_lag(state, step, decay):
+            state[LAG][at] = current
+        state[LAST_STEP].fill(step)
+    return state[LAG]
 
 
 def move_to_average(state: Mapping[str, Array], params: Array, step: int, decay: float | None) -> None:

@@ -1,0 +1,115 @@
+"""Advice for a fit that spends most of its time communicating or in Spark's job overhead."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from statistics import median
+from typing import Any, NamedTuple
+
+from typing_extensions import Self
+
+from sparkdl.backends.base import TaskSlots
+from sparkdl.strategies._local_steps import derive_period
+from sparkdl.train import FitSpec, TrainState
+
+log = logging.getLogger(__name__)
+
+TIMED_STEPS = 11  # jobs timed to estimate their overhead
+WARN_AFTER_S = 15.0  # advice about less overhead than this is logged as information
+
+
+class Remedy(NamedTuple):
+    """A setting that would leave only the share `kept` of a fit's overhead, and whether it keeps the result."""
+
+    setting: str
+    kept: float
+    is_exact: bool = False
+
+
+ALLREDUCE = Remedy('strategy = "allreduce"', 0.0, is_exact=True)
+
+
+class JobOverheadMonitor:
+    """Says once if Spark's overhead takes most of a job's time, and which settings would be faster.
+
+    Args:
+        remedies: The faster settings. Without any, nothing is logged.
+        slots: How many of a job's tasks run at once.
+    """
+
+    def __init__(self, *, remedies: Sequence[Remedy] = (ALLREDUCE,), slots: int = 1) -> None:
+        self._remedies = remedies
+        self._slots = slots
+        self._seconds: list[tuple[float, float]] = []
+
+    @classmethod
+    def for_tree_aggregation(cls, task: FitSpec, workers: int, slots: TaskSlots) -> Self:
+        """Create the monitor of a fit with one job per step."""
+        remedies = []
+        if task.training.virtual_workers is None:
+            setting = 'strategy = { name = "model_averaging", through = "driver" }'
+            remedies.append(Remedy(setting, 1 / derive_period(task, workers)))
+        return cls._create(ALLREDUCE, remedies, workers, slots)
+
+    @classmethod
+    def for_rounds(cls, period: int, workers: int, slots: TaskSlots) -> Self:
+        """Create the monitor of a fit with one job per round of local steps."""
+        peers = Remedy('strategy.through = "peers"', 0.0, is_exact=True)
+        return cls._create(peers, [Remedy(f"strategy.period = {2 * period}", 0.5)], workers, slots)
+
+    @classmethod
+    def _create(cls, with_peers: Remedy, others: Sequence[Remedy], workers: int, slots: TaskSlots) -> Self:
+        if slots.tasks is None:  # local workers need no Spark job
+            return cls(remedies=())
+        concurrent = min(workers, slots.capacity or workers)
+        can_connect = concurrent == workers and not slots.unreached
+        return cls(remedies=[with_peers, *others] if can_connect else others, slots=concurrent)
+
+    def record_step_time(self, job_s: float, work_s: float, left: int) -> None:
+        """Record a job's wall time `job_s` and its tasks' total compute time `work_s`, with `left` jobs remaining."""
+        if len(self._seconds) == TIMED_STEPS or not self._remedies:
+            return
+        self._seconds.append((job_s, work_s / self._slots))
+        if len(self._seconds) < TIMED_STEPS:
+            return
+        job_s, work_s = (median(column) for column in zip(*self._seconds, strict=True))
+        overhead_s = (job_s - work_s) * left
+        finding = (
+            f"A job takes {job_s:.2g} s, of which the workers compute for {work_s:.2g} s. The rest is Spark's overhead "
+            f"and will add {overhead_s:.0f} s to this fit."
+        )
+        _advise(finding, 1 - work_s / job_s, overhead_s, self._remedies)
+
+
+class CommunicationMonitor:
+    """Says once if the ranks spend most of an epoch communicating, and which settings would be faster."""
+
+    def __init__(self, run: TrainState, remedies: Sequence[Remedy]) -> None:
+        self._run = run
+        self._remedies = remedies
+
+    def record_epoch(self, record: Mapping[str, Any]) -> None:
+        """Examine the history record of a finished epoch."""
+        if self._run.workers is None or len(set(self._run.workers.places)) == 1:
+            return  # between the threads of one process, waiting for the interpreter looks like communication
+        communication_s = record.get("communication_s", 0.0)
+        share = min(1.0, communication_s / max(record["seconds"], 1e-9))
+        total_s = communication_s * self._run.epochs
+        finding = f"The workers communicate for {100 * share:.0f} % of the time, or {total_s:.0f} s of this fit."
+        if _advise(finding, share, total_s, self._remedies):
+            self._remedies = ()
+
+
+def _advise(finding: str, share: float, overhead_s: float, remedies: Sequence[Remedy]) -> bool:
+    """Log the finding and the remedies if the overhead's `share` of the time exceeds half. Return whether it does."""
+    if share <= 0.5 or not remedies:
+        return False
+    sentences = [finding]
+    for setting, kept, is_exact in remedies:
+        speedup = 1 / max(1 - share + share * kept, 1e-3)
+        cost = "" if is_exact else ", at some cost in accuracy"
+        sentences.append(f"With {setting}, training would be up to {speedup:.1f} times as fast{cost}.")
+    sentences.append("A larger batch_size also helps.")
+    log.log(logging.WARNING if overhead_s > WARN_AFTER_S else logging.INFO, "%s", " ".join(sentences))
+    return True

@@ -1,0 +1,360 @@
+"""Model averaging and gossip with copies of rows, sparse embeddings, Muon and averaged weights."""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import sparkdl
+from sparkdl import nn, optim
+from sparkdl.backends import LocalBackend
+from sparkdl.comm.gossip import Full, Ring
+from sparkdl.comm.transport.in_process import InProcessTransport
+from sparkdl.config import SCHEMA
+from sparkdl.data import ShardReader
+from sparkdl.errors import TrainingError
+from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, MultiSite, ParameterServer, Strategy
+from sparkdl.strategies._local_steps import adapt_to_replicas, derive_period
+from sparkdl.train import Callback
+from sparkdl.train.sparse import embedding_tables
+from tests.support.reference import blobs
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+THROUGH_DRIVER = ModelAveraging(through="driver")
+SMALL = {"name": "dcn_v2", "crosses": 1, "hidden": [8]}
+EXACT = {"epochs": 2, "batch_size": 48, "dtype": "float64", "dashboard": False}
+
+
+def make_clicks(count=3000):
+    """Return rows with two categories and a rare label, so that all rows have many copies."""
+    rng = np.random.default_rng(0)
+    device = rng.choice(3, count, p=[0.7, 0.25, 0.05])
+    slot = rng.choice(4, count, p=[0.6, 0.25, 0.1, 0.05])
+    click = rng.random(count) < np.array([0.05, 0.1, 0.2])[device] * (1 + slot / 2)
+    return pa.table({"device": np.array(["phone", "pc", "tv"])[device], "slot": slot.astype(str), "click": click * 1})
+
+
+def make_shops(count=480, shops=900):
+    rng = np.random.default_rng(0)
+    shop = rng.integers(shops, size=count)
+    return pa.table({"shop": [f"s{i}" for i in shop], "x": rng.normal(size=count), "y": shop % 3 == 0})
+
+
+CLICKS = make_clicks()
+SHOPS = make_shops()
+
+
+def fit_shops(strategy, workers=4, optimizer=None, training=None, **options):
+    spec = {"features": ["shop", "x"], "label": "y", "valid_fraction": 0.2}
+    training = EXACT | (training or {})
+    optimizer = optimizer or optim.SGD(0.1)
+    return sparkdl.fit(
+        SHOPS, SMALL, spec, optimizer=optimizer, training=training, strategy=strategy, workers=workers, **options
+    )
+
+
+def fit_blobs(strategy, workers=4, training=None, **options):
+    spec = {"features": ["features"], "label": "label"} | options.pop("spec", {})
+    net = [nn.Dense(8), nn.Tanh(), nn.Dense(3)]
+    return sparkdl.fit(
+        blobs(192), net, spec, training=EXACT | (training or {}), strategy=strategy, workers=workers, **options
+    )
+
+
+class AfterEpoch(Callback):
+    """Calls a function with the training state."""
+
+    def __init__(self, act):
+        self.act = act
+
+    def epoch_end(self, run, logs):
+        self.act(run)
+
+
+def list_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.fixture
+def sparse_tables(monkeypatch):
+    """Let small embedding tables be updated sparsely, and check that the test's first fit does so."""
+    monkeypatch.setattr(embedding_tables, "LEAST", 1000)
+    monkeypatch.setattr(embedding_tables, "SHARE", 0.01)
+    found = []
+    find = embedding_tables.SparseEmbeddings.find_in_model
+    monkeypatch.setattr(
+        embedding_tables.SparseEmbeddings, "find_in_model", lambda *args: found.append(find(*args)) or found[-1]
+    )
+    yield
+    assert found[0] is not None
+
+
+class ShardsSeen(Exception):
+    """Carries each shard's training labels and validation checksum out of a fit."""
+
+
+def read_shards(strategy, monkeypatch, **spec):
+    def train(self, loop, shards, backend):
+        labels = []
+        for handle in shards.handles:
+            reader = ShardReader(handle, shards.info)
+            labels.append(np.concatenate([[], *(y for _, y, _ in reader.iter_training_batches(10**6))]))
+            reader.close()
+        raise ShardsSeen(labels, [handle.valid.checksum for handle in shards.handles], shards.info.checksum)
+
+    monkeypatch.setattr(type(strategy), "train", train)
+    spec = {"features": ["device", "slot"], "label": "click", "valid_fraction": 0.2} | spec
+    with pytest.raises(ShardsSeen) as seen:
+        sparkdl.fit(
+            CLICKS.append_column("page", pa.array(np.arange(3000) % 6)), SMALL, spec, strategy=strategy, workers=4
+        )
+    return seen.value.args
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        ModelAveraging(),
+        THROUGH_DRIVER,
+        Gossip(),
+        Hogwild(),
+        MultiSite(),
+        ParameterServer(),
+        ParameterServer("bsp", update_on="workers"),
+        ParameterServer("async", elastic=True),
+    ],
+    ids=["averaging", "driver", "gossip", "hogwild", "sites", "ssp", "downpour", "elastic"],
+)
+@pytest.mark.parametrize("spec", [{}, {"key": ["page"]}], ids=["copies", "keys"])
+def test_every_worker_gets_a_random_sample_and_the_split_stays(strategy, spec, monkeypatch, caplog):
+    labels, *split = read_shards(strategy, monkeypatch, **spec)
+    assert [message for message in list_warnings(caplog) if "go to the same shard" in message] == []
+    clustered, *expected = read_shards(AllReduce(), monkeypatch, **spec)
+    assert split == expected
+    rows = sum(map(len, clustered))
+    assert sum(map(len, labels)) == rows
+    assert max(map(len, clustered)) > 1.3 * rows / 4
+    rate = np.concatenate(clustered).mean()
+    for own in labels:
+        assert abs(len(own) - rows / 4) < 4 * math.sqrt(rows / 4)
+        assert abs(own.mean() - rate) < 4 * math.sqrt(rate / len(own))
+
+
+@pytest.mark.parametrize("strategy", ["model_averaging", "gossip"])
+def test_the_click_rate_is_learned_from_repeated_rows(strategy):
+    spec = {"features": ["device", "slot"], "label": "click", "valid_fraction": 0.0}
+    training = {"epochs": 3, "batch_size": 200, "dashboard": False}
+    options = {"optimizer": optim.Adam(0.05), "schedule": "cosine", "training": training}
+    model = sparkdl.fit(CLICKS, SMALL, spec, strategy=strategy, workers=4, **options)
+    assert model.predict(CLICKS)[:, 1].mean() == pytest.approx(np.mean(CLICKS["click"]), rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "workers"),
+    [(Gossip(), 4), (Gossip(order="combine_then_adapt", period=2), 4), (Gossip(Full()), 3), (THROUGH_DRIVER, 3)],
+    ids=["gossip", "combine", "full", "driver"],
+)
+def test_exchanging_only_changed_rows_equals_exchanging_whole_tables(strategy, workers, sparse_tables):
+    sparse = fit_shops(strategy, workers, training={"ema_decay": 0.8})
+    dense = fit_shops(strategy, workers, training={"ema_decay": 0.8, "embedding_updates": "dense"})
+    np.testing.assert_allclose(sparse.params, dense.params, rtol=0, atol=1e-12)
+    assert sparse.history["val_loss"] == pytest.approx(dense.history["val_loss"], rel=1e-12)
+    if isinstance(strategy, Gossip):
+        assert sparse.history["consensus_distance"] == pytest.approx(dense.history["consensus_distance"], abs=1e-12)
+        assert sum(sparse.history["sent_mb"]) < 0.6 * sum(dense.history["sent_mb"])
+
+
+@pytest.mark.parametrize("strategy", [Gossip(Ring()), Gossip(asynchronous=True)], ids=["ring", "asynchronous"])
+def test_changed_rows_spread_on_graphs_that_never_reach_the_exact_mean(strategy, sparse_tables):
+    start = fit_shops(AllReduce(), 1, optim.SGD(1e-30)).params
+    change = fit_shops(strategy, 5).params - start
+    exact = fit_shops(AllReduce(), 1).params - start
+    assert np.linalg.norm(change - exact) < 0.5 * np.linalg.norm(exact)
+
+
+def test_rounds_through_the_driver_equal_those_among_peers(sparse_tables):
+    options = {"optimizer": optim.Muon(0.02), "training": {"ema_decay": 0.8, "steps_per_epoch": 6}}
+    through_driver = fit_shops(ModelAveraging(3, through="driver"), **options)
+    among_peers = fit_shops(ModelAveraging(3), **options)
+    np.testing.assert_allclose(through_driver.params, among_peers.params, rtol=0, atol=1e-7)
+    assert through_driver.history["rounds"] == among_peers.history["rounds"] == [2, 2]
+
+
+class RepeatsTasks(LocalBackend):
+    """Runs every job twice, as Spark does with a lost or speculative task, and counts the broadcast values."""
+
+    def __init__(self):
+        super().__init__()
+        self.shared_sizes = []
+
+    def share(self, value):
+        self.shared_sizes.append(getattr(value, "size", 0))
+        return super().share(value)
+
+    def tree_aggregate(self, *args):
+        super().tree_aggregate(*args)
+        return super().tree_aggregate(*args)
+
+
+def test_a_round_broadcasts_only_its_rows_and_can_be_repeated(sparse_tables):
+    backend = RepeatsTasks()
+    options = {"optimizer": optim.Adam(0.01), "training": {"batch_size": 16, "epochs": 1}}
+    repeated = fit_shops(THROUGH_DRIVER, backend=backend, **options)
+    assert np.array_equal(repeated.params, fit_shops(THROUGH_DRIVER, **options).params)
+    assert np.median(backend.shared_sizes) < 0.3 * 3 * repeated.params.size
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [ModelAveraging(3), Gossip(period=2), ModelAveraging(3, through="driver")],
+    ids=["averaging", "gossip", "driver"],
+)
+def test_resuming_with_muon_sparse_tables_and_averaged_weights_is_bitwise(strategy, sparse_tables, tmp_path):
+    options = {"optimizer": optim.Muon(0.02), "training": {"ema_decay": 0.8, "epochs": 3, "dtype": "float32"}}
+    whole = fit_shops(strategy, **options)
+    stop = AfterEpoch(lambda run: run.epoch == 2 and run.stop("interrupted"))
+    assert len(fit_shops(strategy, checkpoints=tmp_path, callbacks=[stop], **options).history) == 2
+    assert np.array_equal(fit_shops(strategy, checkpoints=tmp_path, **options).params, whole.params)
+
+
+@pytest.mark.parametrize("strategy", [ModelAveraging(1), ModelAveraging(1, through="driver")], ids=["peers", "driver"])
+def test_the_moving_average_of_single_step_rounds_is_that_of_allreduce(strategy, sparse_tables):
+    expected = fit_shops(AllReduce(), training={"ema_decay": 0.8})
+    model = fit_shops(strategy, training={"ema_decay": 0.8})
+    np.testing.assert_allclose(model.params, expected.params, rtol=0, atol=1e-12)
+    assert model.history["val_loss"] == pytest.approx(expected.history["val_loss"], rel=1e-12)
+
+
+@pytest.mark.parametrize(("strategy", "period"), [(Gossip(), 1), (ModelAveraging(2), 2)], ids=["gossip", "averaging"])
+def test_the_moving_average_follows_the_mean_of_the_replicas(strategy, period, tmp_path):
+    """Each epoch is one exchange, after which the driver has the mean of the replicas."""
+    means = []
+    record = AfterEpoch(lambda run: means.append(run.params.copy()))
+    training = {"epochs": 8, "steps_per_epoch": period, "ema_decay": 0.7}
+    model = fit_blobs(strategy, training=training, optimizer=optim.Adam(0.05), callbacks=[record])
+    expected = 0.0
+    for epoch, mean in enumerate(means):
+        decay = math.prod(min(0.7, (1 - 1 / t) ** 4) for t in range(epoch * period + 1, (epoch + 1) * period + 1))
+        expected = decay * expected + (1 - decay) * mean
+    np.testing.assert_allclose(model.params, expected, rtol=0, atol=1e-12)
+    assert np.abs(model.params - means[-1]).max() > 1e-3
+
+
+def test_the_workers_of_one_host_train_one_replica_synchronously(sparse_tables):
+    model = fit_shops(ModelAveraging(replicas="hosts"), optimizer=optim.Adam(0.01))
+    expected = fit_shops(AllReduce(), optimizer=optim.Adam(0.01))
+    np.testing.assert_allclose(model.params, expected.params, rtol=0, atol=1e-9)
+    assert model.history["replicas"] == [1, 1]
+
+
+def test_several_hosts_get_one_replica_each(monkeypatch):
+    expected = fit_blobs(ModelAveraging(2), 2, optimizer=optim.Adam(0.01))
+    assert fit_blobs(ModelAveraging(2)).history["replicas"] == [4, 4]
+    initialize = InProcessTransport.__init__
+
+    def place_on_two_hosts(self, *args, **options):
+        initialize(self, *args, **options)
+        self.hosts = ("a", "a", "b", "b")
+
+    monkeypatch.setattr(InProcessTransport, "__init__", place_on_two_hosts)
+    model = fit_blobs(ModelAveraging(2), optimizer=optim.Adam(0.01))
+    np.testing.assert_allclose(model.params, expected.params, rtol=0, atol=1e-10)
+    assert fit_blobs(ModelAveraging(2, replicas="workers")).history["replicas"] == [4, 4]
+    assert fit_blobs(ModelAveraging(2), spec={"defaults_version": 5}).history["replicas"] == [4, 4]
+
+
+@pytest.fixture(scope="module")
+def task():
+    """A fit of 300 updates with the default optimizer."""
+    tasks = []
+    spec = {"features": ["shop", "x"], "label": "y"}
+    sparkdl.fit(SHOPS, SMALL, spec, training={"epochs": 1, "batch_size": 48}, workers=1, on_start=tasks.append)
+    return replace(tasks[0], training=replace(tasks[0].training, epochs=30))
+
+
+def test_the_period_shrinks_with_more_replicas_and_fewer_updates(task):
+    long = replace(task, training=replace(task.training, epochs=3000))
+    assert [derive_period(task, replicas) for replicas in (1, 4, 16, 64)] == [8, 5, 2, 2]
+    assert [derive_period(long, replicas) for replicas in (1, 4, 16, 64)] == [8, 8, 4, 2]
+
+
+def test_only_omitted_options_of_a_new_model_are_derived():
+    assert fit_blobs(ModelAveraging()).history["period"] == [2, 2]
+    assert fit_blobs(ModelAveraging(8)).history["period"] == [8, 8]
+    assert fit_blobs(ModelAveraging(), spec={"defaults_version": 5}).history["period"] == [8, 8]
+    assert fit_blobs(Gossip(), 2).history["period"] == [1, 1]
+    assert fit_blobs(Gossip(), 2, optimizer="muon").history["period"] == [2, 2]
+    assert fit_blobs(Gossip(period=1), 2, optimizer="muon").history["period"] == [1, 1]
+
+
+def test_omitted_options_stay_omitted_in_a_stored_configuration(task):
+    def store(strategy):
+        return SCHEMA.convert(Strategy, SCHEMA.dump(strategy, Strategy), sparkdl.config.ConfigLocation("test"))
+
+    derived = store(ModelAveraging(outer=optim.DiLoCo(), through="driver"))._resolve(task, 16)
+    assert (derived.period, derived.optimizer_state) == (2, "average")
+    assert (derived.outer.lr, derived.outer.momentum) == (1.0, pytest.approx(1 - 16 ** (-1 / 8)))
+    given = ModelAveraging(8, optim.DiLoCo(0.7, 0.9), optimizer_state="keep")
+    assert store(given)._resolve(task, 16) == given
+
+
+@pytest.mark.parametrize("outer", [optim.SlowMo(), optim.BMUF(), optim.DiLoCo()], ids=str)
+def test_outer_momentum_is_derived_only_for_the_default_optimizer(outer, task):
+    assert ModelAveraging(100, outer)._resolve(task, 16).outer.get_momentum(16) == 0  # three rounds
+    assert 0.2 < ModelAveraging(2, outer)._resolve(task, 16).outer.get_momentum(16) < 0.4
+    assert ModelAveraging(2, outer)._resolve(replace(task, has_default_optimizer=False), 16).outer == outer
+
+
+def test_only_the_default_optimizer_gets_higher_rates_for_embeddings(task):
+    segments = task.model.layout.trainable_segments
+    rates = [adapt_to_replicas(task, 16).optimizer.get_lr_multiplier(segment) for segment in segments]
+    assert rates == [4.0 if segment.name.endswith("shop/E") else 1.0 for segment in segments] != [1.0] * len(rates)
+    assert adapt_to_replicas(replace(task, has_default_optimizer=False), 16).optimizer == task.optimizer
+
+
+@pytest.mark.parametrize(
+    ("strategy", "workers", "message"),
+    [
+        (ModelAveraging(50), 2, "strategy.period = 50"),
+        (Gossip(period=50), 2, "strategy.period = 50"),
+        (ModelAveraging(outer=optim.DiLoCo(momentum=0.9)), 2, "momentum of 0.9"),
+        (ModelAveraging(optimizer_state="keep"), 2, 'optimizer_state = "keep"'),
+        (THROUGH_DRIVER, 17, "more than 16 replicas"),
+        (ModelAveraging(), 2, None),
+        (Gossip(), 2, None),
+    ],
+    ids=["period", "gossip-period", "momentum", "state", "replicas", "averaging", "gossip"],
+)
+def test_settings_that_cost_accuracy_get_a_warning(strategy, workers, message, caplog):
+    fit_blobs(strategy, workers, optimizer="muon", training={"epochs": 1})
+    said = [text for text in list_warnings(caplog) if "accuracy" in text and "baseline" not in text]
+    assert [message in text for text in said] == [True] * (message is not None)
+
+
+@pytest.mark.parametrize("through", ["peers", "driver"])
+def test_slowmo_survives_a_learning_rate_of_zero(through):
+    """Without momentum SlowMo is the plain mean, also if the schedule ends at 0."""
+    options = {"optimizer": optim.Adam(0.01), "schedule": optim.Cosine()}
+    model = fit_blobs(ModelAveraging(2, optim.SlowMo(0.0), through=through), **options)
+    np.testing.assert_allclose(
+        model.params, fit_blobs(ModelAveraging(2, through=through), **options).params, atol=1e-12
+    )
+    params = np.ones(2)
+    state = optim.SlowMo().init(params)
+    optim.SlowMo().step(params, np.ones(2), state, 0.0, 2)
+    assert (params.tolist(), state["velocity"].tolist()) == ([1, 1], [0, 0])
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.parametrize("strategy", [ModelAveraging(1, optim.DiLoCo(1e30, 0.0)), AllReduce()], ids=["outer", "exact"])
+def test_a_fit_never_returns_weights_that_its_last_update_overflowed(strategy):
+    lr = 1e20 if isinstance(strategy, ModelAveraging) else 1e40
+    training = {"epochs": 1, "steps_per_epoch": 1, "dtype": "float32"}
+    with pytest.raises(TrainingError, match="trained weights must be finite"):
+        fit_blobs(strategy, 2, training, optimizer=optim.SGD(lr))

@@ -1,0 +1,53 @@
+"""Every task's default model trains with every data-parallel strategy, and keeps its recipe."""
+
+from __future__ import annotations
+
+import functools
+
+import numpy as np
+import pytest
+
+import sparkdl
+from sparkdl.strategies import STRATEGIES, Gossip, ModelAveraging
+from tests.support.task_cases import CASES, compute_numbers
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
+
+ROWS = 520  # enough for the default model to get Muon
+NOT_DATA_PARALLEL = {"auto", "model_parallel", "distbelief", "lbfgs"}
+DATA_PARALLEL = {name: cls() for name, cls in STRATEGIES.items() if name not in NOT_DATA_PARALLEL}
+DATA_PARALLEL |= {"driver_rounds": ModelAveraging(through="driver"), "asynchronous_gossip": Gossip(asynchronous=True)}
+WITHOUT_MOVING_AVERAGE = ("parameter_server", "hogwild", "multi_site")
+
+
+def train(name, strategy, workers):
+    case = CASES[name]
+    training = {"epochs": 3, "dashboard": False}
+    tasks = []
+    options = {"training": training, "strategy": strategy, "workers": workers, "on_start": tasks.append}
+    return sparkdl.fit(case.make_rows(ROWS, 0), case.model, case.spec, **options), tasks[0]
+
+
+@functools.cache
+def train_alone(name):
+    return train(name, "auto", 1)
+
+
+@pytest.mark.parametrize("strategy", DATA_PARALLEL)
+@pytest.mark.parametrize("name", CASES)
+def test_the_default_model_keeps_its_recipe_and_learns(name, strategy):
+    alone, expected = train_alone(name)
+    model, task = train(name, DATA_PARALLEL[strategy], 2)
+    assert (task.optimizer, task.schedule, task.model.net) == (
+        expected.optimizer,
+        expected.schedule,
+        expected.model.net,
+    )
+    assert task.training.batch_size == expected.training.batch_size
+    assert task.training.ema_decay == (None if strategy in WITHOUT_MOVING_AVERAGE else expected.training.ema_decay)
+    numbers = compute_numbers(model, CASES[name].make_rows(80, 1))
+    assert numbers
+    assert np.isfinite(numbers).all()
+    # A third of the progress of one worker, from its first epoch to its last.
+    first, last = alone.history["loss"][0], alone.history["loss"][-1]
+    assert model.history["loss"][-1] < first - (first - last) / 3
