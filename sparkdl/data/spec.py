@@ -134,8 +134,8 @@ class DataSpec:
         defaults_version: The rules for defaults: 1 for those of sparkdl 0.1.0 and 2 for those of 0.2.0. 3 adds checks
             and encodings for messy columns and labels, 4 adds large batches on large data and bagging on small
             tables, 5 adds `ambiguous` columns and `target_statistics`, and 6 keeps the other defaults when a setting
-            or a strategy is named. If omitted, a new model gets the newest rules that its strategy supports. Resuming
-            and fine-tuning use the version of the stored model.
+            or a strategy is named, adapts them to local steps, and embeds rare codes. If omitted, a new model gets the
+            newest rules that its strategy supports. Resuming and fine-tuning use the version of the stored model.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.

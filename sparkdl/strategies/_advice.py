@@ -20,14 +20,14 @@ WARN_AFTER_S = 15.0  # advice about less overhead than this is logged as informa
 
 
 class Remedy(NamedTuple):
-    """A setting that would leave only the share `kept` of a fit's overhead, and whether it keeps the result."""
+    """A setting that would leave only the share `kept` of a fit's overhead, and whether it keeps the accuracy."""
 
     setting: str
     kept: float
-    is_exact: bool = False
+    keeps_accuracy: bool = False
 
 
-ALLREDUCE = Remedy('strategy = "allreduce"', 0.0, is_exact=True)
+ALLREDUCE = Remedy('strategy = "allreduce"', 0.0, keeps_accuracy=True)
 
 
 class JobOverheadMonitor:
@@ -55,7 +55,7 @@ class JobOverheadMonitor:
     @classmethod
     def for_rounds(cls, period: int, workers: int, slots: TaskSlots) -> Self:
         """Create the monitor of a fit with one job per round of local steps."""
-        peers = Remedy('strategy.through = "peers"', 0.0, is_exact=True)
+        peers = Remedy('strategy.through = "peers"', 0.0, keeps_accuracy=True)
         return cls._create(peers, [Remedy(f"strategy.period = {2 * period}", 0.5)], workers, slots)
 
     @classmethod
@@ -85,20 +85,19 @@ class JobOverheadMonitor:
 class CommunicationMonitor:
     """Says once if the ranks spend most of an epoch communicating, and which settings would be faster."""
 
-    def __init__(self, run: TrainState, remedies: Sequence[Remedy]) -> None:
+    def __init__(self, run: TrainState) -> None:
         self._run = run
-        self._remedies = remedies
+        self._has_advised = False
 
-    def record_epoch(self, record: Mapping[str, Any]) -> None:
+    def record_epoch(self, record: Mapping[str, Any], remedies: Sequence[Remedy]) -> None:
         """Examine the history record of a finished epoch."""
-        if self._run.workers is None or len(set(self._run.workers.places)) == 1:
+        if self._has_advised or self._run.workers is None or len(set(self._run.workers.places)) == 1:
             return  # between the threads of one process, waiting for the interpreter looks like communication
         communication_s = record.get("communication_s", 0.0)
         share = min(1.0, communication_s / max(record["seconds"], 1e-9))
         total_s = communication_s * self._run.epochs
-        finding = f"The workers communicate for {100 * share:.0f} % of the time, or {total_s:.0f} s of this fit."
-        if _advise(finding, share, total_s, self._remedies):
-            self._remedies = ()
+        finding = f"Communication took {100 * share:.0f} % of an epoch, and will take about {total_s:.0f} s in all."
+        self._has_advised = _advise(finding, share, total_s, remedies)
 
 
 def _advise(finding: str, share: float, overhead_s: float, remedies: Sequence[Remedy]) -> bool:
@@ -106,9 +105,9 @@ def _advise(finding: str, share: float, overhead_s: float, remedies: Sequence[Re
     if share <= 0.5 or not remedies:
         return False
     sentences = [finding]
-    for setting, kept, is_exact in remedies:
+    for setting, kept, keeps_accuracy in remedies:
         speedup = 1 / max(1 - share + share * kept, 1e-3)
-        cost = "" if is_exact else ", at some cost in accuracy"
+        cost = "" if keeps_accuracy else ", at some cost in accuracy"
         sentences.append(f"With {setting}, training would be up to {speedup:.1f} times as fast{cost}.")
     sentences.append("A larger batch_size also helps.")
     log.log(logging.WARNING if overhead_s > WARN_AFTER_S else logging.INFO, "%s", " ".join(sentences))

@@ -13,10 +13,9 @@ from fnmatch import fnmatchcase
 
 from sparkdl._typing import Array
 from sparkdl.data.rules import get_rules
-from sparkdl.distributed.context import WorkerSteps
-from sparkdl.optim import Muon
+from sparkdl.distributed.context import WorkerSteps, split_rank_state
+from sparkdl.optim import Adam, AdamW, Muon
 from sparkdl.optim.muon import Ranks
-from sparkdl.optim.rule import Rule
 from sparkdl.train import FitSpec, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
@@ -25,7 +24,8 @@ from sparkdl.train.weight_average import move_to_average
 log = logging.getLogger(__name__)
 
 EMBEDDINGS = "*/E"
-MUON_VECTORS = 3  # the weights and two moments
+SHARED_WEIGHTS = "shared"  # in the strategy state of model averaging: the weights after the last round
+STATE_VECTORS = 3  # the weights and two moments
 MIN_PERIOD = 2
 MAX_PERIOD = 8
 # Replicas drift apart faster the fewer rows each has. With R replicas, a derived period is at most DRIFT / sqrt(R),
@@ -33,7 +33,8 @@ MAX_PERIOD = 8
 DRIFT = 16
 ROUNDS = 28
 COSTLY_PERIOD = 3  # times the derived one
-MANY_REPLICAS = 16
+FEW_REPLICAS = 4
+MANY_REPLICAS = 16  # the most that the rules were measured with
 
 
 def derive_period(task: FitSpec, replicas: int) -> int:
@@ -42,27 +43,51 @@ def derive_period(task: FitSpec, replicas: int) -> int:
     return min(max(int(longest), MIN_PERIOD), MAX_PERIOD)
 
 
-def needs_shared_optimizer_state(task: FitSpec) -> bool:
+def needs_shared_optimizer_state(task: FitSpec, replicas: int) -> bool:
     """Return whether replicas should average their optimizer state by default, which triples the traffic.
 
-    Muon normalizes its momentum, so the noise in a replica's own momentum would crowd out the signal.
+    Muon normalizes its momentum, so the noise in a replica's own momentum would crowd out the signal. Adam needs the
+    other replicas' second moments once each replica sees few rows.
     """
-    return get_rules(task.info.spec).adapts_local_steps and isinstance(task.optimizer, Muon)
+    is_needed = isinstance(task.optimizer, Muon) or (task.has_default_optimizer and replicas > FEW_REPLICAS)
+    return is_needed and get_rules(task.info.spec).adapts_local_steps
 
 
 def adapt_to_replicas(task: FitSpec, replicas: int, members: Ranks | None = None) -> FitSpec:
     """Return the fit as one of several replicas runs it. `members` are the ranks that share the replica.
 
-    Adam scales each replica's update of an embedding row to the same size. Most of that update is noise, so the mean of
-    R updates is sqrt(R) times shorter than a synchronous one. The default optimizer's rate makes up for that.
+    Adam scales each replica's update to the same size. Most of that update is noise, so the mean of R updates is
+    sqrt(R) times shorter than a synchronous one. The default optimizer's rates make up for that. Muon's rate is already
+    as high as its dense layers can take, so only its embeddings get a higher one.
     """
     optimizer = task.optimizer
-    if task.has_default_optimizer and get_rules(task.info.spec).adapts_local_steps and isinstance(optimizer, Rule):
+    if not (task.has_default_optimizer and get_rules(task.info.spec).adapts_local_steps):
+        return divide_orthogonalization(task, members)
+    factor = math.sqrt(min(replicas, MANY_REPLICAS))
+    if isinstance(optimizer, Muon):
         tables = [s for s in task.model.layout.trainable_segments if fnmatchcase(s.name, EMBEDDINGS)]
-        rates = {glob.escape(s.name): optimizer.get_lr_multiplier(s) * math.sqrt(replicas) for s in tables}
+        rates = {glob.escape(s.name): optimizer.get_lr_multiplier(s) * factor for s in tables}
         rates |= {pattern: rate for pattern, rate in optimizer.rates.items() if pattern not in rates}
-        task = replace(task, optimizer=replace(optimizer, rates=rates))
-    return divide_orthogonalization(task, members)
+        optimizer = replace(optimizer, rates=rates)
+    elif isinstance(optimizer, Adam | AdamW):
+        rates = {pattern: rate * factor for pattern, rate in optimizer.rates.items()}
+        rates.setdefault("*", factor)
+        decay = optimizer.weight_decay / factor if optimizer.decoupled else optimizer.weight_decay  # the same per step
+        optimizer = replace(optimizer, rates=rates, weight_decay=decay)
+    return divide_orthogonalization(replace(task, optimizer=optimizer), members)
+
+
+def keep_stored_embedding_updates(task: FitSpec) -> FitSpec:
+    """Return a fit with dense updates if its version of the defaults has them in gossip and through the driver."""
+    if get_rules(task.info.spec).adapts_local_steps or task.training.embedding_updates != "auto":
+        return task
+    return replace(task, training=replace(task.training, embedding_updates="dense"))
+
+
+def drop_replicas(run: TrainState) -> None:
+    """Forget the ranks' own weights, in place. Peers that resume after the driver has trained would restore them."""
+    _, run.strategy_state = split_rank_state(run.strategy_state)
+    run.strategy_state.pop(SHARED_WEIGHTS, None)
 
 
 def warn_of_drift(task: FitSpec, replicas: int, period: int, derived_period: int) -> None:
@@ -78,8 +103,8 @@ def warn_of_drift(task: FitSpec, replicas: int, period: int, derived_period: int
         )
     if replicas > MANY_REPLICAS:
         log.warning(
-            "Local steps cost accuracy with more than %d replicas; got up to %d. Use fewer workers, allreduce, or "
-            'model averaging with replicas = "hosts".',
+            "Local steps cost accuracy with more than %d replicas; this fit has %d. Use allreduce, or model averaging "
+            "with several workers per host, which then share a replica.",
             MANY_REPLICAS,
             replicas,
         )

@@ -52,7 +52,7 @@ class StrategyTraits(NamedTuple):
 def get_traits(strategy: Strategy | None) -> StrategyTraits:
     """Return what a strategy declares. A user's subclass may depend on its worker count, so it is never resizable."""
     traits: StrategyTraits = getattr(strategy, "_traits", StrategyTraits())
-    return traits if is_built_in(strategy) else traits._replace(is_resizable=False)
+    return traits if is_built_in(strategy) else traits._replace(is_resizable=False, simulate=None)
 
 
 def is_built_in(strategy: Strategy | None) -> bool:

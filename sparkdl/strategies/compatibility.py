@@ -172,7 +172,7 @@ CONFLICTS = (
             _make_boolean_option("push_sum"),
             COMPRESSOR,
         ),
-        "random pairs of workers average their full weights",
+        "random pairs of workers average their weights equally",
     ),
     Conflict(
         "Gossip",

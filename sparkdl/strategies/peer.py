@@ -7,16 +7,18 @@ import secrets
 import time
 import uuid
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
 
 from sparkdl._stopping import get_stop_request
 from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.comm._descriptors import reserve_descriptors
+from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.tls import _prepare_for_launch
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
@@ -30,7 +32,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, check_fields
 from sparkdl.strategies._advice import CommunicationMonitor, Remedy
 from sparkdl.strategies._deprecated import add_spare_property
-from sparkdl.strategies._local_steps import MUON_VECTORS, derive_period, needs_shared_optimizer_state
+from sparkdl.strategies._local_steps import STATE_VECTORS, derive_period, drop_replicas, needs_shared_optimizer_state
 from sparkdl.strategies._traits import StrategyTraits
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
@@ -239,11 +241,18 @@ class PeerStrategy(Strategy, ABC):
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
         """List the settings that would shorten a fit that spends most of its time communicating."""
-        if task.training.virtual_workers is not None or self.get_state_partitioning(task, workers) is not None:
+        traits = self._traits
+        if task.training.virtual_workers is not None or traits.is_full_batch or traits.state == "partitioned":
             return []
-        vectors = MUON_VECTORS if needs_shared_optimizer_state(task) else 1
+        vectors = STATE_VECTORS if needs_shared_optimizer_state(task, workers) else 1
         kept = vectors / derive_period(task, workers)
-        return [Remedy('strategy = "model_averaging"', kept)] if kept < 1 else []
+        remedies = [Remedy('strategy = "model_averaging"', kept)] if kept < 1 else []
+        if getattr(self, "compressor", None) == Uncompressed() and task.sparse_embeddings is None:
+            remedies.append(Remedy('strategy.compressor = "int8"', 0.25))
+        return remedies
+
+    def _warn_of_costly_options(self, task: FitSpec, replicas: int) -> None:
+        """Warn of options that are known to cost accuracy with this many separately trained replicas."""
 
     def _launch_workers(
         self, loop: TrainingLoop, shards: Shards, backend: Backend, attempt: int, requested_workers: int
@@ -291,7 +300,15 @@ class PeerStrategy(Strategy, ABC):
             def can_add_workers() -> bool:
                 return self._poll_scale_up_worker_count(backend, size, requested_workers) > size
 
-            on_epoch = CommunicationMonitor(run, self._list_remedies(loop.task, size)).record_epoch
+            communication = CommunicationMonitor(run)
+            first_epoch = run.epoch + 1
+
+            def on_epoch(record: Mapping[str, Any]) -> None:
+                replicas = record.get("replicas", size)  # only the ranks know which of them share a host
+                if record["epoch"] == first_epoch and not attempt:
+                    self._warn_of_costly_options(loop.task, replicas)
+                communication.record_epoch(record, self._list_remedies(loop.task, replicas))
+
             monitor = LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers, on_epoch=on_epoch)
             return monitor.wait_for_completion()
 
@@ -386,6 +403,8 @@ class PeerStrategy(Strategy, ABC):
     def _continue_with_fallback(self, loop: TrainingLoop, shards: Shards, backend: Backend, stack: ExitStack) -> None:
         workers = self._count_fallback_workers(loop.task, len(shards.handles))
         shards = self._reshard(loop.task, shards, backend, stack, workers)
+        if self._traits.has_local_updates:
+            drop_replicas(loop.run)
         loop.task = replace(loop.task, info=shards.info)  # the number of shards may have changed
         self.create_fallback().continue_training(loop, shards, backend)
 

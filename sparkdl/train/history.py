@@ -23,7 +23,7 @@ __all__ = ["EpochRecord", "History"]
 
 EpochRecord = dict[str, Any]  # name -> number, or list of numbers (a confusion matrix)
 
-NOT_PLOTTED = {"epoch", "step", "rows", "lr", "samples_per_s", "skipped", "slowest_rank"}
+NOT_PLOTTED = {"epoch", "step", "rows", "lr", "samples_per_s", "skipped", "slowest_rank", "period", "replicas"}
 TABLE_ROWS = 20  # epochs shown from the start and the end of a long history
 
 

@@ -166,7 +166,7 @@ class TrialFactory:
 
     def _resolve(self, settings: TrialSettings) -> FitRequest:
         """Resolve a trial's settings to a `FitRequest`, as `fit` does."""
-        # A trial that sets the optimizer or the schedule keeps small batches and one network. So must the others.
+        # A trial that sets the optimizer or the schedule keeps small batches. So must the others.
         searched = {key.partition(".")[0] for key in self.tune.space.distributions}
         unset: dict[str, Any] = {name: {} for name in searched & UNNAMED.keys() if getattr(settings, name) is None}
         cache = self.shard_cache
@@ -181,7 +181,9 @@ class TrialFactory:
             workers=self.tune.workers,
             importer=settings._substitute_module,
         )
-        return replace(request, separates_bags=self.follows_fit and self.tune.ensemble == 1)
+        separates_bags = self.follows_fit and self.tune.ensemble == 1
+        has_size_limit = any(getattr(self.tune, name) is not None for name in UNITS)
+        return replace(request, separates_bags=separates_bags, has_size_limit=has_size_limit)
 
     def _prepare_spec(self, request: FitRequest) -> DataSpec:
         return replace(prepare_spec(request), defaults_version=choose_defaults_version(request, self.start))
@@ -205,6 +207,7 @@ class TrialFactory:
     def _finish(self, model: TrainedModel, values: Values) -> TrainedModel:
         """Bag and calibrate the winning model or ensemble, and compare it with the baseline."""
         plan, dataset = self._plan(values)
+        plan.log_departures()
         plan = replace(plan, callbacks=[*plan.callbacks, BestModel(self.monitored_metric, self.tune.mode)])
         with Outcome(get_stop_request()) as outcome:
             for latest in finish(model, plan.fit_spec, plan, dataset):
@@ -241,7 +244,7 @@ class TrialFactory:
         trial_settings = self.settings.with_overrides(values)
         tables = dict[str, dict[str, Any]]()
         plan, _ = self._plan(values)
-        baseline = self.baseline_hyperparameters if plan.bags == 1 else {}  # setting them would rule out bagging
+        baseline = self.baseline_hyperparameters if plan.bags == 1 else {}  # their epochs would rule out bagging
         for key, value in {**baseline, **values}.items():
             section, _, name = key.partition(".")
             tables.setdefault(section, {})[name] = value
@@ -290,6 +293,7 @@ def _serialize_non_default_options(section: str, value: Any, searched_keys: Coll
     defaults = ((f, f.default if f.default_factory is MISSING else f.default_factory()) for f in fields(value))
     at_default = {f.name for f, default in defaults if getattr(value, f.name) == default}
     at_default -= {key.partition(".")[0] for key in searched_keys}
+    at_default -= set(getattr(value, "_derived_fields", ()))  # these are dumped only if the user has set them
     return {key: item for key, item in SCHEMA.dump(value, SECTIONS[section]).items() if key not in at_default}
 
 

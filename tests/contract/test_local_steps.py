@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -13,18 +15,20 @@ import pytest
 import sparkdl
 from sparkdl import nn, optim
 from sparkdl.backends import LocalBackend
+from sparkdl.comm import in_process_group
 from sparkdl.comm.gossip import Full, Ring
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.config import SCHEMA
 from sparkdl.data import ShardReader
-from sparkdl.errors import TrainingError
+from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, MultiSite, ParameterServer, Strategy
 from sparkdl.strategies._local_steps import adapt_to_replicas, derive_period
-from sparkdl.train import Callback
+from sparkdl.strategies.gossip._replica import Replica
+from sparkdl.train import Callback, TrainState
 from sparkdl.train.sparse import embedding_tables
 from tests.support.reference import blobs
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
 THROUGH_DRIVER = ModelAveraging(through="driver")
 SMALL = {"name": "dcn_v2", "crosses": 1, "hidden": [8]}
@@ -170,16 +174,60 @@ def test_exchanging_only_changed_rows_equals_exchanging_whole_tables(strategy, w
         assert sum(sparse.history["sent_mb"]) < 0.6 * sum(dense.history["sent_mb"])
 
 
-@pytest.mark.parametrize("strategy", [Gossip(Ring()), Gossip(asynchronous=True)], ids=["ring", "asynchronous"])
-def test_changed_rows_spread_on_graphs_that_never_reach_the_exact_mean(strategy, sparse_tables):
-    start = fit_shops(AllReduce(), 1, optim.SGD(1e-30)).params
-    change = fit_shops(strategy, 5).params - start
-    exact = fit_shops(AllReduce(), 1).params - start
-    assert np.linalg.norm(change - exact) < 0.5 * np.linalg.norm(exact)
+def test_changed_rows_spread_on_a_graph_that_never_reaches_the_exact_mean(sparse_tables):
+    def measure_distance(strategy, updates):
+        model = fit_shops(strategy, 5, training={"embedding_updates": updates}, freeze=["weights1", "logits/*"])
+        return model.history["consensus_distance"][-1]
+
+    sparse = measure_distance(Gossip(Ring()), "sparse")
+    assert sparse < 1.5 * measure_distance(Gossip(Ring()), "dense")
+    assert sparse < 0.3 * measure_distance(Gossip(Ring(), period=10**6), "sparse")
+
+
+def test_the_driver_gets_the_model_that_asynchronous_sparse_gossip_validated(sparse_tables):
+    training = EXACT | {"epochs": 4, "steps_per_epoch": 2, "ema_decay": 0.8}
+    options = {"strategy": Gossip(asynchronous=True), "workers": 4, "optimizer": optim.Muon(0.02), "valid": SHOPS}
+    model = sparkdl.fit(SHOPS, SMALL, {"features": ["shop", "x"], "label": "y"}, training=training, **options)
+    assert model.evaluate(SHOPS)["loss"] == pytest.approx(model.history["val_loss"][-1], rel=1e-9)
+
+
+def test_a_slow_exchange_keeps_second_moments_positive_and_the_sum_of_the_weights(task):
+    """One rank trains between sending its vectors and receiving the other's."""
+    task = replace(task, optimizer=optim.Muon())
+    size = task.model.layout.size
+    runs = [TrainState(np.full(size, value), {"m": np.zeros(size), "v": np.full(size, value)}) for value in (8.0, 0.0)]
+
+    def mix(transport):
+        run = runs[transport.rank]
+        receive = transport.recv
+
+        def train_and_receive(*args):
+            run.params += 1
+            run.opt_state["v"] *= 0.1
+            receive(*args)
+
+        transport.recv = train_and_receive
+        replica = Replica(SimpleNamespace(run=run, task=task, comm=transport), None, True, None)
+        replica.mix(transport, [1 - transport.rank], {1 - transport.rank: 0.5})
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(mix, in_process_group(2)))
+    assert [run.params[0] for run in runs] == [5, 5]
+    assert [run.opt_state["v"][0] for run in runs] == pytest.approx([0.4, 4])
+
+
+def test_peers_resume_from_what_the_driver_has_trained(tmp_path):
+    def train(through, epochs, folder):
+        strategy = ModelAveraging(2, through=through)
+        return fit_blobs(strategy, training={"epochs": epochs}, optimizer=optim.SGD(0.1), checkpoints=tmp_path / folder)
+
+    for epochs, through in enumerate(("peers", "driver", "peers"), 1):
+        switched = train(through, epochs, "switched")
+    np.testing.assert_allclose(switched.params, train("peers", 3, "whole").params, rtol=0, atol=1e-12)
 
 
 def test_rounds_through_the_driver_equal_those_among_peers(sparse_tables):
-    options = {"optimizer": optim.Muon(0.02), "training": {"ema_decay": 0.8, "steps_per_epoch": 6}}
+    options = {"optimizer": optim.Muon(0.02), "training": {"ema_decay": 0.8, "steps_per_epoch": 5}}
     through_driver = fit_shops(ModelAveraging(3, through="driver"), **options)
     among_peers = fit_shops(ModelAveraging(3), **options)
     np.testing.assert_allclose(through_driver.params, among_peers.params, rtol=0, atol=1e-7)
@@ -256,6 +304,8 @@ def test_the_workers_of_one_host_train_one_replica_synchronously(sparse_tables):
 def test_several_hosts_get_one_replica_each(monkeypatch):
     expected = fit_blobs(ModelAveraging(2), 2, optimizer=optim.Adam(0.01))
     assert fit_blobs(ModelAveraging(2)).history["replicas"] == [4, 4]
+    elastic = ModelAveraging(2, elastic=optim.Elastic())
+    expected_center = fit_blobs(elastic, 2)
     initialize = InProcessTransport.__init__
 
     def place_on_two_hosts(self, *args, **options):
@@ -265,6 +315,7 @@ def test_several_hosts_get_one_replica_each(monkeypatch):
     monkeypatch.setattr(InProcessTransport, "__init__", place_on_two_hosts)
     model = fit_blobs(ModelAveraging(2), optimizer=optim.Adam(0.01))
     np.testing.assert_allclose(model.params, expected.params, rtol=0, atol=1e-10)
+    np.testing.assert_allclose(fit_blobs(elastic).params, expected_center.params, rtol=0, atol=1e-10)
     assert fit_blobs(ModelAveraging(2, replicas="workers")).history["replicas"] == [4, 4]
     assert fit_blobs(ModelAveraging(2), spec={"defaults_version": 5}).history["replicas"] == [4, 4]
 
@@ -284,6 +335,11 @@ def test_the_period_shrinks_with_more_replicas_and_fewer_updates(task):
     assert [derive_period(long, replicas) for replicas in (1, 4, 16, 64)] == [8, 8, 4, 2]
 
 
+def test_the_default_adam_shares_its_state_among_many_replicas(task):
+    assert [ModelAveraging()._resolve(task, replicas).optimizer_state for replicas in (4, 5)] == ["keep", "average"]
+    assert ModelAveraging()._resolve(replace(task, has_default_optimizer=False), 5).optimizer_state == "keep"
+
+
 def test_only_omitted_options_of_a_new_model_are_derived():
     assert fit_blobs(ModelAveraging()).history["period"] == [2, 2]
     assert fit_blobs(ModelAveraging(8)).history["period"] == [8, 8]
@@ -301,7 +357,21 @@ def test_omitted_options_stay_omitted_in_a_stored_configuration(task):
     assert (derived.period, derived.optimizer_state) == (2, "average")
     assert (derived.outer.lr, derived.outer.momentum) == (1.0, pytest.approx(1 - 16 ** (-1 / 8)))
     given = ModelAveraging(8, optim.DiLoCo(0.7, 0.9), optimizer_state="keep")
-    assert store(given)._resolve(task, 16) == given
+    assert store(given)._resolve(task, 16)[:4] == (8, given.outer, None, "keep")
+
+
+def test_a_checkpoint_tells_an_omitted_period_from_its_plain_default(tmp_path):
+    fit_blobs(ModelAveraging(), checkpoints=tmp_path)
+    with pytest.raises(ConfigError, match=r"another run: strategy\.omitted"):
+        fit_blobs(ModelAveraging(8), checkpoints=tmp_path)
+
+
+def test_a_subclass_may_have_its_own_constructor():
+    class EveryThirdStep(ModelAveraging):
+        def __init__(self):
+            super().__init__(period=3)
+
+    assert fit_blobs(EveryThirdStep()).history["period"] == [3, 3]
 
 
 @pytest.mark.parametrize("outer", [optim.SlowMo(), optim.BMUF(), optim.DiLoCo()], ids=str)
@@ -311,10 +381,16 @@ def test_outer_momentum_is_derived_only_for_the_default_optimizer(outer, task):
     assert ModelAveraging(2, outer)._resolve(replace(task, has_default_optimizer=False), 16).outer == outer
 
 
-def test_only_the_default_optimizer_gets_higher_rates_for_embeddings(task):
+def test_only_the_default_optimizer_gets_higher_rates(task):
     segments = task.model.layout.trainable_segments
-    rates = [adapt_to_replicas(task, 16).optimizer.get_lr_multiplier(segment) for segment in segments]
-    assert rates == [4.0 if segment.name.endswith("shop/E") else 1.0 for segment in segments] != [1.0] * len(rates)
+    is_table = np.array([segment.name.endswith("shop/E") for segment in segments])
+    assert is_table.any()
+    options = {"weight_decay": 0.2, "rates": {"*/E": 3.0}}
+    muon = adapt_to_replicas(replace(task, optimizer=optim.Muon(**options)), 16).optimizer
+    assert list(map(muon.get_lr_multiplier, segments)) == np.where(is_table, 12, 1).tolist()
+    adam = adapt_to_replicas(replace(task, optimizer=optim.AdamW(**options)), 16).optimizer
+    assert list(map(adam.get_lr_multiplier, segments)) == np.where(is_table, 12, 4).tolist()
+    assert (muon.weight_decay, adam.weight_decay) == (0.2, 0.05)
     assert adapt_to_replicas(replace(task, has_default_optimizer=False), 16).optimizer == task.optimizer
 
 

@@ -30,7 +30,7 @@ from sparkdl.data import Placement
 from sparkdl.data.spark._parallelism import count_reading_tasks
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import SparkdlError
-from sparkdl.strategies import STRATEGIES, AllReduce, ParameterServer
+from sparkdl.strategies import STRATEGIES, AllReduce, ModelAveraging, ParameterServer
 from sparkdl.train import Callback
 from tests.support.cancellation import check_fit_is_cancelled
 from tests.support.large_statistics import check_statistics_are_merged_on_the_executors
@@ -39,7 +39,7 @@ from tests.support.waits import BusySlots
 DIGITS = Path(__file__).resolve().parents[2] / "data" / "digits"
 SPEC = sparkdl.DataSpec(features=("pixels",), label="label", scale=1 / 16, valid_fraction=0.1)
 # The backend has two ways to run: as Spark jobs of the driver, and as peers. Hogwild also needs shared memory.
-COMPARED = ("tree_aggregate", "allreduce", "parameter_server", "lbfgs", "hogwild")
+COMPARED = ("tree_aggregate", "allreduce", "parameter_server", "lbfgs", "hogwild", "model_averaging")
 
 
 @dataclass(frozen=True)
@@ -62,6 +62,8 @@ WIDE = nn.Sequential((nn.Dense(1024), nn.ReLU(), nn.Dense(1024), nn.ReLU(), nn.D
 
 def create_strategy(name: str) -> Any:
     """Return the named strategy, in a deterministic configuration if it has one."""
+    if name == "model_averaging":
+        return ModelAveraging(through="driver")
     return ParameterServer("bsp") if name == "parameter_server" else STRATEGIES[name]()
 
 
@@ -159,7 +161,7 @@ def main(folder: Path, master: str = "local[2]") -> None:
     train_df, test_df = (spark.read.parquet(str(DIGITS / f"{part}.parquet")) for part in ("train", "test"))
     results: dict[str, Any] = {}
     for name in COMPARED:
-        callbacks = [LosesShards(spark, folder)] if name == "tree_aggregate" else []
+        callbacks = [LosesShards(spark, folder)] if name in ("tree_aggregate", "model_averaging") else []
         model = train(train_df, strategy=create_strategy(name), workers=2, callbacks=callbacks)
         np.save(folder / f"{name}.npy", model.params)
         results[name] = model.history["loss"]

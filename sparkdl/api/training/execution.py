@@ -84,8 +84,7 @@ def train(
         TrainingError: If training fails.
     """
     with regroup(plan, dataset) as (plan, dataset):
-        for level, message in plan.departures:
-            log.log(level, "%s", message)
+        plan.log_departures()
         fit_spec, run, writer = _initialize(plan, dataset)
         if on_start is not None:
             on_start(fit_spec, run)
@@ -195,7 +194,7 @@ def train_on_shards(
     if _count_nonfinite(run.params) > nonfinite:
         raise TrainingError(
             f"The trained weights must be finite; after step {run.step}, {_count_nonfinite(run.params):,} of "
-            f"{run.params.size:,} are not. Lower optimizer.lr, or the rate and momentum in strategy.outer."
+            f"{run.params.size:,} are not. Lower the learning rates, or set training.clip_norm."
         )
     model, params = nn.unfreeze(task.model, run.params)
     metrics = task.metrics.metrics

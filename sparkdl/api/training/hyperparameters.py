@@ -142,7 +142,8 @@ def _count_separate_bags(request: FitRequest, recipe: Recipe, info: DataInfo, st
     if _name_budget(request):
         return 1
     is_hand_tuned = "training.batch_size" not in request.omitted or request.settings._setting_against_large_batches
-    return 1 if (preset.args or is_hand_tuned) and not get_rules(info.spec).keeps_recipe else 0
+    keeps_bags = get_rules(info.spec).keeps_recipe and not request.has_size_limit
+    return 1 if (preset.args or is_hand_tuned) and not keeps_bags else 0
 
 
 def _name_budget(request: FitRequest) -> str | None:
@@ -166,14 +167,15 @@ def _describe_effects_of_settings(
         return
     setting = request.settings._setting_against_large_batches
     if setting and info.train_rows > MANY_ROWS and recipe.supports("large batches"):
-        yield f"the defaults are those of small batches, because {setting} is set"
+        yield f"training with small batches and their optimizer, without Muon or averaged weights: {setting} is set"
     if preset is None or "bags" in preset.args or bags > 1 or not _may_bag(request, recipe, start):
         return
     parameters = fit_spec.model.layout.num_trainable
     if _bagging.count_default_bags(fit_spec) > 1:
+        budget = _name_budget(request) or "the search"
         yield (
-            f"training one network, because {_name_budget(request)} limits the work. Set model.bags = "
-            f"{_bagging.DEFAULT_BAGS} for the default number"
+            f"training one network, because {budget} limits the work. Set model.bags = {_bagging.DEFAULT_BAGS} for the "
+            "default number"
         )
     elif preset.args and _bagging.fits_in_one_task(info) and parameters > _bagging.MAX_PARAMETERS:
         yield f"training one network with AdamW, because Muon and bagging are slow for {parameters:,} parameters"

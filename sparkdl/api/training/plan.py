@@ -62,6 +62,11 @@ class FitPlan:
         """The number of ranks."""
         return len(self.placement.parts)
 
+    def log_departures(self) -> None:
+        """Log the defaults that the fit does without."""
+        for level, message in self.departures:
+            log.log(level, "%s", message)
+
     def __str__(self) -> str:
         spec = self.fit_spec
         info = spec.info

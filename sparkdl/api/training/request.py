@@ -39,6 +39,7 @@ class FitRequest:
         teacher: The model to imitate, in distillation.
         encoding: The teacher's classes and preprocessing, which the fit adopts. `spec` is then final.
         separates_bags: Whether the networks of a bagged model may train one by one.
+        has_size_limit: Whether a search limits the size of the model, so that a setting must not multiply it.
     """
 
     data: Any = field(repr=False)
@@ -58,6 +59,7 @@ class FitRequest:
     teacher: Teacher | None = field(default=None, repr=False)
     encoding: DataInfo | None = field(default=None, repr=False)
     separates_bags: bool = True
+    has_size_limit: bool = field(default=False, kw_only=True)
 
 
 def resolve_arguments(

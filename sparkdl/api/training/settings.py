@@ -187,7 +187,7 @@ class FitSettings:
         assert optimizer is not None
         assert schedule is not None
         check_groups(training, model.loss)
-        is_default = self.optimizer is None and not self.scale_lr
+        is_default = isinstance(self.optimizer, Mapping | None) and not self.scale_lr
         fit_spec = FitSpec(
             uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule, has_default_optimizer=is_default
         )

@@ -25,7 +25,7 @@ from sparkdl.distributed.reduce.reduction import (
 )
 from sparkdl.optim import Elastic, OuterOptimizer
 from sparkdl.optim.muon import Ranks
-from sparkdl.strategies._local_steps import ReplicaSteps, adapt_to_replicas
+from sparkdl.strategies._local_steps import SHARED_WEIGHTS, ReplicaSteps, adapt_to_replicas
 from sparkdl.strategies.averaging.driver import get_outer_optimizer_state
 from sparkdl.strategies.averaging.rounds import (
     AveragingRoundState,
@@ -110,7 +110,7 @@ class PeerAveragingTrainer(ReplicaSteps):
             )
             restore_compressor_states(self._compressed.compressor_states, context)
         self._outer = get_outer_optimizer_state(strategy.outer, run, self._m)
-        self._shared = run.strategy_state.setdefault("shared", run.params.copy())
+        self._shared = run.strategy_state.setdefault(SHARED_WEIGHTS, run.params.copy())
         self._weight = np.zeros(1)
         self._rounds = 0
         self._rounds_made = False
@@ -135,7 +135,7 @@ class PeerAveragingTrainer(ReplicaSteps):
             summary, stop_requests, exposed_s = self._step_synchronously()
         else:
             part, summary = self._step_locally(epoch, index)
-            stop_requests, exposed_s = self._average_weights_if_due()
+            stop_requests, exposed_s = self._average_weights_if_due(index)
             changed = None if self._changed is None else self._changed.rows
         context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
@@ -204,17 +204,29 @@ class PeerAveragingTrainer(ReplicaSteps):
         summary = self._members.reduce_gradient(own).apply(task, run)
         return part, summary._replace(rows=task.count_rows_in_step(index))
 
-    def _average_weights_if_due(self) -> tuple[float, float]:
-        """Average the workers' weights if the step number is a multiple of the averaging period.
+    def _find_finished_round(self, index: int) -> range:
+        """Return the steps of the round that the step at position `index` of the epoch has finished, if any.
+
+        The moving average advances only with a round. If there is one, rounds therefore also end with each epoch.
+        """
+        task = self.context.task
+        step = self.context.run.step
+        period = self._strategy.period
+        length = 1 + (index if task.training.ema_decay else step - 1) % period
+        if length < period and not (task.training.ema_decay and index + 1 == task.steps_per_epoch):
+            return range(0)
+        return range(max(step - length, self._strategy.start_step), step)
+
+    def _average_weights_if_due(self, index: int) -> tuple[float, float]:
+        """Average the workers' weights if the step at position `index` of the epoch has finished a round.
 
         Return the number of ranks that request a stop and the seconds spent communicating.
         """
         strategy = self._strategy
         run = self.context.run
-        if run.step % strategy.period:
+        if not (steps := self._find_finished_round(index)):
             return 0.0, 0.0
         started = time.perf_counter()
-        steps = range(max(run.step - strategy.period, strategy.start_step), run.step)
         sample_fraction, stop_requests = self._sync_sample_fraction_and_stop_requests()
         slots = {} if strategy.optimizer_state == "keep" else without_average(run.opt_state)
         whole = AveragingRoundState(
@@ -266,7 +278,8 @@ class PeerAveragingTrainer(ReplicaSteps):
             lr = compute_mean_learning_rate(self.context.task, self.context.run, steps)
             weights.apply_mean_change(change, strategy.outer, lr, self._replicas)
         else:  # the workers and the center move toward each other, so the workers' weights stay different
-            pull = strategy.elastic.pull_toward_center(weights.params[:m], weights.shared[:m], self.context.comm.size)
+            pull = strategy.elastic.pull_toward_center(weights.params[:m], weights.shared[:m], self._replicas)
+            pull /= self._members.ranks.size  # each replica pulls once
             self.allreduce(pull)
             self.allreduce(change[m:])
             weights.shared[:m] += pull

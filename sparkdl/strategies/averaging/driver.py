@@ -19,6 +19,7 @@ from sparkdl.data import ShardHandle
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import OuterOptimizer
 from sparkdl.strategies._advice import JobOverheadMonitor
+from sparkdl.strategies._local_steps import drop_replicas
 from sparkdl.strategies.averaging.rounds import AveragingRoundState, compute_mean_learning_rate
 from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import (
@@ -120,6 +121,7 @@ class DriverAveragingTrainer(StepRunner):
         self._backend = backend
         self._task = task
         run = loop.run
+        drop_replicas(run)
         trainable = loop.task.model.layout.num_trainable
         outer = get_outer_optimizer_state(rounds.outer, run, trainable)
         slots = {name: slot for name, slot in sorted(without_average(run.opt_state).items()) if slot.dtype.kind == "f"}

@@ -7,7 +7,7 @@ arXiv:1808.07217); outer optimizers and elastic averaging are in `optim.outer`.
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Literal
 
 from sparkdl import simulate
@@ -23,6 +23,7 @@ from sparkdl.strategies._advice import Remedy
 from sparkdl.strategies._local_steps import (
     adapt_to_replicas,
     derive_period,
+    keep_stored_embedding_updates,
     needs_shared_optimizer_state,
     warn_of_drift,
 )
@@ -57,7 +58,7 @@ class ModelAveraging(PeerStrategy):
         outer: Optimizer applied to the average: plain averaging, SlowMo, BMUF or DiLoCo.
         elastic: Use elastic averaging (EASGD, or EAMSGD with momentum) instead of `outer`.
         optimizer_state: Whether each replica's optimizer state is kept, averaged or reset after a round. If omitted, it
-            is averaged with Muon and through the driver, and otherwise kept.
+            is averaged through the driver, with Muon, and with a default optimizer on more than 4 replicas.
         statistics: Whether batch normalization statistics are averaged or kept per replica.
         start_step: Number of synchronous steps before local training starts (post-local SGD).
         compressor: Compressor for the weight changes. Not used with `elastic`.
@@ -66,6 +67,7 @@ class ModelAveraging(PeerStrategy):
             concurrent task slots nor connections between executors, and relies on Spark's retries.
         replicas: "workers" gives each worker a replica. With "hosts", the workers of a host share one and take
             synchronous steps, which loses less accuracy. "auto" is "hosts" if peers run on several hosts.
+            Stored models of earlier releases keep "workers", and the plain defaults of the other options.
 
     Raises:
         ConfigError: If two options are incompatible.
@@ -94,16 +96,15 @@ class ModelAveraging(PeerStrategy):
         return super().plan(workers, slots)
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
-        workers = len(shards.handles)
-        resolved = self._resolve(loop.task, workers)
-        if self.replicas != "hosts":  # otherwise only the workers know how many replicas there are
-            resolved._warn_of_costly_options(loop.task, workers)
         if self.through == "peers":
             super().train(loop, shards, backend)
             return
-        average_slots = resolved.optimizer_state == "average"
+        workers = len(shards.handles)
+        self._warn_of_costly_options(loop.task, workers)
+        options = self._resolve(loop.task, workers)
+        average_slots = options.optimizer_state == "average"
         timeout_s = self.network.operation_timeout_s
-        rounds = LocalSgdConfig(resolved.period, resolved.outer, self.start_step, average_slots, timeout_s)
+        rounds = LocalSgdConfig(options.period, options.outer, self.start_step, average_slots, timeout_s)
         with backend.share(adapt_to_replicas(loop.task, workers)) as task:
             loop.fit(DriverAveragingTrainer(rounds, loop, shards, backend, task))
 
@@ -112,51 +113,56 @@ class ModelAveraging(PeerStrategy):
         is_automatic = self.replicas == "auto" and get_rules(context.task.info.spec).adapts_local_steps
         if self.replicas != "hosts" and not (is_automatic and hosts.is_hierarchical):
             hosts = RankPlacement(tuple(range(context.comm.size)))
-        resolved = self._resolve(context.task, len(hosts.ranks_by_host))
-        options = RoundOptions(*(getattr(resolved, name) for name in RoundOptions._fields))
-        return PeerAveragingTrainer(options, context, hosts)
+        return PeerAveragingTrainer(self._resolve(context.task, len(hosts.ranks_by_host)), context, hosts)
 
     @property
     def _traits(self) -> StrategyTraits:
-        return super()._traits._replace(
-            is_resizable=True,
-            has_local_updates=True,
-            exchange="rare",
-            state="replicated",
-            simulate=lambda task, workers: self._resolve(task, workers).simulated(workers),
+        traits = super()._traits._replace(
+            is_resizable=True, has_local_updates=True, exchange="rare", state="replicated", simulate=self._simulate_fit
         )
+        return traits._replace(adapt_task=keep_stored_embedding_updates) if self.through == "driver" else traits
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
+        return self._simulate(self.period, self.optimizer_state)
+
+    def _simulate_fit(self, task: FitSpec, workers: int) -> simulate.SimulatedStrategy:
+        options = self._resolve(task, workers)
+        return self._simulate(options.period, options.optimizer_state)
+
+    def _simulate(self, period: int, optimizer_state: str) -> simulate.SimulatedStrategy:
         # The synchronous warm-up is not modeled.
         if self.through == "driver":
-            return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, self.period, slots=True)
-        averaged = self.optimizer_state == "average"
-        return simulate.SimulatedAveraging(self.period, self.algorithm, self.compressor, slots=averaged)
+            return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, period, slots=True)
+        return simulate.SimulatedAveraging(period, self.algorithm, self.compressor, slots=optimizer_state == "average")
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
         return [Remedy(f"strategy.period = {2 * self._resolve(task, workers).period}", 0.5)]
 
-    def _resolve(self, task: FitSpec, replicas: int) -> ModelAveraging:
-        """Return the strategy with values for its omitted options."""
+    def _resolve(self, task: FitSpec, replicas: int) -> RoundOptions:
+        """Return the options of the rounds, with values for the omitted ones."""
         is_current = get_rules(task.info.spec).adapts_local_steps
         period = derive_period(task, replicas) if is_current and is_omitted(self.period) else self.period
         state = self.optimizer_state
         is_plain = self.elastic is None and self.compressor == Uncompressed()
-        if is_omitted(state) and (self.through == "driver" or (is_plain and needs_shared_optimizer_state(task))):
+        is_shared = self.through == "driver" or (is_plain and needs_shared_optimizer_state(task, replicas))
+        if is_omitted(state) and is_shared:
             state = "average"
         outer = self.outer
         if is_current and task.has_default_optimizer:
             # The default rates suit synchronous steps, so momentum may only restore what averaging loses.
             momentum = min(1 - replicas ** (-1 / 8), 1 - MEMORIES * period / task.total_steps)
             outer = outer.fill_momentum(max(momentum, 0.0))
-        return replace(self, period=period, optimizer_state=state, outer=outer)
+        return RoundOptions(
+            period, outer, self.elastic, state, self.statistics, self.start_step, self.compressor, self.algorithm
+        )
 
     def _warn_of_costly_options(self, task: FitSpec, replicas: int) -> None:
         if not get_rules(task.info.spec).adapts_local_steps:
             return
-        warn_of_drift(task, replicas, self.period, derive_period(task, replicas))
-        momentum = self.outer.get_momentum(replicas)
-        rounds = task.total_steps // self.period
+        options = self._resolve(task, replicas)
+        warn_of_drift(task, replicas, options.period, derive_period(task, replicas))
+        momentum = options.outer.get_momentum(replicas)
+        rounds = task.total_steps // options.period
         if momentum > COSTLY_MOMENTUM and (task.has_default_optimizer or rounds * (1 - momentum) < MEMORIES):
             log.warning(
                 "An outer momentum of %.2g is likely to cost accuracy: it needs a rate that is tuned for it, and about "
@@ -166,8 +172,10 @@ class ModelAveraging(PeerStrategy):
                 rounds,
             )
         is_chosen = not is_omitted(self.optimizer_state) and self.optimizer_state != "average"
-        if replicas > 1 and is_chosen and needs_shared_optimizer_state(task):
+        if replicas > 1 and is_chosen and needs_shared_optimizer_state(task, replicas):
             log.warning(
-                'strategy.optimizer_state = "%s" costs accuracy with Muon. Leave it unset to average the state.',
+                'strategy.optimizer_state = "%s" costs accuracy with %s on %d replicas. Leave it unset to average it.',
                 self.optimizer_state,
+                type(task.optimizer).__name__,
+                replicas,
             )

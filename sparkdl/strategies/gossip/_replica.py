@@ -88,20 +88,17 @@ class Replica(EmbeddingExchange):
     def mix(self, t: Transport, targets: Sequence[int], weights: Mapping[int, float]) -> None:
         """Send this rank's vectors to `targets`, and move them toward those of each source by its weight, in place.
 
-        Both sides use the values that they have sent. Two ranks that mix with each other therefore change by opposite
-        amounts, even if they train meanwhile.
+        For the weights, both sides use the values that they have sent. Two ranks that mix with each other therefore
+        change by opposite amounts, even if they train meanwhile.
         """
         selections = self._agree_on_rows(t, sorted({*targets, *weights}), list(weights))
         with self.lock:
             own = {peer: self._gather(working) for peer, working in selections.items()}
         sends = [t.isend(peer, TAG, own[peer]) for peer in targets]
         for source, weight in weights.items():
-            change = np.empty_like(own[source])
-            t.recv(source, TAG, change)
-            change -= own[source]
-            change *= weight
+            t.recv(source, TAG, theirs := np.empty_like(own[source]))
             with self.lock:
-                self._add(selections[source], change)
+                self._move_toward(selections[source], theirs, own[source], weight)
         for send in sends:
             send.wait()
 
@@ -171,13 +168,17 @@ class Replica(EmbeddingExchange):
             return np.concatenate(self.vectors)
         return np.concatenate([working.gather_from_full_vector(vec) for vec in self.vectors])
 
-    def _add(self, working: EmbeddingWorkingSet | None, change: Array) -> None:
-        """Add a vector with the layout of `_gather` to the replica's vectors, in place."""
+    def _move_toward(self, working: EmbeddingWorkingSet | None, theirs: Array, sent: Array, weight: float) -> None:
+        """Move the replica's vectors toward a peer's, in place. `theirs` and `sent` have the layout of `_gather`."""
         start = 0
         for vec in self.vectors:
             part = vec if working is None else working.gather_from_full_vector(vec)
-            part += change[start : start + part.size]
-            start += part.size
+            at = slice(start, start + part.size)
+            # The optimizer state may have decayed since it was sent, and a second moment must not become negative.
+            theirs[at] -= sent[at] if start == 0 else part
+            theirs[at] *= weight
+            part += theirs[at]
+            start = at.stop
             if working is not None:
                 working.scatter_into_full_vector(part, vec)
         if working is not None:

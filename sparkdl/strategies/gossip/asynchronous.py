@@ -41,7 +41,7 @@ class AsyncGossipTrainer(ReplicaSteps, AsyncWorkerTrainer):
         self._reducer = create_reducer("auto", context)
         self._sums = StepVector.empty(context.task.model.layout, context.run.params.dtype)
         hops = 2 * math.ceil(math.log2(size))  # random pairs may meet again before they meet others
-        self._replica = Replica(context, self.allreduce, needs_shared_optimizer_state(context.task), hops)
+        self._replica = Replica(context, self.allreduce, needs_shared_optimizer_state(context.task, size), hops)
         self._updates = self._sent = 0
         self._active = pairs.initiates_exchanges(rank)
         self._peers = list(pairs.peers(rank, size))

@@ -38,9 +38,10 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval, derive_if_omitted, is_omitted
 from sparkdl.strategies._advice import Remedy
 from sparkdl.strategies._local_steps import (
-    MUON_VECTORS,
+    STATE_VECTORS,
     ReplicaSteps,
     derive_period,
+    keep_stored_embedding_updates,
     needs_shared_optimizer_state,
     warn_of_drift,
 )
@@ -64,19 +65,21 @@ EVEN = 0.5  # a change has spread once the norm of the ranks' deviations is this
 class Gossip(PeerStrategy):
     """Average each worker's weights with its neighbors in a communication graph (decentralized SGD).
 
-    The trained model is the mean over all workers. Muon's state is averaged with the weights, and other optimizers'
-    state stays local. Of sparse embedding tables, only recently changed rows are exchanged. `push_sum` and `compressor`
-    exchange the whole weights and nothing else. The history records `consensus_distance`, the root mean square distance
-    of the workers from their mean. After a failure, surviving workers keep their weights and a replacement starts from
-    their mean; if the worker count changes, all workers do.
+    The trained model is the mean over all workers. The optimizer state is averaged with the weights for Muon, and for
+    a default optimizer on more than 4 workers. Of sparse embedding tables, only recently changed rows are exchanged.
+    `push_sum` and `compressor` exchange the whole weights and nothing else.
+
+    The history records `consensus_distance`, the root mean square distance of the workers from their mean. After a
+    failure, surviving workers keep their weights and a replacement starts from their mean; if the worker count changes,
+    all workers do.
 
     Args:
         topology: The communication graph, from `sparkdl.comm.gossip`.
         order: "adapt_then_combine" applies the update before mixing. "combine_then_adapt" mixes between computing the
             gradient and applying it.
         push_sum: Use stochastic gradient push, which unbalanced directed graphs require.
-        period: Local steps between two exchanges. If omitted with Muon, it follows from the numbers of workers and
-            updates.
+        period: Local steps between two exchanges. If it is omitted and the optimizer state is averaged, it follows
+            from the numbers of workers and updates.
         compressor: Compressor for weight changes (CHOCO-SGD). Requires a static topology.
         rate: Consensus step size of compressed gossip.
         listen: Steps between checks for a stop request.
@@ -122,14 +125,19 @@ class Gossip(PeerStrategy):
     @property
     def _traits(self) -> StrategyTraits:
         return super()._traits._replace(
-            is_resizable=True, has_local_updates=True, exchange="rare", state="replicated", simulate=self._simulate_fit
+            is_resizable=True,
+            has_local_updates=True,
+            exchange="rare",
+            state="replicated",
+            adapt_task=keep_stored_embedding_updates,
+            simulate=self._simulate_fit,
         )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         return self._simulate(self.period, vectors=1)
 
     def _simulate_fit(self, task: FitSpec, workers: int) -> simulate.SimulatedStrategy:
-        vectors = MUON_VECTORS if self._mixes_optimizer_state(task) else 1
+        vectors = STATE_VECTORS if self._mixes_optimizer_state(task, workers) else 1
         return self._simulate(self._choose_period(task, workers), vectors)
 
     def _simulate(self, period: int, vectors: int) -> simulate.SimulatedStrategy:
@@ -155,11 +163,11 @@ class Gossip(PeerStrategy):
     def _is_plain(self) -> bool:
         return not self.push_sum and self.compressor == Uncompressed()
 
-    def _mixes_optimizer_state(self, task: FitSpec) -> bool:
-        return self._is_plain and needs_shared_optimizer_state(task)
+    def _mixes_optimizer_state(self, task: FitSpec, workers: int) -> bool:
+        return self._is_plain and needs_shared_optimizer_state(task, workers)
 
     def _choose_period(self, task: FitSpec, workers: int) -> int:
-        is_derived = is_omitted(self.period) and self._mixes_optimizer_state(task)
+        is_derived = is_omitted(self.period) and self._mixes_optimizer_state(task, workers)
         return _derive_gossip_period(task, workers) if is_derived else self.period
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
@@ -200,7 +208,7 @@ class _GossipTrainer(ReplicaSteps):
         self._sums = StepVector.empty(layout, run.params.dtype)
         is_sparse = strategy._is_plain and task.sparse_embeddings is not None
         hops = _count_hops(strategy.topology, context.comm.size) if is_sparse else None
-        self._replica = Replica(context, self.allreduce, strategy._mixes_optimizer_state(task), hops)
+        self._replica = Replica(context, self.allreduce, strategy._mixes_optimizer_state(task, context.comm.size), hops)
         self._weight = np.ones(1)
         self._memory: dict[str, Array] = {}
         if strategy.compressor != Uncompressed():

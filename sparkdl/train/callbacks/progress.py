@@ -100,7 +100,7 @@ def supports_notebook_widgets() -> bool:
 REFRESH_S = 0.1  # minimum time between redraws of the bar
 TICK_S = 1.0  # time between status updates during a preparation phase
 MAX_EPOCH_LINES = 20  # slow fits also write a line whenever one is due
-NOT_SHOWN = {"epoch", "step", "lr", "rows", "seconds", "samples_per_s", "slowest_rank"}
+NOT_SHOWN = {"epoch", "step", "lr", "rows", "seconds", "samples_per_s", "slowest_rank", "meetings"}
 STRAGGLER_WAIT_FRACTION = 0.3  # report a straggler if other workers wait for this fraction of an epoch
 MAX_WARM_UP_S = 30.0  # in the first epoch, a worker may take this long to import modules and compile kernels
 MIN_EPOCH_S = 1.0  # shorter epochs count as this long when looking for stragglers

@@ -64,7 +64,8 @@ def test_little_overhead_is_information_and_local_workers_get_no_advice(caplog):
 def test_peers_that_mostly_communicate_are_told_once(strategy, training, communication_s, advice, caplog):
     run = TrainState(np.zeros(1), epochs=3, workers=ResourceUsageByRank(4))
     run.workers.places[:] = [f"host, process {rank}" for rank in range(4)]
-    monitor = CommunicationMonitor(run, strategy._list_remedies(describe_fit(**training), 4))
+    monitor = CommunicationMonitor(run)
+    remedies = strategy._list_remedies(describe_fit(**training), 4)
     for _ in range(run.epochs):
-        monitor.record_epoch({"seconds": 10.0, "communication_s": communication_s})
+        monitor.record_epoch({"seconds": 10.0, "communication_s": communication_s}, remedies)
     assert [advice in record.getMessage() for record in caplog.records] == [True] * (advice is not None)

@@ -196,8 +196,19 @@ def test_a_setting_changes_only_what_it_names_and_a_budget_also_bagging(setting,
 
 
 def test_keys_of_the_optimizer_apply_to_muon():
-    optimizer = plan("table", 30_000, 2, optimizer={"beta1": 0.8, "eps": 1e-6}).fit_spec.optimizer
-    assert (type(optimizer), optimizer.beta1, optimizer.eps) == (optim.Muon, 0.8, 1e-6)
+    task = plan("table", 30_000, 2, optimizer={"beta1": 0.8, "eps": 1e-6}).fit_spec
+    assert (type(task.optimizer), task.optimizer.beta1, task.optimizer.eps) == (optim.Muon, 0.8, 1e-6)
+    assert task.has_default_optimizer
+
+
+@pytest.mark.long
+def test_a_search_keeps_one_network_under_a_size_limit_and_writes_explicit_options():
+    rows = pa.concat_tables([TABLE] * 3)
+    options = {"max_parameters": 5000, "sampler": "grid", "slots": 1, "strategy": "model_averaging"}
+    space = {"model.hidden": [16], "strategy.period": [8]}
+    result = tuning.search(rows, "tabular", {"features": ["a", "b"], "label": "y"}, space, **options)
+    assert result.model.verdict.bags == 1
+    assert result.settings["strategy"] == {"name": "model_averaging", "period": 8}
 
 
 def test_explicit_workers_win_with_a_warning(caplog):
