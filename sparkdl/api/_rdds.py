@@ -139,7 +139,8 @@ def _infer_type(name: str, value: Any) -> T.DataType:
     if isinstance(value, list):
         items = (min(value), max(value)) if set(map(type, value)) in ({int}, {float}) else value
         kinds = (_infer_type(name, item) for item in items)
-        return T.ArrayType(reduce(partial(_merge_types, name), kinds, T.NullType()))
+        unknown: T.DataType = T.NullType()
+        return T.ArrayType(reduce(partial(_merge_types, name), kinds, unknown))
     if isinstance(value, int) and not -(2**63) <= value < 2**63:
         raise DataError(f"The integers in column {name!r} of an RDD must fit 64 bits; got {value}. Map them to str.")
     try:

@@ -52,6 +52,7 @@ class WorkerContext:
         own: Per-rank state from before a restart, indexed by name and then rank. The number of ranks may have changed.
         spent_s: Seconds per time category in the current epoch.
         total_s: Seconds per time category since the launch.
+        writes_checkpoints: Whether the driver stores the state that the ranks report.
     """
 
     task: FitSpec
@@ -64,6 +65,7 @@ class WorkerContext:
     own: Mapping[str, Array] = field(default_factory=dict)
     spent_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
     total_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
+    writes_checkpoints: bool = field(default=True, kw_only=True)
 
     def record_time_breakdown(self, started: float, data_s: float, exposed_s: float) -> None:
         """Split the time since `started` into data loading, communication and compute, and accumulate it.

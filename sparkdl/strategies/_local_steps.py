@@ -8,8 +8,10 @@ from __future__ import annotations
 import glob
 import logging
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from typing import Any
 
 from sparkdl._typing import Array
 from sparkdl.data.rules import get_rules
@@ -121,6 +123,12 @@ class ReplicaSteps(WorkerSteps):
 
     def changed_embedding_rows(self) -> EmbeddingRowSelection | None:
         return self.context.run.changed_rows()
+
+    def gather_strategy_state(self, rows: EmbeddingRowSelection | None = None) -> Mapping[str, Any]:
+        """Gather the replicas only for a checkpoint, because they are large. A restart can use their mean."""
+        if self.context.writes_checkpoints:
+            return super().gather_strategy_state(rows)
+        return {name: value for name, value in self.context.run.strategy_state.items() if name != SHARED_WEIGHTS}
 
     def _evaluate_moving_average(self, run: TrainState) -> Array:
         params = self.parameters().copy()

@@ -286,6 +286,7 @@ class PeerStrategy(Strategy, ABC):
                 None if loop.checkpoints is None else loop.checkpoints.every_steps,
                 () if parts is None else parts.of_rank,
                 all_to_all=self._exchanges_all_to_all(loop.task),
+                writes_checkpoints=loop.checkpoints is not None,
             )
             shared = stack.enter_context(backend.share(job))
             partitions = (

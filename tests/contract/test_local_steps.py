@@ -434,3 +434,13 @@ def test_a_fit_never_returns_weights_that_its_last_update_overflowed(strategy):
     training = {"epochs": 1, "steps_per_epoch": 1, "dtype": "float32"}
     with pytest.raises(TrainingError, match="trained weights must be finite"):
         fit_blobs(strategy, 2, training, optimizer=optim.SGD(lr))
+
+
+@pytest.mark.parametrize("strategy", [ModelAveraging(3), Gossip()], ids=["averaging", "gossip"])
+def test_the_driver_receives_the_replicas_only_for_checkpoints(strategy, tmp_path):
+    names = []
+    record = AfterEpoch(lambda run: names.append(set(run.strategy_state)))
+    plain = fit_blobs(strategy, callbacks=[record])
+    assert names[-1] <= {"outer/t"}
+    assert np.array_equal(fit_blobs(strategy, callbacks=[record], checkpoints=tmp_path).params, plain.params)
+    assert "own/params" in names[-1]

@@ -20,17 +20,29 @@ DATA_PARALLEL |= {"driver_rounds": ModelAveraging(through="driver"), "asynchrono
 WITHOUT_MOVING_AVERAGE = ("parameter_server", "hogwild", "multi_site")
 
 
-def train(name, strategy, workers):
+def train(name, strategy, workers, **options):
     case = CASES[name]
     training = {"epochs": 3, "dashboard": False}
     tasks = []
-    options = {"training": training, "strategy": strategy, "workers": workers, "on_start": tasks.append}
+    options |= {"training": training, "strategy": strategy, "workers": workers, "on_start": tasks.append}
     return sparkdl.fit(case.make_rows(ROWS, 0), case.model, case.spec, **options), tasks[0]
 
 
 @functools.cache
 def train_alone(name):
     return train(name, "auto", 1)
+
+
+def measure_loss(name, model):
+    """Return the last epoch's loss. That of text pairs depends on which rows share a group, so use the same rows."""
+    if name == "text_pairs":
+        return model.evaluate(CASES[name].make_rows(256, 1))["loss"]
+    return model.history["loss"][-1]
+
+
+@functools.cache
+def measure_initial_loss(name):
+    return measure_loss(name, train(name, "auto", 1, optimizer={"lr": 1e-12})[0])
 
 
 @pytest.mark.parametrize("strategy", DATA_PARALLEL)
@@ -48,6 +60,5 @@ def test_the_default_model_keeps_its_recipe_and_learns(name, strategy):
     numbers = compute_numbers(model, CASES[name].make_rows(80, 1))
     assert numbers
     assert np.isfinite(numbers).all()
-    # A third of the progress of one worker, from its first epoch to its last.
-    first, last = alone.history["loss"][0], alone.history["loss"][-1]
-    assert model.history["loss"][-1] < first - (first - last) / 3
+    start = measure_initial_loss(name)
+    assert start - measure_loss(name, model) > (start - measure_loss(name, alone)) / 3 > 0

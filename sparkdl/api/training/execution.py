@@ -207,4 +207,4 @@ def train_on_shards(
 
 def _count_nonfinite(params: Array) -> int:
     """Count the NaN and infinite values in blocks, because a partitioned model may exceed the driver's memory."""
-    return params.size - sum(np.count_nonzero(np.isfinite(params[at])) for at in iter_block_slices(0, params.size))
+    return params.size - sum(int(np.isfinite(params[at]).sum()) for at in iter_block_slices(0, params.size))

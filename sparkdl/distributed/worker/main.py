@@ -73,6 +73,7 @@ class WorkerJob:
         every_steps: Steps between state reports, or None to report only after each epoch.
         parts: Index of each rank's model partition. Empty if every rank holds the full model.
         all_to_all: Whether every rank exchanges messages with every other, so that all pairs connect at the start.
+        writes_checkpoints: Whether the driver stores the state that the ranks report.
     """
 
     mode: WorkerStepsFactory
@@ -81,6 +82,7 @@ class WorkerJob:
     every_steps: int | None = None
     parts: tuple[int, ...] = ()
     all_to_all: bool = field(default=False, kw_only=True)
+    writes_checkpoints: bool = field(default=True, kw_only=True)
 
     def should_send_partition_to_driver(self, rank: int) -> bool:
         """Return whether a rank must send its share of a split model to the driver.
@@ -153,6 +155,7 @@ def _train(
             return transports
 
         context = WorkerContext(job.task, run, comm, worker, join_process_group, job.every_steps, own=rank_state)
+        context.writes_checkpoints = job.writes_checkpoints
         driver.send(MessageKind.KERNELS, kernel_status()._asdict())
         steps = job.mode.create_worker_steps(context)
         stack.push(partial(_release_strategy_resources, steps))
