@@ -16,6 +16,7 @@ from typing import Any
 from sparkdl._typing import Array
 from sparkdl.data.rules import get_rules
 from sparkdl.distributed.context import WorkerSteps, split_rank_state
+from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.optim import Adam, AdamW, Muon
 from sparkdl.optim.muon import Ranks
 from sparkdl.train import FitSpec, TrainState
@@ -126,7 +127,8 @@ class ReplicaSteps(WorkerSteps):
 
     def gather_strategy_state(self, rows: EmbeddingRowSelection | None = None) -> Mapping[str, Any]:
         """Gather the replicas only for a checkpoint, because they are large. A restart can use their mean."""
-        if self.context.writes_checkpoints:
+        has_residuals = any(name.startswith(MEMORY) for name in self.per_rank_state())  # a restart must not lose these
+        if self.context.writes_checkpoints or has_residuals:
             return super().gather_strategy_state(rows)
         return {name: value for name, value in self.context.run.strategy_state.items() if name != SHARED_WEIGHTS}
 
