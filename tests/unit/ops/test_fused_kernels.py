@@ -217,4 +217,5 @@ def test_large_arrays_start_on_a_cache_line():
 def test_kernels_are_correct_when_compiled_for_avx2():
     avx2 = {"NUMBA_CPU_NAME": "haswell", "NUMBA_CPU_FEATURES": "+sse4.2,+avx,+avx2,+fma,+bmi,+bmi2"}
     command = [sys.executable, "-m", "pytest", "-q", "-m", "not long", __file__]
-    subprocess.run(command, env=os.environ | avx2, cwd=Path(__file__).parents[3], check=True)
+    env = os.environ | avx2 | {"PYTEST_ADDOPTS": ""}  # this run's options may need plugins that the other lacks
+    subprocess.run(command, env=env, cwd=Path(__file__).parents[3], check=True)
