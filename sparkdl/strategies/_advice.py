@@ -45,7 +45,7 @@ class JobOverheadMonitor:
 
     @classmethod
     def for_tree_aggregation(cls, task: FitSpec, workers: int, slots: TaskSlots) -> Self:
-        """Create the monitor of a fit with one job per step."""
+        """Create the overhead monitor for tree aggregation, which runs one Spark job per optimizer step."""
         remedies = []
         if task.training.virtual_workers is None:
             setting = 'strategy = { name = "model_averaging", through = "driver" }'
@@ -54,7 +54,7 @@ class JobOverheadMonitor:
 
     @classmethod
     def for_rounds(cls, period: int, workers: int, slots: TaskSlots) -> Self:
-        """Create the monitor of a fit with one job per round of local steps."""
+        """Create the overhead monitor for model averaging through the driver, which runs one Spark job per round."""
         peers = Remedy('strategy.through = "peers"', 0.0, keeps_accuracy=True)
         return cls._create(peers, [Remedy(f"strategy.period = {2 * period}", 0.5)], workers, slots)
 

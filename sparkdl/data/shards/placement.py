@@ -25,7 +25,7 @@ class Placement:
         parts: Partition index for each rank, or None for a rank that reads no data, such as a parameter server.
         ranges: If given, rows are first cut into this many hash ranges, and no range spans two partitions.
         spreads_copies: Whether every partition must be a random sample. Regrouping shards then gives each training row
-            a hash of its own, which separates the copies of a row and the rows of a key.
+            a unique hash, which separates the copies of a row and the rows of a key.
 
     Raises:
         ValueError: If the partition indices are not a permutation of 0..P-1.

@@ -72,7 +72,7 @@ def get_outer_optimizer_state(outer: OuterOptimizer, run: TrainState, trainable:
 
 
 class _Steps(NamedTuple):
-    """The steps of a round, as positions in an epoch."""
+    """The local steps between two weight averages: their epoch, and their minibatch indices in that epoch."""
 
     epoch: int
     indices: range
@@ -109,7 +109,7 @@ class DriverAveragingTrainer(StepRunner):
 
     In a round, each worker takes up to `period` steps independently. The driver then averages their weights and updates
     the global model. A round never crosses an epoch boundary. With plain SGD, a one-step round equals a synchronous
-    step. Of sparse embedding tables, only the rows that the round looks up travel.
+    step. Of sparse embedding tables, only the rows that the round looks up are sent.
     """
 
     def __init__(

@@ -27,7 +27,7 @@ NO_ROWS = np.empty(0, np.int64)
 
 
 class Replica(EmbeddingExchange):
-    """The weights and optimizer state of one rank, which another thread may mix while this one computes a gradient.
+    """The weights and optimizer state of one rank, which a background thread may average with a peer's at any time.
 
     Args:
         context: This rank's training state, data and connections. Its weights must still be the mean of all ranks'.
