@@ -210,6 +210,7 @@ class RegistryConfig:
         optimizer_state: Whether to store the optimizer state and continue from it in the next run. With Adam this
             triples the size of a version.
         mlflow: MLflow tracking URI. If set, the production version is registered there with the alias "champion".
+        keep_runs: Number of recent run records to keep. None keeps all of them.
     """
 
     path: Annotated[str, PATH]
@@ -217,6 +218,7 @@ class RegistryConfig:
     keep: int = field(default=30, metadata=COUNT)
     optimizer_state: bool = False
     mlflow: str | None = field(default=None, repr=False)
+    keep_runs: Annotated[int, COUNT["within"]] | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True)
