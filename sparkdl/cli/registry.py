@@ -1,4 +1,4 @@
-"""The `sparkdl registry` command: list, inspect, compare and roll back model versions."""
+"""The `sparkdl registry` command: inspect model versions, and decide which is in production."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import posixpath
+import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -16,7 +17,6 @@ from sparkdl.cli.command import add_verbose_option, start_session
 from sparkdl.config import load
 from sparkdl.credentials import is_masked, redact
 from sparkdl.errors import ConfigError
-from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.storage.files import list_folder
@@ -28,20 +28,26 @@ log = logging.getLogger(__name__)
 
 # Metadata that `diff` omits, because it always differs or is shown separately.
 NOT_COMPARED = ("began", "config", "format_version", "parent", "published", "replaces", "seconds", "told")
+# The subcommands that make a decision. Those that overrule the retraining runs for good need a reason.
+DEFAULT_REASONS = {"rollback": "rolled back", "promote": "", "pin": "", "unpin": "unpinned", "accept": "accepted"}
 
 
 def add_registry_commands(commands: Any) -> argparse.ArgumentParser:
     """Add the `registry` command and its subcommands to a parser's subparsers."""
-    summary = "List, inspect, compare and roll back model versions."
+    summary = "List, inspect, compare, roll back and pin model versions."
     registry: argparse.ArgumentParser = commands.add_parser(
         "registry", help="manage model versions", description=summary
     )
     subcommands = registry.add_subparsers(metavar="COMMAND", required=True, dest="command")
     for name, summary in (
-        ("list", "list all versions and mark the one in production"),
+        ("list", "list the versions, the one in production, and the quarantined partitions"),
         ("show", "print a version's metadata as JSON"),
         ("diff", "compare the configuration, data and metrics of two versions"),
-        ("rollback", "promote an earlier version back to production"),
+        ("rollback", "restore an earlier version, and quarantine the partitions that the later ones learned"),
+        ("promote", "put a version into production, although it was rejected or production is pinned"),
+        ("pin", "keep retraining runs from replacing the production version"),
+        ("unpin", "let retraining runs replace the production version again"),
+        ("accept", "release partitions from the quarantine"),
     ):
         command = subcommands.add_parser(name, help=summary, description=f"{summary[0].upper()}{summary[1:]}.")
         command.add_argument("registry", help="the model's registry folder or URL, or its TOML configuration file")
@@ -51,7 +57,14 @@ def add_registry_commands(commands: Any) -> argparse.ArgumentParser:
             command.add_argument("versions", nargs="*", metavar="VERSION", help="default: production and its parent")
         if name == "rollback":
             command.add_argument("--to", metavar="VERSION", help="default: the production version's parent")
-            command.add_argument("--reason", default="rolled back", help="text for the promotion log")
+            command.add_argument("--accept-data", action="store_true", help="do not quarantine those partitions")
+        if name == "promote":
+            command.add_argument("version", help="version number")
+        if name == "accept":
+            command.add_argument("partitions", nargs="+", metavar="PARTITION", help="as `registry list` shows it")
+        if name in DEFAULT_REASONS:
+            default = DEFAULT_REASONS[name]
+            command.add_argument("--reason", default=default, required=not default, help="text for the registry's log")
         add_verbose_option(command)
     return registry
 
@@ -61,10 +74,8 @@ def run_registry_command(args: argparse.Namespace) -> str:
     registry = open_registry(args.registry)
     if args.command == "list":
         return _format_versions(registry)
-    if args.command == "rollback":
-        version = registry.rollback(args.to, args.reason)
-        _update_mlflow_champion_alias(registry, version, args.registry)
-        return f"version {version.name}, as of {version.about.get('as_of')}, is now in production"
+    if args.command in DEFAULT_REASONS:
+        return _decide(registry, args)
     if args.command == "show":
         return json.dumps(redact(_get_named_or_production_version(registry, args.version).about), indent=1)
     if len(args.versions) not in (0, 2):
@@ -74,6 +85,32 @@ def run_registry_command(args: argparse.Namespace) -> str:
         raise ConfigError(f"version {new.name} has no parent. Specify two versions to compare.")
     old = registry.version(args.versions[0] if args.versions else str(new.parent))
     return "\n".join(_diff_versions(registry, old, new))
+
+
+def _decide(registry: Registry, args: argparse.Namespace) -> str:
+    """Record a person's decision, and describe it."""
+    if args.command == "pin":
+        registry.pin(args.reason)
+        return f"version {registry.require_production_version().name} is pinned"
+    if args.command == "unpin":
+        registry.unpin(args.reason)
+        return "production is no longer pinned"
+    if args.command == "accept":
+        registry.accept(args.partitions, args.reason)
+        return f"the next run will train on {', '.join(args.partitions)}"
+    before = {entry.partition for entry in registry.read_status().quarantine if entry.version}
+    if args.command == "rollback":
+        version = registry.rollback(args.to, args.reason, accept_data=args.accept_data)
+    else:
+        version = registry.force_promotion(args.version, args.reason)
+    after = [entry.partition for entry in registry.read_status().quarantine if entry.version]
+    if held := [value for value in after if value not in before]:
+        command = shlex.join(["sparkdl", "registry", "accept", str(redact(args.registry)), *held])
+        log.warning("The partitions that the withdrawn versions learned are quarantined. To release them: %s", command)
+    if released := sorted(before - {*after}):
+        log.warning("Version %s has learned %s, which left the quarantine", version.name, ", ".join(released))
+    _update_mlflow_champion_alias(registry, version, args.registry)
+    return f"version {version.name}, as of {version.about.get('as_of')}, is now in production"
 
 
 def open_registry(registry_or_config_path: str) -> Registry:
@@ -114,7 +151,7 @@ def _needs_spark_to_access(path: str) -> bool:
 
 
 def _update_mlflow_champion_alias(registry: Registry, version: Version, registry_or_config_path: str) -> None:
-    """After a rollback, point MLflow's "champion" alias at the restored model version, if MLflow is configured."""
+    """Point MLflow's "champion" alias at the new production version, if MLflow is configured."""
     configured = load(registry_or_config_path).registry if registry_or_config_path.endswith(".toml") else None
     uri = (configured and configured.mlflow) or (version.about.get("config") or {}).get("registry", {}).get("mlflow")
     if is_masked(uri):
@@ -137,25 +174,31 @@ def _get_named_or_production_version(registry: Registry, name: str | None) -> Ve
 
 
 def _format_versions(registry: Registry) -> str:
-    """Format the registry's model versions as a text table, oldest first."""
-    current = registry.get_production_version()
-    promoted_at = {promotion.version: promotion.when for promotion in registry.promotions()}
+    """Format the registry's model versions as a text table, oldest first, and then its quarantine."""
+    status = registry.read_status()
+    states = {promotion.version: f"promoted {promotion.when}" for promotion in registry.promotions()}
+    states |= {name: f"withdrawn: {reason}" for name, reason in status.withdrawn.items()}
+    if status.production is not None and status.since is not None:
+        forced = f", forced: {status.since.reason}" if status.since.action == "force" else ""
+        pinned = "" if status.pin is None else f", pinned: {status.pin.reason}"
+        states[status.production.name] = f"in production since {status.since.when}{forced}{pinned}"
     rows = [("version", "as of", "parent", "metric", "status")]
     for version in registry.versions():
         evaluation = version.about.get("evaluation") or {}
-        metric = f"{evaluation['metric']} {evaluation['score']['challenger']:.4g}" if evaluation else ""
-        state = f"promoted {promoted_at[version.name]}" if version.name in promoted_at else "never promoted"
-        if current is not None and version.name == current.name:
-            state = f"in production since {promoted_at[version.name]}"
+        metric = f"{evaluation['metric']} {float(evaluation['score']['challenger']):.4g}" if evaluation else ""
+        state = states.get(version.name, "never promoted")
         rows.append((version.name, str(version.about.get("as_of", "")), version.parent or "", metric, state))
-    return format_table(rows, align="<")
+    text = format_table(rows, align="<")
+    if not status.quarantine:
+        return text
+    entries = [(entry.partition, entry.reason) for entry in status.quarantine]
+    return text + "\n\n" + format_table([("quarantined", "reason"), *entries], align="<")
 
 
 def _diff_versions(registry: Registry, old: Version, new: Version) -> Iterator[str]:
     """Yield one line for each difference in data, configuration or metrics between two model versions."""
     yield f"{old.name} -> {new.name}"
-    before, after = (Manifest.from_json(registry.read_version_json(version, "manifest.json")) for version in (old, new))
-    yield str(after.diff(before))
+    yield str(registry.read_manifest(new).diff(registry.read_manifest(old)))
     a, b = map(_flatten_metadata, (old, new))
     for key in dict.fromkeys([*a, *b]):
         if a.get(key) != b.get(key):

@@ -7,24 +7,31 @@ from sparkdl.lazy import make_lazy_getattr
 if TYPE_CHECKING:
     from sparkdl.lake._backtest.api import replay
     from sparkdl.lake._backtest.result import ReplayResult, ReplayStep
+    from sparkdl.lake._erasure import Erasure, erase
     from sparkdl.lake._monitoring.api import monitor
     from sparkdl.lake._monitoring.result import Alert, MonitorResult, Observation
     from sparkdl.lake.api import retrain, retrain_range
+    from sparkdl.lake.registry.status import LogEntry, QuarantineEntry, RegistryStatus
     from sparkdl.lake.registry.store import Promotion, Registry, Version
     from sparkdl.lake.run.runner import RetrainResult
     from sparkdl.lake.serving import ServedModel, score_partition
 
 __all__ = [
     "Alert",
+    "Erasure",
+    "LogEntry",
     "MonitorResult",
     "Observation",
     "Promotion",
+    "QuarantineEntry",
     "Registry",
+    "RegistryStatus",
     "ReplayResult",
     "ReplayStep",
     "RetrainResult",
     "ServedModel",
     "Version",
+    "erase",
     "monitor",
     "replay",
     "retrain",
@@ -39,6 +46,11 @@ __getattr__ = make_lazy_getattr(
         "RetrainResult": "sparkdl.lake.run.runner",
         "Promotion": "sparkdl.lake.registry.store",
         "Registry": "sparkdl.lake.registry.store",
+        "LogEntry": "sparkdl.lake.registry.status",
+        "QuarantineEntry": "sparkdl.lake.registry.status",
+        "RegistryStatus": "sparkdl.lake.registry.status",
+        "Erasure": "sparkdl.lake._erasure",
+        "erase": "sparkdl.lake._erasure",
         "ServedModel": "sparkdl.lake.serving",
         "Version": "sparkdl.lake.registry.store",
         "ReplayResult": "sparkdl.lake._backtest.result",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 from pyspark.sql import SparkSession
 from typing_extensions import Never
@@ -69,6 +70,16 @@ def retrain(
         'promoted'
     """
     from_scratch = resolve_renamed_argument(retrain, deprecated, "from_scratch", from_scratch)
+    config = load_retraining_config(config)
+    assert config.lake is not None
+    partition = parse_partition_argument(as_of, config.lake, "as_of")
+    with open_lake_and_registry(config, spark, "retrain the model") as (lake, registry):
+        run = RetrainRun(config, registry, lake, partition, force, from_scratch)
+        return run.dry_run() if dry_run else run.run()
+
+
+def load_retraining_config(config: Config | str | os.PathLike[str]) -> Config:
+    """Read a configuration if it is a path, and raise ConfigError unless it suits retraining."""
     config = config if isinstance(config, Config) else load(os.fspath(config))
     if config.lake is None or config.registry is None:
         missing = "lake" if config.lake is None else "registry"
@@ -76,17 +87,20 @@ def retrain(
     for key, value in (("output.model", config.output.model), ("checkpoint.folder", config.checkpoint.folder)):
         if value is not None:
             raise ConfigError(f"Remove {key}: retraining stores its models and checkpoints in the registry.")
+    return config
+
+
+@contextmanager
+def open_lake_and_registry(
+    config: Config, spark: SparkSession | None, purpose: str
+) -> Iterator[tuple[LakeTable, Registry]]:
+    """Open the lake and the registry of a configuration, and supervise the Spark jobs that serve `purpose`."""
+    assert config.registry is not None
     spark = spark or SparkSession.builder.getOrCreate()
-    partition = parse_partition_argument(as_of, config.lake, "as_of")
     registry = Registry.at(config.registry.path, config.registry.name)
     Location(registry.files, registry.root).require_outside_tables("registry.path")
-    with (
-        supervise_session(spark),
-        watch_jobs(spark, "retrain the model", long_tasks=True),
-        LakeTable(config, spark) as lake,
-    ):
-        run = RetrainRun(config, registry, lake, partition, force, from_scratch)
-        return run.dry_run() if dry_run else run.run()
+    with supervise_session(spark), watch_jobs(spark, purpose, long_tasks=True), LakeTable(config, spark) as lake:
+        yield lake, registry
 
 
 def retrain_range(

@@ -131,7 +131,7 @@ def score_partition(
     """Predict one partition of the input table, such as one day, with the production model and write the results.
 
     The same partition of the output is overwritten, so repeating a call is safe. A forecaster or a recommender reads
-    the partitions up to `as_of` as its histories, except those that its retraining run excluded or quarantined. Its
+    the partitions up to `as_of` as its histories, except the quarantined ones and those that its run excluded. Its
     results become the partition `as_of`. If they have a column with the name of the partition column, such as a
     forecast's date, the output is partitioned by "as_of".
 
@@ -176,7 +176,7 @@ def score_partition(
     with waits, closing(open_source(spark, config, spec=spec, info=info, _copies=copies.target)) as source:
         manifest = source.list_partitions(value)
         _require_partition(manifest, value, config)
-        needed = task.select_scoring_partitions(_list_sound_partitions(manifest, value, about), value)
+        needed = task.select_scoring_partitions(_list_sound_partitions(served.registry, manifest, value, about), value)
         weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
         inputs = [
             f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table}",
@@ -234,9 +234,9 @@ def open_labeled_partition(
                 "Set a later --as-of."
             )
         value = labeled[-1]
-        if value in Manifest.from_json(registry.read_version_json(version, "manifest.json")).partition_values:
+        if value in registry.read_manifest(version).partition_values:
             log.warning("Version %s was trained on partition %s, so these metrics may be too good", version.name, value)
-        sound = [each for each in _list_sound_partitions(manifest, value, version.about) if each in labeled]
+        sound = [each for each in _list_sound_partitions(registry, manifest, value, version.about) if each in labeled]
         yield value, source.read(manifest, task.select_scoring_partitions(sound, value))
 
 
@@ -260,10 +260,10 @@ def _require_partition(manifest: Manifest, value: str, config: LakeConfig) -> No
     raise DataError(f"The lake has no partition {value}.{latest} {fix}")
 
 
-def _list_sound_partitions(manifest: Manifest, as_of: str, about: Mapping[str, Any]) -> list[str]:
-    """List `as_of`, and the earlier partitions that the run of a version has neither excluded nor quarantined."""
+def _list_sound_partitions(registry: Registry, manifest: Manifest, as_of: str, about: Mapping[str, Any]) -> list[str]:
+    """List `as_of`, and the earlier partitions that are neither quarantined nor excluded by the run of a version."""
     checks = DataQualityChecksConfig(exclude=tuple(about["config"].get("checks", {}).get("exclude", ())))
-    skipped = Quarantine(checks, manifest, about.get("quarantine", ())).skipped - {as_of}
+    skipped = Quarantine(checks, manifest, registry.read_status().quarantine).skipped - {as_of}
     return [value for value in manifest.partition_values if value not in skipped]
 
 

@@ -78,8 +78,11 @@ def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint
     shards.info = replace_statistics(info, statistics)  # type: ignore[misc]
 
 
-def count_new_rows(info: DataInfo, rows: Any) -> DataInfo:
-    """Return a model's data description with rows added to its target statistics, which must not contain them yet."""
+def count_new_rows(info: DataInfo, rows: Any, *, replaces: bool = False) -> DataInfo:
+    """Return a model's data description with rows added to its target statistics, which must not contain them yet.
+
+    With `replaces`, the statistics count only these rows.
+    """
     encoder = info.preprocess
     if not isinstance(encoder, TableEncoder) or encoder.statistics is None or not _has_one_label(info):
         return info
@@ -91,11 +94,11 @@ def count_new_rows(info: DataInfo, rows: Any) -> DataInfo:
     try:
         with materialize_shards(rows, spec, labels=labels, preprocess=growing, info=info) as (backend, shards):
             statistics = _add_keys(encoder.statistics, shards.info)
-            totals = statistics.totals.add(_count(statistics, shards, backend))
+            totals = _count(statistics, shards, backend)
     except DataError as e:  # such as no training row; the fit reports what is wrong with the data
         log.info("the new rows are not added to the target statistics: %s", e)
         return info
-    return replace_statistics(info, statistics.with_totals(totals))
+    return replace_statistics(info, statistics.with_totals(totals if replaces else statistics.totals.add(totals)))
 
 
 def _update(statistics: TargetStatistics, old: DataSpec, shards: Shards, backend: Backend) -> TargetStatistics:

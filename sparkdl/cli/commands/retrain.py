@@ -66,13 +66,28 @@ def run(args: argparse.Namespace) -> int:
         except BaseException:
             _write_run_summary_json(_find_latest_run_record(config, started), args.json)
             raise
-        return _report_retraining_result(result, args.json)
+        code = _report_retraining_result(result, args.json)
+        if args.from_scratch:
+            _require_lost_rows_removed(result)
+        return code
     code = 0
     for outcome in retrain_range(config, args.first, args.last, spark=spark, force=args.force):
         code = _report_retraining_result(outcome, args.json)
         if isinstance(outcome, DataError):
             _write_run_summary_json(_find_latest_run_record(config, started), args.json)
     return code
+
+
+def _require_lost_rows_removed(result: RetrainResult) -> None:
+    """Raise DataError if a run from scratch has left production with rows that the lake has lost."""
+    if not result.repeated and result.decision != "kept":
+        return
+    production = result.serving if result.repeated else result.record["replaces"]
+    if production in result.record.get("retained", {}).get("versions", ()):
+        raise DataError(
+            f"--from-scratch has not replaced version {production}, which holds rows that the lake has lost. Run "
+            "`sparkdl erase` to replace it whatever the evaluation."
+        )
 
 
 def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:

@@ -17,7 +17,8 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.lake._adaptive.categories import CategoryHistory
 from sparkdl.lake._adaptive.refit import LastRefit
-from sparkdl.lake.registry.store import DAMAGED, Version
+from sparkdl.lake.registry.reader import DAMAGED
+from sparkdl.lake.registry.version import Version
 from sparkdl.storage.files import Files
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum

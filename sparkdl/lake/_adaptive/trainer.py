@@ -14,7 +14,6 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel, load
 from sparkdl.api.training.resume import CheckpointPlan
-from sparkdl.api.training.target_statistics import count_new_rows
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
 from sparkdl.lake._adaptive.categories import CategoryHistory
@@ -29,7 +28,7 @@ from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run._policy import is_given
 from sparkdl.lake.run._selection import RetrainingDataSource, Selection
 from sparkdl.lake.run.phases import PhaseTimer
-from sparkdl.lake.run.warm_start import fit_unless_interrupted, plan_checkpoints, select_unseen_rows
+from sparkdl.lake.run.warm_start import fit_unless_interrupted, plan_checkpoints, update_target_statistics
 from sparkdl.lake.validation._surprises import find_surprises
 from sparkdl.storage.files import Files
 from sparkdl.train import FitSpec, Progress
@@ -149,7 +148,8 @@ class AdaptiveTrainer:
             scores=self._score_mixtures(selection, state, rows),
             categories=state.categories.add(self.start.data, new, len(selection.window.changes.new)),
         )
-        counted = count_new_rows(self.start.data, select_unseen_rows(rows.train, selection.window))
+        read_history = partial(selection.read_history, self._lake) if selection.rewritten else None
+        counted = update_target_statistics(self.start.data, rows.train, selection.window, read_history)
         updated = self._update(selection, replace(self.start, data=counted), state, rows, "")
         assert selection.report.profile is not None
         stale = state.categories.list_stale_columns(updated.model.data)
@@ -171,11 +171,8 @@ class AdaptiveTrainer:
         """Fit a new model on the whole history. The vocabularies of the `stale` columns omit forgotten values."""
         self._phases.begin("read", f"training from scratch, because {reason}" if self._parent else "")
         categories = CategoryHistory() if state is None else state.categories
-        window = selection.window
-        history = tuple(_list_history(selection))
-        rows = selection.rows
-        if history != window.train or self.start is not None:
-            rows = self._lake.read_training_window(selection.listing, replace(window, train=history, replay=()))
+        is_read = selection.history == selection.window.train and self.start is None
+        rows = selection.rows.train if is_read else selection.read_history(self._lake)
         tasks = list[FitSpec]()
 
         def on_start(task: FitSpec) -> None:
@@ -185,7 +182,7 @@ class AdaptiveTrainer:
         spec = replace(self._config.data.spec, _category_counts=categories.get_counts(stale or ()))
         model = fit_unless_interrupted(
             self._config,
-            rows.train,
+            rows,
             weights=self._config.model.weights,
             checkpoints=self._plan_checkpoints(selection, "", "refit"),
             callbacks=[self._phases.progress],
@@ -270,12 +267,6 @@ class AdaptiveTrainer:
 
     def _plan_checkpoints(self, selection: Selection, prefix: str, name: str) -> CheckpointPlan:
         return plan_checkpoints(self._config, self._registry, self._parent, selection.manifest, prefix + name)
-
-
-def _list_history(selection: Selection) -> list[str]:
-    """List the usable partitions that the candidate and its ancestors are trained on, oldest first."""
-    present = {*selection.listing.partition_values} - selection.skipped
-    return [value for value in selection.manifest.partition_values if value in present]
 
 
 def _count_rows(selection: Selection) -> int:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
@@ -36,6 +36,8 @@ __all__ = ["LakeTable", "TrainingWindowData"]
 
 log = logging.getLogger(__name__)
 
+SKETCH_ROWS = 8
+
 
 @dataclass(frozen=True)
 class TrainingWindowData:
@@ -56,6 +58,12 @@ class TrainingWindowData:
     holdout: DataFrame
     older: DataFrame | None
     unsampled: DataFrame
+
+
+class _Content(NamedTuple):
+    rows: int
+    fingerprint: str
+    sketch: str
 
 
 class LakeTable:
@@ -83,6 +91,7 @@ class LakeTable:
         # Fingerprints are comparable only over the same columns, so each starts with a hash of the column names.
         self._hashed_columns = sorted({*spec.required_columns} - {config.lake.partition})
         self._fingerprint_prefix = f"{zlib.crc32(repr(self._hashed_columns).encode()):08x}:"
+        self._fingerprints = dict[tuple[str, str], str]()  # by partition value and digest
 
     def list_partitions(self, until: str) -> Manifest:
         return self._source.list_partitions(until)
@@ -97,6 +106,7 @@ class LakeTable:
             for p in trained_manifest.partitions
             if p.fingerprint.startswith(self._fingerprint_prefix)
         }
+        self._fingerprints |= {p[:2]: p.fingerprint for p in trained_manifest.partitions if p.value in before}
         missing = {
             *trained_manifest.partition_values
         } & current.keys() - before.keys()  # manifest format 1 had no fingerprints
@@ -107,7 +117,11 @@ class LakeTable:
         ) | self._try_hash_partition_contents(manifest, missing - rewritten)
         unchanged = {value for value in after if value not in rewritten or after[value] == before[value]}
         partitions = (
-            current[p.value]._replace(rows=p.rows, fingerprint=after[p.value]) if p.value in unchanged else p
+            current[p.value]._replace(
+                rows=p.rows, fingerprint=after[p.value], sketch=p.sketch, is_outdated=p.is_outdated
+            )
+            if p.value in unchanged
+            else p
             for p in trained_manifest.partitions
         )
         return replace(trained_manifest, partitions=tuple(partitions))
@@ -150,7 +164,8 @@ class LakeTable:
         )
 
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: TrainingWindowData) -> Manifest:
-        counts, fingerprints = self._count_and_fingerprint_partitions(rows.unsampled)
+        contents = self._hash_partitions(rows.unsampled)
+        counts = Counter({value: content.rows for value, content in contents.items()})
         values = {*window.train, *window.holdout}
         expected = {p.value: p.rows for p in manifest.partitions if p.value in values}
         if isinstance(self._source, FileSource):
@@ -161,7 +176,10 @@ class LakeTable:
                     f"Read {counts[value]:,} rows from partition {value}, but the lake's manifest lists {listed:,}. "
                     "The data changed during the run, or lake.sql is not deterministic. Nothing was published."
                 )
-        partitions = (p._replace(fingerprint=fingerprints.get(p.value, "")) for p in manifest.partitions)
+        partitions = []
+        for p in manifest.partitions:
+            _, fingerprint, sketch = contents.get(p.value, _Content(0, "", ""))
+            partitions.append(p._replace(fingerprint=fingerprint, sketch=sketch))
         return replace(manifest, partitions=tuple(partitions))
 
     def check_data_quality(
@@ -233,33 +251,40 @@ class LakeTable:
         df = self._source.read(manifest, values, columns=self._columns)
         return df.select(*(quote_column(name) for name in self._columns if name in df.columns))
 
-    def _count_and_fingerprint_partitions(self, df: DataFrame) -> tuple[Counter[str], dict[str, str]]:
-        """Return the row counts and the content hashes of the table partitions, both keyed by partition value.
+    def _hash_partitions(self, df: DataFrame) -> dict[str, _Content]:
+        """Count and hash the rows of each partition. The hashes do not depend on row order or file layout.
 
-        A hash does not depend on row order or file layout.
+        The sketch is the lowest row hash in each of a few buckets: a one-permutation MinHash.
         """
-        hashes = content_hash(df, self._hashed_columns).cast("decimal(38,0)")
-        groups = df.groupBy(F.trim(quote_column(self._lake.partition).cast("string"))).agg(F.count("*"), F.sum(hashes))
+        partition = F.trim(quote_column(self._lake.partition).cast("string"))
+        hashed = df.select(partition.alias("partition"), content_hash(df, self._hashed_columns).alias("hash"))
+        buckets = hashed.groupBy("partition", F.pmod("hash", F.lit(SKETCH_ROWS)))
         try:
-            sums = {
-                normalize_partition_value(str(value), self._lake.type): (count, total)
-                for value, count, total in groups.collect()
-            }
+            sums = buckets.agg(F.count("*"), F.sum(F.col("hash").cast("decimal(38,0)")), F.min("hash")).collect()
         except SPARK_ERRORS as e:
             raise convert_ingest_error(e) from e
-        fingerprints = {value: f"{self._fingerprint_prefix}{count}:{total}" for value, (count, total) in sums.items()}
-        return Counter({value: count for value, (count, _) in sums.items()}), fingerprints
+        by_partition = defaultdict[str, list[tuple[int, ...]]](list)
+        for value, _, *numbers in sums:
+            by_partition[normalize_partition_value(str(value), self._lake.type)].append(tuple(map(int, numbers)))
+        contents = {}
+        for value, parts in by_partition.items():
+            counts, totals, lowest = zip(*parts, strict=True)
+            sketch = " ".join(sorted(f"{row_hash % (1 << 28):07x}" for row_hash in lowest))
+            contents[value] = _Content(sum(counts), f"{self._fingerprint_prefix}{sum(counts)}:{sum(totals)}", sketch)
+        return contents
 
     def _try_hash_partition_contents(self, manifest: Manifest, values: Collection[str]) -> dict[str, str]:
+        """Return the fingerprints of those partitions whose rows can be read."""
+        known = self._fingerprints
+        digests = {p.value: p.digest for p in manifest.partitions if p.value in values}
+        unknown = sorted(value for value, digest in digests.items() if (value, digest) not in known)
         try:
-            return (
-                self._count_and_fingerprint_partitions(self._read_partitions(manifest, sorted(values)))[1]
-                if values
-                else {}
-            )
+            contents = self._hash_partitions(self._read_partitions(manifest, unknown)) if unknown else {}
         except DataError as e:
             log.warning("Comparing %d partitions by their files, because their rows cannot be read: %s", len(values), e)
-            return {}
+            contents = {}
+        known |= {(value, digests[value]): contents[value].fingerprint for value in unknown if value in contents}
+        return {value: known[value, digest] for value, digest in digests.items() if (value, digest) in known}
 
     def _build_partition_filter(self, values: Collection[str]) -> Column:
         return build_partition_filter(self._lake.partition, values, self._lake.type)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ from sparkdl.lake.partitions.values import normalize_partition_value, parse_part
 
 __all__ = ["Manifest", "Partition", "PartitionChanges"]
 
-FORMAT_VERSION = 2  # 2 added fingerprints
+FORMAT_VERSION = 3  # 2 added fingerprints, and 3 added sketches and `is_outdated`
 MAX_LISTED = 5  # longer lists of partitions are abbreviated in messages
 
 
@@ -30,6 +30,8 @@ class Partition(NamedTuple):
         rows: Number of rows, or None if unknown.
         gone: Whether the partition was deleted from the lake after it was trained on.
         fingerprint: Hash of the model's columns in all rows, which compaction does not change, or "" if unknown.
+        sketch: Hashes of a few rows, separated by blanks. Two states of a partition that share many rows share a hash.
+        is_outdated: Whether the model was also trained on an earlier state, whose rows may have gone or been corrected.
     """
 
     value: str
@@ -40,6 +42,8 @@ class Partition(NamedTuple):
     rows: int | None = None
     gone: bool = False
     fingerprint: str = ""
+    sketch: str = ""
+    is_outdated: bool = False
 
 
 class PartitionChanges(NamedTuple):
@@ -54,7 +58,7 @@ class PartitionChanges(NamedTuple):
 
     def __str__(self) -> str:
         parts = [
-            f"{len(values)} {name} ({_format_partition_values(values)})"
+            f"{len(values)} {name} ({format_partition_values(values)})"
             for name, values in zip(self._fields, self, strict=True)
             if values
         ]
@@ -74,6 +78,7 @@ class Manifest:
         since: Lower bound of the listing, or None.
         until: Upper bound of the listing, or None.
         version: Delta version or Iceberg snapshot id, if any.
+        has_all_files: For a listing of files, tells whether those of an earlier state of a partition are all unchanged.
     """
 
     kind: str
@@ -82,6 +87,7 @@ class Manifest:
     since: str | None = None
     until: str | None = None
     version: str | None = None
+    has_all_files: Callable[[Partition], bool] | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         normalized = [
@@ -124,6 +130,21 @@ class Manifest:
             tuple(v for v in before if v not in now and v not in known_gone and self._covers_partition_value(v)),
         )
 
+    def list_lost_partitions(self, trained: Manifest) -> tuple[str, ...]:
+        """List the partitions of which a model has learned rows that this listing may no longer have.
+
+        Those are the deleted partitions, and the changed ones unless they have only gained files.
+        """
+        changes = self.diff(trained)
+        present = {*self.partition_values}
+
+        def is_lost(p: Partition) -> bool:
+            if p.value in changes.changed and not (self.has_all_files and self.has_all_files(p)):
+                return True
+            return p.is_outdated or (p.value not in present and (p.gone or self._covers_partition_value(p.value)))
+
+        return tuple(p.value for p in trained.partitions if is_lost(p))
+
     def with_row_counts(self, rows: Mapping[str, int]) -> Manifest:
         """Return a copy of this partition listing with updated row counts. `rows` maps partition values to counts."""
         return replace(self, partitions=tuple(p._replace(rows=rows.get(p.value, p.rows)) for p in self.partitions))
@@ -132,16 +153,17 @@ class Manifest:
         """Return a copy of this partition listing, extended with the partitions of `newer` named in `values`.
 
         Partitions that were deleted from the lake stay listed, because the model was trained on them. Their `gone` flag
-        is set.
+        is set. A partition that replaces other rows gets the flag `is_outdated`.
         """
         wanted = {*values}
         rows = {(p.value, p.digest): p.rows for p in self.partitions}
-        selected = (p for p in newer.partitions if p.value in wanted)
+        lost = {*newer.list_lost_partitions(self)}
+        selected = (p._replace(is_outdated=p.value in lost) for p in newer.partitions if p.value in wanted)
         added = {p.value: p._replace(rows=rows.get(p[:2]) if p.rows is None else p.rows) for p in selected}
         if missing := wanted - added.keys():
             raise DataError(
                 "Cannot record partitions as trained on unless they were listed in the table. "
-                f"These partitions are not in the manifest: {_format_partition_values(sorted(missing))}."
+                f"These partitions are not in the manifest: {format_partition_values(sorted(missing))}."
             )
         present = {*newer.partition_values}
         kept = (
@@ -176,7 +198,7 @@ class Manifest:
         return after and (self.until is None or key <= self.to_sort_key(self.until))
 
 
-def _format_partition_values(values: Iterable[str]) -> str:
+def format_partition_values(values: Iterable[str]) -> str:
     """Format partition values for a message, showing only the first and last of a long list."""
     names = list(values)
     return ", ".join(names) if len(names) <= MAX_LISTED else f"{names[0]} ... {names[-1]}"

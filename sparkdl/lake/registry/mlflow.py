@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import posixpath
-from typing import Any
+from collections.abc import Collection, Iterator
+from typing import Any, NamedTuple
 
 from sparkdl.api import load
 from sparkdl.lake.registry.store import Registry, Version
@@ -51,19 +52,52 @@ def sync_champion_alias(registry: Registry, uri: str) -> str | None:
     return number
 
 
+class MirroredVersion(NamedTuple):
+    """A copy in MLflow: its number there, and the name and data cutoff of the original version."""
+
+    number: str
+    name: str
+    as_of: str
+
+
+def list_mirrored_versions(registry: Registry, uri: str) -> list[MirroredVersion]:
+    """List the versions that were ever uploaded for the registry's model, oldest first."""
+    client = create_client(uri, "registry.mlflow", registry.name)
+    own = (version for version in _iter_model_versions(client, registry.name) if VERSION_TAG in version.tags)
+    return [
+        MirroredVersion(str(v.version), v.tags[VERSION_TAG], client.get_run(v.run_id).data.tags["as_of"])
+        for v in sorted(own, key=lambda version: int(version.version))
+    ]
+
+
+def delete_mirrored_versions(registry: Registry, uri: str, numbers: Collection[str]) -> None:
+    """Delete MLflow's model versions with their runs and files. MLflow itself would only mark the files as deleted."""
+    client = create_client(uri, "registry.mlflow", registry.name)
+    from mlflow.store.artifact.artifact_repository_registry import get_artifact_repository
+
+    for number in numbers:
+        version = client.get_model_version(registry.name, number)
+        get_artifact_repository(version.source, tracking_uri=client.tracking_uri).delete_artifacts()
+        client.delete_run(version.run_id)
+        client.delete_model_version(registry.name, number)
+
+
 def _find_model_version_by_tags(client: Any, name: str, tags: dict[str, str]) -> str | None:
     """Return the number of a ready MLflow model version that has all `tags`, or None."""
+    ready = (version for version in _iter_model_versions(client, name) if version.status == "READY")
+    return next((str(version.version) for version in ready if tags.items() <= version.tags.items()), None)
+
+
+def _iter_model_versions(client: Any, name: str) -> Iterator[Any]:
     quoted = f'"{name}"' if "'" in name else f"'{name}'"
     token = None
     while True:
         page = client.search_model_versions(f"name = {quoted}", page_token=token)
         for hit in page:
             # Unity Catalog can neither filter by tags nor return them in search results.
-            version = hit if isinstance(hit.tags, dict) else client.get_model_version(name, hit.version)
-            if version.status == "READY" and tags.items() <= version.tags.items():
-                return str(version.version)
+            yield hit if isinstance(hit.tags, dict) else client.get_model_version(name, hit.version)
         if not (token := page.token):
-            return None
+            return
 
 
 def _upload_version(client: Any, name: str, version: Version, tags: dict[str, str]) -> str:

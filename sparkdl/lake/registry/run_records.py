@@ -9,14 +9,14 @@ from __future__ import annotations
 import logging
 import posixpath
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote
 
 from sparkdl._compat import check_format_version
 from sparkdl.credentials import redact_text
-from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json, stringify_non_finite
 
@@ -33,16 +33,14 @@ DAMAGED = (FileNotFoundError, NotARegularFileError, ValueError)
 RunRecord = dict[str, Any]
 
 
-def find_run_records_for_cutoff(registry: Registry, as_of: str) -> list[RunRecord]:
+def find_run_records_for_cutoff(registry: RegistryReader, as_of: str) -> list[RunRecord]:
     """Return the records of all retraining runs whose data cutoff was the partition `as_of`, oldest first."""
-    pattern = re.compile(rf"{re.escape(quote(as_of, safe=''))}-(\d+)\.json")
-    names = [name for name in _list_record_files(registry) if pattern.fullmatch(name)]
-    return [*_read_records(registry, sorted(names, key=lambda name: int(pattern.fullmatch(name)[1]))).values()]  # type: ignore[index]
+    return [*_read_records(registry, [*_number_record_files(registry, as_of).values()]).values()]
 
 
-def save_run_record(registry: Registry, record: Mapping[str, Any]) -> str:
+def save_run_record(registry: RegistryReader, record: Mapping[str, Any]) -> str:
     """Store a finished retraining run's summary as a JSON file in the registry, and return the file's path."""
-    number = len(find_run_records_for_cutoff(registry, record["as_of"])) + 1
+    number = max(_number_record_files(registry, record["as_of"]), default=0) + 1
     text = encode_checksummed_json(stringify_non_finite({**record, "format_version": FORMAT_VERSION}))
     while not registry.files.create(
         path := _build_record_path(registry, f"{quote(record['as_of'], safe='')}-{number}.json"), text
@@ -51,24 +49,51 @@ def save_run_record(registry: Registry, record: Mapping[str, Any]) -> str:
     return path
 
 
-def read_all_run_records(registry: Registry, update_cache: bool = False) -> list[RunRecord]:
+def read_all_run_records(registry: RegistryReader, update_cache: bool = False) -> list[RunRecord]:
     """Return the stored summaries of all retraining runs, oldest first. Optionally update their cache file."""
+    return [*_read_through_cache(registry, update_cache).values()]
+
+
+def prune_run_records(registry: RegistryReader, keep: int | None) -> None:
+    """Delete all but the latest `keep` run records, or none for None. The caller must hold the registry's lock."""
+    if keep is None or len(_list_record_files(registry)) <= keep:
+        return
+    for name in [*_read_through_cache(registry, False)][:-keep]:
+        registry.files.delete(_build_record_path(registry, name))
+    _read_through_cache(registry, True)
+
+
+def rewrite_run_records(registry: RegistryReader, change: Callable[[RunRecord], RunRecord]) -> None:
+    """Replace each run record with the result of `change`. The caller must hold the registry's lock."""
+    for name, record in _read_records(registry, _list_record_files(registry)).items():
+        if (changed := change(record)) != record:
+            registry.files.write_bytes(_build_record_path(registry, name), encode_checksummed_json(changed))
+    registry.files.delete(posixpath.join(registry.root, CACHE))
+
+
+def _read_through_cache(registry: RegistryReader, update_cache: bool) -> dict[str, RunRecord]:
+    """Return all run records by file name, oldest first."""
     cache_path = posixpath.join(registry.root, CACHE)
     try:
-        records: dict[str, RunRecord] = read_checksummed_json(registry.files, cache_path)
+        cached: dict[str, RunRecord] = read_checksummed_json(registry.files, cache_path)
     except DAMAGED:
-        records = {}
+        cached = {}
     names = _list_record_files(registry)
-    missing = [name for name in names if name not in records]
-    records = {name: _validate_record(records[name], name) for name in names if name in records} | _read_records(
-        registry, missing
-    )
-    if update_cache and missing:
+    records = {name: _validate_record(cached[name], name) for name in names if name in cached}
+    records |= _read_records(registry, [name for name in names if name not in cached])
+    if update_cache and records.keys() != cached.keys():
         registry.files.write_bytes(cache_path, encode_checksummed_json(records))
-    return sorted(records.values(), key=lambda record: str(record.get("began")))
+    return dict(sorted(records.items(), key=lambda item: str(item[1].get("began"))))
 
 
-def _list_record_files(registry: Registry) -> list[str]:
+def _number_record_files(registry: RegistryReader, as_of: str) -> dict[int, str]:
+    """Return the names of the record files for one data cutoff by their number, in ascending order."""
+    pattern = re.compile(rf"{re.escape(quote(as_of, safe=''))}-(\d+)\.json")
+    matches = filter(None, map(pattern.fullmatch, _list_record_files(registry)))
+    return dict(sorted((int(match[1]), match[0]) for match in matches))
+
+
+def _list_record_files(registry: RegistryReader) -> list[str]:
     return list_folder(registry.files, _build_record_path(registry))
 
 
@@ -78,7 +103,7 @@ def _validate_record(record: RunRecord, name: str) -> RunRecord:
     return record | {"reason": redact_text(str(record.get("reason", "")))}
 
 
-def _read_records(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
+def _read_records(registry: RegistryReader, names: list[str]) -> dict[str, RunRecord]:
     """Read the JSON summaries of retraining runs by file name, skipping corrupt files with a warning."""
 
     def read_record_or_warn(name: str) -> RunRecord | None:
@@ -96,5 +121,5 @@ def _read_records(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
         }
 
 
-def _build_record_path(registry: Registry, *names: str) -> str:
+def _build_record_path(registry: RegistryReader, *names: str) -> str:
     return posixpath.join(registry.root, FOLDER, *names)

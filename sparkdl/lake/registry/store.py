@@ -1,83 +1,37 @@
-"""A file-based registry of immutable model versions, with a log of promotions.
-
-ROOT/versions/000012/     one version: model/, other files, and version.json, which is written last and commits it
-ROOT/serving/000031.json  one promotion; the highest number defines the production version
-ROOT/serving/index.json   cache of the promotions, so that listing them takes a constant number of requests
-ROOT/lock                 held by the running retraining job
-"""
+"""A file-based model registry: publishing versions, and deciding which one is in production."""
 
 from __future__ import annotations
 
 import logging
 import posixpath
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import replace
 from datetime import datetime, timezone
-from typing import Any, NamedTuple
+from typing import Any
 
-from sparkdl._compat import check_format_version
 from sparkdl.api._filesystem import resolve_filesystem
-from sparkdl.credentials import redact
-from sparkdl.errors import ConfigError, ModelFormatError
-from sparkdl.storage.files import Files, NotARegularFileError, list_folder
+from sparkdl.credentials import redact, redact_text
+from sparkdl.errors import ConfigError
+from sparkdl.lake.registry._withdrawal import reinstate_version, withdraw_later_versions
+from sparkdl.lake.registry.reader import FORMAT_VERSION, VERSION, RegistryReader
+from sparkdl.lake.registry.status import PROMOTING_ACTIONS, LogEntry, Promotion, QuarantineEntry, RegistryStatus
+from sparkdl.lake.registry.version import Version
+from sparkdl.storage.files import list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.object_store import ObjectStoreFiles
-from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
+from sparkdl.storage.records import encode_checksummed_json
 
 __all__ = ["Promotion", "Registry", "Version"]
 
 log = logging.getLogger(__name__)
 
-FORMAT_VERSION = 1
 PATIENCE_S = 60.0  # how long to wait for a concurrent promotion
-VERSION = "version.json"
-DAMAGED = (NotARegularFileError, ValueError, KeyError, TypeError)
+BEGUN = "begun"  # reserves a version's number
 
 
-@dataclass(frozen=True)
-class Version:
-    """A published model version.
-
-    Attributes:
-        name: Zero-padded version number, such as "000012".
-        folder: Folder with the version's files.
-        about: Contents of `version.json`, including `as_of`, `parent`, `config` and `evaluation`.
-    """
-
-    name: str
-    folder: str
-    about: Mapping[str, Any] = field(repr=False)  # versions from older releases may hold credentials
-
-    @property
-    def model_path(self) -> str:
-        """Path of the model folder, for `sparkdl.load`."""
-        return posixpath.join(self.folder, "model")
-
-    @property
-    def parent(self) -> str | None:
-        """Name of the version that this one was fine-tuned from, or None if it was trained from scratch."""
-        return self.about.get("parent")
-
-
-class Promotion(NamedTuple):
-    """A log entry for a promotion or rollback.
-
-    Attributes:
-        version: Name of the version that went into production.
-        when: Time in ISO 8601 format, UTC.
-        by: User and host that made the change.
-        reason: Evaluation summary, or the reason given for a rollback.
-    """
-
-    version: str
-    when: str
-    by: str
-    reason: str
-
-
-class Registry:
+class Registry(RegistryReader):
     """The versions of one model, and the log of which was in production.
 
     Every change is all-or-nothing, even if the writer crashes. This relies on exclusive file creation, not on atomic
@@ -97,11 +51,6 @@ class Registry:
         '000001'
     """
 
-    def __init__(self, files: Files, path: str, name: str) -> None:
-        self.files = files
-        self.name = name
-        self.root = posixpath.join(path, name)
-
     @classmethod
     def at(cls, path: str, name: str) -> Registry:
         """Open a registry, which need not exist yet.
@@ -119,104 +68,6 @@ class Registry:
         """Return the lock that a retraining run holds. Entering it raises ConfigError if another run has it."""
         return Lock(self.files, posixpath.join(self.root, "lock"), f"the registry {self.root}")
 
-    def versions(self) -> list[Version]:
-        """Return all versions, oldest first. Corrupt versions are skipped with a warning."""
-        return [version for name in self._list_numbered_entries("versions") if (version := self._read_version(name))]
-
-    def version(self, name: str | int) -> Version:
-        """Look up a version by its number.
-
-        Args:
-            name: Version number, with or without leading zeros.
-
-        Returns:
-            The version.
-
-        Raises:
-            ConfigError: If the version does not exist or has been pruned.
-        """
-        if re.fullmatch(r"\d+", str(name)) and (version := self._read_version(f"{int(name):06d}")):
-            return version
-        known = ", ".join(self._list_numbered_entries("versions")) or "none"
-        raise ConfigError(f"The registry {self.root} has no version {name!r}. Available versions: {known}.")
-
-    def read_version_json(self, version: Version, name: str) -> dict[str, Any]:
-        """Read a JSON file from a version's folder.
-
-        Args:
-            version: Version to read from.
-            name: File name, such as "manifest.json".
-
-        Returns:
-            The parsed contents.
-
-        Raises:
-            ModelFormatError: If the file is missing or corrupt.
-        """
-        path = posixpath.join(version.folder, name)
-        try:
-            return read_checksummed_json(self.files, path)
-        except (OSError, *DAMAGED) as e:
-            raise ModelFormatError(
-                f"version {version.name} is damaged: {path}: {e}. Roll back to another version: sparkdl "
-                f"registry rollback {self.root} --to VERSION."
-            ) from e
-
-    def latest(self) -> Version | None:
-        """Return the most recently published version, promoted or not, or None if there is none."""
-        versions = (self._read_version(name) for name in reversed(self._list_numbered_entries("versions")))
-        return next((version for version in versions if version), None)
-
-    def get_production_version(self) -> Version | None:
-        """Return the production version, or None if no version has been promoted."""
-        for promotion in self._iter_promotions():
-            if version := self._read_version(promotion.version):
-                return version
-            log.warning(
-                "Version %s of %s, promoted at %s, is missing or corrupt; using the previous production version",
-                promotion.version,
-                self.root,
-                promotion.when,
-            )
-        return None
-
-    def require_production_version(self) -> Version:
-        """Return the production version, or raise ConfigError if there is none.
-
-        :meta private:
-        """
-        version = self.get_production_version()
-        if version is None:
-            raise ConfigError(f"The registry {self.root} has no production version. Run retraining first.")
-        return version
-
-    def promotions(self, *, update_index: bool = False) -> list[Promotion]:
-        """Read the log of promotions and rollbacks.
-
-        Args:
-            update_index: Whether to refresh the cache file that speeds up later calls.
-
-        Returns:
-            All entries, oldest first.
-        """
-        path = self._join_to_root("serving", "index.json")
-        try:
-            index = {
-                name: Promotion(*fields) for name, fields in self._read_checksummed_json(path)["promotions"].items()
-            }
-        except (FileNotFoundError, *DAMAGED):
-            index = {}
-        entries = {
-            name: entry
-            for name in self._list_numbered_entries("serving")
-            if (entry := index.get(name) or self._read_promotion(name))
-        }
-        if update_index and entries != index:
-            self.files.write_bytes(
-                path, encode_checksummed_json({"format_version": FORMAT_VERSION, "promotions": entries})
-            )
-        return list(entries.values())
-
     def publish(self, write_files: Callable[[str], None], metadata: Mapping[str, Any]) -> Version:
         """Add a model version to the registry without putting it into production.
 
@@ -230,7 +81,7 @@ class Registry:
         """
         number = int(max(self._list_numbered_entries("versions"), default="0")) + 1
         while not self.files.create(
-            self._join_to_root("versions", f"{number:06d}", "begun"), _format_current_utc_time().encode()
+            self._join_to_root("versions", f"{number:06d}", BEGUN), _format_current_utc_time().encode()
         ):
             number += 1
         name = f"{number:06d}"
@@ -254,36 +105,24 @@ class Registry:
             reason: Text for the promotion log.
 
         Returns:
-            True on success. False, with nothing changed, if the production version is not `expected`.
+            True on success. False, with nothing changed, if the production version is not `expected` or is pinned.
 
         Raises:
             ConfigError: If the version does not exist.
         """
-        version = self.version(version).name
-        with self._lock_promotion_log() as lock:
-            current = self.get_production_version()
-            if (current and current.name) != expected:
-                return False
-            # Partly written entries count too.
-            number = int(max(self._list_numbered_entries("serving"), default="0")) + 1
-            by = f"{lock.owner['user']} on {lock.owner['host'].partition(' ')[0]}"
-            promotion = Promotion(version, _format_current_utc_time(), by, reason)
-            record = encode_checksummed_json(
-                promotion._asdict() | {"token": lock.owner["token"], "format_version": FORMAT_VERSION}
-            )
-            path = self._join_to_root("serving", f"{number:06d}.json")
-            self.files.create(path, record)
-            # Read it back: a response may have been lost, or the lock may have expired while this process was paused.
-            return (
-                max(self._list_numbered_entries("serving")) == f"{number:06d}" and self.files.read_bytes(path) == record
-            )
+        is_promoted = self.switch_production(version, expected, reason, "promote")
+        self._update_report()
+        return is_promoted
 
-    def rollback(self, to: str | int | None = None, reason: str = "rolled back") -> Version:
-        """Promote an earlier model version back to production.
+    def force_promotion(self, version: str | int, reason: str) -> Version:
+        """Put a version into production, although it was rejected or withdrawn, or production is pinned.
+
+        The partitions that the version has learned leave the quarantine. If it is older than the production version,
+        the later ones are withdrawn as by `rollback`. A pin moves to the new production version.
 
         Args:
-            to: Version number to restore. Defaults to the parent of the production version.
-            reason: Text for the promotion log.
+            version: Version number.
+            reason: Text for the log.
 
         Returns:
             The version that is now in production.
@@ -291,27 +130,116 @@ class Registry:
         Raises:
             ConfigError: If there is no such version, or another job changed the production version at the same time.
         """
-        current = self.get_production_version()
+        return self._replace_production(self.get_production_version(), self.version(version), reason, "force")
+
+    def rollback(
+        self, to: str | int | None = None, reason: str = "rolled back", *, accept_data: bool = False
+    ) -> Version:
+        """Promote an earlier model version back to production, and withdraw the later ones.
+
+        The partitions that only the withdrawn versions have learned are quarantined until `accept` releases them.
+
+        Args:
+            to: Version number to restore. Defaults to the parent of the production version or, if that is missing or
+                withdrawn, to the previous production version.
+            reason: Text for the log.
+            accept_data: Whether the next run may learn those partitions again, because the data was not at fault.
+
+        Returns:
+            The version that is now in production.
+
+        Raises:
+            ConfigError: If there is no such version, or another job changed the production version at the same time.
+        """
+        status = self.read_status()
+        current = status.production
         if current is None:
             raise ConfigError(f"The registry {self.root} has no production version to roll back.")
-        if to is None and current.parent is None:
+        target = self._find_rollback_target(status) if to is None else self.version(to)
+        if target is None:
             raise ConfigError(
                 f"Version {current.name} of {self.root} has no parent version to roll back to. Specify the version "
                 "to restore with --to (to= in Python)."
             )
-        target = self.version(to or str(current.parent))
-        if not self.promote(target.name, current.name, reason):
-            raise ConfigError(
-                f"Another job has just replaced version {current.name} of {self.root}. "
-                "Check which version is in production now, and repeat the rollback if it is still needed."
-            )
-        return target
+        return self._replace_production(current, target, reason, "rollback", holds_data=not accept_data)
+
+    def pin(self, reason: str) -> None:
+        """Keep the production version until `unpin`. Retraining runs still train and store their candidates.
+
+        Args:
+            reason: Text for the log.
+
+        Raises:
+            ConfigError: If no version is in production.
+        """
+        self.require_production_version()
+        self._record("pin", reason, lambda status: status)
+        self._update_report()
+
+    def unpin(self, reason: str = "unpinned") -> None:
+        """Let retraining runs replace the production version again.
+
+        Args:
+            reason: Text for the log.
+
+        Raises:
+            ConfigError: If the production version is not pinned.
+        """
+        if self.read_status().pin is None:
+            raise ConfigError(f"Only a pinned version can be unpinned, and {self.root} has none.")
+        self._record("unpin", reason, lambda status: replace(status, pin=None))
+        self._update_report()
+
+    def accept(self, partitions: Collection[str | int], reason: str = "accepted") -> None:
+        """Release partitions from the quarantine, so that the next run trains on them.
+
+        Args:
+            partitions: Partition values, as the quarantine lists them.
+            reason: Text for the log.
+
+        Raises:
+            ConfigError: If a partition is not quarantined.
+        """
+        values = [str(value) for value in ([partitions] if isinstance(partitions, str) else partitions)]
+
+        def release(status: RegistryStatus) -> RegistryStatus:
+            listed = [entry.partition for entry in status.quarantine]
+            if not values or not {*values} <= {*listed}:
+                raise ConfigError(
+                    f"Only quarantined partitions can be accepted; got {', '.join(values) or 'none'}. The quarantine "
+                    f"of {self.root} has: {', '.join(listed) or 'no partition'}."
+                )
+            kept = tuple(entry for entry in status.quarantine if entry.partition not in values)
+            return replace(status, quarantine=kept, accepted=tuple(dict.fromkeys([*status.accepted, *values])))
+
+        self._record("accept", f"{', '.join(values)}: {reason}", release)
+        self._update_report()
+
+    def update_quarantine(self, before: Collection[QuarantineEntry], after: Collection[QuarantineEntry]) -> None:
+        """Record a run's change of the quarantine from `before` to `after`, and keep what others decided meanwhile.
+
+        :meta private:
+        """
+        added = [entry for entry in after if entry not in before]
+        removed = [entry for entry in before if entry not in after]
+        if not added and not removed:
+            return
+
+        def merge(status: RegistryStatus) -> RegistryStatus:
+            kept = [entry for entry in status.quarantine if entry not in removed]
+            decided = {*status.accepted, *(entry.partition for entry in kept)}
+            return replace(status, quarantine=(*kept, *(entry for entry in added if entry.partition not in decided)))
+
+        released = {entry.partition for entry in removed} - {entry.partition for entry in added}
+        texts = [f"{e.partition}: {e.reason}" for e in added] + [f"{value} is released" for value in sorted(released)]
+        self._record("quarantine", "; ".join(texts), merge)
 
     def prune_versions(self, keep: int) -> list[str]:
         """Delete all but the newest model versions, and partly written ones. The caller must hold `lock()`.
 
         Args:
-            keep: Number of recent versions to keep, in addition to the production version and its parent.
+            keep: Number of recent versions to keep, in addition to the production version and the one that a
+                rollback would restore.
 
         Returns:
             Names of the deleted versions.
@@ -326,11 +254,122 @@ class Registry:
         if not obsolete:
             return []
         with self._lock_promotion_log():
-            current = self.get_production_version()
-            deleted = [name for name in obsolete if current is None or name not in (current.name, current.parent)]
+            status = self.read_status()
+            needed = [version.name for version in (status.production, self._find_rollback_target(status)) if version]
+            deleted = [name for name in obsolete if name not in needed]
             for name in deleted:
                 self._delete_version(name)
         return deleted
+
+    def list_unfinished_versions(self) -> list[str]:
+        """List the versions that a crash has left with some of their files.
+
+        :meta private:
+        """
+        names = (name for name, is_committed in self._list_version_folders().items() if not is_committed)
+        return [name for name in names if {*list_folder(self.files, self._join_to_root("versions", name))} - {BEGUN}]
+
+    def erase_versions(self, names: Collection[str], reason: str) -> None:
+        """Delete versions, but keep their numbers reserved. The caller must hold `lock()`.
+
+        :meta private:
+        """
+
+        def delete(status: RegistryStatus) -> RegistryStatus:
+            if status.production is not None and status.production.name in names:
+                raise ConfigError(f"Version {status.production.name} has returned to production. Repeat the erasure.")
+            # Oldest first: after a crash, the descendants still show what is left to erase.
+            for name in sorted(names):
+                folder = self._join_to_root("versions", name)
+                self.files.delete(posixpath.join(folder, VERSION))
+                for entry in {*list_folder(self.files, folder)} - {BEGUN}:
+                    self.files.delete(posixpath.join(folder, entry))
+            return status
+
+        self._record("delete", f"versions {', '.join(names)}: {reason}", delete)
+
+    def _find_rollback_target(self, status: RegistryStatus) -> Version | None:
+        """Return the production version's parent, or else the latest earlier production version that still stands."""
+        current = status.production
+        if current is None:
+            return None
+        if current.parent not in (None, *status.withdrawn) and (parent := self._read_version(str(current.parent))):
+            return parent
+        earlier = {p.version for p in self.promotions() if p.version < current.name} - status.withdrawn.keys()
+        names = sorted(earlier & {*self._list_numbered_entries("versions")}, reverse=True)
+        return next(filter(None, map(self._read_version, names)), None)
+
+    def _replace_production(
+        self, current: Version | None, target: Version, reason: str, action: str, *, holds_data: bool = True
+    ) -> Version:
+        expected = None if current is None else current.name
+        if not self.switch_production(target.name, expected, reason, action, holds_data=holds_data):
+            raise ConfigError(
+                f"Another job has just replaced the production version of {self.root}. "
+                "Check which version is in production now, and repeat the command if it is still needed."
+            )
+        self._update_report()
+        return target
+
+    def _update_report(self) -> None:
+        """Rewrite the HTML report, if retraining has written one. The decision stands even if this fails."""
+        from sparkdl.lake.report.page import PAGE, write_retraining_report  # servers and scoring jobs never need it
+
+        try:
+            if self.files.exists(self._join_to_root(PAGE)):
+                write_retraining_report(self, update_caches=False)
+        except Exception as e:
+            log.warning("Could not write the HTML report: %s", redact_text(str(e)))
+
+    def switch_production(
+        self, name: str, expected: str | None, reason: str, action: str, *, holds_data: bool = True
+    ) -> bool:
+        """Change the production version if it is `expected`, and return whether it was changed.
+
+        A pin prevents only the `action` "promote".
+
+        :meta private:
+        """
+
+        def change(status: RegistryStatus) -> RegistryStatus | None:
+            target = self.version(name)  # under the lock, which pruning and erasure also take
+            current = status.production
+            if (current and current.name) != expected or (status.pin is not None and action == "promote"):
+                return None
+            if current is not None and target.name < current.name:
+                withdrawn = withdraw_later_versions(self, status, target, redact_text(reason))
+                status = withdrawn if holds_data else replace(status, withdrawn=withdrawn.withdrawn)
+            return replace(reinstate_version(self, status, target), production=target)
+
+        return self._append_to_log(action, reason, change)
+
+    def _record(self, action: str, reason: str, change: Callable[[RegistryStatus], RegistryStatus]) -> None:
+        if not self._append_to_log(action, reason, change):
+            raise ConfigError(f"Another job has changed {self.root} at the same time. Repeat the command.")
+
+    def _append_to_log(
+        self, action: str, reason: str, change: Callable[[RegistryStatus], RegistryStatus | None]
+    ) -> bool:
+        """Log a decision with the status that `change` derives. Return False if it derives None, or lost a race."""
+        with self._lock_promotion_log() as lock:
+            # Partly written entries count too. Numbering first lets a decision on an outdated status collide.
+            number = f"{int(max(self._list_numbered_entries('serving'), default='0')) + 1:06d}"
+            status = change(self.read_status())
+            if status is None:
+                return False
+            by = f"{lock.owner['user']} on {lock.owner['host'].partition(' ')[0]}"
+            version = None if status.production is None else status.production.name
+            entry = LogEntry(version, _format_current_utc_time(), by, redact_text(reason), action)
+            if action in PROMOTING_ACTIONS:
+                status = replace(status, since=entry)
+            elif action == "pin":
+                status = replace(status, pin=entry)
+            stored = {"status": status.to_json(), "token": lock.owner["token"], "format_version": FORMAT_VERSION}
+            record = encode_checksummed_json(entry._asdict() | stored)
+            path = self._join_to_root("serving", f"{number}.json")
+            self.files.create(path, record)
+            # Read it back: a response may have been lost, or the lock may have expired while this process was paused.
+            return max(self._list_numbered_entries("serving")) == number and self.files.read_bytes(path) == record
 
     def _list_version_folders(self) -> dict[str, bool]:
         """Map each version folder's name, in ascending order, to whether it has a `version.json`."""
@@ -346,44 +385,10 @@ class Registry:
     def _lock_promotion_log(self) -> Lock:
         return Lock(self.files, self._join_to_root("serving.lock"), f"the promotion log of {self.root}", PATIENCE_S)
 
-    def _iter_promotions(self) -> Iterator[Promotion]:
-        """Lazily read the log of changes to the production version, newest first."""
-        return filter(None, map(self._read_promotion, reversed(self._list_numbered_entries("serving"))))
-
-    def _read_promotion(self, name: str) -> Promotion | None:
-        try:
-            record = self._read_checksummed_json(self._join_to_root("serving", f"{name}.json"))
-            return Promotion(*(record[key] for key in Promotion._fields))
-        except DAMAGED:  # a partly written entry never took effect
-            return None
-
-    def _read_checksummed_json(self, path: str) -> dict[str, Any]:
-        record = read_checksummed_json(self.files, path)
-        check_format_version(record, FORMAT_VERSION, path)
-        return record
-
-    def _read_version(self, name: str) -> Version | None:
-        folder = self._join_to_root("versions", name)
-        try:
-            return Version(name, folder, self._read_checksummed_json(posixpath.join(folder, VERSION)))
-        except (FileNotFoundError, NotADirectoryError):  # not committed yet, or not a version folder
-            return None
-        except DAMAGED as e:
-            log.warning("Skipping the corrupt version %s of %s: %s", name, self.root, e)
-            return None
-
     def _delete_version(self, name: str) -> None:
         """Delete a version, starting with `version.json` so that a partly deleted one is never loaded."""
         self.files.delete(self._join_to_root("versions", name, VERSION))
         self.files.delete(self._join_to_root("versions", name))
-
-    def _list_numbered_entries(self, subfolder: str) -> list[str]:
-        """List the numbers of the model versions (subfolder "versions") or promotions ("serving"), ascending."""
-        entries = list_folder(self.files, self._join_to_root(subfolder))
-        return sorted(match[1] for name in entries if (match := re.fullmatch(r"(\d{6})(\.json)?", name)))
-
-    def _join_to_root(self, *parts: str) -> str:
-        return posixpath.join(self.root, *parts)
 
 
 def _format_current_utc_time() -> str:

@@ -13,11 +13,13 @@ from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.window import TrainingWindow, plan_adaptive_window, plan_training_window
 from sparkdl.lake.registry.run_records import RunRecord
+from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
 from sparkdl.lake.run._policy import Policy
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.validation._quarantine import Quarantine
 from sparkdl.lake.validation.statistics import DataProfile
 from sparkdl.storage.files import Files
+from sparkdl.tasks.groups import Frame
 
 log = logging.getLogger(__name__)
 
@@ -91,6 +93,7 @@ class Selection:
         report: The results of the data checks.
         skipped: Excluded and quarantined partitions.
         lasting: New partitions that contradict the parent version, but belong to a lasting change.
+        rewritten: Partitions that this run learns again, because their earlier rows may have gone or been corrected.
     """
 
     listing: Manifest
@@ -100,6 +103,17 @@ class Selection:
     report: DataCheckResults
     skipped: frozenset[str]
     lasting: tuple[str, ...] = ()
+    rewritten: tuple[str, ...] = ()
+
+    @property
+    def history(self) -> tuple[str, ...]:
+        """The usable partitions that the candidate and its ancestors are trained on, oldest first."""
+        present = {*self.listing.partition_values} - self.skipped
+        return tuple(value for value in self.manifest.partition_values if value in present)
+
+    def read_history(self, lake: RetrainingDataSource) -> Frame:
+        """Read the training rows of all partitions in `history`."""
+        return lake.read_training_window(self.listing, replace(self.window, train=self.history, replay=())).train
 
 
 @dataclass(frozen=True)
@@ -111,21 +125,26 @@ class Ancestry:
         statistics: The parent's reference statistics.
         info: The parent's description of its columns.
         production_manifest: The manifest of the production version, if that is not the parent.
-        quarantine: Partitions that earlier runs have quarantined.
+        status: The registry's status at the start of the run.
         lasting: The partitions of a lasting change that the previous run has learned.
+        repeated: The withdrawn versions whose run is repeated with `force`.
     """
 
     manifest: Manifest | None
     statistics: Mapping[str, Any] | None
     info: DataInfo | None
     production_manifest: Manifest | None
-    quarantine: tuple[Mapping[str, str], ...]
+    status: RegistryStatus
     lasting: tuple[str, ...]
+    repeated: tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class DataSelector:
-    """Selects the data of one run, and describes it in `record`, also if a check stops the run."""
+    """Selects the data of one run, and describes it in `record`, also if a check stops the run.
+
+    `save_quarantine` receives all quarantined partitions once they are known.
+    """
 
     config: Config
     policy: Policy
@@ -133,34 +152,46 @@ class DataSelector:
     ancestry: Ancestry
     record: RunRecord
     phases: PhaseTimer
+    save_quarantine: Callable[[list[QuarantineEntry]], None]
 
-    def select(self, as_of: str, find_surprises: Callable[[Selection], Mapping[str, str]]) -> Selection:
+    def select(self, listing: Manifest, find_surprises: Callable[[Selection], Mapping[str, str]]) -> Selection:
         """Return the partitions to train and evaluate on, once none of them appears to be broken.
 
         Raises:
             OnlyBrokenDataError: If all new partitions are quarantined.
             DataError: If there is no new data, or a check stops the run.
         """
-        self.phases.begin("plan", f"{as_of}: listing the lake's partitions")
-        listing = self.lake.list_partitions(as_of)
-        before = self.ancestry.manifest
+        as_of = listing.until
+        ancestry = self.ancestry
+        status = ancestry.status
+        before = ancestry.manifest
         known = None if before is None else self.lake.reconcile_compacted_partitions(listing, before)
-        quarantine = Quarantine(self.config.checks, listing, self.ancestry.quarantine, self.ancestry.lasting)
+        checks = self.config.checks
+        quarantine = Quarantine(checks, listing, status.quarantine, ancestry.lasting, accepted=status.accepted)
+        quarantine.reopen(known or ancestry.production_manifest, ancestry.repeated, can_test=ancestry.info is not None)
+        passed: tuple[str, ...] = ()
         try:
             while True:
                 window = self._plan(listing, known, quarantine)
                 log.info("%s: %s", as_of, window)
                 selection = self._read_and_check(listing, known, window, quarantine)
+                if quarantine.renew_holds(selection.listing, (*window.train, *window.holdout)):
+                    continue
                 if selection.report.stops:
                     raise DataError(f"Data checks stopped the run for {as_of}: {' '.join(selection.report.stops)}")
                 if quarantine.add_ruined(selection.report.ruined, known is None):
                     continue
-                if not self.config.checks.quarantine or not quarantine.add_surprises(find_surprises(selection)):
+                if not checks.quarantine or not quarantine.add_surprises(find_surprises(selection)):
+                    passed = window.train
                     return replace(selection, lasting=tuple(quarantine.lasting))
         finally:
+            entries = quarantine.list_entries(passed)
             if "checks" in self.record:
                 self.record["checks"]["warnings"][:0] = quarantine.list_warnings()
-                self.record["checks"]["quarantined"] = quarantine.to_json()
+                self.record["checks"]["quarantined"] = [
+                    {"partition": e.partition, "digest": e.digest, "reason": e.reason} for e in entries
+                ]
+            self.save_quarantine(entries)
 
     def _plan(self, listing: Manifest, known: Manifest | None, quarantine: Quarantine) -> TrainingWindow:
         config = self.config
@@ -172,8 +203,8 @@ class DataSelector:
             production = self.ancestry.production_manifest
             return plan_training_window(config.window, config.evaluation, listing, known, production, **options)
         except DataError as e:
-            if not quarantine.found:
-                raise
+            if "window" not in self.record:  # nothing has been read
+                raise DataError(" ".join([str(e), *map(_capitalize, quarantine.list_warnings())])) from None
             self.record["window"] = {**dict.fromkeys(self.record["window"], 0), "plan": "train on nothing"}
             raise OnlyBrokenDataError("nothing was trained, because the new data is quarantined.") from e
 
@@ -205,7 +236,13 @@ class DataSelector:
         )
         trained = known or replace(listing, partitions=())
         manifest = trained.with_partitions(listing.with_row_counts(report.rows), window.train)
-        return Selection(listing, manifest, window, rows, report, frozenset(quarantine.skipped))
+        lost = listing.list_lost_partitions(trained)
+        rewritten = tuple(value for value in window.changes.changed if value in lost and value in window.fresh)
+        return Selection(listing, manifest, window, rows, report, frozenset(quarantine.skipped), rewritten=rewritten)
+
+
+def _capitalize(text: str) -> str:
+    return text[:1].upper() + text[1:]
 
 
 def _count_window_partitions(window: TrainingWindow) -> dict[str, int]:

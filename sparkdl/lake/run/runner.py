@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 import platform
 import posixpath
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timezone
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -26,10 +28,13 @@ from sparkdl.lake.promotion._baseline import describe_baseline
 from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, evaluate_candidate
 from sparkdl.lake.promotion.scores import check_models_comparable, check_same_goal
 from sparkdl.lake.registry.mlflow import sync_champion_alias
-from sparkdl.lake.registry.run_records import RunRecord, find_run_records_for_cutoff, save_run_record
+from sparkdl.lake.registry.reader import MANIFEST
+from sparkdl.lake.registry.run_records import RunRecord, find_run_records_for_cutoff, prune_run_records, save_run_record
+from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.report.page import write_retraining_report
 from sparkdl.lake.run._policy import choose_policy
+from sparkdl.lake.run._retained import RetainedRows, find_retained_rows
 from sparkdl.lake.run._selection import (
     Ancestry,
     DataCheckResults,
@@ -40,7 +45,6 @@ from sparkdl.lake.run._selection import (
 )
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, train_candidate
-from sparkdl.lake.validation._quarantine import select_settled
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 
@@ -48,16 +52,9 @@ __all__ = ["DataCheckResults", "RetrainResult", "RetrainRun", "RetrainingDataSou
 
 log = logging.getLogger(__name__)
 
-MANIFEST = "manifest.json"
 STATISTICS = "statistics.json"
 FINAL = ("promoted", "kept")
-NOT_RECORDED = (
-    "config",
-    "published",
-    "quarantine",
-    "lasting",
-    "baseline",
-)  # version metadata that the run record omits
+NOT_RECORDED = ("config", "published", "quarantine", "lasting", "baseline")  # of a version's metadata
 
 
 @dataclass(frozen=True)
@@ -69,12 +66,14 @@ class RetrainResult:
         path: Where this run stored the record, or None for dry and repeated runs.
         repeated: Whether an earlier run had already completed, so that nothing was trained.
         serving: For a repeated run, the name of the current production version.
+        is_withdrawn: For a repeated run, whether a rollback has withdrawn its version.
     """
 
     record: RunRecord
     path: str | None = None
     repeated: bool = False
     serving: str | None = None
+    is_withdrawn: bool = field(default=False, kw_only=True)
 
     @property
     def decision(self) -> str:
@@ -87,8 +86,11 @@ class RetrainResult:
         if self.repeated:
             other = self.serving not in (None, self.record["version"])
             now = f" Version {self.serving} is now in production." if other else ""
-            return f"{as_of} has already run: {reason}{now} Use --force (force=True in Python) to repeat it."
-        warnings = (f"warning: {text}" for text in self.record["checks"]["warnings"])
+            effect = ", which accepts the data that the rollback keeps out" if self.is_withdrawn else ""
+            return f"{as_of} has already run: {reason}{now} Use --force (force=True in Python) to repeat it{effect}."
+        warnings = [f"warning: {text}" for text in self.record["checks"]["warnings"]]
+        if "retained" in self.record:
+            warnings.append(f"warning: {RetainedRows(**self.record['retained'])}")
         return "\n".join([f"{as_of}: {reason}", f"plan: {self.record['window']['plan']}.", *warnings])
 
 
@@ -113,6 +115,7 @@ class RetrainRun:
         self.record: RunRecord = {"as_of": as_of, "began": _format_current_utc_time()}
         self.phases = PhaseTimer()
         self._settings = redact(to_dict(config))  # also registers the secrets, so that error messages mask them
+        self._status = RegistryStatus()  # at the start of the run
         self._models: dict[str, TrainedModel] = {}
 
     def run(self) -> RetrainResult:
@@ -121,26 +124,36 @@ class RetrainRun:
         A failure is written to the registry's run history and re-raised.
         """
         with self.phases, self.registry.lock() as lock:
-            champion = self.registry.get_production_version()
+            self._status = self.registry.read_status()
             try:
-                if previous := self._find_result_of_earlier_run():
-                    return previous
-                try:
-                    version = self._train_and_publish(champion, self._choose_warm_start_version(champion), lock)
-                except OnlyBrokenDataError as e:
-                    return self._record_quarantine(e)
-                except BaseException as e:
-                    self._record_failure(e)
-                    raise
-                return self._promote_if_passed_and_record_run(version)
+                return self._find_result_of_earlier_run() or self._train_and_decide(lock)
             finally:
-                self._prune_versions_and_update_reports()
+                maintain_registry(self.config, self.registry)
+
+    def replace_production(self, lock: Lock, reason: str) -> RetrainResult:
+        """Train a version and promote it whatever its evaluation, for an erasure. The caller holds the `lock`.
+
+        :meta private:
+        """
+        with self.phases:
+            self._status = self.registry.read_status()
+            return self._train_and_decide(lock, erasure=reason)
+
+    def _train_and_decide(self, lock: Lock, erasure: str | None = None) -> RetrainResult:
+        try:
+            version = self._train_and_publish(self._choose_warm_start_version(), lock)
+        except OnlyBrokenDataError as e:
+            return self._record_quarantine(e)
+        except BaseException as e:
+            self._record_failure(e)
+            raise
+        return self._promote_if_passed_and_record_run(version, erasure)
 
     def dry_run(self) -> RetrainResult:
         """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
         with self.phases, suppress(OnlyBrokenDataError):
-            champion = self.registry.get_production_version()
-            self._select_and_check_data(champion, self._choose_warm_start_version(champion))
+            self._status = self.registry.read_status()
+            self._select_and_check_data(self._choose_warm_start_version(), save_quarantine=lambda _: None)
         return RetrainResult(
             self.record | {"decision": "planned", "reason": "dry run; nothing was trained or written."}
         )
@@ -156,8 +169,13 @@ class RetrainRun:
             record for record in find_run_records_for_cutoff(self.registry, self.as_of) if record["decision"] in FINAL
         ]
         if done:
-            current = self.registry.get_production_version()
-            return RetrainResult(done[-1], repeated=True, serving=None if current is None else current.name)
+            current = self._status.production
+            serving = None if current is None else current.name
+            is_withdrawn = done[-1]["version"] in self._status.withdrawn
+            record = {key: value for key, value in done[-1].items() if key != "retained"}
+            if self.from_scratch:  # the user may expect it to remove rows that were deleted since
+                record |= self._describe_retained_rows(self.lake.list_partitions(self.as_of))
+            return RetrainResult(record, repeated=True, serving=serving, is_withdrawn=is_withdrawn)
         latest = self.registry.latest()
         if latest is None or latest.about.get("as_of") != self.as_of:
             return None
@@ -166,12 +184,13 @@ class RetrainRun:
         )
         return self._promote_if_passed_and_record_run(latest)
 
-    def _choose_warm_start_version(self, champion: Version | None) -> Version | None:
+    def _choose_warm_start_version(self) -> Version | None:
         """Choose the model version whose weights training starts from, if any.
 
         Raise DataError if the production version has a later data cutoff (`as_of`) than this run.
         """
         now = self._parse_partition_value(self.as_of)
+        champion = self._status.production
         start = champion
         if champion is not None and self._parse_partition_value(champion.about["as_of"]) > now:
             raise DataError(
@@ -179,18 +198,21 @@ class RetrainRun:
                 "so it may have been trained on this run's holdout. Roll back to an earlier version first: "
                 f"sparkdl registry rollback {self.registry.root} --to VERSION."
             )
+        if self.from_scratch:
+            return None
         while start is not None and self._parse_partition_value(start.about["as_of"]) == now:  # happens only with force
             start = None if start.parent is None else self.registry.version(start.parent)
-        return None if self.from_scratch else start
+        return start
 
     def _parse_partition_value(self, value: str) -> Any:
         assert self.config.lake is not None
         return parse_partition_value(value, self.config.lake.type)
 
     def _select_and_check_data(
-        self, champion: Version | None, parent_version: Version | None
+        self, parent_version: Version | None, save_quarantine: Callable[[list[QuarantineEntry]], None]
     ) -> tuple[Selection, AdaptiveTrainer | None]:
         """Select the partitions to train on and validate their data. Also return the adaptive policy's trainer."""
+        champion = self._status.production
         policy = choose_policy(self.config, champion)
         self.record["policy"] = policy
         parent = None if parent_version is None else self._load_model(parent_version)
@@ -205,16 +227,34 @@ class RetrainRun:
             self._read_version_json(parent_version, STATISTICS),
             None if parent is None else parent.data,
             None if champion == parent_version else self._read_manifest(champion),
-            tuple(about.get("quarantine", ())),
+            self._status,
             tuple(about.get("lasting", ())),
+            self._list_repeated_withdrawn_versions(),
         )
-        selector = DataSelector(self.config, policy, self.lake, ancestry, self.record, self.phases)
-        return selector.select(self.as_of, trainer.find_surprises if trainer else lambda _: {}), trainer
+        self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
+        listing = self.lake.list_partitions(self.as_of)
+        self.record |= self._describe_retained_rows(listing)
+        selector = DataSelector(self.config, policy, self.lake, ancestry, self.record, self.phases, save_quarantine)
+        return selector.select(listing, trainer.find_surprises if trainer else lambda _: {}), trainer
 
-    def _train_and_publish(self, champion: Version | None, parent_version: Version | None, lock: Lock) -> Version:
+    def _describe_retained_rows(self, listing: Manifest) -> dict[str, Any]:
+        """Return the run record's entry for the versions that hold rows which the lake has lost, if any does."""
+        retained = find_retained_rows(self.registry, self.lake, listing)
+        return {"retained": retained._asdict()} if retained.versions else {}
+
+    def _list_repeated_withdrawn_versions(self) -> tuple[str, ...]:
+        """List the withdrawn versions that earlier runs for this partition have published, if `force` repeats them."""
+        if not self.force or not self._status.withdrawn:
+            return ()
+        versions = (record.get("version") for record in find_run_records_for_cutoff(self.registry, self.as_of))
+        return tuple(name for name in versions if name and name in self._status.withdrawn)
+
+    def _train_and_publish(self, parent_version: Version | None, lock: Lock) -> Version:
         """Train a model, compare it with the production model, and add it to the registry without promoting it."""
         config = self.config
-        selection, trainer = self._select_and_check_data(champion, parent_version)
+        champion = self._status.production
+        save_quarantine = partial(self.registry.update_quarantine, self._status.quarantine)
+        selection, trainer = self._select_and_check_data(parent_version, save_quarantine)
         manifest = selection.manifest
         report = selection.report
         production = None if champion is None else self._load_model(champion)
@@ -245,7 +285,6 @@ class RetrainRun:
 
         self.phases.begin("publish", "publishing")
         metadata = self._build_version_metadata(champion, parent_version, verdict)
-        metadata["quarantine"] = select_settled(self.record["checks"]["quarantined"], manifest)
         metadata["lasting"] = list(selection.lasting)
         metadata["baseline"] = describe_baseline(trained.model)
         return self.registry.publish(write_version_files, stringify_non_finite(metadata))
@@ -257,7 +296,14 @@ class RetrainRun:
         rows = selection.rows
         config = self.config
         trained = train_candidate(
-            config, self.registry, rows.train, parent_version, selection.manifest, self.phases, window=selection.window
+            config,
+            self.registry,
+            rows.train,
+            parent_version,
+            selection.manifest,
+            self.phases,
+            window=selection.window,
+            _read_history=partial(selection.read_history, self.lake) if selection.rewritten else None,
         )
         self.phases.begin("evaluate", "comparing the versions")
         model = trained.model
@@ -282,24 +328,21 @@ class RetrainRun:
             "config": self._settings,
         }
 
-    def _promote_if_passed_and_record_run(self, version: Version) -> RetrainResult:
+    def _promote_if_passed_and_record_run(self, version: Version, erasure: str | None = None) -> RetrainResult:
         """Promote a model version to production if it passed evaluation, and store the outcome in the run history."""
         about = version.about
-        current = self.registry.get_production_version()
-        current_name = None if current is None else current.name
-        reasons = about["evaluation"]["reasons"]
-        was_promoted = any(promotion.version == version.name for promotion in self.registry.promotions())
-        if current_name == version.name or (not reasons and not was_promoted and self._promote_to_production(version)):
+        if erasure is not None:
+            self.registry.switch_production(version.name, about["replaces"], erasure, "erase")
+        why = self._try_to_promote(version)
+        if why is None:
             replacement = f", replacing {about['replaces']}" if about["replaces"] else ""
+            purpose = "" if erasure is None else ", for an erasure"
             decision = "promoted"
-            reason = f"version {version.name} was promoted{replacement}. {about['told']}."
+            reason = f"version {version.name} was promoted{replacement}{purpose}. {about['told']}."
         else:
-            since = "after it" if was_promoted else "during this run"
-            why = "; ".join(reasons) or f"version {current_name} was promoted {since}"
+            current = self.registry.get_production_version()
             stays = (
-                "No version is in production."
-                if current_name is None
-                else f"Version {current_name} stays in production."
+                "No version is in production." if current is None else f"Version {current.name} stays in production."
             )
             decision = "kept"
             reason = f"version {version.name} was not promoted: {why}. {stays} {about['told']}."
@@ -307,12 +350,34 @@ class RetrainRun:
         record["evaluation"] = {k: v for k, v in about["evaluation"].items() if k not in ("slices", "partitions")}
         record["seconds"] = {**about["seconds"], **self.phases.seconds}
         record |= {"version": version.name, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
+        if erasure is not None:
+            record.pop("retained", None)
+        elif "retained" in record and version.parent in record["retained"]["versions"]:
+            record["retained"] = record["retained"] | {"versions": [*record["retained"]["versions"], version.name]}
         delete_checkpoints(self.registry)
         # The record is written last, because it marks the run as complete.
         return RetrainResult(record, save_run_record(self.registry, record))
 
-    def _promote_to_production(self, version: Version) -> bool:
-        return self.registry.promote(version.name, version.about["replaces"], version.about["told"])
+    def _try_to_promote(self, version: Version) -> str | None:
+        """Return why a version is not promoted, or None if it is in production afterwards."""
+        about = version.about
+        status = self.registry.read_status()
+        current = None if status.production is None else status.production.name
+        if current == version.name:
+            return None
+        if reasons := about["evaluation"]["reasons"]:
+            return "; ".join(reasons)
+        if any(promotion.version == version.name for promotion in self.registry.promotions()):
+            return f"version {current} was promoted after it"
+        if current != about["replaces"]:
+            return f"version {current} was promoted during this run"
+        if status.pin is not None:
+            return f"production is pinned ({status.pin.reason})"
+        if status.withdrawn and (held := status.list_held_partitions(self.registry.read_manifest(version))):
+            return f"a rollback during this run keeps out partition {held[0]}"
+        if not self.registry.switch_production(version.name, current, about["told"], "promote"):
+            return "production was changed or pinned during this run"
+        return None
 
     def _record_quarantine(self, error: OnlyBrokenDataError) -> RetrainResult:
         """Store the outcome of a run that found only broken data. Such a run can be repeated without `force`."""
@@ -331,25 +396,13 @@ class RetrainRun:
         decision = "interrupted" if isinstance(error, KeyboardInterrupt | Cancelled) else decision
         reason = redact_text(str(error)) or type(error).__name__
         seconds = self.phases.seconds
+        if "retained" in self.record:
+            log.warning("%s", RetainedRows(**self.record["retained"]))
         try:
             outcome = {"seconds": seconds, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
             save_run_record(self.registry, self.record | outcome)
         except Exception as e:  # keep the original error
             log.warning("Could not write the run record for %s: %s", self.as_of, e)
-
-    def _prune_versions_and_update_reports(self) -> None:
-        """Prune old versions, rebuild the HTML report and sync MLflow. Failures are only logged."""
-        settings = self.config.registry
-        assert settings is not None
-        for what, action in (
-            ("prune old versions", lambda: self.registry.prune_versions(settings.keep)),
-            ("write the HTML report", lambda: write_retraining_report(self.registry)),
-            ("update MLflow", lambda: settings.mlflow and sync_champion_alias(self.registry, settings.mlflow)),
-        ):
-            try:
-                action()
-            except Exception as e:
-                log.warning("Could not %s: %s", what, redact_text(str(e)))
 
     def _load_model(self, version: Version) -> TrainedModel:
         if version.name not in self._models:
@@ -357,12 +410,27 @@ class RetrainRun:
         return self._models[version.name]
 
     def _read_manifest(self, version: Version | None) -> Manifest | None:
-        stored = self._read_version_json(version, MANIFEST)
-        return None if stored is None else Manifest.from_json(stored)
+        return None if version is None else self.registry.read_manifest(version)
 
     def _read_version_json(self, version: Version | None, name: str) -> dict[str, Any] | None:
         """Read a JSON file from a version's folder, or return None if there is no version."""
         return None if version is None else self.registry.read_version_json(version, name)
+
+
+def maintain_registry(config: Config, registry: Registry, *, prunes: bool = True) -> None:
+    """Prune old versions and run records, rebuild the HTML report and sync MLflow. Failures are only logged."""
+    settings = config.registry
+    assert settings is not None
+    for what, action in (
+        ("prune old versions", lambda: prunes and registry.prune_versions(settings.keep)),
+        ("prune old run records", lambda: prunes and prune_run_records(registry, settings.keep_runs)),
+        ("write the HTML report", lambda: write_retraining_report(registry)),
+        ("update MLflow", lambda: settings.mlflow and sync_champion_alias(registry, settings.mlflow)),
+    ):
+        try:
+            action()
+        except Exception as e:
+            log.warning("Could not %s: %s", what, redact_text(str(e)))
 
 
 def _format_current_utc_time() -> str:

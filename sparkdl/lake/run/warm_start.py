@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import posixpath
 import zlib
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -16,6 +17,8 @@ from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.target_statistics import count_new_rows
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact
+from sparkdl.data import DataInfo
+from sparkdl.data.info import get_statistics
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions._rows import sample_partitions
 from sparkdl.lake.partitions.manifest import Manifest
@@ -60,6 +63,7 @@ def train_candidate(
     phases: PhaseTimer,
     *,
     window: TrainingWindow | None = None,
+    _read_history: Callable[[], Frame] | None = None,
 ) -> CandidateModel:
     """Train a candidate model for the registry, and return it with its optimizer state.
 
@@ -91,7 +95,7 @@ def train_candidate(
     try:
         weights: str | SavedWeights | None = config.model.weights
         if parent_version is not None:
-            weights = _read_parent(registry.files, parent_version, rows, window)
+            weights = _read_parent(registry.files, parent_version, rows, window, _read_history)
         model = fit_unless_interrupted(
             _without_default_bagging(config) if parent_version is None else config,
             rows,
@@ -110,18 +114,31 @@ def train_candidate(
     return CandidateModel(model, optimizer)
 
 
-def _read_parent(files: Files, parent: Version, rows: Frame, window: TrainingWindow | None) -> SavedWeights:
-    """Read the weights to start from, and add the new rows to their target statistics."""
+def _read_parent(
+    files: Files, parent: Version, rows: Frame, window: TrainingWindow | None, read_history: Callable[[], Frame] | None
+) -> SavedWeights:
+    """Read the weights to start from, and update their target statistics."""
     weights = read_weights(files, parent.model_path)
     if window is None or weights.data is None or "statistics" not in weights.data["preprocess"]:
         return weights
-    info = count_new_rows(parse_data_info(weights.data, weights.path), select_unseen_rows(rows, window))
+    info = update_target_statistics(parse_data_info(weights.data, weights.path), rows, window, read_history)
     return weights._replace(data=info.to_json())
 
 
-def select_unseen_rows(rows: Frame, window: TrainingWindow) -> Frame:
-    """Select the rows of the partitions that no ancestor was trained on. A changed partition is not among them."""
-    return sample_partitions(rows, {value: 1.0 for value in window.fresh if value in window.changes.new})
+def update_target_statistics(
+    info: DataInfo, rows: Frame, window: TrainingWindow, read_history: Callable[[], Frame] | None
+) -> DataInfo:
+    """Add the `rows` of the partitions that no ancestor was trained on to a model's target statistics.
+
+    The earlier labels of a rewritten partition are unknown and cannot be subtracted. The caller then passes
+    `read_history`, and all of its rows are counted again.
+    """
+    if get_statistics(info) is None:
+        return info
+    if read_history is not None:
+        return count_new_rows(info, read_history(), replaces=True)
+    unseen = {value: 1.0 for value in window.fresh if value in window.changes.new}
+    return count_new_rows(info, sample_partitions(rows, unseen))
 
 
 def fit_unless_interrupted(config: Config, rows: Any, **options: Any) -> TrainedModel:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timezone
 from hashlib import blake2b
 from typing import Protocol
@@ -92,6 +92,19 @@ def group_by_partition(
         if (in_range := values_by_text[text]) is not None:
             groups.setdefault(in_range, []).append(file)
     return groups
+
+
+def build_listing(
+    kind: str, lake: LakeConfig, until: str, groups: Mapping[str, Sequence[LakeFile]], version: str | None = None
+) -> Manifest:
+    """Summarize the files of each partition. The listing can tell appended files from rewritten ones."""
+
+    def has_all_files(earlier: Partition) -> bool:
+        oldest = sorted(groups[earlier.value], key=lambda file: (file.modified, file.name))[: earlier.files]
+        return bool(oldest) and summarize_partition(earlier.value, oldest).digest == earlier.digest
+
+    partitions = tuple(summarize_partition(value, files) for value, files in groups.items())
+    return Manifest(kind, lake.type, partitions, lake.since, until, version, has_all_files=has_all_files)
 
 
 def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:

@@ -18,7 +18,13 @@ from sparkdl.data.spark._tables import scan_files, to_spark_schema
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources.base import LakeFile, group_by_partition, sum_file_row_counts, summarize_partition
+from sparkdl.lake.sources.base import (
+    LakeFile,
+    build_listing,
+    group_by_partition,
+    sum_file_row_counts,
+    summarize_partition,
+)
 from sparkdl.lake.sources.expressions import cast_partition_column
 
 __all__ = [
@@ -70,10 +76,8 @@ class SnapshotSource:
                 'lake.partition, or set lake.sql = "SELECT * FROM {lake}" to group the rows by an ordinary column.'
             )
         groups = group_by_partition(lake, until, snapshot.files)
-        partitions = tuple(
-            summarize_partition(value, files) for value, files in groups.items() if sum_file_row_counts(files) != 0
-        )
-        return Manifest(lake.format, lake.type, partitions, lake.since, until, snapshot.version)
+        filled = {value: files for value, files in groups.items() if sum_file_row_counts(files) != 0}
+        return build_listing(lake.format, lake, until, filled, snapshot.version)
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None

@@ -1,4 +1,4 @@
-"""The partitions that a retraining run leaves out, because the user excludes them or they appear to be broken."""
+"""The partitions that a retraining run leaves out, because they are excluded, broken, or held by a rollback."""
 
 from __future__ import annotations
 
@@ -8,20 +8,23 @@ from typing import Any
 
 from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest, format_partition_values
 from sparkdl.lake.partitions.values import normalize_partition_value
+from sparkdl.lake.registry.status import QuarantineEntry
 
 LASTING_PARTITIONS = 3  # this many surprising partitions in a row are a real change
 
 
 class Quarantine:
-    """Collects the broken partitions of one run.
+    """The registry's quarantine as it applies to the current state of the lake, and the findings of one run.
 
     Args:
         config: The `[checks]` section.
         listing: The lake's partitions.
-        earlier: The entries that the production version has stored. Each holds until its partition is rewritten.
-        changing: The value of `lasting` in the run of that version. A surprise that continues it is no fault.
+        earlier: The registry's entries. A finding lasts until its partition is rewritten. A rollback's hold lasts until
+            a person accepts the partition, or a run finds that its rows were replaced.
+        changing: The value of `lasting` in the run of the parent version. A surprise that continues it is no fault.
+        accepted: Partitions that the registry has on record as accepted.
 
     Attributes:
         found: The reason for each partition that this run has quarantined.
@@ -32,8 +35,10 @@ class Quarantine:
         self,
         config: DataQualityChecksConfig,
         listing: Manifest,
-        earlier: Iterable[Mapping[str, str]] = (),
+        earlier: Iterable[QuarantineEntry] = (),
         changing: Iterable[str] = (),
+        *,
+        accepted: Iterable[str] = (),
     ) -> None:
         self._is_enabled = config.quarantine
         self._listing = listing
@@ -42,8 +47,10 @@ class Quarantine:
         self.excluded = self._normalize(config.exclude, "checks.exclude")
         if both := self._accepted & self.excluded:
             raise ConfigError(f"checks.accept and checks.exclude both name {min(both)}. Remove it from one of them.")
-        unchanged = {e["partition"]: e["reason"] for e in earlier if self._digests.get(e["partition"]) == e["digest"]}
-        self._earlier = self._select_undecided(unchanged)
+        self._accepted |= {*accepted}
+        self._earlier = {entry.partition: entry for entry in earlier if self._is_in_force(entry)}
+        self._reopened = set[str]()
+        self._notes = list[str]()
         self._changing = {*changing}
         self.found = dict[str, str]()
         self.lasting = list[str]()
@@ -51,7 +58,57 @@ class Quarantine:
     @property
     def skipped(self) -> set[str]:
         """The partitions to leave out."""
-        return {*self.excluded, *self._earlier, *self.found}
+        return {*self.excluded, *self._earlier.keys() - self._reopened, *self.found}
+
+    @property
+    def held(self) -> list[str]:
+        """The lake's partitions that only a rollback keeps out."""
+        waiting = self.skipped - self.excluded
+        return [v for v in self._digests if v in waiting and v in self._earlier and self._earlier[v].version]
+
+    def reopen(self, trained: Manifest | None, repeated: Collection[str], *, can_test: bool) -> None:
+        """Choose the entries that a run examines again.
+
+        Args:
+            trained: What the parent or the production version has learned. A finding that no learned partition
+                follows may yet turn out to begin a lasting change.
+            repeated: Withdrawn versions whose run the user repeats on purpose, which accepts their partitions.
+            can_test: Whether the run can repeat the findings. One from scratch has no model to test the labels with.
+        """
+        learned = {} if trained is None else {p.value: p.digest for p in trained.partitions}
+        to_key = self._listing.to_sort_key
+        newest = max(map(to_key, learned), default=None)
+        for value, entry in list(self._earlier.items()):
+            digest = self._digests.get(value)
+            if digest is None:
+                continue
+            if not entry.version:
+                if newest is None or (can_test and to_key(value) >= newest):
+                    self._reopened.add(value)
+            elif entry.version in repeated:
+                self._notes.append(f"--force accepts partition {value}, although {entry.reason}.")
+                del self._earlier[value]
+            elif learned.get(value) == digest:  # the earlier rows were restored
+                del self._earlier[value]
+            elif digest != entry.digest:
+                self._reopened.add(value)
+
+    def renew_holds(self, measured: Manifest, values: Collection[str]) -> bool:
+        """Hold the rewritten partitions among `values` again unless their rows are new. Return whether any is held."""
+        is_renewed = False
+        for p in measured.partitions:
+            entry = self._earlier.get(p.value)
+            if entry is None or not entry.version or p.value not in self._reopened or p.value not in values:
+                continue
+            self._reopened.remove(p.value)
+            has_same_columns = p.fingerprint.partition(":")[0] == entry.fingerprint.partition(":")[0]
+            if has_same_columns and p.sketch and entry.sketch and {*p.sketch.split()}.isdisjoint(entry.sketch.split()):
+                self._notes.append(f"partition {p.value} has new rows since the rollback, and is examined again.")
+                del self._earlier[p.value]
+            else:
+                self._earlier[p.value] = entry._replace(digest=p.digest)
+                is_renewed = True
+        return is_renewed
 
     def add_ruined(self, reasons: Mapping[str, str], is_first_fit: bool) -> bool:
         """Quarantine partitions with ruined labels, and return whether there are any.
@@ -76,13 +133,29 @@ class Quarantine:
         warnings = [f"partition {value} is quarantined: {reason}. {advice}" for value, reason in self.found.items()]
         if self.lasting:
             warnings.append(f"partition {self.lasting[-1]} continues a lasting change of the labels, which is learned.")
-        return warnings
+        if held := self.held:
+            warnings.append(
+                f"a rollback keeps out the rows of {format_partition_values(held)}. Release them with `sparkdl "
+                "registry accept`, replace them, or list the partitions in checks.exclude."
+            )
+        return [*warnings, *self._notes]
 
-    def to_json(self) -> list[dict[str, str]]:
-        """List all quarantined partitions in order."""
-        reasons = self._earlier | self.found
-        values = sorted(reasons, key=self._listing.to_sort_key)
-        return [{"partition": value, "digest": self._digests[value], "reason": reasons[value]} for value in values]
+    def list_entries(self, passed: Collection[str] = ()) -> list[QuarantineEntry]:
+        """List all quarantined partitions in order. The findings for the partitions that have `passed` are void."""
+        entries = {value: entry for value, entry in self._earlier.items() if entry.version or value not in passed}
+        for value, reason in self.found.items():
+            earlier = entries.get(value)
+            entries[value] = earlier or QuarantineEntry(value, self._digests[value], reason)
+        return [entries[value] for value in sorted(entries, key=self._listing.to_sort_key)]
+
+    def _is_in_force(self, entry: QuarantineEntry) -> bool:
+        value = entry.partition
+        if entry.version:
+            return entry.was_accepted or value not in self._accepted
+        until = self._listing.until
+        is_later = until is not None and self._listing.to_sort_key(value) > self._listing.to_sort_key(until)
+        is_unchanged = is_later or self._digests.get(value) == entry.digest
+        return is_unchanged and bool(self._select_undecided({value: entry.reason}))
 
     def _add(self, reasons: Mapping[str, str]) -> bool:
         added = self._select_undecided(reasons)
@@ -104,9 +177,3 @@ class Quarantine:
             }
         except DataError as e:
             raise ConfigError(str(e)) from None
-
-
-def select_settled(entries: Iterable[Mapping[str, str]], trained: Manifest) -> list[Mapping[str, str]]:
-    """Return the entries that a trained partition follows. Later ones may yet turn out to begin a lasting change."""
-    newest = trained.to_sort_key(trained.partition_values[-1])
-    return [entry for entry in entries if trained.to_sort_key(entry["partition"]) < newest]

@@ -1,0 +1,59 @@
+"""Delete the model versions that have learned rows which the lake no longer has, and replace the one in production.
+
+sparkdl erase config.toml
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+
+from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
+from sparkdl.config import load
+from sparkdl.errors import ConfigError
+from sparkdl.lake import Erasure, erase
+
+
+def parse_args(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `sparkdl erase`."""
+    parser = create_parser(__doc__, prog="sparkdl erase")
+    parser.add_argument("conf", help="TOML configuration file with [lake] and [registry] sections")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    mode.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
+    parser.add_argument("--reason", default="rows were deleted from the lake", help="text for the registry's log")
+    parser.add_argument("--as-of", metavar="PARTITION", help="last partition to train on (default: production's)")
+    parser.add_argument("--all", action="store_true", help="delete every existing version")
+    add_config_options(parser)
+    add_master_option(parser)
+    return parser.parse_args(argv)
+
+
+def run(args: argparse.Namespace) -> int:
+    """List what will be deleted, ask for confirmation, and erase it."""
+    config = load(args.conf, args.set, args.allow_code)
+    spark = start_session("sparkdl erase", args.master)
+
+    def confirm(plan: Erasure) -> bool:
+        print(plan, flush=True)
+        if not (args.yes or args.dry_run or _ask("This cannot be undone. Type yes to proceed: ") == "yes"):
+            raise ConfigError("Nothing was deleted, because the erasure was not confirmed. Type yes, or pass --yes.")
+        return not args.dry_run
+
+    result = erase(config, confirm=confirm, reason=args.reason, as_of=args.as_of, all_versions=args.all, spark=spark)
+    if not result.versions:
+        print(result)
+    if result.replacement is not None:
+        print(result.replacement)
+    if result.is_done:
+        print(f"deleted versions {', '.join(result.versions)}. Stored predictions and request logs are unchanged.")
+    return 0
+
+
+def _ask(question: str) -> str:
+    """Return the user's answer, or "" without a terminal, where a scheduled job would wait forever."""
+    try:
+        return input(question).strip().lower() if sys.stdin is not None and sys.stdin.isatty() else ""
+    except EOFError:
+        return ""

@@ -1,0 +1,91 @@
+"""What a person's change of the production version withdraws, holds and releases."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Protocol
+
+from sparkdl.errors import ModelFormatError
+from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.values import normalize_partition_value
+from sparkdl.lake.registry.status import Promotion, QuarantineEntry, RegistryStatus
+from sparkdl.lake.registry.version import Version
+
+log = logging.getLogger(__name__)
+
+
+class History(Protocol):
+    """The reading methods of a registry that this module needs."""
+
+    def versions(self) -> list[Version]: ...
+    def promotions(self) -> list[Promotion]: ...
+    def read_manifest(self, version: Version) -> Manifest: ...
+
+
+def withdraw_later_versions(registry: History, status: RegistryStatus, target: Version, reason: str) -> RegistryStatus:
+    """Withdraw the versions that were promoted after `target`, and hold the partitions that only they have learned."""
+    names = {p.version for p in registry.promotions() if p.version > target.name} - status.withdrawn.keys()
+    held = _list_learned_partitions(registry, (v for v in registry.versions() if v.name in names), target, reason)
+    return replace(
+        status,
+        withdrawn={**status.withdrawn, **dict.fromkeys(sorted(names), reason)},
+        quarantine=(*(entry for entry in status.quarantine if entry.partition not in held), *held.values()),
+        accepted=tuple(value for value in status.accepted if value not in held),
+    )
+
+
+def reinstate_version(registry: History, status: RegistryStatus, target: Version) -> RegistryStatus:
+    """Release the held partitions that `target` has learned. If it was withdrawn, reinstate its ancestors too."""
+    if not status.withdrawn:
+        return status
+    lineage: set[str | None] = {target.name}
+    if target.name in status.withdrawn:
+        for version in reversed(registry.versions()):
+            if version.name in lineage:
+                lineage.add(version.parent)
+    trained = _try_read_manifest(registry, target)
+    released = [] if trained is None else status.list_held_partitions(trained)
+    return replace(
+        status,
+        withdrawn={name: reason for name, reason in status.withdrawn.items() if name not in lineage},
+        quarantine=tuple(entry for entry in status.quarantine if entry.partition not in released),
+    )
+
+
+def _list_learned_partitions(
+    registry: History, versions: Iterable[Version], target: Version, reason: str
+) -> dict[str, QuarantineEntry]:
+    """Describe each partition that `versions`, oldest first, have learned and `target` has not."""
+    restored = _try_read_manifest(registry, target)
+    held = dict[str, QuarantineEntry]()
+    for version in versions:
+        trained = _try_read_manifest(registry, version)
+        if trained is None or restored is None:
+            continue
+        changes = trained.diff(restored)
+        learned = {*changes.new, *changes.changed}
+        listed = version.about["config"].get("checks", {}).get("accept", ())
+        accepted = {normalize_partition_value(str(value), trained.type) for value in listed}
+        for p in (p for p in trained.partitions if p.value in learned):
+            text = f"version {version.name} learned it, and was withdrawn: {reason}"
+            first = held.get(p.value, QuarantineEntry(p.value, p.digest, text, version.name))
+            held[p.value] = first._replace(
+                digest=p.digest,
+                fingerprint=p.fingerprint,
+                sketch=" ".join(sorted({*first.sketch.split(), *p.sketch.split()})),
+                was_accepted=first.was_accepted or p.value in accepted,
+            )
+    return held
+
+
+def _try_read_manifest(registry: History, version: Version) -> Manifest | None:
+    """Return None for a version that no run has published, or a damaged one, which must not block a rollback."""
+    if "config" not in version.about:
+        return None
+    try:
+        return registry.read_manifest(version)
+    except ModelFormatError:
+        log.warning("Version %s has no readable manifest. List the partitions to avoid in checks.exclude", version.name)
+        return None
