@@ -16,9 +16,10 @@ from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions._rows import PARTITION
 from sparkdl.lake.promotion._baseline import describe_baseline, find_baseline_outputs
+from sparkdl.lake.promotion._damage import MIN_HITS, Damage, is_bounded
 from sparkdl.lake.promotion._histories import sum_holdout_scores
 from sparkdl.lake.promotion._uncertainty import MetricFunction, draw_differences
-from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
+from sparkdl.lake.promotion.scores import GroupedMetricSums, compute_metric_sums_for_models
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
@@ -26,7 +27,6 @@ __all__ = ["MetricComparison", "PromotionVerdict", "apply_promotion_rules", "eva
 
 INTERVAL = (0.025, 0.975)
 MIN_ROWS = 10  # minimum number of evaluation rows for replacing a version
-MIN_HITS = 3  # a higher-is-better metric, summed over the rows, that one of the versions must reach
 MIN_AUC_DIFFERENCE = 0.005  # between two anomaly detectors, beyond its sampling error
 MAX_LISTED = 3  # slices listed in a message
 
@@ -107,6 +107,14 @@ class PromotionVerdict:
         }
 
 
+class Evidence(NamedTuple):
+    """A verdict without a decision and, if there is a production model, draws of the gain and the size of the loss."""
+
+    verdict: PromotionVerdict
+    gains: Array | None = None
+    damage: Damage | None = None
+
+
 def evaluate_candidate(
     challenger: TrainedModel,
     champion: TrainedModel | None,
@@ -130,7 +138,7 @@ def evaluate_candidate(
         DataError: If the metric cannot be computed on the holdout rows.
         ConfigError: If the metric does not suit the models.
     """
-    return apply_promotion_rules(*_compare_models(challenger, champion, holdout, older, config, history), config)
+    return apply_holdout_rules(_compare_models(challenger, champion, holdout, older, config, history), config)
 
 
 def check_safety(
@@ -143,14 +151,14 @@ def check_safety(
     fresh: Collection[str] = (),
     is_replacement: bool = False,
 ) -> PromotionVerdict:
-    """Check a candidate that has learned from newer data, and reject it only if it is clearly worse.
+    """Check a candidate that has learned from newer data, and reject it only if it is clearly or far worse.
 
-    The candidate may be worse on the other partitions if it is better on the `fresh` ones, as after a sudden change.
+    A gain on the `fresh` partitions, oldest first, excuses a loss of similar size elsewhere, as after a sudden change.
     `is_replacement` tells that a production version exists although it cannot be compared, so `champion` is None. The
     other arguments are those of `evaluate_candidate`.
     """
     try:
-        verdict, gains = _compare_models(challenger, champion, holdout, older, config)
+        evidence = _compare_models(challenger, champion, holdout, older, config)
     except NoEvidenceError:
         metric = choose_metric(challenger, config).name
         reasons = [] if np.isfinite(challenger.params).all() else ["its weights are not finite"]
@@ -158,22 +166,36 @@ def check_safety(
             reasons.append(f"there is too little evidence that its {metric} reaches the floor {config.floor:g}")
         warning = f"the held-out rows are too few to compute the {metric}, so the new version was not checked."
         return PromotionVerdict(metric, MetricComparison(0, math.nan), reasons=tuple(reasons), warnings=(warning,))
+    return apply_safety_rules(evidence, config, fresh=fresh, is_replacement=is_replacement)
+
+
+def apply_holdout_rules(evidence: Evidence, config: PromotionRulesConfig) -> PromotionVerdict:
+    """Make the decision of `evaluate_candidate`."""
+    verdict = apply_promotion_rules(evidence.verdict, evidence.gains, config)
+    return verdict if verdict.contrast is not None else _reject_large_loss(verdict, evidence.damage, ())
+
+
+def apply_safety_rules(
+    evidence: Evidence, config: PromotionRulesConfig, *, fresh: Collection[str] = (), is_replacement: bool = False
+) -> PromotionVerdict:
+    """Make the decision of `check_safety`."""
+    verdict, gains, damage = evidence
     sign = get_metric_direction(verdict.metric)
     rows, new, old = verdict.score
-    newest = [part for value, part in verdict.partitions.items() if value in fresh]
-    has_adapted = sum(p.rows * sign * (p.challenger - p.champion) for p in newest if p.champion is not None) > 0
+    newest = [verdict.partitions[value] for value in fresh if value in verdict.partitions]
+    # A confidence of a half or more puts the burden of proof on the candidate.
+    has_adapted = damage is not None and damage.is_excused(verdict.score, newest, needs_proof=config.confidence >= 0.5)
     is_weak = rows < MIN_ROWS or _scores_next_to_nothing(verdict)
     if is_weak and old is not None:
         warning = f"{rows:,} held-out rows are too little evidence to compare the versions."
         verdict = replace(verdict, warnings=(*verdict.warnings, warning))
     verdict = _summarize_gains(verdict, gains, config)
     verdict = _apply_limits(verdict, config, needs_gain=not (has_adapted or is_weak))
-    if verdict.baseline is None or has_adapted or (old is None and not is_replacement):
-        return verdict
-    worst = min(sign * value for value in (verdict.baseline, old) if value is not None)
-    if sign * new < worst - config.margin and not verdict.reasons:
-        return replace(verdict, reasons=("it is worse than a constant prediction",))
-    return verdict
+    if verdict.baseline is not None and not has_adapted and (old is not None or is_replacement):
+        worst = min(sign * value for value in (verdict.baseline, old) if value is not None)
+        if sign * new < worst - config.margin and not verdict.reasons:
+            return replace(verdict, reasons=("it is worse than a constant prediction",))
+    return _reject_large_loss(verdict, damage, newest)
 
 
 def choose_metric(model: TrainedModel, config: PromotionRulesConfig) -> Metric:
@@ -188,30 +210,41 @@ def _compare_models(
     older: Any,
     config: PromotionRulesConfig,
     history: Any = None,
-) -> tuple[PromotionVerdict, Array | None]:
-    """Measure both models and the baseline. Return a verdict without a decision, and draws of the candidate's gain."""
+) -> Evidence:
+    """Measure both models and the baseline."""
     models = [challenger] if champion is None else [challenger, champion]
     metric = choose_metric(challenger, config)
-    sign = get_metric_direction(metric.name)
-    if challenger._task.reads_histories:
-        (scores, *rest), compute_metric = sum_holdout_scores(models, history, holdout)
+    task = challenger._task
+    if task.reads_histories:
+        sums, compute_metric = sum_holdout_scores(models, history, holdout)
     else:
         names = holdout.column_names if isinstance(holdout, pa.Table) else holdout.columns
         groups = (*config.slices, PARTITION) if PARTITION in names and champion is not None else config.slices
         tables = [holdout] if older is None else [holdout, older]
         baseline = find_baseline_outputs(challenger, describe_baseline(challenger))
-        (scores, *rest), compute_metric = compute_metric_sums_for_models(
-            models, metric, tables, groups, baseline=baseline
-        )
+        sums, compute_metric = compute_metric_sums_for_models(models, metric, tables, groups, baseline=baseline)
+    evidence = collect_evidence(metric.name, sums, compute_metric, len(models), config.margin)
+    verdict = replace(evidence.verdict, unit=task.evaluation_unit)
+    if champion is not None and task.contrast_metric is not None and metric == task.primary_metric:
+        verdict = replace(verdict, contrast=_compare_detectors(models, task.contrast_metric, holdout))
+    return evidence._replace(verdict=verdict)
+
+
+def collect_evidence(
+    metric: str, tables: Sequence[GroupedMetricSums], compute_metric: MetricFunction, models: int, margin: float
+) -> Evidence:
+    """Compare one or two `models` by their sums on the holdout and any older rows. Further sums are the baseline's."""
+    scores, *rest = tables
+    sign = get_metric_direction(metric)
 
     def compare(sums: Array) -> MetricComparison | None:
-        return _compute_metric_per_model(sums[: len(models)], compute_metric)
+        return _compute_metric_per_model(sums[:models], compute_metric)
 
     totals = scores.buckets.sum(axis=1)
     score = compare(totals)
     if score is None and (rows := int(totals[0, 2])):
         raise NoEvidenceError(
-            f"{metric.name} is undefined because all {rows:,} holdout rows have the same label. Check the latest "
+            f"{metric} is undefined because all {rows:,} holdout rows have the same label. Check the latest "
             "partitions, or increase evaluation.holdout."
         )
     if score is None:
@@ -221,25 +254,24 @@ def _compare_models(
         )
     parts = {key: part for key, sums in sorted(scores.slices.items()) if (part := compare(sums)) is not None}
     verdict = PromotionVerdict(
-        metric.name,
+        metric,
         score,
         older=compare(rest[0].buckets.sum(axis=1)) if rest else None,
         slices={f"{name} = {value}": part for (name, value), part in parts.items() if name != PARTITION},
         unknown=scores.unknown,
-        unit=challenger._task.evaluation_unit,
         partitions={value: part for (name, value), part in parts.items() if name == PARTITION},
-        baseline=compute_metric(len(models), totals[-1]) if len(totals) > len(models) else None,
+        baseline=compute_metric(models, totals[-1]) if len(totals) > models else None,
     )
     if verdict.baseline is not None and score.rows >= MIN_ROWS and sign * (score.challenger - verdict.baseline) < 0:
-        warning = f"the new version's {metric.name} is worse than that of a constant prediction."
+        warning = f"the new version's {metric} is worse than that of a constant prediction."
         verdict = replace(verdict, warnings=(warning,))
-    if champion is None:
-        return verdict, None
-    task = challenger._task
-    if task.contrast_metric is not None and metric == task.primary_metric:
-        verdict = replace(verdict, contrast=_compare_detectors(models, task.contrast_metric, holdout))
+    if score.champion is None or not math.isfinite(score.champion):  # any finite candidate may replace a broken version
+        return Evidence(verdict)
     by_partition = [sums for (name, _), sums in sorted(scores.slices.items()) if name == PARTITION]
-    return verdict, sign * draw_differences(scores.buckets, by_partition, compute_metric)
+    gains = sign * draw_differences(scores.buckets, by_partition, compute_metric)
+    by_rows = draw_differences(scores.buckets, [], compute_metric) if is_bounded(metric) else np.empty(0)
+    standard_error = float(by_rows.std()) if len(by_rows) else 0.0
+    return Evidence(verdict, gains, Damage(metric, score, verdict.baseline, standard_error, margin))
 
 
 def _compare_detectors(models: Sequence[TrainedModel], metric: Metric, holdout: Any) -> MetricComparison | None:
@@ -322,11 +354,29 @@ def _apply_limits(verdict: PromotionVerdict, config: PromotionRulesConfig, needs
     return replace(verdict, reasons=tuple(reasons))
 
 
+def _reject_large_loss(
+    verdict: PromotionVerdict, damage: Damage | None, fresh: Sequence[MetricComparison]
+) -> PromotionVerdict:
+    """Reject a candidate that has passed the other rules, if it has a large loss that no gain on `fresh` excuses."""
+    if damage is None or verdict.reasons:
+        return verdict
+    losses = {"": verdict.score} if damage.is_large() else {}
+    losses |= {f" of partition {value}": part for value, part in verdict.partitions.items() if damage.is_ruined(part)}
+    for where, part in losses.items():
+        # Of several new partitions, only the last may show the change.
+        if not any(damage.is_excused(part, gained, needs_proof=False) for gained in (fresh, fresh[-1:])):
+            reason = (
+                f"it is far worse than production, with {verdict.metric} {part.challenger:.4g} against "
+                f"{part.champion:.4g} on {part.rows:,} held-out {verdict.unit}{where}"
+            )
+            return replace(verdict, reasons=(reason,))
+    return verdict
+
+
 def _scores_next_to_nothing(verdict: PromotionVerdict) -> bool:
     """Return whether both versions are so close to a metric's worst value, 0, that the holdout cannot rank them."""
     rows, new, old = verdict.score
-    counts_hits = get_metric_direction(verdict.metric) > 0 and not verdict.metric.startswith("r2")
-    return counts_hits and old is not None and max(new, old) * rows < MIN_HITS
+    return is_bounded(verdict.metric) and old is not None and max(new, old) * rows < MIN_HITS
 
 
 def _format_contrast(contrast: MetricComparison) -> str:

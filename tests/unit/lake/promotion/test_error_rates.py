@@ -90,9 +90,10 @@ def test_the_safety_check_excuses_only_a_model_that_is_better_on_the_new_partiti
     assert reason == "it is worse with a probability of 100%"
 
 
-def test_with_few_rows_only_a_model_that_loses_to_the_baseline_is_rejected(shifted):
+def test_with_few_rows_only_a_far_worse_model_is_rejected(shifted):
     few = stack([10, 10], rows=4)
-    verdict = check_safety(shifted(10.5), shifted(10), few, SAFETY)
+    assert "far worse" in check_safety(shifted(10.5), shifted(10), few, SAFETY).reasons[0]
+    verdict = check_safety(shifted(10.6), shifted(10.5), few, SAFETY)
     assert (verdict.reasons, verdict.warnings) == (
         (),
         ("8 held-out rows are too little evidence to compare the versions.",),
