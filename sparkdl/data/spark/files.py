@@ -13,7 +13,7 @@ import re
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from functools import partial
+from functools import partial, reduce
 from itertools import groupby
 from typing import Any
 from urllib.parse import unquote
@@ -59,13 +59,19 @@ from sparkdl.data.spark._driver_files import create_dataframe_on_driver, inspect
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._image_files import read_image_folder, resolve_path_columns
 from sparkdl.data.spark._input_plan import InputPlan, name_reader
-from sparkdl.data.spark._location import find_catalog_table, is_in_catalog_namespace, locate
+from sparkdl.data.spark._location import escape_glob, find_catalog_table, is_in_catalog_namespace, locate
 from sparkdl.data.spark._tables import get_provider, read_catalog_table, read_table
 from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.hadoop_fs import anchor_local_path
 from sparkdl.data.spark.native_csv import read_with_spark_parser
+from sparkdl.data.spark.parquet_types import (
+    is_rejected_type_error,
+    load_with_schema,
+    read_rejected_schemas,
+    skip_unreadable_columns,
+)
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
@@ -269,13 +275,16 @@ def _read_self_describing_format(
         rows = load()
         uris = rows.inputFiles()
         pattern = _build_data_file_glob(uris, options)
-    except SPARK_ERRORS:  # Spark may have looked for the schema in a README
+    except SPARK_ERRORS as error:
+        if is_rejected_type_error(error):
+            return _read_parquet_with_rejected_types(spark, paths, reader, options, declared_format)
+        # Spark may have looked for the schema in a README.
         if not (pattern := _build_data_file_glob(_load_raw_lines(spark, paths, options).inputFiles(), options)):
             raise
     if pattern:
-        source.option("pathGlobFilter", pattern)
-        rows = load()
-        uris = rows.inputFiles()
+        return _read_self_describing_format(
+            spark, paths, reader, {**options, "pathGlobFilter": pattern}, declared_format
+        )
     _reject_tables_below(spark, paths, uris, declared_format)
     _reject_backup_files(_find_backup_files(uris, paths), f"{reader.format} reader")
     text_columns = reader._list_text_partitions(parse_partitions(unquote(uri).split("/")[:-1]) for uri in uris)
@@ -285,6 +294,37 @@ def _read_self_describing_format(
     text &= set(_load_raw_lines(spark, paths, options).columns)
     fields = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in rows.schema]
     return source.schema(T.StructType(fields)).load(paths)
+
+
+def _read_parquet_with_rejected_types(
+    spark: SparkSession,
+    paths: list[str],
+    reader: CsvJsonReader,
+    options: Mapping[str, Any],
+    declared_format: str | None,
+) -> DataFrame:
+    """Read Parquet files whose schema Spark cannot infer, such as those with nanosecond timestamps from pandas."""
+    lines = _load_raw_lines(spark, paths, options)
+    uris = sorted(uri for uri in lines.inputFiles() if not re.fullmatch(NEVER_DATA, unquote(uri.rpartition("/")[2])))
+    _reject_tables_below(spark, paths, uris, declared_format)
+    _reject_backup_files(_find_backup_files(uris, paths), "parquet reader")
+    text = reader._list_text_partitions(parse_partitions(unquote(uri).split("/")[:-1]) for uri in uris)
+    folders = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in lines.schema if f.name != LINE]
+    base = {"basePath": unquote(uris[0]).rsplit("/", len(folders) + 1)[0]} if folders else {}
+    files = [escape_glob(unquote(uri)) for uri in uris]
+    schemas = read_rejected_schemas(spark, files)
+    if ordinary := [file for file in files if file not in schemas]:
+        schemas |= dict.fromkeys(ordinary, spark.read.options(**options).parquet(*ordinary).schema)
+    groups: dict[int, list[str]] = {}
+    for file in files:
+        groups.setdefault(id(schemas[file]), []).append(file)
+    readable = skip_unreadable_columns([schemas[members[0]] for members in groups.values()], reader.columns or ())
+    frames = []
+    for members, schema in zip(groups.values(), readable, strict=True):
+        fields = {field.name: field for field in (*schema, *folders)}
+        source = spark.read.format("parquet").options(**{**base, **options})
+        frames.append(load_with_schema(source, T.StructType(list(fields.values())), members))
+    return reduce(lambda a, b: a.unionByName(b, allowMissingColumns=True), frames)
 
 
 def _build_data_file_glob(uris: Sequence[str], options: Mapping[str, Any]) -> str | None:

@@ -17,8 +17,15 @@ from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partiti
 from sparkdl.data.io.options import FORMAT_NAMES
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.hadoop_fs import HadoopFiles, anchor_local_path, to_spark_url
+from sparkdl.data.spark.parquet_types import (
+    is_rejected_type_error,
+    load_with_schema,
+    read_rejected_schemas,
+    skip_unreadable_columns,
+)
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
@@ -177,23 +184,35 @@ class FileSource:
         kinds = infer_partition_types(values, text)
         folders = [StructField(n, from_arrow_type(k)) for n, k in kinds.items()]
 
-        def infer_schema(paths: Sequence[str]) -> StructType:
-            inferred = reader.load(list(paths)).schema
-            return StructType([field for field in inferred if field.name not in kinds])
-
         def load_file_group(group: SchemaGroup) -> DataFrame:
             partitioned_reader = self._spark.read.format(self._lake.format).options(**options, basePath=self._root)
-            return partitioned_reader.schema(StructType([*group.schema, *folders])).load(list(group.files))
+            return load_with_schema(partitioned_reader, StructType([*group.schema, *folders]), group.files)
 
-        return union_by_name(self._group_by_schema(paths, infer_schema), load_file_group, self._wanted)
+        groups = self._group_by_schema(paths, lambda files: reader.load(list(files)).schema)
+        schemas = [StructType([field for field in group.schema if field.name not in kinds]) for group in groups]
+        schemas = skip_unreadable_columns(schemas, self._wanted or ())
+        groups = [SchemaGroup(group.files, schema) for group, schema in zip(groups, schemas, strict=True)]
+        return union_by_name(groups, load_file_group, self._wanted)
 
     def _group_by_schema(self, paths: Sequence[str], infer_schema: Inference) -> list[SchemaGroup]:
         """Group files by schema, inferring each file's schema only once."""
-        if unknown := [path for path in paths if path not in self._schemas]:
-            self._schemas |= {
-                path: group.schema for group in group_by_schema(unknown, infer_schema) for path in group.files
-            }
+        try:
+            self._infer_unknown_schemas(paths, infer_schema)
+        except DataError as error:
+            if not is_rejected_type_error(error.__cause__ or error):
+                raise
+            try:
+                self._schemas |= read_rejected_schemas(self._spark, [p for p in paths if p not in self._schemas])
+            except SPARK_ERRORS as e:
+                raise DataError(summarize_error(e)) from e
+            self._infer_unknown_schemas(paths, infer_schema)
         groups: dict[int, list[str]] = {}
         for path in paths:
             groups.setdefault(id(self._schemas[path]), []).append(path)
         return [SchemaGroup(tuple(members), self._schemas[members[0]]) for members in groups.values()]
+
+    def _infer_unknown_schemas(self, paths: Sequence[str], infer_schema: Inference) -> None:
+        if unknown := [path for path in paths if path not in self._schemas]:
+            self._schemas |= {
+                path: group.schema for group in group_by_schema(unknown, infer_schema) for path in group.files
+            }

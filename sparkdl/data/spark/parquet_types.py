@@ -1,0 +1,214 @@
+"""Reading of Parquet files with types that pandas and PyArrow write but Spark rejects, such as nanosecond timestamps.
+
+One such column makes Spark's schema inference fail. Spark does read the file with an explicit schema, so the schema is
+built from the file's footer. Nanoseconds are read as integers and truncated to microseconds, UUIDs are read as binary,
+and the other columns are skipped. No setting of the session changes, which matters because DataFrames are lazy.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import closing
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from pyspark.sql import Column, DataFrame, DataFrameReader, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql import types as T
+
+from sparkdl.credentials import redact
+from sparkdl.data.io._warnings import get_reader_logger
+from sparkdl.data.io.arrow import _to_spark_compatible_type, get_logical_type, is_list
+from sparkdl.data.spark.columns import quote_column, quote_name
+from sparkdl.data.spark.hadoop_fs import HadoopFiles
+from sparkdl.data.spark.session import is_connect_session
+from sparkdl.errors import DataError
+from sparkdl.spark_settings import read_setting
+from sparkdl.versions import from_arrow_type
+
+log = get_reader_logger(__name__)
+
+TYPE_ERROR = re.compile("Illegal Parquet type|Parquet type not|UNSUPPORTED_TIME_TYPE|DECIMAL_PRECISION_EXCEEDS_MAX")
+# Parquet's logical types, as PyArrow prints them.
+UNREADABLE_TYPE = re.compile(r"Time\(|Float16")
+REJECTED_TYPE = re.compile(rf"{UNREADABLE_TYPE.pattern}|Timestamp\(.*nanoseconds|UUID")
+MAX_PRECISION = 38
+MAGIC = b"PAR1"
+TRAILER_BYTES = 8  # a file ends with its footer, the footer's length and MAGIC
+
+# Keys of column metadata in the schemas that `read_rejected_schemas` returns.
+STORED = "sparkdl.stored"  # the column as Spark can read it, with integers for nanosecond timestamps
+UNREADABLE = "sparkdl.unreadable"  # the column's Arrow type and a file that has it
+
+
+def is_rejected_type_error(error: BaseException) -> bool:
+    """Return whether Spark failed to infer a schema because of a Parquet type that it does not support."""
+    return TYPE_ERROR.search(str(error)) is not None
+
+
+def read_rejected_schemas(spark: SparkSession, paths: Sequence[str]) -> dict[str, T.StructType]:
+    """Build a schema for `load_with_schema` for each Parquet file that has a type that Spark rejects.
+
+    Args:
+        spark: Session whose file systems hold the files.
+        paths: Files, with glob characters escaped as for Spark's readers.
+
+    Returns:
+        The schemas by path. Equal schemas are one object. Ordinary and corrupt files are left to Spark.
+    """
+    has_local_times = read_setting(spark, "spark.sql.parquet.inferTimestampNTZ.enabled", "true").lower() == "true"
+    distinct: dict[tuple[str, ...], T.StructType] = {}
+    schemas = {}
+    for path, footer in _read_footers(spark, paths):
+        try:
+            parquet = pq.read_metadata(pa.BufferReader(MAGIC + footer)).schema
+            arrow = parquet.to_arrow_schema()
+        except (OSError, pa.ArrowException):
+            continue
+        leaves = list(parquet)
+        if not any(REJECTED_TYPE.match(str(leaf.logical_type)) or leaf.precision > MAX_PRECISION for leaf in leaves):
+            continue
+        key = (*(f"{field.name} {field.type}" for field in arrow), *(leaf.physical_type for leaf in leaves))
+        if key not in distinct:
+            distinct[key] = _convert_schema(arrow, iter(leaves), path, has_local_times)
+        schemas[path] = distinct[key]
+    return schemas
+
+
+def skip_unreadable_columns(schemas: Sequence[T.StructType], required: Collection[str]) -> list[T.StructType]:
+    """Remove the columns that Spark cannot read in some file from all schemas, so that none is partly null.
+
+    Raises:
+        DataError: If such a column is `required`.
+    """
+    found = {f.name: f.metadata[UNREADABLE] for schema in schemas for f in schema if UNREADABLE in f.metadata}
+    for name, description in found.items():
+        problem = f"Spark cannot read its type, {description}"
+        if name in required:
+            raise DataError(f"column {name!r} is needed, but {problem}. Write it as float32, a timestamp or text.")
+        log.warning("Skipping column %r, because %s", name, problem)
+    return [T.StructType([field for field in schema if field.name not in found]) for schema in schemas]
+
+
+def load_with_schema(reader: DataFrameReader, schema: T.StructType, paths: Iterable[str]) -> DataFrame:
+    """Load files with a schema that Spark has inferred or that `read_rejected_schemas` has built."""
+    stored = [T.StructField.fromJson(f.metadata[STORED]) if STORED in f.metadata else f for f in schema]
+    df = reader.schema(T.StructType(stored)).load(list(paths))
+    converted = {
+        field.name: _convert_nanoseconds(quote_column(field.name), source.dataType, field.dataType)
+        for field, source in zip(schema, stored, strict=True)
+        if STORED in field.metadata
+    }
+    return df.withColumns(converted) if converted else df
+
+
+def _convert_schema(arrow: pa.Schema, leaves: Iterator[Any], path: str, has_local_times: bool) -> T.StructType:
+    """Convert a file's Arrow schema. `leaves` yields its Parquet columns, which are in depth-first order."""
+    unreadable = []
+
+    def convert(kind: pa.DataType) -> tuple[T.DataType, T.DataType]:
+        """Return the type that Spark reads, and the type after `_convert_nanoseconds`."""
+        kind = get_logical_type(kind)
+        if pa.types.is_struct(kind):
+            members = [[T.StructField(field.name, each) for each in convert(field.type)] for field in kind]
+            return T.StructType([pair[0] for pair in members]), T.StructType([pair[1] for pair in members])
+        if pa.types.is_map(kind):
+            keys = convert(kind.key_type)
+            items = convert(kind.item_type)
+            return T.MapType(keys[0], items[0]), T.MapType(keys[1], items[1])
+        if is_list(kind):
+            elements = convert(kind.value_type)
+            return T.ArrayType(elements[0]), T.ArrayType(elements[1])
+        leaf = next(leaves)
+        is_int96 = leaf.physical_type == "INT96"  # which PyArrow reports as nanoseconds without a zone
+        if pa.types.is_timestamp(kind):
+            time = T.TimestampType() if is_int96 or kind.tz or not has_local_times else T.TimestampNTZType()
+            return T.LongType() if kind.unit == "ns" and not is_int96 else time, time
+        if UNREADABLE_TYPE.match(str(leaf.logical_type)) or leaf.precision > MAX_PRECISION:
+            unreadable.append(kind)
+            return T.NullType(), T.NullType()
+        plain = _convert_plain_type(kind)
+        return plain, plain
+
+    schema = T.StructType()
+    for field in arrow:
+        unreadable.clear()
+        stored, final = convert(field.type)
+        metadata: dict[str, Any] = {}
+        if unreadable:
+            metadata[UNREADABLE] = f"{field.type} in {redact(_unescape_glob(path))}"
+        elif stored != final:
+            metadata[STORED] = T.StructField(field.name, stored).jsonValue()
+        schema.add(field.name, final, metadata=metadata)
+    return schema
+
+
+def _convert_plain_type(kind: pa.DataType) -> T.DataType:
+    """Return the type that Spark reads from a Parquet column of this Arrow type."""
+    if pa.types.is_null(kind):
+        return T.IntegerType()
+    return T.LongType() if pa.types.is_duration(kind) else from_arrow_type(_to_spark_compatible_type(kind))
+
+
+def _convert_nanoseconds(column: Column, stored: Any, final: T.DataType) -> Column:
+    """Convert the integers in a column of the type `stored` that are timestamps in the type `final`."""
+    if stored == final:
+        return column
+    if isinstance(final, T.StructType):
+        result = column
+        for source, field in zip(stored, final, strict=True):
+            member = _convert_nanoseconds(column.getField(field.name), source.dataType, field.dataType)
+            result = result.withField(quote_name(field.name), member)
+        return result
+    if isinstance(final, T.ArrayType):
+        return F.transform(column, lambda value: _convert_nanoseconds(value, stored.elementType, final.elementType))
+    if isinstance(final, T.MapType):
+        column = F.transform_keys(column, lambda key, _: _convert_nanoseconds(key, stored.keyType, final.keyType))
+        return F.transform_values(
+            column, lambda _, value: _convert_nanoseconds(value, stored.valueType, final.valueType)
+        )
+    microseconds = F.call_function("div", column, F.lit(1000))
+    if isinstance(final, T.TimestampType):
+        return F.timestamp_micros(microseconds)
+    # A cast from an instant would apply the session's time zone.
+    return F.expr("TIMESTAMP_NTZ'1970-01-01 00:00:00'") + F.expr("INTERVAL '0.000001' SECOND") * microseconds
+
+
+def _read_footers(spark: SparkSession, paths: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+    """Yield each file's path and its bytes from the start of the footer. Files without a footer may be left out."""
+    if is_connect_session(spark):
+        yield from _read_footers_on_executors(spark, paths)
+        return
+    hadoop = HadoopFiles(spark)
+    jvm: Any = spark._jvm
+    read = jvm.org.apache.commons.io.IOUtils.toByteArray
+    for path in paths:
+        name = _unescape_glob(path)
+        filesystem = hadoop._get_filesystem(name)
+        file = hadoop._to_hadoop_path(name)
+        end = filesystem.getFileStatus(file).getLen() - TRAILER_BYTES
+        with closing(filesystem.open(file)) as stream:
+            stream.seek(max(0, end))
+            trailer = read(stream)
+            length = int.from_bytes(trailer[:4], "little")
+            if trailer.endswith(MAGIC) and length <= end:
+                stream.seek(end - length)
+                yield path, read(stream)
+
+
+def _read_footers_on_executors(spark: SparkSession, paths: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+    """Read footers over Spark Connect, whose client may not reach the files. Spark has to read each whole file."""
+    files = spark.read.format("binaryFile").option("recursiveFileLookup", True).load(list(paths))
+    digits = ", ".join(f"hex(substring(content, {position}, 1))" for position in (-5, -6, -7, -8))
+    length = f"try_cast(conv(concat({digits}), 16, 10) + {TRAILER_BYTES} AS INT)"
+    footers = files.selectExpr("path", f"substring(content, -{length})").collect()
+    for path in paths:
+        suffix = posixpath.normpath("/" + re.sub(r"^[\w+.-]+:", "", _unescape_glob(path)).lstrip("/"))
+        yield path, next((bytes(footer or b"") for url, footer in footers if url.endswith(suffix)), b"")
+
+
+def _unescape_glob(path: str) -> str:
+    return re.sub(r"\\(.)", r"\1", path)
