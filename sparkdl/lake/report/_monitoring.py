@@ -11,13 +11,19 @@ from sparkdl.lake.report.rendering import render_template
 SLICED_PARTITIONS = 14  # of older partitions, only slices with an alert are shown
 INPUT_KINDS = ("missing", "scale", "unknown", "drift")
 INTERVAL = 1.96  # standard errors
+UNMEASURED: dict[str, Any] = {  # for the keys that an older result lacks
+    **dict.fromkeys(("rows", "prediction_drift", "metric", "realized", "error", "estimated", "estimate_problem")),
+    "slice": "",
+    "drift": {},
+    "alerts": (),
+}
 
 Observation = Mapping[str, Any]
 
 
 def render_monitoring(result: Mapping[str, Any]) -> str:
     """Render the JSON form of a `MonitorResult` as HTML."""
-    observations = result["observations"]
+    observations = [UNMEASURED | each for each in result.get("observations", ())]
     overall = [each for each in observations if not each["slice"]]
     dates = [each["partition"] for each in overall]
     recent = list(dict.fromkeys(dates))[-SLICED_PARTITIONS:]
@@ -25,21 +31,21 @@ def render_monitoring(result: Mapping[str, Any]) -> str:
     for each in observations:
         if each["slice"] and (each["alerts"] or each["partition"] in recent):
             slices.setdefault((each["partition"], each["version"]), []).append(each)
-    metric = overall[-1]["metric"] or "metric"
+    metric = (overall[-1]["metric"] if overall else None) or "metric"
     charts = [
         (
             f"The {metric} in production",
-            "Blue: from the labels, with a 95% interval. Gray: estimated without labels, where that is valid.",
+            {"new": "from the labels", "old": "estimated without labels"},
             draw_line_chart(dates, _list_metric_series(overall, metric), f"The {metric} in production"),
         ),
         (
-            "Input drift",
-            "Highest population stability index of any column. Orange: an input has an alert.",
+            "Input drift (highest PSI of any column)",
+            {"high": "alert"},
             draw_bar_chart(dates, _list_input_bars(overall), "Input drift"),
         ),
         (
-            "Prediction drift",
-            "Population stability index against earlier predictions.",
+            "Prediction drift (PSI against earlier predictions)",
+            {"high": "alert"},
             draw_bar_chart(dates, _list_prediction_bars(overall), "Prediction drift"),
         ),
     ]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import io
 import math
+import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl.lake.report.rendering import render_template
@@ -14,15 +15,14 @@ from sparkdl.lake.validation.distribution import HistogramComparison
 __all__ = ["ChartPoint", "draw_bar_chart", "draw_drift_histograms", "draw_line_chart"]
 
 
-# pixels; the left margin fits half a date label
-STEP = 14
-HEIGHT = 150
-LEFT = 24
-BOTTOM = 20
+# Vertical positions are in pixels and horizontal ones in percent, so a chart fills any width without scaling its text.
+HEIGHT = 180
+BOTTOM = 24
 TOP = 10
-AXIS_WIDTH = 52  # width of the y-axis labels, which are right of the latest run
-DATE_SPACING = 70  # minimum pixels between date labels
 LINES = 4  # approximate number of grid lines
+MAX_DATES = 5  # labels of the x-axis
+MAX_SPARSE_RUNS = 45  # with more runs, points are small and have no error bars
+MIN_VALUES_TO_CLIP = 20
 
 
 @dataclass(frozen=True)
@@ -38,19 +38,37 @@ class ChartPoint:
 
 def draw_line_chart(runs: Sequence[str], series: Sequence[Sequence[ChartPoint]], title: str) -> str:
     """Draw an SVG line chart with one x position per run. Return "" if there are no points."""
-    every = [mark for each in series for mark in each]
-    values = [v for mark in every for v in (mark.value, *(mark.interval or ()))]
+    series = [_select_finite(points) for points in series]
+    if len(runs) > MAX_SPARSE_RUNS:
+        series = [[replace(point, interval=None) for point in points] for points in series]
+    values = [value for points in series for point in points for value in (point.value, *(point.interval or ()))]
     if not values:
         return ""
-    return _render_chart(runs, _YAxisScale.from_values(values), title, series, ())
+    return _render_chart(runs, _YAxisScale.from_values(_drop_outliers(values)), title, series, ())
 
 
 def draw_bar_chart(runs: Sequence[str], points: Sequence[ChartPoint], title: str) -> str:
     """Draw an SVG bar chart with one x position per run. Return "" if there are no bars."""
-    if not points:
+    bars = _select_finite(points)
+    if not bars:
         return ""
-    scale = _YAxisScale.from_values([0.0, *(bar.value for bar in points)])
-    return _render_chart(runs, scale, title, (), points)
+    scale = _YAxisScale.from_values([0.0, *_drop_outliers([bar.value for bar in bars])])
+    return _render_chart(runs, scale, title, (), bars)
+
+
+def _select_finite(points: Sequence[ChartPoint]) -> list[ChartPoint]:
+    """Drop the points without a finite value, and the intervals without finite ends."""
+    finite = [point for point in points if math.isfinite(point.value)]
+    return [p if all(map(math.isfinite, p.interval or ())) else replace(p, interval=None) for p in finite]
+
+
+def _drop_outliers(values: Sequence[float]) -> Sequence[float]:
+    """Drop the few values that would flatten all others, such as the error of one ruined candidate."""
+    if len(values) < MIN_VALUES_TO_CLIP:
+        return values
+    low, *_, high = statistics.quantiles(values, n=20, method="inclusive")
+    margin = max(5 * (high - low), abs(high)) or math.inf
+    return [value for value in values if low - margin <= value <= high + margin]
 
 
 @dataclass(frozen=True)
@@ -71,14 +89,23 @@ class _YAxisScale:
         return cls(first * step, step, max(1, math.ceil(high / step - 1e-9) - first))
 
     def value_to_pixel(self, value: float) -> float:
-        """Convert a value to pixels from the top of the chart."""
-        share = (value - self.low) / (self.step * self.lines)
+        """Convert a value to pixels from the top of the chart. Values beyond the axis are at its ends."""
+        share = min(1.0, max(0.0, (value - self.low) / (self.step * self.lines)))
         return round(TOP + (1 - share) * (HEIGHT - TOP - BOTTOM), 1)
+
+    def mark_overflow(self, value: float) -> str:
+        """Return an arrow if a value is beyond the axis, or else ""."""
+        position = (value - self.low) / self.step
+        return "▲" if position > self.lines + 0.01 else "▼" if position < -0.01 else ""
 
     def format_tick_label(self, tick_index: int) -> str:
         """Format the label of a grid line, with enough digits to tell it from its neighbors."""
+        value = self.low + tick_index * self.step
+        for unit, suffix in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+            if self.step >= unit / 2:
+                return f"{value / unit:g}{suffix}" if value else "0"
         digits = max(0, -math.floor(math.log10(self.step)))
-        return f"{self.low + tick_index * self.step:,.{digits}f}"
+        return f"{value:,.{digits}f}"
 
 
 def _render_chart(
@@ -88,23 +115,23 @@ def _render_chart(
     lines: Sequence[Sequence[ChartPoint]],
     bars: Sequence[ChartPoint],
 ) -> str:
+    slot = 100 / max(1, len(runs))
+    ticks = [(scale.low + line * scale.step, scale.format_tick_label(line)) for line in range(scale.lines + 1)]
     return render_template(
         "chart.svg.jinja",
         title=title,
         runs=runs,
-        labeled_runs=range(len(runs) - 1, -1, -math.ceil(DATE_SPACING / STEP)),
-        ticks=[(scale.low + line * scale.step, scale.format_tick_label(line)) for line in range(scale.lines + 1)],
-        width=_run_index_to_pixel(len(runs)) + AXIS_WIDTH,
+        is_dense=len(runs) > MAX_SPARSE_RUNS,
+        labeled_runs=range(len(runs) - 1, -1, -max(1, math.ceil(len(runs) / MAX_DATES))),
+        ticks=ticks,
         height=HEIGHT,
-        x=_run_index_to_pixel,
+        bar_width=round(min(8.0, slot if len(runs) > MAX_SPARSE_RUNS else 0.7 * slot), 3),
+        x=lambda run: round(slot * (run + 0.5), 2),
         y=scale.value_to_pixel,
+        overflow=scale.mark_overflow,
         lines=lines,
         bars=bars,
     )
-
-
-def _run_index_to_pixel(run: int) -> int:
-    return LEFT + STEP * run + STEP // 2
 
 
 BEFORE = "0.75"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timezone
+from functools import cache
 from importlib.resources import files
 from typing import Any
 
@@ -12,10 +14,32 @@ __all__ = ["render_template"]
 
 def render_template(template: str, /, **context: Any) -> str:
     """Render a file from `templates/`, escaping all values as HTML."""
-    environment = jinja2.Environment(autoescape=True, trim_blocks=True, undefined=jinja2.StrictUndefined)
+    return _create_environment().get_template(template).render(context)
+
+
+def parse_time(text: object) -> datetime | None:
+    """Convert an ISO 8601 time to UTC. Return None for anything else, such as a key that an older record lacks."""
+    try:
+        time = datetime.fromisoformat(str(text).replace("Z", "+00:00"))
+    except ValueError:
+        return None
+    return time.replace(tzinfo=time.tzinfo or timezone.utc).astimezone(timezone.utc)
+
+
+def format_time(text: object) -> str:
+    """Format an ISO 8601 time to the minute, in UTC."""
+    time = parse_time(text)
+    return "an unknown time" if time is None else f"{time:%Y-%m-%d %H:%M} UTC"
+
+
+@cache
+def _create_environment() -> jinja2.Environment:
+    folder = files("sparkdl.lake.report") / "templates"
+    loader = jinja2.FunctionLoader(lambda name: (folder / name).read_text("utf-8"))
+    environment = jinja2.Environment(loader=loader, autoescape=True, trim_blocks=True, undefined=jinja2.StrictUndefined)
     environment.filters["number"] = _format_number
-    source = (files("sparkdl.lake.report") / "templates" / template).read_text("utf-8")
-    return environment.from_string(source).render(context)
+    environment.filters["time"] = format_time
+    return environment
 
 
 def _format_number(value: float | str | None) -> str:

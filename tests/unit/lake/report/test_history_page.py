@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from html.parser import HTMLParser
 from typing import Any
 
@@ -11,6 +12,7 @@ from sparkdl.lake.registry.store import Promotion
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.page import render_page
 
+SCRIPT = re.compile(r"<script.*?</script>", re.DOTALL)
 VOID = {"meta", "polyline", "line", "br"}
 
 
@@ -37,7 +39,7 @@ class Reader(HTMLParser):
         assert self.open.pop() == tag
 
     def handle_data(self, data: str) -> None:
-        self.text += data if self.open[-1:] != ["style"] else ""
+        self.text += data if self.open[-1:] not in (["style"], ["script"]) else ""
 
 
 def make_record(as_of: str, decision: str, new: float, old: float | None, **more: Any) -> dict[str, Any]:
@@ -79,7 +81,8 @@ def test_page_is_self_contained_and_escapes_user_text() -> None:
     page = render_page(name, records, [Promotion(name, name, name, name)])
     parsed = Reader(page)
     assert name in parsed.text
-    assert "script" not in {tag for tag, _ in parsed.seen}
+    assert SCRIPT.findall(page) == SCRIPT.findall(render_page("none", [], []))  # only the page's own, without data
+    assert [tag for tag, _ in parsed.seen].count("script") == 1
     assert "://" not in page
     assert not {key for _, attributes in parsed.seen for key in attributes} & {"src", "href"}
     Reader(render_page("none", [], []))
@@ -100,3 +103,24 @@ def test_points_lie_within_the_axis_range(values: list[float]) -> None:
         if tag == "rect"
     ]
     assert tops == [10.0]
+
+
+@pytest.mark.parametrize("count", [3, 365])
+def test_chart_fills_its_width_with_few_labels(count: int) -> None:
+    points = [ChartPoint(i, 1.0 + i, "new", "") for i in range(count)]
+    seen = Reader(draw_line_chart([f"day {i}" for i in range(count)], [points], "m")).seen
+    assert seen[0][1]["width"] == "100%"
+    positions = [float(str(a["cx"]).removesuffix("%")) for tag, a in seen if tag == "ellipse"]
+    assert positions == pytest.approx([100 * (i + 0.5) / count for i in range(count)], abs=0.01)
+    assert 3 <= sum("text-anchor" in a for _, a in seen) <= 5
+
+
+def test_one_ruined_candidate_does_not_flatten_the_chart() -> None:
+    points = [ChartPoint(i, 0.1 + i / 1000, "new", "") for i in range(50)]
+    points += [ChartPoint(50, 127.0, "kept", ""), ChartPoint(51, float("inf"), "kept", "")]
+    chart = Reader(draw_line_chart([""] * 52, [points], "m"))
+    heights = [float(str(a["cy"])) for tag, a in chart.seen if tag == "ellipse"]
+    assert heights[0] - heights[49] > 100
+    assert heights[50:] == [10.0]
+    assert chart.text.count("▲") == 1
+    assert "127" in chart.text
