@@ -4,43 +4,48 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import json
 import logging
 import time
 from concurrent.futures import Executor
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 
-from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from sparkdl import __version__
 from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.serve.metrics import ServerMetrics
-from sparkdl.serve.models import ModelFollower
+from sparkdl.serve.board import Board
+from sparkdl.serve.follower import ModelFollower
+from sparkdl.serve.metrics import ServerMetrics, describe_health
 from sparkdl.serve.protocol import CSV, JSON, encode_reply, parse_query
 from sparkdl.serve.request_log import RequestLog
 
 log = logging.getLogger(__name__)
 
 VERSION_HEADER = "X-Model-Version"
-BODY_TIMEOUT_S = 30.0  # so that a stalled client gives up its place in the queue
 MAX_MESSAGE_LENGTH = 2000  # a message may quote the request
 
 
 @dataclass(frozen=True)
 class Limits:
-    """The largest request body, and the most requests that may wait or be scored at once."""
+    """The largest request body, the most requests that may wait or be scored at once, and a client's time to stall."""
 
     request_bytes: int
     queue_length: int
+    timeout_s: float
 
 
 class _Refusal(Exception):
-    def __init__(self, status: HTTPStatus, message: str) -> None:
+    def __init__(self, status: HTTPStatus, message: str, *, closes: bool = False) -> None:
         super().__init__(message)
+        self.closes = closes
         self.status = status
 
 
@@ -54,35 +59,43 @@ class ScoringApp:
         limits: Limits,
         token: str | None,
         request_log: RequestLog | None,
+        board: Board,
     ) -> None:
+        self._board = board
         self._request_log = request_log
         self._models = models
         self._executor = executor
         self._limits = limits
         self._token = token
-        self._pending = 0
-        self._metrics = ServerMetrics()
+        self._metrics = ServerMetrics(board)
 
     def build(self) -> Starlette:
         """Build the ASGI application."""
-        probes = [Route(path, self._ping) for path in ("/ping", "/health")]
-        routes = [Route("/invocations", self._invoke, methods=["POST"]), Route("/metrics", self._report), *probes]
-        return Starlette(routes=routes)
+        pages = {"/ping": self._ping, "/health": self._health, "/version": self._version, "/metrics": self._report}
+        routes = [Route(path, handler) for path, handler in pages.items()]
+        return Starlette(routes=[Route("/invocations", self._invoke, methods=["POST"]), *routes])
 
     async def _ping(self, request: Request) -> Response:
-        return Response("\n", media_type=JSON, headers={VERSION_HEADER: self._models.current.version})
+        return self._answer_probe("\n")
+
+    async def _health(self, request: Request) -> Response:
+        health = describe_health(self._board, with_message=self._is_authenticated(request))
+        return self._answer_probe(json.dumps(health))
+
+    def _answer_probe(self, body: str) -> Response:
+        state = self._models.state
+        status = HTTPStatus.SERVICE_UNAVAILABLE if state.is_withdrawn else HTTPStatus.OK
+        return Response(body, status, {VERSION_HEADER: state.version}, JSON)
+
+    async def _version(self, request: Request) -> Response:
+        return Response(__version__, media_type=JSON)  # unquoted, like MLflow's
 
     async def _report(self, request: Request) -> Response:
         try:
             self._authenticate(request)
         except _Refusal as e:
             return self._build_error(e.status, str(e))
-        metrics = self._metrics
-        metrics.pending.set(self._pending)
-        metrics.failures.set(self._models.failures)
-        metrics.unlogged.set(0 if self._request_log is None else self._request_log.dropped)
-        metrics.model.info({"version": self._models.current.version})
-        return Response(generate_latest(metrics.registry), media_type=CONTENT_TYPE_LATEST)
+        return Response(self._metrics.encode(), media_type=CONTENT_TYPE_LATEST)
 
     async def _invoke(self, request: Request) -> Response:
         started = time.perf_counter()
@@ -91,58 +104,70 @@ class ScoringApp:
             response = await self._queue(request)
         except _Refusal as e:
             response = self._build_error(e.status, str(e))
+            if e.closes:
+                response.headers["Connection"] = "close"
         except (DataError, ConfigError) as e:
             response = self._build_error(HTTPStatus.BAD_REQUEST, redact_text(str(e)))
         except Exception:
             log.exception("a request failed")
             response = self._build_error(HTTPStatus.INTERNAL_SERVER_ERROR, "Scoring failed. See the server's log.")
-        self._metrics.requests.labels(str(response.status_code)).inc()
-        self._metrics.seconds.observe(time.perf_counter() - started)
+        self._metrics.count_request(response.status_code, time.perf_counter() - started)
         return response
 
-    def _authenticate(self, request: Request) -> None:
+    def _is_authenticated(self, request: Request) -> bool:
         if self._token is None:
-            return
+            return True
         scheme, _, given = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() != "bearer" or not hmac.compare_digest(given.encode("latin-1"), self._token.encode()):
+        return scheme.lower() == "bearer" and hmac.compare_digest(given.encode("latin-1"), self._token.encode())
+
+    def _authenticate(self, request: Request) -> None:
+        if not self._is_authenticated(request):
             raise _Refusal(
                 HTTPStatus.UNAUTHORIZED, "Send the server's token in the header Authorization: Bearer TOKEN."
             )
 
     async def _queue(self, request: Request) -> Response:
+        # A client that does not wait for "100 Continue" is still sending, and would miss the reply if it were cut off.
+        self._check_size(int(request.headers.get("content-length", 0)), closes="expect" in request.headers)
         media_type = _parse_media_type(request.headers.get("content-type", ""))
-        if self._pending >= self._limits.queue_length:
-            raise _Refusal(HTTPStatus.SERVICE_UNAVAILABLE, f"{self._pending} requests are waiting. Retry later.")
-        self._pending += 1
+        own = self._board.own
+        if own["pending"] >= self._limits.queue_length:
+            raise _Refusal(HTTPStatus.SERVICE_UNAVAILABLE, f"{own['pending']} requests are waiting. Retry later.")
+        own["pending"] += 1
         try:
-            body = await asyncio.wait_for(self._read_body(request), BODY_TIMEOUT_S)
+            body = await asyncio.wait_for(self._read_body(request), self._limits.timeout_s)
             return await asyncio.get_running_loop().run_in_executor(self._executor, self._score, body, media_type)
         except (asyncio.TimeoutError, ClientDisconnect):
-            raise _Refusal(HTTPStatus.REQUEST_TIMEOUT, "The request body did not arrive. Send it again.") from None
+            message = "The request body did not arrive. Send it again."
+            raise _Refusal(HTTPStatus.REQUEST_TIMEOUT, message, closes=True) from None
         finally:
-            self._pending -= 1
+            own["pending"] -= 1
+
+    def _check_size(self, size: int, *, closes: bool = False) -> None:
+        if size > self._limits.request_bytes:
+            message = f"A request may have at most {self._limits.request_bytes:,} bytes. Send fewer rows at once."
+            raise _Refusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message, closes=closes)
 
     async def _read_body(self, request: Request) -> bytes:
-        limit = self._limits.request_bytes
         body = bytearray()
         async for chunk in request.stream():
             body += chunk
-            if len(body) > limit:
-                message = f"A request may have at most {limit:,} bytes. Send fewer rows at once."
-                raise _Refusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)
+            self._check_size(len(body))
         return bytes(body)
 
     def _score(self, body: bytes, media_type: str) -> Response:
-        model = self._models.current  # a promotion must not change the version within a request
-        query = parse_query(body, media_type, model.columns)
+        if (state := self._models.state).is_withdrawn:
+            message = f"Version {state.version} was withdrawn, and no other could be loaded. See /health."
+            raise _Refusal(HTTPStatus.SERVICE_UNAVAILABLE, message)
+        model, query = self._models.route(partial(parse_query, body, media_type))
         if self._request_log is None or not query.rows:
             predictions = model.predict(query)
         else:
             predictions, outputs = model.predict_for_log(query)
-            self._request_log.add(model, query.rows, outputs, len(body) + getattr(outputs, "nbytes", 0))
+            self._request_log.add(model, query.rows, outputs, len(body))
         reply = encode_reply(predictions, model.version)
-        self._models.remember(query)
-        self._metrics.rows.inc(len(query.rows))
+        self._models.remember(model, query)
+        self._board.own["rows"] += len(query.rows)
         return Response(reply, media_type=JSON, headers={VERSION_HEADER: model.version})
 
     def _build_error(self, status: HTTPStatus, message: str) -> Response:

@@ -1,11 +1,11 @@
-"""The model that answers requests, and its replacement after a promotion."""
+"""One loaded version of a model, and its predictions for a request."""
 
 from __future__ import annotations
 
-import logging
-import threading
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,19 +13,19 @@ import pandas as pd
 
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.image_requests import decode_base64_images
+from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.credentials import redact_text
 from sparkdl.data.io.python_times import unify_time_columns
 from sparkdl.errors import DataError, MissingDependencyError, SparkdlError
-from sparkdl.serve.protocol import Query
+from sparkdl.inputs import concatenate_padded
+from sparkdl.serve.protocol import Query, Row
+from sparkdl.serve.rows import require_fields, score_readable_rows, unify_types
 from sparkdl.tasks.registry import get_task
 from sparkdl.tracking.mlflow_pyfunc import MlflowModel
 
-log = logging.getLogger(__name__)
-
-MAX_REPLAYED_ROWS = 1000
-
-Loader = Callable[[], tuple[str, TrainedModel]]  # returns the same object until the version changes
+EXCERPT_ROWS = 16
+EXCERPT_HISTORY_ROWS = 1000
+VALUES = {"probability": True}
 
 
 class LoadedModel:
@@ -39,29 +39,79 @@ class LoadedModel:
         self.columns = self._adapter.input_columns
         self._params = self._adapter.default_params
         self.image_columns = self._adapter.image_columns
+        self._reads_histories = "probability" not in self._params
+        self._skips_invalid = not self._reads_histories and model.data.scoring_spec.handle_invalid == "skip"
 
     def predict(self, query: Query) -> Any:
         """Return an array or a DataFrame. Raise DataError or ConfigError if the query is invalid."""
         self._check_params(query.params)
         if not query.rows:
             return []
-        is_plain = not self.image_columns and "probability" in self._params and not query.params.get("named")
-        if is_plain:  # a single dict has the lowest latency
-            return self._adapter.predict(query.rows, query.params)
-        rows = unify_time_columns(pd.DataFrame(query.rows, dtype=object), keeps_offsets=True)
-        return self._adapter.predict(self._decode_images(rows), query.params)
+        return self._score(query.rows, query.params) if query.params.get("named") else self.predict_for_log(query)[0]
 
     def predict_for_log(self, query: Query) -> tuple[Any, Any]:
         """Return the result of `predict`, and that of `TrainedModel.predict` or a frame of forecasts or lists."""
-        if "probability" not in self._params:
-            frame = self.predict(query)
-            return frame, frame
         self._check_params(query.params)
-        values = self.predict(Query(query.rows, {"probability": True}))
+        if self._reads_histories:
+            frame = self._score(query.rows, query.params)
+            return frame, frame
+        values = self._score(query.rows, VALUES)
         if query.params.get("named"):
-            return self.predict(query), values
+            return self._score(query.rows, query.params), values
         is_plain = not self.model.classes or query.params.get("probability")
         return values if is_plain else self._scorer.decode_labels(values), values
+
+    def excerpt(self, query: Query) -> Query:
+        """Reduce a query to a few rows from all over it, or to the start of its histories."""
+        if self._reads_histories:
+            return query._replace(rows=query.rows[:EXCERPT_HISTORY_ROWS])
+        return query._replace(rows=query.rows[:: math.ceil(len(query.rows) / EXCERPT_ROWS) or 1])
+
+    def count_refused_rows(self, query: Query) -> tuple[int, str]:
+        """Return the number of rows that would get an error or null instead of a prediction, and the reason."""
+        if not query.rows:
+            return 0, ""
+        if query.is_positional and tuple(query.rows[0]) != self.columns:
+            return len(query.rows), f"Values without names must now be in the order {', '.join(self.columns)}."
+        try:
+            _, values = self.predict_for_log(query)
+        except Exception as e:  # a status of 500 fails the client too
+            return len(query.rows), str(e)
+        if not self._skips_invalid:
+            return 0, ""
+        refused = int(pd.isna(values).reshape(len(values), -1).all(axis=1).sum())
+        omitted = [name for name in self.columns if any(name not in row for row in query.rows)]
+        return refused, f"Rows without {', '.join(omitted)} get null." if omitted else "Invalid rows get null."
+
+    def _score(self, rows: list[Row], params: Mapping[str, Any]) -> Any:
+        if self._skips_invalid:
+            return self._score_or_skip(rows, params)
+        columns = self.columns
+        if self._reads_histories:  # the task knows which columns it can do without
+            columns = tuple(name for name in columns if any(name in row for row in rows))
+        require_fields(rows, columns)
+        return self._score_batch(rows, params)
+
+    def _score_or_skip(self, rows: list[Row], params: Mapping[str, Any]) -> Any:
+        """Score the rows that can be read, and give the others missing values."""
+        parts = score_readable_rows(partial(self._score_batch, params=params), rows, self.columns)
+        if parts and len(parts[0][0]) == len(rows):
+            return parts[0][1]
+        if params.get("named"):
+            frames = [frame.set_axis(indices).astype(object) for indices, frame in parts]
+            found = pd.concat(frames) if frames else predict_named_outputs(self._scorer, []).to_pandas()
+            return found.reindex(range(len(rows)))
+        scored = concatenate_padded([values for _, values in parts] or [self._scorer.predict([])], np.nan)
+        values = np.full((len(rows), *scored.shape[1:]), np.nan, scored.dtype)
+        values[[i for indices, _ in parts for i in indices]] = scored
+        return values
+
+    def _score_batch(self, rows: list[Row], params: Mapping[str, Any]) -> Any:
+        rows = unify_types(rows, self.columns)
+        if not (self.image_columns or self._reads_histories or params.get("named")):
+            return self._adapter.predict(rows, params)  # a single dict has the lowest latency
+        frame = unify_time_columns(pd.DataFrame(rows, dtype=object), keeps_offsets=True)
+        return self._adapter.predict(self._decode_images(frame), params)
 
     def _check_params(self, params: Mapping[str, Any]) -> None:
         for name, value in params.items():
@@ -82,59 +132,15 @@ class LoadedModel:
                 raise DataError(f"Column {name!r} must hold image files in base64. The server opens no path or URL.")
         return rows
 
-    def warm_up(self, example: Query | None) -> None:
+    def warm_up(self) -> None:
         """Load the kernels and fill the caches that the first request would otherwise wait for."""
         model = self.model
         one_row = replace(model.data, train_counts=(1,))
         x, _ = get_task(model.data, model.model.loss).draw_examples(np.random.default_rng(0), model.model, one_row)
         model.model.predict_raw(model.params, x.astype(model.params.dtype))
         try:
-            self.predict(example or Query([dict.fromkeys(self.columns)], {}))
+            self.predict(Query([dict.fromkeys(self.columns)], {}))
         except MissingDependencyError:  # every request would fail
             raise
-        except SparkdlError:  # this version may need other columns, or values in all of them
+        except SparkdlError:  # this version may need values in all columns
             pass
-
-
-class ModelFollower:
-    """Keeps `current` at the version that `load` returns. A version takes over only once it is loaded and warm.
-
-    Attributes:
-        current: The version that answers requests.
-        failures: The number of checks that failed.
-    """
-
-    def __init__(self, load: Loader) -> None:
-        self._load = load
-        self._example: Query | None = None
-        self._last_error = ""
-        self.failures = 0
-        self.current = self._prepare(*load())
-
-    def remember(self, query: Query) -> None:
-        """Keep a valid query, with which to warm up the next version."""
-        if 0 < len(query.rows) <= MAX_REPLAYED_ROWS:
-            self._example = query
-
-    def follow(self, interval_s: float, stop: threading.Event) -> None:
-        """Check for another version until `stop` is set."""
-        while not stop.wait(interval_s):
-            self._refresh()
-
-    def _refresh(self) -> None:
-        try:
-            version, model = self._load()
-            if model is not self.current.model:
-                self.current = self._prepare(version, model)
-                log.warning("now serving version %s", version)
-            self._last_error = ""
-        except Exception as e:  # whatever is wrong with the new version, the old one still works
-            self.failures += 1
-            if str(e) != self._last_error:
-                log.error("still serving version %s: %s", self.current.version, redact_text(str(e)))
-            self._last_error = str(e)
-
-    def _prepare(self, version: str, model: TrainedModel) -> LoadedModel:
-        loaded = LoadedModel(version, model)
-        loaded.warm_up(self._example)
-        return loaded

@@ -24,10 +24,11 @@ Row = dict[str, Any]
 
 
 class Query(NamedTuple):
-    """The rows of a request, and its inference parameters."""
+    """The rows of a request, its inference parameters, and whether its values came without names."""
 
     rows: list[Row]
     params: Mapping[str, Any]
+    is_positional: bool = False
 
 
 def parse_query(body: bytes, media_type: str, columns: Sequence[str]) -> Query:
@@ -50,36 +51,27 @@ def parse_query(body: bytes, media_type: str, columns: Sequence[str]) -> Query:
     params = content.get("params") or {}
     if not isinstance(params, dict):
         raise DataError('params must be an object, such as {"probability": true}.')
-    rows = _list_rows(layouts[0], content[layouts[0]], columns)
-    for name in columns if len(rows) > 1 else ():
-        _unify_with_text(rows, name)
-    return Query(rows, params)
+    rows, is_positional = _list_rows(layouts[0], content[layouts[0]], columns)
+    return Query(rows, params, is_positional)
 
 
-def _unify_with_text(rows: list[Row], name: str) -> None:
-    """Write a column's numbers as text if other rows have text, so that each value is judged alone, as in CSV."""
-    if any(isinstance(row.get(name), str) for row in rows):
-        for row in rows:
-            if isinstance(value := row.get(name), int | float):
-                row[name] = None if isinstance(value, float) and math.isnan(value) else json.dumps(value)
-
-
-def _list_rows(layout: str, content: Any, columns: Sequence[str]) -> list[Row]:
+def _list_rows(layout: str, content: Any, columns: Sequence[str]) -> tuple[list[Row], bool]:
+    """Return the rows, and whether their names come from `columns`."""
     if layout == "dataframe_split":
         if not isinstance(content, dict) or not isinstance(content.get("data"), list):
             raise DataError('dataframe_split must be an object with the lists "columns" and "data".')
-        return _name_values(content["data"], content.get("columns", list(columns)))
+        return _name_values(content["data"], content.get("columns", list(columns))), "columns" not in content
     if isinstance(content, dict):
         if not all(isinstance(values, list) for values in content.values()):
-            return [content]
+            return [content], False
         if len({len(values) for values in content.values()}) > 1:
             raise DataError(f"The columns in {layout} must have the same length. Send a single row inside a list.")
-        return [dict(zip(content, values, strict=True)) for values in zip(*content.values(), strict=True)]
+        return [dict(zip(content, values, strict=True)) for values in zip(*content.values(), strict=True)], False
     if not isinstance(content, list):
         raise DataError(f"{layout} must be a list of rows or an object of columns.")
     if all(isinstance(row, dict) for row in content):
-        return content
-    return _name_values([[value] for value in content] if len(columns) == 1 else content, list(columns))
+        return content, False
+    return _name_values([[value] for value in content] if len(columns) == 1 else content, list(columns)), True
 
 
 def _name_values(rows: list[Any], names: Any) -> list[Row]:

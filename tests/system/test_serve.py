@@ -8,13 +8,14 @@ import itertools
 import json
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -28,9 +29,9 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 import sparkdl  # noqa: E402
 from sparkdl.errors import DataError  # noqa: E402
 from sparkdl.lake import Registry  # noqa: E402
-from sparkdl.serve.models import ModelFollower  # noqa: E402
+from sparkdl.serve.follower import ModelFollower  # noqa: E402
 from sparkdl.serve.protocol import JSON, Query, encode_reply, parse_query  # noqa: E402
-from sparkdl.serve.request_log import MAX_BYTES, LogLayout, RequestLog  # noqa: E402
+from sparkdl.serve.request_log import LogLayout, RequestLog  # noqa: E402
 from sparkdl.storage.files import LocalFiles  # noqa: E402
 from tests.support.commands import require_success, run_command  # noqa: E402
 from tests.support.pretrained import make_images  # noqa: E402
@@ -59,11 +60,12 @@ def serve(*arguments, **variables):
     """Yield the process and its port. The environment has no Java."""
     command = [sys.executable, "-m", "sparkdl", "serve", "--port", "0", *map(str, arguments)]
     env = os.environ | {"PYTHONPATH": str(ROOT), "JAVA_HOME": "absent", "PATH": ""} | variables
-    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True, start_new_session=True) as process:
         try:
             yield process, int(re.search(r"http://127\.0\.0\.1:(\d+)/", process.stdout.readline())[1])
         finally:
-            process.kill()
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
 def call(port, body=None, path="/invocations", **headers):
@@ -250,6 +252,18 @@ def test_every_task_is_served_and_logged(name, tmp_path):
     log.add(served, query.rows, outputs, 1)
     log.flush()
     assert len(pq.read_table(tmp_path)[model._task.result_column].drop_null()) == len(predictions)
+    assert served.count_refused_rows(served.excerpt(query)) == (0, "")
+    if case.section == "data":
+        tolerant = ModelFollower(lambda: ("1", model.with_invalid_rows_allowed())).current
+        good, bad = query.rows[0], query.rows[0] | {case.columns[0]: {"a": 1}}
+        for params in ({}, {"probability": True}, {"named": True}):
+            mixed, alone, expected = (
+                json.loads(encode_reply(tolerant.predict(Query(part, params)), "1"))["predictions"]
+                for part in ([bad, good], [bad], [good])
+            )
+            assert mixed[0] == alone[0] != mixed[1]
+            np.testing.assert_allclose(list_numbers(mixed[1]), list_numbers(expected[0]), rtol=1e-4, atol=1e-6)
+        assert tolerant.count_refused_rows(Query([bad, good], {}))[0] == 1
 
 
 def test_a_skipped_row_is_null():
@@ -326,14 +340,222 @@ def test_requests_are_logged_with_the_keys_and_slices_of_the_configuration(model
     np.testing.assert_allclose(logged["probability"][: len(ROWS)].to_pylist(), models[0].predict(ROWS), atol=1e-6)
 
 
-def test_a_log_that_cannot_be_written_keeps_its_rows_up_to_a_limit(models, tmp_path):
-    served = ModelFollower(lambda: ("1", models[0])).current
-    query = Query(ROWS.to_pylist(), {})
-    (tmp_path / "log").touch()
-    log = RequestLog(LocalFiles(), str(tmp_path / "log"), LogLayout())
-    for _ in range(3):
-        log.add(served, query.rows, served.predict_for_log(query)[1], MAX_BYTES // 2)
-        log.flush()
-    (tmp_path / "log").unlink()
-    log.flush()
-    assert (len(pq.read_table(tmp_path / "log")), log.dropped) == (2 * len(ROWS), len(ROWS))
+def read_metrics(port, **headers):
+    lines = call(port, path="/metrics", **headers)[1].splitlines()
+    return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines if not line.startswith("#")}
+
+
+def test_the_version_route_answers_mlflows_client(port):
+    assert call(port, path="/version")[:2] == (200, sparkdl.__version__)
+    assert call(port, path="/health")[1]["status"] == "ok"
+
+
+HEAD = b"POST /invocations HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+
+
+def read_until_closed(connection):
+    received = b""
+    with suppress(ConnectionResetError):
+        while chunk := connection.recv(1 << 20):
+            received += chunk
+    return received
+
+
+@pytest.mark.parametrize("expect", [b"", b"Expect: 100-continue\r\n"])
+def test_an_oversized_body_is_refused_before_it_is_sent(port, expect):
+    with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as connection:
+        connection.sendall(HEAD + expect + b"Content-Length: 1000000000\r\n\r\n")
+        assert connection.recv(100).startswith(b"HTTP/1.1 413")
+
+
+def test_a_client_that_sends_an_oversized_body_anyway_gets_the_reason(port):
+    assert call(port, b" " * 20_000_000)[0] == 413
+    assert call(port, iter([b" " * 4000] * 100))[0] == 413  # chunked
+
+
+def test_stalled_clients_are_dropped(folder):
+    stalls = {
+        b"": b"",
+        HEAD: b"",
+        HEAD + b"Content-Length: 99\r\n\r\n{": b"408",
+        HEAD + b"Content-Length: 99999999\r\n\r\n{": b"413",
+        b"GET /ping HTTP/1.1\r\nHost: localhost\r\n\r\n": b"200",
+    }
+    with serve(folder, "--timeout-s", 1) as (process, port), ExitStack() as stack:
+
+        def connect():
+            return stack.enter_context(socket.create_connection(("127.0.0.1", port), 60))  # less than the keep-alive
+
+        connections = [connect() for _ in stalls]
+        for connection, sent in zip(connections, stalls, strict=True):
+            connection.sendall(sent)
+        connections[-1].recv(1, socket.MSG_PEEK)
+        connections[-1].sendall(HEAD)  # the second request of a connection
+        assert [read_until_closed(connection)[9:12] for connection in connections] == list(stalls.values())
+
+        trickle = connect()
+        trickle.sendall(HEAD + b"X-Slow: ")
+        with pytest.raises(ConnectionError):
+            wait_until(lambda: trickle.sendall(b"a"))
+
+        deaf = stack.enter_context(socket.socket())
+        deaf.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+        deaf.connect(("127.0.0.1", port))
+        body = json.dumps({"inputs": [[0, 0, "left"]] * 100_000, "params": {"named": True}}).encode()
+        deaf.sendall(HEAD + b"Content-Length: %d\r\n\r\n" % len(body) + body)
+        assert deaf.recv(12) == b"HTTP/1.1 200"
+        descriptors = Path(f"/proc/{process.pid}/fd")
+        count = len(list(descriptors.iterdir()))
+        wait_until(lambda: len(list(descriptors.iterdir())) < count)
+        assert not read_until_closed(deaf).endswith(b'"}')
+        assert call(port, RECORDS)[0] == 200
+
+
+def list_workers(process):
+    children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+    return [int(pid) for pid in children if b"spawn_main" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+
+
+def is_running(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+@contextmanager
+def pause(pid):
+    """Leave the new connections to the other workers."""
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def test_workers_hold_switch_count_and_log_as_one_server(models, tmp_path):
+    narrow = sparkdl.fit(CASE.make_rows(200, 0), "tabular", sparkdl.DataSpec(["x"], "y"), training={"epochs": 1})
+    registry = Registry.at(tmp_path, "m")
+    old, new = (registry.publish(lambda path, m=m: m.save(f"{path}/model"), {}).name for m in (narrow, models[0]))
+    registry.promote(old, None, "first")
+    options = ("--registry", tmp_path, "--name", "m", "--poll-s", 0.05, "--log", tmp_path / "log", "--workers", 2)
+    with serve(*options, SPARKDL_SERVE_TOKEN=TOKEN) as (process, port):
+        authorized = {"Authorization": f"Bearer {TOKEN}"}
+        versions = []
+
+        def post(rows):
+            versions.append(call(port, {"inputs": rows}, **authorized)[1]["model_version"])
+            return versions[-1]
+
+        first, second = list_workers(process)
+        with pause(second):
+            post([{"x": 1}])
+        registry.promote(new, old, "more features")
+        with pause(first):  # this worker has not seen the request
+            wait_until(lambda: call(port, path="/health")[1]["production_version"] == new)
+        wait_until(lambda: call(port, path="/health")[1]["held"])
+        with pause(first):
+            status, health, _ = call(port, path="/health")
+            assert (status, health["status"], health["workers"]) == (200, "degraded", 2)
+            assert health["held"] == {"version": new, "reason": "refuses_requests"}
+            assert "'z'" in call(port, path="/health", **authorized)[1]["held"]["message"]
+            assert call(port, path="/ping")[0] == 200
+            assert post([{"x": 1}]) == old
+            metrics = read_metrics(port, **authorized)
+        assert metrics[f'sparkdl_held_version{{reason="refuses_requests",version="{new}"}}'] >= 1
+        assert metrics['sparkdl_requests_total{status="200"}'] == metrics["sparkdl_request_seconds_count"] == 2
+        wait_until(lambda: post(ROWS.to_pylist()[:1]) == new)
+        wait_until(lambda: f'sparkdl_model_info{{version="{old}"}}' not in read_metrics(port, **authorized))
+        assert read_metrics(port, **authorized)["sparkdl_rows_total"] == len(versions)
+        os.killpg(process.pid, signal.SIGTERM)  # as systemd does
+        assert process.wait(PATIENCE_S) == 0
+    logged = [pq.read_table(path)["model_version"].to_pylist() for path in (tmp_path / "log").glob("*/*")]
+    assert sorted(itertools.chain(*logged)) == sorted(versions)
+
+
+@pytest.mark.parametrize("victim", ["worker", "parent"])
+def test_no_worker_outlives_a_killed_process(folder, tmp_path, capfd, victim):
+    with serve(folder, "--workers", 2, "--log", tmp_path) as (process, port):
+        workers = list_workers(process)
+        for pid in workers:
+            with pause(pid):
+                assert call(port, RECORDS)[0] == 200
+        os.kill(workers[0] if victim == "worker" else process.pid, signal.SIGKILL)
+        code = process.wait(PATIENCE_S)
+        wait_until(lambda: not any(map(is_running, workers)))
+    assert len(pq.read_table(tmp_path)) == len(ROWS) * (1 if victim == "worker" else 2)
+    if victim == "worker":
+        errors = capfd.readouterr().err
+        assert code == 1
+        assert f"(process {workers[0]}) was killed by signal 9" in errors
+        assert f"lost {len(ROWS)} rows" in errors
+
+
+def test_workers_that_cannot_start_give_one_error(tmp_path):
+    done = run_command("serve", "--registry", tmp_path, "--name", "m", "--port", 0, "--workers", 2)
+    assert (done[0], done.text.count("no production version")) == (2, 1)
+
+
+def test_rows_that_were_never_written_are_reported_at_the_exit(folder, tmp_path, capfd):
+    expired = tmp_path / "log/day=2020-01-01" / f"requests-{'0' * 32}.parquet"
+    expired.parent.mkdir(parents=True)
+    expired.touch()
+    with serve(folder, "--log", tmp_path / "log", "--log-keep-days", 30) as (process, port):
+        wait_until(lambda: not expired.parent.exists())
+        shutil.rmtree(tmp_path / "log")
+        (tmp_path / "log").touch()
+        assert call(port, RECORDS)[0] == 200
+        assert read_metrics(port)["sparkdl_log_buffered_rows"] == len(ROWS)
+        process.terminate()
+        assert process.wait(PATIENCE_S) == 1
+    errors = capfd.readouterr().err
+    assert f"lost {len(ROWS)} rows" in errors
+    assert "stores no key" in errors
+
+
+def test_the_log_takes_the_key_of_a_promoted_version(models, tmp_path):
+    registry = Registry.at(tmp_path, "m")
+    old, new = (
+        registry.publish(lambda path: models[0].save(f"{path}/model"), {"config": settings}).name
+        for settings in ({}, {"monitor": {"key": ["id"]}})
+    )
+    registry.promote(old, None, "first")
+    body = {"inputs": [ROWS.to_pylist()[0] | {"id": 7}]}
+    with serve("--registry", tmp_path, "--name", "m", "--poll-s", 0.05, "--log", tmp_path / "log") as (process, port):
+        registry.promote(new, old, "a key")
+        wait_until(lambda: call(port, path="/ping")[2]["X-Model-Version"] == new)
+        assert call(port, body)[0] == 200
+        process.terminate()
+        assert process.wait(PATIENCE_S) == 0
+    assert pq.read_table(tmp_path / "log")["id"].to_pylist() == ["7"]
+
+
+def test_a_withdrawn_or_deleted_version_is_not_held(models, tmp_path):
+    narrow = sparkdl.fit(CASE.make_rows(200, 0), "tabular", sparkdl.DataSpec(["x"], "y"), training={"epochs": 1})
+    registry = Registry.at(tmp_path, "m")
+    damaged, wide, bad, erased, retrained = (
+        registry.publish(lambda path, m=m: m.save(f"{path}/model"), {})
+        for m in (narrow, models[0], narrow, narrow, models[0])
+    )
+    next(Path(damaged.model_path).glob("*.safetensors")).write_bytes(b"damaged")
+    for previous, version in itertools.pairwise([None, damaged.name, wide.name, bad.name]):
+        registry.promote(version, previous, "")
+    with serve("--registry", tmp_path, "--name", "m", "--poll-s", 0.05, "--hold-s", 1000) as (_, port):
+
+        def wait_for(status, version):
+            wait_until(lambda: call(port, {"inputs": [{"x": 1}]})[0] == status)
+            assert call(port, path="/health")[1]["model_version"] == version.name
+
+        wait_for(200, bad)
+        registry.rollback(wide.name)
+        wait_for(400, wide)
+        registry.promote(erased.name, wide.name, "")
+        wait_until(lambda: call(port, path="/health")[1]["model_version"] == erased.name)
+        wait_for(200, erased)
+        registry.promote(retrained.name, erased.name, "")
+        wait_until(lambda: call(port, path="/health")[1]["held"])
+        shutil.rmtree(erased.folder)
+        wait_for(400, retrained)
+        registry.rollback(damaged.name)
+        wait_for(503, retrained)
+        assert call(port, path="/ping")[0] == 503

@@ -3,8 +3,8 @@
   sparkdl serve model --port 8080
   sparkdl serve --registry REGISTRY --name NAME
 
-The second form follows promotions and rollbacks. If the environment variable SPARKDL_SERVE_TOKEN is set, requests must
-send its value as a bearer token.
+The second form follows promotions and rollbacks, but holds back a version that refuses recent requests. If the
+environment variable SPARKDL_SERVE_TOKEN is set, requests must send its value as a bearer token.
 """
 
 from __future__ import annotations
@@ -15,24 +15,36 @@ import logging
 import math
 import os
 import posixpath
+import socket
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import sparkdl
 from sparkdl.api._filesystem import resolve_output_filesystem
-from sparkdl.cli.command import add_allow_code_option, create_parser, import_allowed_modules, parse_columns
-from sparkdl.errors import ConfigError, _require_package
+from sparkdl.cli.command import (
+    add_allow_code_option,
+    create_parser,
+    import_allowed_modules,
+    parse_columns,
+    run_command_reporting_errors,
+)
+from sparkdl.errors import ConfigError, SparkdlError, _require_package
 from sparkdl.storage.filesystems import is_within
 
 if TYPE_CHECKING:
+    from sparkdl.lake import Registry
+    from sparkdl.serve.board import Board
+    from sparkdl.serve.follower import Standing
     from sparkdl.serve.request_log import RequestLog
+    from sparkdl.serve.workers import Worker
 
 log = logging.getLogger(__name__)
 
 TOKEN_VARIABLE = "SPARKDL_SERVE_TOKEN"
 MAX_PORT = 65535
+HOLD_POLLS = 12
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -43,75 +55,178 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--name", help="model name in the registry")
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1)")
     parser.add_argument("--port", type=int, default=8080, metavar="N", help="0 takes a free port (default: 8080)")
+    parser.add_argument("--workers", type=int, default=1, metavar="N", help="processes that score (default: 1)")
     parser.add_argument(
         "--poll-s", type=float, default=5.0, metavar="SECONDS", help="time between checks of the registry (default: 5)"
+    )
+    parser.add_argument(
+        "--hold-s",
+        type=float,
+        metavar="SECONDS",
+        help=f"how long a request holds back a version that refuses it; 0 for never (default: {HOLD_POLLS} x --poll-s)",
+    )
+    parser.add_argument(
+        "--timeout-s", type=float, default=30.0, metavar="SECONDS", help="time that a client may stall (default: 30)"
     )
     parser.add_argument(
         "--max-request-mib", type=float, default=8.0, metavar="N", help="largest request body (default: 8)"
     )
     parser.add_argument(
-        "--max-queue", type=int, default=128, metavar="N", help="most requests in progress at once (default: 128)"
+        "--max-queue", type=int, default=128, metavar="N", help="most requests in progress per worker (default: 128)"
     )
     parser.add_argument("--log", metavar="PATH", help="folder in which to log the scored rows for `sparkdl monitor`")
     parser.add_argument(
         "--log-columns", type=parse_columns, default=(), metavar="A,B", help="further columns of the requests to log"
     )
+    parser.add_argument("--log-keep-days", type=float, metavar="N", help="delete older log files (default: keep all)")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
     add_allow_code_option(parser)
     args = parser.parse_args(argv)
     if (args.model is None) == (args.registry is None) or (args.registry is None) != (args.name is None):
         parser.error("give either a model folder, or both --registry and --name")
-    if args.log_columns and args.log is None:
-        parser.error("--log-columns needs --log")
+    if (args.log_columns or args.log_keep_days is not None) and args.log is None:
+        parser.error(f"{'--log-columns' if args.log_columns else '--log-keep-days'} needs --log")
     if not 0 <= args.port <= MAX_PORT:
         parser.error(f"--port must be from 0 to {MAX_PORT}; got {args.port}")
-    for name in ("poll_s", "max_request_mib", "max_queue"):
-        if not 0 < getattr(args, name) < math.inf:
-            parser.error(f"--{name.replace('_', '-')} must be positive; got {getattr(args, name)}")
+    for name in ("workers", "poll_s", "timeout_s", "max_request_mib", "max_queue", "log_keep_days"):
+        if (value := getattr(args, name)) is not None and not 0 < value < math.inf:
+            parser.error(f"--{name.replace('_', '-')} must be positive; got {value}")
+    if args.hold_s is None:
+        args.hold_s = HOLD_POLLS * args.poll_s
+    if not args.hold_s >= 0:
+        parser.error(f"--hold-s must be 0 or more; got {args.hold_s}")
     return args
 
 
 def run(args: argparse.Namespace) -> int:
     """Load the model, print the server's address, and serve until the process is told to stop."""
     with _require_package("'sparkdl[serve]'", "sparkdl serve"):
-        from sparkdl.serve.app import Limits
-        from sparkdl.serve.models import ModelFollower
-        from sparkdl.serve.server import open_listener, run_server
+        from sparkdl.serve.board import Board
+        from sparkdl.serve.server import open_listener
+        from sparkdl.serve.workers import WorkerPool
 
-    token = os.environ.get(TOKEN_VARIABLE)
-    if token is not None and not token.strip():
-        raise ConfigError(f"{TOKEN_VARIABLE} must not be empty. Set a token, or unset it to serve without one.")
-    import_allowed_modules(args.allow_code)
-    settings: Mapping[str, Any] = {}
-    if args.registry is None:
-        models = ModelFollower(cache(partial(_load_folder, args.model, args.int8, args.skip_invalid)))
-    else:
-        from sparkdl.lake import Registry, ServedModel
-
-        served = ServedModel(Registry.at(args.registry, args.name), args.int8, args.skip_invalid)
-        models = ModelFollower(served.load_production_model)
-        settings = served.registry.version(models.current.version).about.get("config", {})
-    request_log = None if args.log is None else _open_request_log(args.log, args.log_columns, settings)
+    token = _read_token()
+    pool = WorkerPool(args.workers) if args.workers > 1 else None
+    board = Board() if pool is None else pool.board
     with open_listener(args.host, args.port) as listener:
         host, port = listener.getsockname()[:2]
         if token is None and not ipaddress.ip_address(host).is_loopback:
             log.warning("anyone who can reach %s may use the model. Set %s to require a token", host, TOKEN_VARIABLE)
         address = f"[{host}]" if ":" in host else host
-        print(f"serving version {models.current.version} at http://{address}:{port}/invocations", flush=True)
-        limits = Limits(int(args.max_request_mib * 2**20), args.max_queue)
-        poll_s = None if args.registry is None else args.poll_s
-        run_server(listener, models, limits, token=token and token.strip(), poll_s=poll_s, request_log=request_log)
-    return 0
+
+        def announce() -> None:
+            print(
+                f"serving version {board.read_states()[0].version} at http://{address}:{port}/invocations", flush=True
+            )
+
+        try:
+            if pool is None:
+                _serve(args, listener, board, announce)
+            else:
+                pool.run(partial(_serve_in_worker, args), listener, announce)
+        finally:
+            if lost := board.sum("lost_rows") + board.sum("buffered_rows"):
+                log.error("the request log has lost %s rows, which %s does not hold", f"{lost:,}", args.log)
+    return 1 if lost else 0
 
 
-def _open_request_log(path: str, columns: Sequence[str], settings: Mapping[str, Any]) -> RequestLog:
+def _read_token() -> str | None:
+    token = os.environ.get(TOKEN_VARIABLE)
+    if token is not None and not token.strip():
+        raise ConfigError(f"{TOKEN_VARIABLE} must not be empty. Set a token, or unset it to serve without one.")
+    return token and token.strip()
+
+
+def _serve_in_worker(args: argparse.Namespace, worker: Worker) -> int:
+    """Serve as one of several processes. The parent prints the reason if they cannot start."""
+    from sparkdl.serve.board import Board
+
+    def serve(args: argparse.Namespace) -> int:
+        try:
+            _serve(args, worker.listener, Board(worker.memory, worker.rank), worker.report)
+        except SparkdlError as e:
+            worker.report(e)
+            return e.exit_code
+        return 0
+
+    return run_command_reporting_errors(serve, args)
+
+
+def _serve(args: argparse.Namespace, listener: socket.socket, board: Board, on_ready: Callable[[], None]) -> None:
+    """Load the model, and answer requests in this process."""
+    from sparkdl.serve.app import Limits
+    from sparkdl.serve.follower import ModelFollower
+    from sparkdl.serve.server import run_server
+
+    import_allowed_modules(args.allow_code)
+    request_log = None
+    settings: Mapping[str, Any] = {}
+    if args.registry is None:
+        load = cache(partial(_load_folder, args.model, args.int8, args.skip_invalid))
+        models = ModelFollower(load, board=board, hold_s=0)
+    else:
+        from sparkdl.lake import Registry, ServedModel
+
+        served = ServedModel(Registry.at(args.registry, args.name), args.int8, args.skip_invalid)
+
+        def read_standing(version: str) -> Standing:
+            standing, production_settings = _read_standing(served.registry, version)
+            if request_log is not None:
+                columns = dict.fromkeys([*request_log.layout.columns, *_list_log_columns(production_settings)])
+                request_log.layout = request_log.layout._replace(columns=tuple(columns))
+            return standing
+
+        models = ModelFollower(
+            served.load_production_model, read_standing=read_standing, board=board, hold_s=args.hold_s
+        )
+        settings = served.registry.version(models.current.version).about.get("config", {})
+    if args.log is not None:
+        request_log = _open_request_log(args, settings, board)
+    run_server(
+        listener,
+        models,
+        Limits(int(args.max_request_mib * 2**20), args.max_queue, args.timeout_s),
+        token=_read_token(),
+        poll_s=None if args.registry is None else args.poll_s,
+        request_log=request_log,
+        board=board,
+        on_ready=on_ready,
+    )
+
+
+def _read_standing(registry: Registry, version: str) -> tuple[Standing, Mapping[str, Any]]:
+    """Look up a version in the registry's status. Also return the configuration of the production version."""
+    from sparkdl.serve.follower import Standing
+
+    status = registry.read_status()
+    if status.production is None:  # the registry may only be unmounted, so a missing version proves nothing
+        return Standing(None, False, version in status.withdrawn), {}
+    is_withdrawn = status.production.name != version and (version in status.withdrawn or not _exists(registry, version))
+    standing = Standing(status.production.name, status.pin is not None, is_withdrawn)
+    return standing, status.production.about.get("config", {})
+
+
+def _exists(registry: Registry, version: str) -> bool:
+    try:
+        registry.version(version)
+    except ConfigError:
+        return False
+    return True
+
+
+def _list_log_columns(settings: Mapping[str, Any]) -> Sequence[str]:
+    keys = (settings.get("monitor") or {}).get("key") or settings.get("data", {}).get("key", ())
+    return (*keys, *settings.get("evaluation", {}).get("slices", ()))
+
+
+def _open_request_log(args: argparse.Namespace, settings: Mapping[str, Any], board: Board) -> RequestLog:
     """Lay out the log like the lake in a version's stored configuration, with its keys and slices."""
     from sparkdl.serve.request_log import PERIODS, LogLayout, RequestLog
 
+    path = args.log
     lake = settings.get("lake") or {}
-    keys = (settings.get("monitor") or {}).get("key") or settings.get("data", {}).get("key", ())
-    columns = (*keys, *settings.get("evaluation", {}).get("slices", ()), *columns)
+    columns = (*_list_log_columns(settings), *args.log_columns)
     layout = LogLayout(lake.get("partition", "day"), lake.get("type", "date"), columns)
     if layout.type not in PERIODS:
         raise ConfigError(
@@ -121,11 +236,19 @@ def _open_request_log(path: str, columns: Sequence[str], settings: Mapping[str, 
     if lake.get("path") and is_within(path, lake["path"]):
         raise ConfigError(f"--log must be outside the lake, which retraining reads; got {path}. Choose another folder.")
     files = resolve_output_filesystem(path, "--log")
+    if board.rank:
+        return RequestLog(files, path, layout, board=board)
     try:
         files.write_bytes(posixpath.join(path, "_READY"), b"")
     except OSError as e:
         raise ConfigError(f"--log must be a writable folder: {e}. Choose another path.") from e
-    return RequestLog(files, path, layout)
+    # The server cannot see the job's configuration, which may have changed since the version was trained.
+    log.warning(
+        "besides the inputs, the request log stores %s. If monitor.key has another column, for example one that "
+        "was configured after the last training, add it with --log-columns",
+        ", ".join(dict.fromkeys(columns)) or "no key",
+    )
+    return RequestLog(files, path, layout, board=board, keep_days=args.log_keep_days)
 
 
 def _load_folder(path: str, int8: bool, skips_invalid: bool) -> tuple[str, sparkdl.TrainedModel]:

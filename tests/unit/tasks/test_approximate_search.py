@@ -146,7 +146,7 @@ def test_an_mlflow_model_requires_faiss(saved, tmp_path):
 
 def test_a_server_builds_the_index_or_fails_before_the_first_request(saved, searches, monkeypatch):
     pytest.importorskip("starlette")
-    from sparkdl.serve.models import ModelFollower
+    from sparkdl.serve.follower import ModelFollower
 
     ModelFollower(lambda: ("1", sparkdl.load(saved)))
     assert searches

@@ -1,0 +1,89 @@
+"""Rules that judge each row of a request alone, whatever the other rows hold."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, TypeVar
+
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.errors import DataError
+from sparkdl.serve.protocol import Row
+
+MAX_SPLITS = 256  # of rows with equal types, which are almost always invalid for the same reason
+SURROGATE = re.compile("[\ud800-\udfff]")
+
+T = TypeVar("T")
+
+
+def require_fields(rows: Sequence[Row], columns: Sequence[str]) -> None:
+    """Raise DataError if a row omits a column. pandas would take it as missing, but only if another row has it."""
+    needed = set(columns)
+    for number, row in enumerate(rows):
+        if not needed <= row.keys():
+            try:
+                require_columns_exactly_once(columns, list(row))
+            except DataError as e:
+                raise DataError(f"Row {number}: {e} Every row must have it; send null for a missing value.") from None
+
+
+def unify_types(rows: list[Row], columns: Sequence[str]) -> list[Row]:
+    """Give the scalars of each column one type: text if any row has text, as in CSV, and else numbers."""
+    for name in columns if len(rows) > 1 else ():
+        types = {type(row.get(name)) for row in rows}
+        if str in types and types & {bool, int, float}:
+            rows = [row | {name: _write_number(row[name])} if name in row else row for row in rows]
+        elif bool in types and types & {int, float}:
+            rows = [row | {name: int(row[name])} if isinstance(row.get(name), bool) else row for row in rows]
+    return rows
+
+
+def _write_number(value: Any) -> Any:
+    if not isinstance(value, int | float):
+        return value
+    return None if isinstance(value, float) and math.isnan(value) else json.dumps(value)
+
+
+def score_readable_rows(
+    score: Callable[[list[Row]], T], rows: list[Row], columns: Sequence[str]
+) -> list[tuple[list[int], T]]:
+    """Apply `score` to parts of `rows`, and leave out the rows that omit a column or make it raise DataError.
+
+    A value of the wrong type fails its whole batch, so a batch that fails is bisected, at first between types.
+
+    Returns:
+        The indices of each part's rows, and its result.
+    """
+    needed = set(columns)
+    pending = deque([[i for i, row in enumerate(rows) if needed <= row.keys()]])
+    results = []
+    splits = 0
+    while pending:
+        if not (part := pending.popleft()):
+            continue
+        try:
+            results.append((part, score([rows[i] for i in part])))
+            continue
+        except DataError:
+            by_types = defaultdict(list)
+        for i in part:
+            by_types[tuple(_describe_type(rows[i][name]) for name in columns)].append(i)
+        groups = list(by_types.values())
+        if len(groups) == 1 and len(part) > 1 and splits < MAX_SPLITS:
+            groups = [[i] for i in part]
+            splits += 1
+        if middle := len(groups) // 2:
+            pending += ([i for group in half for i in group] for half in (groups[:middle], groups[middle:]))
+    return results
+
+
+def _describe_type(value: Any, depth: int = 4) -> Hashable:
+    """Return a key that differs for values that Arrow converts differently."""
+    if isinstance(value, list) and depth:
+        return len(value), frozenset(_describe_type(item, depth - 1) for item in value)
+    if isinstance(value, str):
+        return str, SURROGATE.search(value) is None
+    return type(value), isinstance(value, int) and abs(value) > 2**53

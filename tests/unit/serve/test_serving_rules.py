@@ -1,0 +1,195 @@
+"""The server's rules for rows, promotions and the request log, without HTTP."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import tracemalloc
+from functools import partial
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import sparkdl
+from sparkdl.errors import DataError
+from sparkdl.serve.board import Board
+from sparkdl.serve.follower import ModelFollower
+from sparkdl.serve.models import LoadedModel
+from sparkdl.serve.protocol import CSV, JSON, Query, parse_query
+from sparkdl.serve.recent import MAX_BYTES, MIN_LATER_REQUESTS, RecentRequests
+from sparkdl.serve.request_log import LogLayout, RequestLog
+from sparkdl.storage.files import LocalFiles
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+OLD = {"x": 0.5, "shop": "a"}
+NEW = {"x": 0.5, "z": 1.5}
+
+
+def train(*features):
+    x, z, y = np.random.default_rng(0).normal(size=(3, 60))
+    rows = pa.table({"x": x, "z": z, "shop": ["a", "b"] * 30, "y": y})
+    model = {"name": "tabular", "bags": 1}
+    return sparkdl.fit(rows, model, sparkdl.DataSpec(features, "y"), loss="mse", training={"epochs": 1}, workers=1)
+
+
+@pytest.fixture(scope="module")
+def old():
+    return train("x", "shop")
+
+
+@pytest.fixture(scope="module")
+def new():
+    return train("x", "z")
+
+
+def predict(model, body, media_type=JSON):
+    loaded = LoadedModel("1", model)
+    text = body if media_type == CSV else json.dumps(body)
+    return loaded.predict(parse_query(text.encode(), media_type, loaded.columns)).ravel()
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"inputs": {"x": 1}},
+        {"inputs": {"x": [1, 2]}},
+        {"instances": [{"x": 1}]},
+        {"instances": [OLD, {"x": 1}]},
+        {"dataframe_records": [OLD, OLD, {"x": 1}]},
+        {"dataframe_split": {"columns": ["x"], "data": [[1], [2]]}},
+        "x\n1\n2\n",
+    ],
+)
+def test_an_omitted_field_is_invalid_in_every_form(old, body):
+    media_type = CSV if isinstance(body, str) else JSON
+    with pytest.raises(DataError, match="'shop'"):
+        predict(old, body, media_type)
+    skipped = np.isnan(predict(old.with_invalid_rows_allowed(), body, media_type))
+    assert skipped[-1]
+    assert (~skipped).sum() == json.dumps(body).count("shop")
+
+
+def test_booleans_and_numbers_may_share_a_column(old):
+    rows = [OLD | {"x": x} for x in (2, True)]
+    np.testing.assert_allclose(predict(old, {"inputs": rows}), old.predict([OLD | {"x": x} for x in (2, 1)]).ravel())
+
+
+def test_a_value_of_any_type_costs_only_its_own_row(old):
+    values = [[1], [1, "a"], {}, {"a": 1}, 10**30, "\ud800", "many"]
+    rows = [OLD | {"x": values[i // 2 % len(values)] if i % 2 else i} for i in range(2000)]
+    predictions = predict(old.with_invalid_rows_allowed(), {"inputs": rows})
+    np.testing.assert_allclose(predictions[::2], old.predict(rows[::2]).ravel(), rtol=1e-4, atol=1e-5)
+    assert all(np.isnan(y) for y, row in zip(predictions[1::2], rows[1::2], strict=True) if row["x"] != 10**30)
+
+
+class Server:
+    """A follower whose production version the test sets."""
+
+    def __init__(self, model, hold_s=1000.0):
+        self.production = "1", model
+        self.models = ModelFollower(lambda: self.production, hold_s=hold_s)
+
+    def promote(self, model):
+        self.production = "2", model
+        return self.poll()
+
+    def poll(self):
+        self.models.refresh()
+        return self.models.state.version, self.models.state.cause
+
+    def post(self, *rows):
+        model, query = self.models.route(partial(parse_query, json.dumps({"inputs": rows}).encode(), JSON))
+        assert not np.isnan(model.predict(query)).any()
+        self.models.remember(model, query)
+        return model.version
+
+
+@pytest.mark.parametrize("skips_invalid", [False, True])
+def test_a_rare_client_holds_back_a_version(old, new, skips_invalid):
+    if skips_invalid:
+        old, new = old.with_invalid_rows_allowed(), new.with_invalid_rows_allowed()
+    server = Server(old)
+    server.post(OLD)
+    for _ in range(300):
+        server.post(OLD | NEW)
+    assert server.promote(new) == ("1", "refuses_requests")
+    assert "z" in server.models.state.reason
+    assert [server.post(row) for row in (OLD, OLD | NEW, NEW)] == ["1", "1", "2"]
+
+
+def test_a_version_takes_over_once_the_clients_have_changed(old, new):
+    server = Server(old, hold_s=1e-9)
+    server.post(OLD)
+    assert server.promote(new) == server.poll() == ("1", "refuses_requests")
+    for _ in range(MIN_LATER_REQUESTS):
+        assert server.post(NEW) == "2"
+    assert server.poll() == ("2", "")
+
+
+def test_the_first_request_decides_about_a_version_that_needs_more_columns(old, new):
+    for row, version, cause in [(OLD, "1", "refuses_requests"), (OLD | NEW, "2", "")]:
+        server = Server(old)
+        assert server.promote(new) == ("1", "untested")
+        assert server.post(row) == version
+        assert server.poll() == (version, cause)
+    assert Server(old).promote(old.with_invalid_rows_allowed()) == ("2", "")
+    assert Server(old, hold_s=0).promote(new) == ("2", "")
+
+
+def test_values_without_names_hold_back_a_version_with_another_order(new):
+    server = Server(new)
+    server.post([1, 2])
+    assert server.promote(train("z", "x")) == ("1", "refuses_requests")
+
+
+def test_recent_requests_expire_by_later_traffic_and_are_bounded():
+    now = 0
+    recent = RecentRequests(Board(), 60, lambda: now)
+    recent.add(Query([OLD], {}))
+    for now in [59] * 100 + [60]:
+        recent.add(Query([NEW], {}))
+        assert (Query([OLD], {}) in recent) == (now < 60)
+    for i in range(40):
+        recent.add(Query([{str(i): "a" * (MAX_BYTES // 16)}], {}))
+    assert 0 < sum(len(str(query)) for query in recent) < MAX_BYTES
+
+
+def test_a_log_that_cannot_be_written_keeps_its_rows_up_to_a_limit(old, tmp_path):
+    served = LoadedModel("1", old)
+    outputs = served.predict_for_log(Query([OLD] * 100, {}))[1]
+    (tmp_path / "log").touch()
+    board = Board()
+    log = RequestLog(LocalFiles(), str(tmp_path / "log"), LogLayout(), board=board, max_bytes=100_000)
+    tracemalloc.start()
+    try:
+        for _ in range(200):
+            log.add(served, json.loads(json.dumps([OLD | {"unlogged": [0] * 20}] * 100)), outputs, 0)
+        assert tracemalloc.get_traced_memory()[0] < 200_000
+    finally:
+        tracemalloc.stop()
+    log.flush()
+    kept = board.sum("buffered_rows")
+    assert (kept + log.dropped, board.sum("log_is_failing")) == (20_000, 1)
+    assert 0 < kept < 20_000
+    (tmp_path / "log").unlink()
+    log.flush()
+    assert len(pq.read_table(tmp_path / "log")) == kept
+    assert board.sum("buffered_rows") == board.sum("log_is_failing") == 0
+
+
+@pytest.mark.parametrize("keep_days", [None, 2])
+def test_retention_deletes_only_expired_files_of_the_log(tmp_path, keep_days):
+    name = f"requests-{'a' * 32}.parquet"
+    expired = [f"day=2026-01-07/{name}", f"day=2026-01-06/{name}", f"hour=2026-01-08 11%3A00%3A00/{name}"]
+    kept = [f"day=2026-01-08/{name}", f"hour=2026-01-08 12%3A00%3A00/{name}", f"old/{name}", f"day=2020-13-01/{name}"]
+    kept += ["day=2026-01-06/part-0.parquet", "day=2020-01-01", "_READY"]
+    for path in expired + kept:
+        LocalFiles().write_bytes(f"{tmp_path}/{path}", b"")
+    now = dt.datetime(2026, 1, 10, 12, 30, tzinfo=dt.timezone.utc)
+    RequestLog(LocalFiles(), str(tmp_path), LogLayout(), lambda: now, keep_days=keep_days).expire()
+    left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
+    assert left == {*kept, *([] if keep_days else expired)}
+    assert (tmp_path / "day=2026-01-07").exists() == (keep_days is None)
