@@ -234,6 +234,10 @@ class MonitorConfig:
         label_window: Number of later partitions of the lake that may hold a prediction's label. Defaults to those that
             cover the horizon for a forecaster, to 1 for a recommender, and otherwise to 0.
         tolerance: Relative worsening of the metric that never raises an alert.
+        max_prediction_lag: Number of partitions that may follow the latest predictions without an alert. Defaults to
+            the usual interval between predictions plus 2.
+        max_retraining_lag: The same for the latest run that promoted a version. Defaults to a week, or the usual
+            interval between runs if that is longer, plus 2.
 
     Raises:
         ValueError: Unless exactly one of `path` and `table` is set.
@@ -245,6 +249,8 @@ class MonitorConfig:
     key: tuple[str, ...] = ()
     label_window: Annotated[int, NATURAL["within"]] | None = None
     tolerance: float = field(default=0.05, metadata=NON_NEGATIVE)
+    max_prediction_lag: Annotated[int, NATURAL["within"]] | None = field(default=None, kw_only=True)
+    max_retraining_lag: Annotated[int, NATURAL["within"]] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if (self.path is None) == (self.table is None):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import math
 import shutil
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -15,6 +17,11 @@ import sparkdl
 from sparkdl.config import from_dict, load
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import Alert, MonitorResult, Registry, ServedModel, monitor, retrain, score_partition
+from sparkdl.lake._monitoring.measuring import AMBIGUOUS, LABEL
+from sparkdl.lake._monitoring.rows import assign_outcomes, join_hits, join_labels, mask_missing
+from sparkdl.lake.partitions._rows import PARTITION
+from sparkdl.lake.partitions.dataset import LakeTable
+from sparkdl.lake.registry.status import QuarantineEntry
 from tests.support.browser import opened
 from tests.support.commands import require_success, run_command
 from tests.support.task_cases import CASES
@@ -48,6 +55,7 @@ name = "m"
 [monitor]
 path = "scored"
 key = ["id"]
+max_retraining_lag = 200
 """
 
 
@@ -232,12 +240,10 @@ def test_keys_labels_and_versions_that_do_not_fit(project, spark):
     result = project.monitor(number + 3, spark, "monitor.label_window=1")
     assert select_overall(result)[day(number)].realized == pytest.approx(loss)
 
-    # A later version has quarantined those labels.
+    # A run quarantines those labels.
     (state,) = project.folder.glob("registry/m/monitor/*/measurements.json")
     ((partition, digest),) = json.loads(state.read_text())["digests"][day(number)][1].items()
-    about = {"quarantine": [{"partition": partition, "digest": digest, "reason": "equal labels"}]}
-    later = project.registry.publish(lambda path: project.model.save(f"{path}/model"), about)
-    project.registry.promote(later.name, "000001", "better")
+    project.registry.update_quarantine([], [QuarantineEntry(partition, digest, "equal labels")])
     assert not project.monitor(number + 3, spark, "monitor.label_window=1").observations[0].labeled
 
     project.score(number, columns | {"id": columns["id"] // 4})
@@ -257,6 +263,111 @@ def test_keys_labels_and_versions_that_do_not_fit(project, spark):
     project.config.write_text(CONFIG.partition("[monitor]")[0])
     with pytest.raises(ConfigError, match=r"\[monitor\]"):
         project.monitor(number, spark)
+
+
+@pytest.mark.parametrize("key", ['["id"]', "[]"], ids=["joined", "own"])
+def test_labels_count_only_while_their_partition_is_not_quarantined(key, project, spark):
+    folder = project.folder
+    settings = (f"monitor.key={key}", "lake.label_delay=0")
+    served = ServedModel(project.registry)
+
+    def observe():
+        result = project.monitor(TRAINED, spark, *settings)
+        return result.observations[0].labeled, result.exit_code
+
+    def quarantine():
+        with LakeTable(load(project.config), spark) as lake:
+            value, digest, *_ = lake.list_partitions(day(TRAINED)).partitions[-1]
+        entries = project.registry.read_status().quarantine
+        project.registry.update_quarantine(entries, [QuarantineEntry(value, digest, "shuffled")])
+
+    def score(**options):
+        write(project.folder / "lake", TRAINED, draw(TRAINED, **options))
+        score_partition(served, day(TRAINED), str(folder / "scored"), lake=str(folder / "lake"), spark=spark)
+
+    score(sign=-1)
+    assert observe() == (400, 5)
+    quarantine()
+    assert observe() == (0, 0)
+    (note,) = project.monitor(TRAINED, spark, *settings).notes
+    assert f"{day(TRAINED)} are quarantined" in note
+    if key == "[]":
+        shutil.rmtree(project.folder / "lake" / f"day={day(TRAINED)}")
+        assert observe() == (0, 0)
+    score(rows=300)
+    assert observe() == (300, 0)
+    quarantine()
+    assert observe() == (0, 0)
+    project.registry.accept([day(TRAINED)])
+    assert observe() == (300, 0)
+
+
+def test_late_jobs_raise_alerts_unless_a_pin_explains_them(project, spark):
+    project.config.write_text(CONFIG.replace("max_retraining_lag = 200", ""))
+    project.score(TRAINED + 1, draw(0))
+    result = project.monitor(TRAINED + 11, spark)
+    assert ([alert.kind for alert in result.alerts], result.exit_code) == (["stale_predictions", "stale_retraining"], 6)
+    assert dt.datetime.fromisoformat(result.to_json()["checked"]).tzinfo == dt.timezone.utc
+    assert not project.monitor(TRAINED + 4, spark).alerts
+    project.registry.pin("year-end freeze")
+    result = project.monitor(TRAINED + 11, spark, "monitor.max_prediction_lag=10")
+    assert (result.exit_code, "year-end freeze" in repr(result)) == (0, True)
+
+
+@pytest.mark.parametrize("gap", [(math.nan, 1.0), (7.0, math.nan)], ids=["label", "weight"])
+def test_nan_neither_hides_a_label_nor_makes_it_ambiguous(gap, spark):
+    scored = spark.createDataFrame([("1", key) for key in "abc"], f"{PARTITION} string, id string")
+    labels = [("1", "a", *gap), ("2", "a", 3.0, 1.0), ("1", "b", *gap), ("1", "b", 4.0, 1.0), ("1", "c", *gap)]
+    lake = mask_missing(spark.createDataFrame(labels, f"{PARTITION} string, id string, y float, w double"), ["y", "w"])
+    joined = join_labels(scored, assign_outcomes(lake, {"1": ["1", "2"]}, ["id"], ["y", "w"]), ["id"], ["y", "w"])
+    found = sorted(map(tuple, joined.select("id", LABEL + "y", AMBIGUOUS).collect()))
+    assert found == [("a", 3.0, False), ("b", 4.0, False), ("c", None, False)]
+
+
+def test_items_among_nan_are_hits_and_nan_is_no_event(spark):
+    schema = f"{PARTITION} string, user string, items array<struct<item: long>>"
+    scored = spark.createDataFrame([("1", user, [(7,)]) for user in "abc"], schema)
+    events = [("2", "a", 7.0), ("2", "b", 8.0), ("2", "c", math.nan)]
+    lake = mask_missing(spark.createDataFrame(events, f"{PARTITION} string, user string, item double"), ["item"])
+    joined = join_hits(scored, assign_outcomes(lake, {"1": ["2"]}, ["user"], ["item"]), ["user"], "item", "items")
+    assert dict(joined.select("user", LABEL + "item").collect()) == {"a": 1.0, "b": 0.0, "c": None}
+
+
+def test_logged_slices_labels_and_weights_are_read_as_in_the_lake(spark, tmp_path):
+    rng = np.random.default_rng(0)
+    flag = rng.random(300) < 0.3
+    rows = pd.DataFrame(
+        {"flag": flag, "code": rng.choice([10, 20], 300), "y": flag ^ (rng.random(300) < 0.2), "w": 2.0}
+    )
+    for number in range(2):
+        write(tmp_path / "lake", number, rows)
+    sections = {
+        "data": {"features": ["flag", "code"], "label": "y", "weight": "w"},
+        "model": {"name": "tabular", "bags": 1, "hidden": 8, "members": 2},
+        "training": {"epochs": 1, "workers": 1},
+        "lake": {"path": "lake", "partition": "day"},
+        "evaluation": {"slices": ["flag", "code"]},
+        "registry": {"path": "registry", "name": "m"},
+        "monitor": {"path": "scored"},
+    }
+    config = from_dict(sections, folder=str(tmp_path))
+    retrain(config, day(1), spark=spark)
+    model = ServedModel(Registry.at(tmp_path / "registry", "m")).load_production_model()[1]
+    p = model.predict(rows).astype(np.float64)
+    scored = rows.assign(probability=list(p), model_version="000001")
+    texts = pd.concat([rows[:100].astype(str), rows[100:].astype(float).astype(str)])
+    found = []
+    is_labeled = rows.index >= 10
+    typed = scored.assign(w=rows.w.where(is_labeled))
+    logged = scored.assign(**texts).assign(y=texts.y.where(is_labeled, "NaN"))
+    for stored in (typed, logged):
+        write(tmp_path / "scored", 2, stored)
+        found.append(monitor(config, day(2), spark=spark).observations)
+    assert [each.slice for each in found[1]] == ["", "code = 10", "code = 20", "flag = false", "flag = true"]
+    assert [(each.rows, each.labeled, each.drift, each.alerts) for each in found[1]] == [
+        (each.rows, each.labeled, each.drift, ()) for each in found[0]
+    ]
+    assert (found[1][0].labeled, found[1][0].realized) == (290, pytest.approx(found[0][0].realized))
 
 
 def test_the_request_log_is_monitored_like_scored_partitions(project, spark):
@@ -342,3 +453,4 @@ def test_other_tasks_and_tables(name, form, spark, tmp_path):
 def test_a_version_that_was_rolled_back_causes_no_second_rollback(production, code):
     alert = Alert("metric", "y", "worse", day(0), "000002", "")
     assert MonitorResult(day(0), "scored", production, (), (alert,), (), ()).exit_code == code
+    assert MonitorResult(day(0), "scored", production, (), (alert,), (), (), withdrawn=("000002",)).exit_code == 4

@@ -35,9 +35,10 @@ log = logging.getLogger(__name__)
 
 
 def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: SparkSession | None = None) -> MonitorResult:
-    """Check stored predictions for drift and for a worse metric, and add the result to the registry's report.
+    """Check stored predictions for drift and for a worse metric, and that scoring and retraining keep up.
 
-    Only partitions whose predictions or labels have changed since the last call are read.
+    The result is added to the registry's report. Only partitions whose predictions or labels have changed since
+    the last call are read.
 
     Args:
         config: Configuration with `[lake]`, `[registry]` and `[monitor]` sections, or the path of its TOML file.
@@ -59,7 +60,8 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
     spark = spark or SparkSession.builder.getOrCreate()
     use_driver_python(spark)
     registry = Registry.at(config.registry.path, config.registry.name)
-    production = registry.require_production_version()
+    status = registry.read_status()
+    production = status.production or registry.require_production_version()
     model = load_model(production.model_path)
     task = get_task(model.data, model.model.loss)
     name = str(redact(config.monitor.path or config.monitor.table))
@@ -78,7 +80,7 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
     ):
         scored = ListedSource(stored, predictions, _list_predictions(predictions, name, as_of))
         lake = ListedSource(config.lake, table, table.list_partitions(as_of))
-        run = MonitorRun(config, registry, production, model, scored, lake)
+        run = MonitorRun(config, registry, replace(status, production=production), model, scored, lake)
         saved = store.read(MEASUREMENTS)
         if saved is not None and saved["type"] != stored.type:
             saved = None

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
@@ -12,6 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data.io.normalize import null_mask, parse_floats
+from sparkdl.lake._monitoring.reading import ColumnReader
 from sparkdl.lake.validation.distribution import TOP_CATEGORIES, CategoryCounts, ColumnHistogram, NumericHistogram
 
 # The positions of a column's sums. The counts of its buckets come first.
@@ -19,8 +22,6 @@ RARE = TOP_CATEGORIES
 MISSING, UNKNOWN, NONZERO, LOG, SQUARED_LOG = range(RARE + 1, RARE + 6)
 SIZE = SQUARED_LOG + 1
 MIN_SCALE_ROWS = 10
-# Writers spell whole numbers and booleans differently.
-SPELLINGS = ((r"^(-?\d+)\.0$", r"\1"), ("^(True|TRUE)$", "true"), ("^(False|FALSE)$", "false"))
 
 
 class ColumnMeasurement(NamedTuple):
@@ -63,17 +64,38 @@ class EncodedColumn(NamedTuple):
 
 @dataclass(frozen=True)
 class ColumnReference:
-    """A column's histogram in the training data, and the range that `checks.ranges` gives it, if any."""
+    """A column in the training data.
+
+    Attributes:
+        histogram: Its distribution. Categories are spelled as in the lake.
+        reader: The model's conversion of its values. Without one, only missing values are counted.
+        limits: The range that `checks.ranges` gives it, if any.
+        categories: What `reader` makes of each category of the histogram.
+    """
 
     histogram: ColumnHistogram
+    reader: ColumnReader | None
     limits: Sequence[float] | None = None
+    categories: pa.Array | None = field(default=None, repr=False)
 
-    @property
-    def kind(self) -> str:
-        """The field of `ColumnNamesByType` that says how to select the column."""
-        if isinstance(self.histogram, CategoryCounts):
-            return "categories"
-        return "others" if self.histogram.low is None else "numbers"
+    @classmethod
+    def from_histogram(
+        cls, histogram: ColumnHistogram, reader: ColumnReader | None, limits: Sequence[float] | None
+    ) -> ColumnReference:
+        """Merge the categories that the model does not tell apart, under their most frequent spelling."""
+        if reader is None or not isinstance(histogram, CategoryCounts):
+            return cls(histogram, reader, limits)
+        values = reader.read_categories(histogram).to_pylist()
+        spellings = dict[object, str]()
+        counts = Counter[str]()
+        missing = histogram.missing
+        for value, (text, count) in zip(values, histogram.counts.items(), strict=True):
+            if value is None:
+                missing += count
+            else:
+                counts[spellings.setdefault(value, text)] += count
+        merged = CategoryCounts(dict(counts.most_common()), missing, histogram.others)
+        return cls(merged, reader, limits, reader.read_categories(merged))
 
     @property
     def expected_shares(self) -> Mapping[str, float]:
@@ -85,24 +107,45 @@ class ColumnReference:
             unknown = histogram.others + sum(count == 1 for count in histogram.counts.values())
         return {"missing": histogram.missing / total, "unknown": unknown / total}
 
-    def encode(self, values: pa.ChunkedArray, parsed: pa.ChunkedArray | None) -> EncodedColumn:
-        """Encode a column of `select_checked_values`. If that only flags nulls, `parsed` may have its numbers."""
+    def encode(self, stored: pa.Array) -> EncodedColumn:
+        """Encode the stored values. Without a reader, it only matters which of them are null."""
         histogram = self.histogram
+        values = stored if self.reader is None else self.reader.read(stored)
+        is_missing = null_mask(values)
         no_logs = np.full(len(values), np.nan)
         if isinstance(histogram, CategoryCounts):
-            known = _unify_spelling(pa.array(list(histogram.counts), pa.string()))
-            index = pc.index_in(_unify_spelling(values.cast(pa.string())), known).fill_null(-1).to_numpy()
-            is_missing = values.is_null().to_numpy()
+            index = pc.index_in(values, self.categories).fill_null(-1).to_numpy()
             buckets = np.where(index < 0, RARE, np.minimum(index, RARE))
             return EncodedColumn(np.where(is_missing, MISSING, buckets), (index < 0) & ~is_missing, no_logs)
         if histogram.low is None or histogram.high is None:
-            logs = no_logs if parsed is None else _compute_log_magnitudes(parsed.to_numpy())
-            return EncodedColumn(np.where(values.to_numpy(), MISSING, 0), np.zeros(len(values), bool), logs)
-        x = values.to_numpy()
+            # Numbers that training read from text have no histogram, but their unit can still change.
+            has_scale = self.reader is not None and not self.reader.reads_times
+            logs = _compute_log_magnitudes(_to_floats(values)) if has_scale else no_logs
+            return EncodedColumn(np.where(is_missing, MISSING, 0), np.zeros(len(values), bool), logs)
+        x = self._round(_to_floats(values))
         is_present = np.isfinite(x)
-        low, high = self.limits or (histogram.low, histogram.high)
+        low, high = self._round(np.array(self.limits or (histogram.low, histogram.high), np.float64))
         buckets = np.where(is_present, np.searchsorted(histogram.edges, x), MISSING)
         return EncodedColumn(buckets, is_present & ((x < low) | (x > high)), _compute_log_magnitudes(x))
+
+    def name_slices(self, stored: pa.Array) -> pa.Array:
+        """Spell the values that the model does not tell apart alike, and known categories as the lake does."""
+        assert self.reader is not None
+        values = self.reader.read(stored)
+        if isinstance(self.histogram, CategoryCounts):
+            known = pa.array(list(self.histogram.counts), pa.string())
+            return pc.coalesce(known.take(pc.index_in(values, self.categories)), values.cast(pa.string()))
+        if pa.types.is_floating(values.type):
+            values = pa.array(self._round(_to_floats(values)), from_pandas=True)
+        return values.cast(pa.string())
+
+    def _round(self, x: Array) -> Array:
+        """Round to float32 if the lake holds such fractions. Otherwise the 0.7 of a request is above the lake's 0.7."""
+        assert isinstance(self.histogram, NumericHistogram)
+        seen = np.array([*self.histogram.edges, self.histogram.low, self.histogram.high], np.float64)
+        with np.errstate(over="ignore"):
+            is_float32 = (seen.astype(np.float32) == seen).all() and (seen != seen.round()).any()
+            return x.astype(np.float32) if is_float32 else x
 
     def measure(self, sums: Array) -> ColumnMeasurement:
         """Compare the total of `EncodedColumn.add_up` with the training data."""
@@ -126,10 +169,9 @@ class ColumnReference:
 
 def _compute_log_magnitudes(x: Array) -> Array:
     with np.errstate(divide="ignore"):
-        return np.asarray(np.log(np.abs(x)))
+        return np.asarray(np.log(np.abs(x), dtype=np.float64))
 
 
-def _unify_spelling(values: pa.Array) -> pa.Array:
-    for pattern, replacement in SPELLINGS:
-        values = pc.replace_substring_regex(values, pattern, replacement)
-    return values
+def _to_floats(values: pa.Array) -> Array:
+    numbers = parse_floats(values) if pa.types.is_string(values.type) else values.cast(pa.float64(), safe=False)
+    return np.asarray(numbers.to_numpy(zero_copy_only=False))

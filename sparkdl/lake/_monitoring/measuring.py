@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import NumericType, StringType
+from pyspark.sql.types import NumericType
 
 from sparkdl._typing import Array
 from sparkdl.api.sources import create_backend
@@ -34,7 +34,6 @@ from sparkdl.lake.validation.statistics import ColumnNamesByType, select_checked
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks.groups import collect, map_groups
 from sparkdl.tasks.label_reader import Targets
-from sparkdl.versions import try_cast
 
 # Optional columns of the rows. A label column is LABEL followed by its name in the lake.
 VALUES = "__values"  # the prediction, as an array of doubles
@@ -90,6 +89,10 @@ class Measurement:
         """Restore the result of `dataclasses.asdict`."""
         return cls(**{**data, "columns": {name: ColumnMeasurement(*each) for name, each in data["columns"].items()}})
 
+    def without_labels(self) -> Measurement:
+        """Return the measurement without what the labels have contributed."""
+        return replace(self, labeled=0, unknown_labels=0, is_ambiguous=False, realized=None, error=None, losses=())
+
 
 @dataclass(frozen=True)
 class _Layout:
@@ -124,13 +127,20 @@ def _select_columns(
     columns: dict[Key, Column] = {(name,): F.col(name) for name in (PARTITION, VERSION)}
     columns |= {(name,): quote_column(name) for name in present if name.startswith((VALUES, AMBIGUOUS, LABEL))}
     columns |= {("slice", name): quote_column(name).cast("string") for name in slices if name in present}
-    inputs = {(own.kind, name) for each in references.values() for name, own in each.columns.items() if name in present}
-    names = {kind: sorted(name for own, name in inputs if own == kind) for kind in ColumnNamesByType._fields}
-    values = select_checked_values(rows, ColumnNamesByType(*map(tuple, names.values())), missing)
-    columns |= dict(zip(((kind, name) for kind in names for name in names[kind]), values, strict=True))
-    # Numbers that training read from text have no histogram, but their unit can still change.
-    scalars = (name for name in names["others"] if isinstance(rows.schema[name].dataType, StringType | NumericType))
-    return columns | {("parsed", name): try_cast(quote_column(name), "double") for name in scalars}
+    for reference in references.values():
+        for name in filter(present.__contains__, reference.columns):
+            key = _get_input_key(name, reference.columns[name])
+            if key[0] == "presence":  # the values may be large
+                (is_missing,) = select_checked_values(rows, ColumnNamesByType((), (), (name,)), missing)
+                columns[key] = F.when(~is_missing, True)
+            else:
+                is_number = isinstance(rows.schema[name].dataType, NumericType)
+                columns[key] = quote_column(name) if is_number else quote_column(name).cast("string")
+    return columns
+
+
+def _get_input_key(name: str, column: ColumnReference) -> Key:
+    return "presence" if column.reader is None else "input", name
 
 
 def _add_up_batches(shared: BroadcastRef[_Layout], batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -141,7 +151,7 @@ def _add_up_batches(shared: BroadcastRef[_Layout], batches: Iterable[pa.RecordBa
             columns = dict(zip(layout.keys, chunk[start:end].columns, strict=True))
             partition, version = (columns[name,][0].as_py() for name in (PARTITION, VERSION))
             rows = _ScoredRows(columns, layout.references[version])
-            for name, positions in _list_slices(columns, end - start):
+            for name, positions in _list_slices(columns, layout.references[version].columns):
                 packed = zlib.compress(to_safetensors(rows.add_up(positions)), 1)
                 yield pa.record_batch({"group": [json.dumps([partition, version, name])], "sums": [packed]})
 
@@ -158,12 +168,18 @@ def _join_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
         yield pa.Table.from_batches(pending)
 
 
-def _list_slices(columns: Mapping[Key, pa.ChunkedArray], rows: int) -> Iterator[tuple[str, Array]]:
+def _list_slices(
+    columns: Mapping[Key, pa.ChunkedArray], inputs: Mapping[str, ColumnReference]
+) -> Iterator[tuple[str, Array]]:
     """Yield the name and the row positions of each slice, after those of all rows."""
-    yield "", np.arange(rows)
-    for key, values in columns.items():
+    yield "", np.arange(len(columns[VERSION,]))
+    for key, texts in columns.items():
         if key[0] == "slice":
-            coded = values.fill_null("null").combine_chunks().dictionary_encode()
+            values = texts.combine_chunks()
+            own = inputs.get(key[1])
+            if own is not None and own.reader is not None and not own.reader.reads_times:
+                values = own.name_slices(columns["input", key[1]].combine_chunks())
+            coded = values.fill_null("null").dictionary_encode()
             codes = coded.indices.to_numpy()
             parts = np.split(np.argsort(codes, kind="stable"), np.bincount(codes).cumsum()[:-1])
             yield from zip((f"{key[1]} = {value}" for value in coded.dictionary.to_pylist()), parts, strict=True)
@@ -177,9 +193,9 @@ class _ScoredRows:
         self._scorer = reference.scorer
         self._has_classes = reference.has_classes
         self._inputs = {
-            name: own.encode(columns[own.kind, name], columns.get(("parsed", name)))
+            name: own.encode(columns[key].combine_chunks())
             for name, own in reference.columns.items()
-            if (own.kind, name) in columns
+            if (key := _get_input_key(name, own)) in columns
         }
         self._is_ambiguous = columns[AMBIGUOUS,].to_numpy() if (AMBIGUOUS,) in columns else np.zeros(count, bool)
         self._is_unscored = np.zeros(count, bool)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import posixpath
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -14,6 +14,7 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.config import Config
 from sparkdl.lake._monitoring.inputs import ColumnReference
 from sparkdl.lake._monitoring.outcomes import HitRate, OutcomeScorer
+from sparkdl.lake._monitoring.reading import create_reader
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.promotion.gate import choose_metric
 from sparkdl.lake.registry.store import Registry, Version
@@ -56,12 +57,15 @@ class VersionReference:
         return max(math.prod(self.scorer.shape), 2 if self.has_classes else 1)
 
 
-def load_references(registry: Registry, names: Iterable[str], config: Config) -> dict[str, VersionReference]:
-    """Describe the named versions. The next version that the registry still has stands in for a pruned one."""
-    versions = registry.versions()
+def load_references(
+    registry: Registry, names: Iterable[str], config: Config, withdrawn: Collection[str]
+) -> dict[str, VersionReference]:
+    """Describe the named versions. The next version that is neither gone nor withdrawn stands in for a pruned one."""
+    stored = registry.versions()
     loaded = dict[str, VersionReference]()
     references = {}
     for name in names:
+        versions = [each for each in stored if each.name == name or each.name not in withdrawn]
         version = next((each for each in versions if each.name >= name), versions[-1])
         if version.name not in loaded:
             loaded[version.name] = _describe_version(registry, version, config)
@@ -77,8 +81,9 @@ def _describe_version(registry: Registry, version: Version, config: Config) -> V
         statistics = ReferenceStatistics.from_json(registry.read_version_json(version, STATISTICS))
         trained = Manifest.from_json(registry.read_version_json(version, MANIFEST)).partition_values
     spec = get_task(model.data, model.model.loss).describe_input(model.data).spec or model.data.spec
+    ranges = config.checks.ranges
     columns = {
-        name: ColumnReference(histogram, config.checks.ranges.get(name))
+        name: ColumnReference.from_histogram(histogram, create_reader(model.data, name, histogram), ranges.get(name))
         for name, histogram in statistics.columns.items()
         if name in spec.features or name in spec.entries
     }

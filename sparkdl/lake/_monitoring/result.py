@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from sparkdl._text import format_table
 
 DRIFT_CODE = 4
 METRIC_CODE = 5
+STALE_CODE = 6
+STALE_KINDS = ("stale_predictions", "stale_retraining")
 MAX_PRINTED_ROWS = 14
 
 
 @dataclass(frozen=True)
 class Alert:
-    """A measurement that differs from earlier partitions by more than they differ from each other.
+    """A late job, or a measurement that differs from earlier partitions by more than they differ from each other.
 
     Attributes:
         kind: "missing", "scale", "unknown" or "drift" for an input; "prediction"; "label" for classes that the version
-            lacks; or "metric" if the labels show that the predictions have become worse.
-        column: The input or label column, or the column of the predictions.
+            lacks; "metric" if the labels show that the predictions have become worse; or "stale_predictions" or
+            "stale_retraining" if scoring or retraining has fallen behind.
+        column: The input or label column, or the column of the predictions. It is "" for a late job.
         message: The finding as a sentence.
-        partition: The partition of the predictions.
-        version: The version that made them.
+        partition: The partition of the predictions, or `as_of` for a late job.
+        version: The version that made them, or the production version for a late job.
         slice: "column = value", or "" for all rows.
     """
 
@@ -85,9 +88,11 @@ class MonitorResult:
         source: The path or table of the predictions.
         production: The version in production.
         observations: All measurements, oldest first.
-        alerts: The alerts about the latest partition, and about the latest labels.
+        alerts: The alerts about late jobs, about the latest partition, and about the latest labels.
         notes: What could not be measured, and why.
         read: The partitions that this run has read, because they or their labels have changed.
+        checked: Time of the run in ISO 8601 format, UTC.
+        withdrawn: The versions that a rollback has taken out of production.
     """
 
     as_of: str
@@ -97,15 +102,20 @@ class MonitorResult:
     alerts: tuple[Alert, ...]
     notes: tuple[str, ...]
     read: tuple[str, ...]
+    checked: str = field(default="", kw_only=True, compare=False)
+    withdrawn: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
     def exit_code(self) -> int:
-        """The exit code of `sparkdl monitor`: 5 if the realized metric has an alert, 4 for other alerts, or else 0.
+        """The exit code of `sparkdl monitor`: 5 for a worse metric, else 6 for a late job, 4 for other alerts, or 0.
 
         The metric of a version that has been rolled back gives 4, so that it causes no second rollback.
         """
-        if any(alert.kind == "metric" and alert.version <= self.production for alert in self.alerts):
+        worse = {alert.version for alert in self.alerts if alert.kind == "metric"}.difference(self.withdrawn)
+        if any(version <= self.production for version in worse):
             return METRIC_CODE
+        if any(alert.kind in STALE_KINDS for alert in self.alerts):
+            return STALE_CODE
         return DRIFT_CODE if self.alerts else 0
 
     def to_json(self) -> dict[str, Any]:

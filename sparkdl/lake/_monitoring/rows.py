@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import reduce
+from operator import and_
 from typing import NamedTuple
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import ArrayType, BooleanType, IntegralType, NumericType, StructType, UserDefinedType
+from pyspark.sql.types import (
+    ArrayType,
+    BooleanType,
+    DoubleType,
+    FloatType,
+    IntegralType,
+    NumericType,
+    StringType,
+    StructType,
+    UserDefinedType,
+)
 
 from sparkdl.config import LakeConfig
 from sparkdl.data.spark.columns import quote_column
@@ -55,40 +67,71 @@ def add_prediction_values(rows: DataFrame, name: str) -> DataFrame:
     return rows
 
 
-def use_own_labels(rows: DataFrame, columns: Sequence[str]) -> DataFrame:
-    """Take the labels from the scored rows themselves."""
-    return rows.select("*", *(_unwrap_vector(rows, name).alias(LABEL + name) for name in columns))
+def mask_missing(rows: DataFrame, columns: Collection[str], markers: Collection[str] = ()) -> DataFrame:
+    """Replace NaN, lists with NaN and the strings in `markers` with null, and Spark ML vectors with arrays."""
+
+    def select(name: str) -> Column:
+        if name not in columns:
+            return quote_column(name)
+        column = _unwrap_vector(rows, name)
+        kind = rows.select(column).schema[0].dataType
+        if isinstance(kind, FloatType | DoubleType):
+            column = F.when(~F.isnan(column), column)
+        elif isinstance(kind, ArrayType) and isinstance(kind.elementType, FloatType | DoubleType):
+            column = F.when(~F.exists(column, F.isnan), column)
+        elif isinstance(kind, StringType):
+            column = F.when(~F.trim(column).isin(*markers), column)
+        return column.alias(name)
+
+    return rows.select(*map(select, rows.columns))
 
 
-def join_labels(
-    rows: DataFrame, later: DataFrame, keys: Sequence[str], columns: Sequence[str], *, has_own_labels: bool
-) -> DataFrame:
-    """Add the label `columns` from the nearest partition of `later` that has a label for the row's key.
+def parse_numbers(rows: DataFrame, columns: Collection[str]) -> DataFrame:
+    """Convert those of `columns` that are text, as in a request log, to doubles. "true" and "false" are 1 and 0."""
+    for name, kind in rows.dtypes:
+        if name in columns and kind == "string":
+            text = F.lower(F.trim(quote_column(name)))
+            number = F.when(text == "true", 1.0).when(text == "false", 0.0).otherwise(try_cast(text, "double"))
+            rows = rows.withColumn(name, number)
+    return rows
+
+
+def use_own_labels(rows: DataFrame, columns: Sequence[str], ignored: Collection[str]) -> DataFrame:
+    """Take the labels from the scored rows themselves, except in the `ignored` partitions."""
+    is_used = ~F.col(PARTITION).isin(*ignored)
+    return rows.select("*", *(F.when(is_used, quote_column(name)).alias(LABEL + name) for name in columns))
+
+
+def join_labels(rows: DataFrame, later: DataFrame, keys: Sequence[str], columns: Sequence[str]) -> DataFrame:
+    """Add the label `columns` from the nearest partition of `later` that has all of them for the row's key.
 
     `later` is a result of `assign_outcomes`. A key with several different labels is AMBIGUOUS. Its rows get none,
-    unless they have their own.
+    unless they have their own from `use_own_labels`.
     """
-    labels = F.struct(*(_unwrap_vector(later, name).alias(f"v{i}") for i, name in enumerate(columns)))
+    has_own_labels = LABEL + columns[0] in rows.columns
+    labels = F.struct(*(quote_column(name).alias(f"v{i}") for i, name in enumerate(columns)))
     names = [name for name in later.columns if name == SCORED or name.startswith(KEY)]
-    is_labeled = quote_column(columns[0]).isNotNull()
+    is_labeled = reduce(and_, (quote_column(name).isNotNull() for name in columns))
     # Structs compare field by field, so both are from the nearest partition, with its lowest and its highest label.
     low = F.min(F.struct(F.col(DISTANCE).alias("distance"), labels.alias("labels"))).getField("labels")
     high = F.max(F.struct((-F.col(DISTANCE)).alias("distance"), labels.alias("labels"))).getField("labels")
     found = later.where(is_labeled).groupBy(*names).agg(low.alias(FOUND), (low != high).alias(AMBIGUOUS))
     joined = _join_by_key(rows, found, keys)
     is_ambiguous = F.coalesce(F.col(AMBIGUOUS), F.lit(False))
-    added = []
+    added = {}
     for name, field in zip(columns, found.schema[FOUND].dataType, strict=True):  # type: ignore[call-overload]
-        own = try_cast(_unwrap_vector(rows, name), field.dataType) if has_own_labels else None
-        added.append(F.when(~is_ambiguous, F.col(FOUND).getField(field.name)).otherwise(own).alias(LABEL + name))
-    return joined.select("*", *added).withColumn(AMBIGUOUS, is_ambiguous & F.lit(not has_own_labels))
+        own = try_cast(quote_column(LABEL + name), field.dataType) if has_own_labels else None
+        added[LABEL + name] = F.when(~is_ambiguous, F.col(FOUND).getField(field.name)).otherwise(own)
+    return joined.withColumns(added).withColumn(AMBIGUOUS, is_ambiguous & F.lit(not has_own_labels))
 
 
 def join_hits(rows: DataFrame, later: DataFrame, keys: Sequence[str], item: str, lists: str) -> DataFrame:
     """Label each list with whether its user chose any of its items later. Users without later events get no label."""
     names = [SCORED, *(f"{KEY}{i}" for i in range(len(keys)))]
-    chosen = later.groupBy(*names).agg(F.collect_set(quote_column(item).cast("string")).alias(ITEMS))
-    listed = quote_column(lists).getField("item").cast("array<string>")
+    listed = quote_column(lists).getField("item")
+    kind = rows.select(listed[0]).schema[0].dataType  # pandas stores integers among NaN as floats
+    events = later.where(quote_column(item).isNotNull())
+    chosen = events.groupBy(*names).agg(F.collect_set(try_cast(quote_column(item), kind)).alias(ITEMS))
     return _join_by_key(rows, chosen, keys).withColumn(LABEL + item, F.arrays_overlap(listed, ITEMS).cast("double"))
 
 

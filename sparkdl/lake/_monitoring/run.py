@@ -6,7 +6,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 from functools import cache
 from itertools import pairwise
 from statistics import median_high
@@ -18,6 +18,7 @@ from pyspark.sql import functions as F
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.config import Config
+from sparkdl.data.io.values import MISSING_MARKERS
 from sparkdl.errors import DataError
 from sparkdl.lake._monitoring.alerts import HISTORY, LABEL_KINDS, VersionFacts, assess
 from sparkdl.lake._monitoring.measuring import Measurement, measure_rows
@@ -29,13 +30,18 @@ from sparkdl.lake._monitoring.rows import (
     assign_outcomes,
     join_hits,
     join_labels,
+    mask_missing,
+    parse_numbers,
     require_columns,
     use_own_labels,
 )
+from sparkdl.lake._monitoring.staleness import Timeline, check_predictions, check_retraining
 from sparkdl.lake.partitions._rows import PARTITION
-from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest, format_partition_values
 from sparkdl.lake.partitions.window import select_labeled
-from sparkdl.lake.registry.store import Registry, Version
+from sparkdl.lake.registry.run_records import read_all_run_records
+from sparkdl.lake.registry.status import RegistryStatus
+from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.validation._quarantine import Quarantine
 from sparkdl.tasks.groups import collect
@@ -43,6 +49,7 @@ from sparkdl.tasks.lifecycle import Outcome
 from sparkdl.tasks.registry import get_task
 
 MAX_PARTITIONS = 400  # the latest ones are monitored
+IGNORED = " ignored"  # follows the digest of predictions whose own labels were not used
 PREDICTIONS = "the stored predictions"
 SCORING_ADVICE = "Set monitor.path to the output of `sparkdl predict --registry` or `sparkdl serve --log`."
 
@@ -86,13 +93,13 @@ class MonitorState:
 
 
 class MonitorRun:
-    """Monitors the predictions in `scored`. `model` is that of the `production` version, and defines the task."""
+    """Monitors the predictions in `scored`. `model` is that of the production version, and defines the task."""
 
     def __init__(
         self,
         config: Config,
         registry: Registry,
-        production: Version,
+        status: RegistryStatus,
         model: TrainedModel,
         scored: ListedSource,
         lake: ListedSource,
@@ -100,12 +107,14 @@ class MonitorRun:
         assert config.monitor is not None
         self._config = config
         self._registry = registry
-        self._production = production.name
+        assert status.production is not None
+        self._status = status
+        self._production = status.production
         self._scored = scored
         self._lake = lake
         self._as_of = str(scored.listing.until)
         self._to_key = cache(scored.listing.to_sort_key)
-        self._skipped = Quarantine(config.checks, lake.listing, production.about.get("quarantine", ())).skipped
+        self._skipped = Quarantine(config.checks, lake.listing, status.quarantine, accepted=status.accepted).skipped
         task = get_task(model.data, model.model.loss).with_skipped_partitions(self._skipped)
         self._task = task
         self._outcome = task.describe_outcome()
@@ -113,6 +122,10 @@ class MonitorRun:
         self._column = "probability" if has_probabilities else task.result_column
         spec = config.data.spec
         self._labels = (*spec.label_columns, *filter(None, [spec.weight])) if task.needs_label_column else ()
+        # A request log holds text, which evaluation would refuse as a weight or as a numeric class.
+        has_numeric_classes = any(not isinstance(label, str) for label in model.data.classes)
+        self._numeric_labels = {*filter(None, [spec.weight]), *(spec.label_columns if has_numeric_classes else ())}
+        self._markers = set() if task.has_tags else {*spec.missing, *MISSING_MARKERS} - {*model.data.classes}
         self._keys = (config.monitor.key or spec.key) if self._labels else ()
         self._window = config.monitor.label_window or 0
         if self._outcome is not None:
@@ -131,14 +144,16 @@ class MonitorRun:
         state = state if state is not None and state.settings == text else MonitorState(text)
         lake_digests = {p.value: p.digest for p in self._lake.listing.partitions}
         digests: dict[str, list[Any]] = {}
+        ignored = self._list_ignored_partitions(state)
         for value, digest, *_ in self._scored.listing.partitions[-MAX_PARTITIONS:]:
             labels = {source: lake_digests[source] for source in self._list_label_sources(value)}
-            if not state.is_current(value, digest, labels, self._skipped):
-                digests[value] = [digest, labels]
+            marked = digest + IGNORED if value in ignored else digest
+            if not state.is_current(value, marked, labels, self._skipped):
+                digests[value] = [marked, labels]
         if not digests:
             return state, []
-        references = load_references(self._registry, self._list_versions(digests), config)
-        measured = self._measure_predictions(list(digests), references)
+        references = load_references(self._registry, self._list_versions(digests), config, self._status.withdrawn)
+        measured = self._measure_predictions(list(digests), references, ignored)
         before, measured = self._measure_lake(measured, references, needs_history=not state.measurements)
         every = state.digests | digests
         kept = {value: every[value] for value in sorted(every, key=self._to_key)[-MAX_PARTITIONS:]}
@@ -149,16 +164,46 @@ class MonitorRun:
 
     def conclude(self, state: MonitorState, source: str, read: Sequence[str]) -> MonitorResult:
         """Assess the measurements up to the run's partition."""
-        measurements = [m for m in state.measurements if self._to_key(m.partition) <= self._to_key(self._as_of)]
+        past = (m for m in state.measurements if self._to_key(m.partition) <= self._to_key(self._as_of))
+        # Predictions that have been deleted cannot be measured again without the labels.
+        tainted = {
+            value for value, (_, labels) in state.digests.items() if not self._skipped.isdisjoint(labels or [value])
+        }
+        measurements = [m.without_labels() if m.partition in tainted else m for m in past]
         observations = assess(state.before, measurements, state.versions, self._config, self._to_key)
         if not observations:
             raise DataError(f"{source} has no rows up to {self._as_of}. Score a partition first.")
         latest = [m for m in measurements if m.partition == observations[-1].partition and not m.slice]
         notes = dict.fromkeys(self._list_notes(measurements, latest, state.versions))
-        alerts = self._select_current_alerts(observations)
         return MonitorResult(
-            self._as_of, source, self._production, tuple(observations), alerts, tuple(notes), tuple(read)
+            self._as_of,
+            source,
+            self._production.name,
+            tuple(observations),
+            (*self._check_staleness({m.partition for m in measurements}), *self._select_current_alerts(observations)),
+            tuple(notes),
+            tuple(read),
+            checked=datetime.now(timezone.utc).isoformat(timespec="seconds"),
+            withdrawn=tuple(self._status.withdrawn),
         )
+
+    def _check_staleness(self, scored: Collection[str]) -> list[Alert]:
+        settings = self._config.monitor
+        assert settings is not None
+        timeline = Timeline(self._lake.listing)
+        found = {"stale_predictions": check_predictions(timeline, scored, settings.max_prediction_lag)}
+        if self._status.pin is None:
+            records = read_all_run_records(self._registry)
+            as_of = self._production.about.get("as_of")
+            found["stale_retraining"] = check_retraining(timeline, records, as_of, settings.max_retraining_lag)
+        version = self._production.name
+        return [Alert(kind, "", text, self._as_of, version, "") for kind, text in found.items() if text is not None]
+
+    def _list_ignored_partitions(self, state: MonitorState) -> set[str]:
+        """List the partitions whose own labels must not be used. Deleting a broken one from the lake repairs none."""
+        broken = {entry.partition for entry in self._status.quarantine}
+        broken |= {value for value, (digest, _) in state.digests.items() if digest.endswith(IGNORED)}
+        return self._skipped | broken.difference(self._lake.listing.partition_values)
 
     def _list_later_partitions(self, value: str) -> list[str]:
         start = bisect_right(self._labeled, self._to_key(value), key=self._to_key)
@@ -178,7 +223,9 @@ class MonitorRun:
         require_columns(rows, [VERSION], PREDICTIONS, SCORING_ADVICE)
         return list(collect(rows.select(_select_version()).distinct())[0].to_pylist())
 
-    def _measure_predictions(self, values: list[str], references: Mapping[str, VersionReference]) -> list[Measurement]:
+    def _measure_predictions(
+        self, values: list[str], references: Mapping[str, VersionReference], ignored: Collection[str]
+    ) -> list[Measurement]:
         slices = self._config.evaluation.slices
         wanted = {VERSION, self._column, *self._keys, *slices}
         if self._outcome is None:
@@ -187,19 +234,23 @@ class MonitorRun:
         require_columns(rows, [self._column], PREDICTIONS, SCORING_ADVICE)
         advice = "Correct monitor.key, or store the column. `sparkdl serve` takes it in --log-columns."
         require_columns(rows, self._keys, PREDICTIONS, advice)
-        rows = self._add_labels(add_prediction_values(rows, self._column), values)
+        rows = self._add_labels(add_prediction_values(rows, self._column), values, ignored)
         return measure_rows(rows, references, slices, self._config.data.spec.missing)
 
-    def _add_labels(self, rows: DataFrame, values: Sequence[str]) -> DataFrame:
+    def _add_labels(self, rows: DataFrame, values: Sequence[str], ignored: Collection[str]) -> DataFrame:
         # With a delay, the labels that the rows had when they were scored may be incomplete.
         has_own = self._outcome is None and {*self._labels} <= {*rows.columns} and not self._lake.config.label_delay
         sources = {value: own for value in values if (own := self._list_label_sources(value))}
+        if has_own and (sources or not self._keys):
+            rows = mask_missing(parse_numbers(rows, self._numeric_labels), self._labels, self._markers)
+            rows = use_own_labels(rows, self._labels, ignored)
         if not sources:
-            return use_own_labels(rows, self._labels) if has_own and not self._keys else rows
-        later = assign_outcomes(self._read_outcomes(sources), sources, self._keys, self._labels)
+            return rows
+        outcomes = mask_missing(self._read_outcomes(sources), self._labels, self._markers)
+        later = assign_outcomes(outcomes, sources, self._keys, self._labels)
         if self._outcome is not None and self._outcome.is_list:
             return join_hits(rows, later, self._keys, self._outcome.column, self._column)
-        return join_labels(rows, later, self._keys, self._labels, has_own_labels=has_own)
+        return join_labels(rows, later, self._keys, self._labels)
 
     def _read_outcomes(self, sources: Mapping[str, Sequence[str]]) -> DataFrame:
         values = sorted({value for own in sources.values() for value in own}, key=self._to_key)
@@ -254,6 +305,8 @@ class MonitorRun:
     def _list_notes(
         self, measurements: Sequence[Measurement], latest: Sequence[Measurement], versions: Mapping[str, VersionFacts]
     ) -> Iterator[str]:
+        if (pin := self._status.pin) is not None:
+            yield f"Version {self._production.name} is pinned, so its age raises no alert. Reason: {pin.reason}"
         if latest[0].partition != self._as_of:
             yield f"There are no predictions for {self._as_of}. The latest are for {latest[0].partition}."
         for m in latest:
@@ -269,10 +322,13 @@ class MonitorRun:
                 yield f"The stored predictions lack the column {name}, so they are not sliced by it."
         if not self._labels:
             return
+        skipped = sorted(self._skipped & {m.partition for m in measurements}, key=self._to_key)
+        if skipped:
+            yield f"The labels of {format_partition_values(skipped)} are quarantined or excluded, and do not count."
         if any(m.is_ambiguous for m in measurements):
             key = ", ".join(self._keys)
             yield f"Many values of {key} have several labels, so the metric is unknown. Set a unique monitor.key."
-        elif not any(m.labeled for m in measurements):
+        elif not any(m.labeled for m in measurements) and any(m.partition not in skipped for m in measurements):
             advice = "" if self._keys else " Set monitor.key to join them from the lake."
             if any(self._list_label_sources(m.partition) for m in measurements):
                 advice = f" The lake has their partitions, but no label for their values of {', '.join(self._keys)}."
@@ -295,5 +351,5 @@ def _select_version() -> Column:
 
 def _list_facts(reference: VersionReference) -> VersionFacts:
     shares = {name: column.expected_shares for name, column in reference.columns.items()}
-    categories = [name for name, column in reference.columns.items() if column.kind == "categories"]
+    categories = [name for name, column in reference.columns.items() if column.categories is not None]
     return VersionFacts(reference.trained_until, reference.held_out, shares, categories, reference.is_stand_in)
