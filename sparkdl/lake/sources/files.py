@@ -29,7 +29,7 @@ from sparkdl.data.spark.parquet_types import (
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources.base import LakeFile, group_by_partition, summarize_partition
+from sparkdl.lake.sources.base import LakeFile, build_listing, group_by_partition, summarize_partition
 from sparkdl.lake.sources.expressions import cast_partition_column
 from sparkdl.lake.sources.listing import BINARY_FORMATS, escape_glob, list_files
 from sparkdl.lake.sources.schema_merge import Inference, SchemaGroup, group_by_schema, union_by_name
@@ -75,10 +75,7 @@ class FileSource:
         self._schemas: dict[str, StructType] = {}  # by file path
 
     def list_partitions(self, until: str) -> Manifest:
-        partitions = tuple(
-            summarize_partition(value, files) for value, files in self._group_by_partition(until).items()
-        )
-        return Manifest("files", self._lake.type, partitions, self._lake.since, until)
+        return build_listing("files", self._lake, until, self._group_by_partition(until))
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         assert manifest.until is not None
