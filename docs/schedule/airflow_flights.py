@@ -1,36 +1,51 @@
-"""Airflow 3 DAG that retrains the flights model every night on the previous day's partition.
+"""Airflow 3 DAG that runs sparkdl predict, retrain and monitor every night on the previous day's partition.
 
-PROJECT is the working directory and OPTIONS holds extra arguments. A retry resumes from the last checkpoint. Exit code
-3 (missing or invalid data) marks the task as skipped.
+nightly.py explains the order, retries a step that crashes, and skips scoring and monitoring on the first night. A
+failed step or an alert of the monitor fails the run, and is mailed to ONCALL through the connection `smtp_default`.
+PROJECT is the working directory, and OPTIONS holds extra arguments. The `python` on the PATH must have sparkdl.
 """
 
 from __future__ import annotations
 
 import os
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
+from airflow.providers.smtp.notifications.smtp import SmtpNotifier
 from airflow.providers.standard.operators.bash import BashOperator
 from airflow.sdk import DAG
+
+NIGHTLY = "python docs/schedule/nightly.py conf/retrain-adaptive.toml --as-of $NIGHT $OPTIONS"
+ONCALL = os.environ.get("ONCALL")
+
+
+def create_task(step: str) -> BashOperator:
+    """Create the task that runs one step of nightly.py."""
+    return BashOperator(
+        task_id=step,
+        bash_command=f"{NIGHTLY} --only {step}",
+        env={"NIGHT": "{{ macros.ds_add(ds, -1) }}"},
+        cwd=os.environ.get("PROJECT", "."),
+        append_env=True,
+        trigger_rule="all_done",  # also after a failed step
+        retries=0,  # Airflow would also retry an alert
+        on_failure_callback=SmtpNotifier(to=ONCALL, from_email=ONCALL) if ONCALL else None,
+    )
+
 
 with DAG(
     "retrain_flights",
     schedule="0 3 * * *",
-    start_date=datetime(2013, 2, 1, tzinfo=UTC),
+    start_date=datetime(2013, 1, 8, tzinfo=UTC),
     catchup=False,
     max_active_runs=1,  # each run starts from the previous run's model
 ) as dag:
-    BashOperator(
-        task_id="retrain",
-        bash_command="spark-submit jobs/retrain.py conf/retrain-flights.toml --as-of $NIGHT $OPTIONS",
-        env={"NIGHT": "{{ macros.ds_add(ds, -1) }}"},
-        cwd=os.environ.get("PROJECT", "."),
-        append_env=True,
-        skip_on_exit_code=3,
-        retries=2,
-        retry_delay=timedelta(minutes=10),
-    )
+    predict, retrain, monitor = map(create_task, ("predict", "retrain", "monitor"))
+    predict >> retrain >> monitor
+    # A run takes its state from its last tasks, so a successful monitor would hide an earlier failure.
+    fail_run = BashOperator(task_id="fail_run", bash_command="exit 1", trigger_rule="one_failed", retries=0)
+    [predict, retrain, monitor] >> fail_run
 
-if __name__ == "__main__":  # run once: python airflow_flights.py 2013-02-02
+if __name__ == "__main__":  # run once: python airflow_flights.py 2013-01-08
     import sys
 
     run = dag.test(logical_date=datetime.fromisoformat(sys.argv[1]).replace(tzinfo=UTC))

@@ -1,4 +1,5 @@
-# Nightly retraining with local Spark in one pod. Up to two retries resume from the last checkpoint.
+# Runs sparkdl predict, retrain and monitor on the previous day's partition, with local Spark in one pod.
+# The Job fails if a step fails or the monitor has an alert, so page on failed Jobs (kube_job_failed in kube-state-metrics).
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -13,23 +14,25 @@ spec:
       backoffLimit: 2
       podFailurePolicy:
         rules:
-          - action: FailJob # retrying cannot fix an invalid configuration or invalid data
+          - action: FailJob # nightly.py retries its own steps, so only a killed pod starts again
             onExitCodes:
-              containerName: retrain
-              operator: In
-              values: [2, 3]
+              containerName: nightly
+              operator: NotIn
+              values: [137, 143]
       template:
         spec:
           restartPolicy: Never
           containers:
-            - name: retrain
+            - name: nightly
               image: registry.example.com/sparkdl:1 # the image from docs/clusters.md
               workingDir: /opt/sparkdl
               command: ["/bin/sh", "-c"]
               args:
                 - >-
-                  exec sparkdl retrain conf/retrain-flights.toml
+                  exec python3 docs/schedule/nightly.py conf/retrain-adaptive.toml
                   --set registry.path=s3a://models/registry
+                  --set monitor.path=s3a://models/scored
                   --as-of $(date -d yesterday +%F)
+              terminationMessagePolicy: FallbackToLogsOnError # the pod's status shows the alerts
               resources:
                 requests: { cpu: "2", memory: 4Gi }

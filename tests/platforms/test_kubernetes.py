@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from sparkdl.cli.spark_install import find_spark_submit
+from tests.support.schedules import FIRST_NIGHT, build_environment, prepare_flights
 from tests.support.spark_processes import ROOT, environment
 from tests.support.standalone import Host, Process
 from tests.support.waits import wait_until
@@ -180,10 +181,19 @@ def test_killed_and_deleted_drivers_are_failures(cluster: Kubernetes) -> None:
     assert "error: The driver pod deleted ended without an exit code" in submission.finish(code=1)
 
 
-def test_example_cron_job_and_its_pod_are_valid(cluster: Kubernetes) -> None:
+def test_example_cron_job_is_valid_and_its_command_runs(cluster: Kubernetes, tmp_path: Path) -> None:
     cluster.kubectl("create", "--validate=strict", "-f", ROOT / "docs/schedule/cronjob.yaml")
     job = json.loads(cluster.kubectl("create", "job", "tonight", "--from=cronjob/retrain-flights", "-o", "json"))
-    assert job["spec"]["podFailurePolicy"]["rules"][0]["onExitCodes"]["values"] == [2, 3]
+    (rule,) = job["spec"]["podFailurePolicy"]["rules"]
+    only_if_killed = {"containerName": "nightly", "operator": "NotIn", "values": [137, 143]}
+    assert (rule["action"], rule["onExitCodes"]) == ("FailJob", only_if_killed)
     cluster.kubectl("create", "serviceaccount", "default")
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "tonight"}, "spec": job["spec"]["template"]["spec"]}
     assert cluster.kubectl("create", "-f", "-", stdin=json.dumps(pod)) == "pod/tonight created\n"
+
+    (container,) = pod["spec"]["containers"]
+    script = container["args"][0].replace("s3a://models", str(tmp_path)).replace("yesterday", FIRST_NIGHT)
+    command = [*container["command"], f"{script} {prepare_flights(tmp_path)}"]
+    done = subprocess.run(command, cwd=ROOT, env=build_environment(), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert (tmp_path / f"registry/delays/nights/{FIRST_NIGHT}-1.json").exists()

@@ -1,13 +1,10 @@
-"""Retraining and scoring on the flights data with Spark, from Python, the command line and cron."""
+"""Retraining and scoring on the flights data with Spark, from Python and the command line."""
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -21,7 +18,7 @@ from sparkdl.__main__ import main
 from sparkdl.config import Config, load
 from sparkdl.errors import DataError
 from sparkdl.lake import Registry, RetrainResult, ServedModel, retrain, retrain_range, score_partition
-from tests.support.spark_processes import ROOT, environment
+from tests.support.spark_processes import ROOT
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -164,20 +161,3 @@ def until(condition: Callable[[], bool]) -> None:
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.1)
-
-
-@pytest.mark.long
-def test_documented_cron_line_runs(tmp_path: Path) -> None:
-    """As cron reads it: the time first, and an escaped % for a plain one. Yesterday is long after the last flight."""
-    page = (ROOT / "docs" / "retraining.md").read_text()
-    line = re.search(r"^```text\n[-*/\d ]+ (.*)\n```$", page, re.MULTILINE)
-    assert line is not None
-    options = ("lake.since=2013-03-28", *SMALL[1:], f"registry.path={tmp_path}")
-    command = line[1].replace("\\%", "%").replace("/srv/sparkdl", str(ROOT))
-    command = " --set ".join([command, *options])
-    env = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
-    done = subprocess.run(["sh", "-c", command], env=env, capture_output=True, text=True, timeout=800, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "version 000001 was promoted. auc 0." in done.stdout
-    record = next(Path(tmp_path, "flights/nights").iterdir())
-    assert json.loads(record.read_text())["window"]["train"] == 2

@@ -1,0 +1,76 @@
+"""The cron example, and the script that all scheduling examples run."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from sparkdl.lake import Registry
+from tests.support.schedules import FIRST_NIGHT, SCHEDULES, SECOND_NIGHT, build_environment, prepare_flights
+from tests.support.spark_processes import ROOT
+
+CONF = "conf/retrain-adaptive.toml"
+
+# Stands in for `python -m sparkdl`, which looks in the working directory first. Exits with a step's next code.
+COMMAND = """
+import json, pathlib, sys
+calls = pathlib.Path("calls")
+earlier = calls.read_text().split()
+calls.write_text(" ".join([*earlier, sys.argv[1]]))
+sys.exit(json.loads(pathlib.Path("codes").read_text()).get(sys.argv[1], [0])[earlier.count(sys.argv[1])])
+"""
+
+
+@pytest.mark.long
+def test_cron_line_runs_the_first_night_and_mails_only_failures(tmp_path: Path) -> None:
+    (line,) = re.findall(r"^[-*/\d ]+ (.*)$", (SCHEDULES / "crontab.txt").read_text(), re.MULTILINE)
+    assert not re.search(r"(?<!\\)%", line)  # cron would end the command there
+    line = line.replace("\\%", "%").replace("/srv/sparkdl", str(ROOT))
+    line = line.replace(CONF, f"{CONF} {prepare_flights(tmp_path)}")
+
+    def read_mail(command: str) -> str:
+        done = subprocess.run(
+            ["sh", "-c", command], env=build_environment(), capture_output=True, text=True, check=True
+        )
+        return done.stdout + done.stderr
+
+    assert read_mail(line.replace("yesterday", FIRST_NIGHT)) == ""
+    assert Registry.at(str(tmp_path / "registry"), "delays").require_production_version().about["as_of"] == FIRST_NIGHT
+    assert "predict: " in read_mail(line.replace("--as-of", "--only predict --set lake.unknown=1 --as-of"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("promoted", "codes", "calls", "expected"),
+    [
+        ([], {"retrain": [3], "monitor": [2]}, "retrain monitor", 3),
+        ([SECOND_NIGHT], {}, "retrain", 0),
+        ([FIRST_NIGHT, SECOND_NIGHT], {}, "retrain monitor", 0),
+        ([FIRST_NIGHT], {"retrain": [3]}, "predict retrain monitor", 3),
+        ([FIRST_NIGHT], {"retrain": [3], "monitor": [4]}, "predict retrain monitor", 4),
+        ([FIRST_NIGHT], {"predict": [3], "monitor": [6]}, "predict retrain monitor", 6),
+        ([FIRST_NIGHT], {"retrain": [1, 137, 1], "monitor": [5]}, "predict retrain retrain retrain monitor", 5),
+        ([FIRST_NIGHT], {"predict": [1, 0]}, "predict predict retrain monitor", 0),
+    ],
+)
+def test_steps_are_skipped_retried_and_reported(
+    tmp_path: Path, promoted: list[str], codes: dict[str, list[int]], calls: str, expected: int
+) -> None:
+    registry = Registry.at(str(tmp_path), "delays")
+    production = None
+    for as_of in promoted:
+        version = registry.publish(lambda _: None, {"as_of": as_of})
+        assert registry.promote(version.name, production, "better")
+        production = version.name
+    (tmp_path / "sparkdl.py").write_text(COMMAND)
+    (tmp_path / "codes").write_text(json.dumps(codes))
+    (tmp_path / "calls").touch()
+    options = ["--as-of", SECOND_NIGHT, "--set", f"registry.path={tmp_path}", "--retry-delay", "0"]
+    command = [sys.executable, SCHEDULES / "nightly.py", ROOT / CONF, *options]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ((tmp_path / "calls").read_text(), done.returncode) == (calls, expected), done.stderr
