@@ -132,7 +132,8 @@ class HealthCheck:
             return
         several = len(self.monitoring) > 1
         details = [f"The last result{' for ' + result['source'] if several else ''} {problem}."]
-        advice = "If this source is retired, delete its folder in monitor/. Otherwise run:" if several else "Run:"
+        retired = "If this source is retired, delete its folder in monitor/. " if several else ""
+        advice = f"{retired}Check the current predictions:"
         yield Finding("unknown", "Monitoring is out of date", details, advice, MONITOR)
 
     def _check_quarantine(self) -> Iterator[Finding]:

@@ -44,6 +44,8 @@ def draw_line_chart(runs: Sequence[str], series: Sequence[Sequence[ChartPoint]],
     values = [value for points in series for point in points for value in (point.value, *(point.interval or ()))]
     if not values:
         return ""
+    if all(point.value >= 0 for points in series for point in points):  # an interval must not add a negative axis
+        values = [max(0.0, value) for value in values]
     return _render_chart(runs, _YAxisScale.from_values(_drop_outliers(values)), title, series, ())
 
 
