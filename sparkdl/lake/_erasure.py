@@ -18,6 +18,7 @@ from sparkdl.lake.partitions.manifest import Manifest, format_partition_values
 from sparkdl.lake.registry.mlflow import delete_mirrored_versions, list_mirrored_versions, sync_champion_alias
 from sparkdl.lake.registry.run_records import RunRecord, rewrite_run_records
 from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.report.page import write_retraining_report
 from sparkdl.lake.run._retained import find_retained_rows
 from sparkdl.lake.run._selection import RetrainingDataSource
 from sparkdl.lake.run.runner import RetrainResult, RetrainRun, maintain_registry
@@ -143,6 +144,7 @@ def erase_lost_rows(
             registry.files.delete(posixpath.join(registry.root, MONITOR_FOLDER))
             new = None if plan.replacement is None else plan.replacement.record["version"]
             rewrite_run_records(registry, partial(_remove_messages, is_affected, new))
+            write_retraining_report(registry)
             if uri:
                 sync_champion_alias(registry, uri)
                 delete_mirrored_versions(registry, uri, plan.mlflow_versions)

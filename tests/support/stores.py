@@ -5,9 +5,13 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
-from sparkdl.storage.files import NotARegularFileError
+import pytest
+
+from sparkdl.storage.files import LocalFiles, NotARegularFileError
 
 
 class Killed(BaseException):
@@ -123,3 +127,29 @@ class MemoryFiles:
             if self.how == "lost":
                 act()
             raise Killed if self.how.startswith("killed") else OSError("the store does not answer")
+
+
+def run_until_killed(action: Callable[[], object], dies_at: int, root: str) -> bool:
+    """Kill an action before its change number `dies_at` of the local disk. Return whether it got that far.
+
+    The locks that it leaves under `root` then look like those of a process that has ended.
+    """
+    changes = 0
+
+    def count(act: Callable[..., Any]) -> Callable[..., Any]:
+        def change(*args: Any) -> Any:
+            nonlocal changes
+            changes += 1
+            if changes >= dies_at:
+                raise Killed
+            return act(*args)
+
+        return change
+
+    with pytest.MonkeyPatch.context() as patched, suppress(Killed):
+        for name in ("create", "write_bytes", "delete", "rename"):
+            patched.setattr(LocalFiles, name, count(getattr(LocalFiles, name)))
+        action()
+    for path in Path(root).rglob("*lock"):
+        path.write_text(json.dumps({**json.loads(path.read_text()), "born": "of a process that has ended"}))
+    return changes >= dies_at

@@ -7,6 +7,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from sparkdl.__main__ import main
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import Registry, ServedModel, retrain, score_partition
@@ -139,3 +140,71 @@ def test_scoring_notices_a_recreated_registry_and_spares_the_lake(tmp_path):
         assert score_partition(served, "5", str(tmp_path / "out"), form="delta") == ("000001", ROWS)
     with pytest.raises(ConfigError, match="is the lake itself"):
         score_partition(served, "5", f"{tmp_path}/lake/")
+
+
+def write_day(folder, number, rows, name="part"):
+    path = folder / f"lake/day={number}"
+    path.mkdir(parents=True, exist_ok=True)
+    pq.write_table(rows, path / f"{name}.parquet")
+
+
+def test_a_rollback_holds_until_the_rows_are_replaced(tmp_path):
+    config = make_config(tmp_path)
+    for number in range(1, 8):
+        write_day(tmp_path, number, day(number))
+    retrain(config, "2")
+    retrain(config, "6")
+    registry = Registry.at(config.registry.path, config.registry.name)
+    registry.rollback()
+    write_day(tmp_path, 2, day(2)[::-1])
+    write_day(tmp_path, 3, day(3)[10:])
+    write_day(tmp_path, 4, day(14)[:10], "late")
+    write_day(tmp_path, 5, day(15))
+    assert retrain(config, "7").record["window"]["plan"].startswith("train on 2 partitions (5 to 6)")
+    assert [entry.partition for entry in registry.read_status().quarantine] == ["2", "3", "4"]
+
+
+@pytest.mark.parametrize("form", ["parquet", "delta"])
+def test_appended_files_lose_no_rows_but_a_deletion_does(tmp_path, form):
+    config = make_config(tmp_path, format=form)
+    if form == "delta":
+        table = write_fragmented_delta(tmp_path / "lake")
+    else:
+        pq.write_to_dataset(make_rows(), tmp_path / "lake", partition_cols=["day"])
+    retrain(config, "4")
+    if form == "delta":
+        pytest.importorskip("deltalake").write_deltalake(table, make_rows([1])[:5], mode="append")
+        table.delete("day = 2 AND x > 1")
+    else:
+        write_day(tmp_path, 1, day(11), "late")
+        shutil.rmtree(tmp_path / "lake/day=2")
+        write_day(tmp_path, 2, pa.concat_tables([day(2)[1:], day(12)]))
+    record = retrain(config, "5", dry_run=True).record
+    assert (record["window"]["changed"], record["retained"]) == (2, {"partitions": ["2"], "versions": ["000001"]})
+
+
+def test_only_a_confirmed_erasure_ends_the_use_of_deleted_rows(tmp_path, capsys):
+    def run(command, *flags):
+        code = main([command, str(tmp_path / "job.toml"), *flags])
+        return code, "".join(capsys.readouterr())
+
+    (tmp_path / "job.toml").write_text(
+        '[data]\nfeatures = ["x", "z"]\nlabel = "y"\n[model]\nlayers = [{kind = "dense", units = 2}]\n'
+        "[training]\nepochs = 1\nworkers = 1\n"
+        '[lake]\npath = "lake"\npartition = "day"\ntype = "int"\n[registry]\npath = "registry"\nname = "m"\n'
+    )
+    for number in range(1, 5):
+        write_day(tmp_path, number, day(number))
+    assert run("retrain", "--as-of", "3")[0] == 0
+    registry = Registry.at(tmp_path / "registry", "m")
+    registry.pin("an audit")
+    shutil.rmtree(tmp_path / "lake/day=1")
+    for as_of in ("3", "4"):  # a completed run, and a candidate that is not promoted
+        code, output = run("retrain", "--as-of", as_of, "--from-scratch")
+        assert (code, "has not replaced version 000001" in output) == (3, True)
+    for flags, expected in (((), 2), (("--dry-run",), 0)):
+        code, output = run("erase", *flags)
+        assert (code, "Delete versions 000001." in output, len(registry.versions())) == (expected, True, 2)
+    assert run("erase", "--yes")[0] == 0
+    assert [version.name for version in registry.versions()] == ["000002", "000003"]
+    assert registry.read_manifest(registry.get_production_version()).partition_values == ("2", "3")

@@ -16,6 +16,7 @@ from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
 from tests.support.lakes import TABLES, Tables, day, run_night
+from tests.support.traced_lake import TracedJob, find_tags
 
 mlflow = pytest.importorskip("mlflow")
 pytest.importorskip("sqlalchemy")  # for MLflow's SQLite store
@@ -52,6 +53,23 @@ def test_alias_follows_promotion_and_rollback(tmp_path: Path, monkeypatch: pytes
     expected = np.array(original.classes)[original.predict(rows).argmax(axis=1)]
     assert list(model.predict(rows.to_pandas())) == list(expected)
     assert np.mean(expected == lake[5]["y"].to_numpy()) > 0.9
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_erasure_deletes_the_copies_of_stored_and_of_pruned_versions(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    uri = f"sqlite:///{tmp_path}/mlflow.db"
+    job = TracedJob(tmp_path, 5, registry={"mlflow": uri, "keep": 1}, evaluation={"margin": 100.0})
+    for as_of in (2, 3, 4, 5):
+        job.run(as_of)
+    job.lake.delete_person(3)
+    assert "person-3-2." in find_tags(tmp_path / "mlruns")
+    erased = job.erase()
+    assert (erased.versions, erased.mlflow_versions) == (("000003", "000004"), ("2", "3", "4"))
+    assert "person-3-2." not in find_tags(tmp_path)
+    client = mlflow.MlflowClient(uri, uri)
+    assert sorted(int(version.version) for version in client.search_model_versions("name = 'm'")) == [1, 5]
+    assert client.get_model_version_by_alias("m", "champion").tags["sparkdl_version"] == "000005"
 
 
 class RestrictedClient:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,7 +28,7 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.train import TrainState
 from tests.support.lakes import ROWS, TABLES, Findings, Tables, day, run_night
-from tests.support.stores import Killed
+from tests.support.stores import run_until_killed
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -159,7 +159,7 @@ def test_next_run_starts_from_the_rolled_back_version(
     retrain: Callable[..., RetrainResult], registry: Registry, lake: Tables
 ) -> None:
     retrain(5)
-    registry.rollback("1")
+    registry.rollback("1", accept_data=True)
     lake[2] = day(20)  # ingested again
     assert retrain(6).record["window"]["fresh"] == 4
     version = current(registry)
@@ -266,7 +266,6 @@ def test_run_killed_at_any_write_is_finished_by_the_next(
     registry: Registry,
     lake: Tables,
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its result has the same bits as that of an undisturbed one."""
     config = from_dict(TABLES | {"training": {**TABLES["training"], "epochs": 1}}, folder=str(tmp_path))
@@ -278,18 +277,12 @@ def test_run_killed_at_any_write_is_finished_by_the_next(
     ).params
     died = 0
     while True:
-        name, calls = f"killed-{died + 1}", Calls(died + 1)
+        name = f"killed-{died + 1}"
         shutil.copytree(rest / "before", rest / name)
         again = Registry(registry.files, str(rest), name)
-        with monkeypatch.context() as patched, suppress(Killed):
-            for change in ("create", "write_bytes", "delete", "rename"):
-                patched.setattr(LocalFiles, change, calls.counted(getattr(LocalFiles, change)))
-            run_night(config, again, lake, 5)
-        if calls.count < calls.dies_at:
+        if not run_until_killed(partial(run_night, config, again, lake, 5), died + 1, again.root):
             break
         died += 1
-        for path in Path(again.root).rglob("*lock"):
-            path.write_text(json.dumps({**json.loads(path.read_text()), "born": "of a process that has ended"}))
         assert len(again.versions()) - 1 == ("000002" in [version.name for version in again.versions()])
         run_night(config, again, lake, 5)
         assert sparkdl.load(current(again).model_path).params.tobytes() == expected.tobytes()
@@ -298,22 +291,6 @@ def test_run_killed_at_any_write_is_finished_by_the_next(
         left = {path.name for path in Path(again.root).iterdir() if not path.name.endswith("lock")}
         assert left == {"index.html", "nights", "nights.json", "serving", "versions"}
     assert died > 20
-
-
-class Calls:
-    """Counts changes of the disk; the process dies before the one with this number."""
-
-    def __init__(self, dies_at: int) -> None:
-        self.dies_at, self.count = dies_at, 0
-
-    def counted(self, act: Callable[..., Any]) -> Callable[..., Any]:
-        def change(*args: Any) -> Any:
-            self.count += 1
-            if self.count >= self.dies_at:
-                raise Killed
-            return act(*args)
-
-        return change
 
 
 @pytest.mark.parametrize(
