@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from sparkdl._compat import check_format_version
-from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import read_checksummed_json
@@ -30,7 +30,7 @@ RESULT = "result.json"
 class MonitorStore:
     """The folder for the predictions in the path or table `source`."""
 
-    def __init__(self, registry: Registry, source: str) -> None:
+    def __init__(self, registry: RegistryReader, source: str) -> None:
         self._files = registry.files
         self._source = source
         self.folder = posixpath.join(registry.root, FOLDER, f"{zlib.crc32(source.encode()):08x}")
@@ -50,14 +50,14 @@ class MonitorStore:
         self._files.write_bytes(posixpath.join(self.folder, name), body + b',"crc32": %d}' % zlib.crc32(body))
 
 
-def read_monitoring_results(registry: Registry) -> list[dict[str, Any]]:
+def read_monitoring_results(registry: RegistryReader) -> list[dict[str, Any]]:
     """Return the latest result for each source of predictions."""
     folder = posixpath.join(registry.root, FOLDER)
     results = (_read(registry, posixpath.join(folder, name, RESULT)) for name in list_folder(registry.files, folder))
     return [result for result in results if result is not None]
 
 
-def _read(registry: Registry, path: str) -> dict[str, Any] | None:
+def _read(registry: RegistryReader, path: str) -> dict[str, Any] | None:
     try:
         content = read_checksummed_json(registry.files, path)
     except (FileNotFoundError, NotADirectoryError):

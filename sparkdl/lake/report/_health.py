@@ -22,6 +22,7 @@ MONITOR = "sparkdl monitor CONFIG --as-of PARTITION"
 MIN_AGE_LIMIT = timedelta(days=2)
 RECENT_RUNS = 10  # runs from which the usual interval is taken
 MAX_REJECTIONS = 2  # in a row
+SETTLING_RUNS = 7  # promotions after which a partition may stay quarantined without needing attention
 
 
 @dataclass(frozen=True)
@@ -137,7 +138,10 @@ class HealthCheck:
         yield Finding("unknown", "Monitoring is out of date", details, advice, MONITOR)
 
     def _check_quarantine(self) -> Iterator[Finding]:
-        if entries := self.status.quarantine:
+        promoted = (record for record in self.records if record["decision"] == "promoted")
+        cutoffs = [str(record["as_of"]) for record in promoted if record.get("version") not in self.status.withdrawn]
+        settled = cutoffs[-SETTLING_RUNS] if len(cutoffs) >= SETTLING_RUNS else None
+        if entries := [e for e in self.status.quarantine if settled is None or not _precedes(e.partition, settled)]:
             details = [f"{entry.partition}: {entry.reason}" for entry in reversed(entries)]
             advice = "Rewrite a broken partition. To train on one as it is:"
             command = f"sparkdl registry accept {self.location} PARTITION --reason TEXT"

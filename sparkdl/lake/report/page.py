@@ -13,9 +13,10 @@ from typing import Any
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.lake._monitoring.store import read_monitoring_results
+from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
-from sparkdl.lake.registry.status import LogEntry, RegistryStatus
-from sparkdl.lake.registry.store import Promotion, Registry, Version
+from sparkdl.lake.registry.status import LogEntry, Promotion, RegistryStatus
+from sparkdl.lake.registry.version import Version
 from sparkdl.lake.report._health import VERDICTS, HealthCheck, estimate_age_limit, find_retained_rows
 from sparkdl.lake.report._monitoring import render_monitoring
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
@@ -41,8 +42,9 @@ ACTIONS = {
     "pin": "Pinned",
     "unpin": "Unpinned",
     "accept": "Accepted data",
-    "quarantine": "Quarantined",
-    "erase": "Erased",
+    "quarantine": "Changed the quarantine",
+    "erase": "Promoted for an erasure",
+    "delete": "Deleted",
 }
 ORIGINS = {"force": "forced", "rollback": "restored by a rollback", "erase": "retrained for an erasure"}
 
@@ -109,7 +111,7 @@ def render_page(
     )
 
 
-def write_retraining_report(registry: Registry, *, update_caches: bool = True) -> str:
+def write_retraining_report(registry: RegistryReader, *, update_caches: bool = True) -> str:
     """Write the report to the registry's `index.html` and return its path. Updating caches needs its lock."""
     path = posixpath.join(registry.root, PAGE)
     records = read_all_run_records(registry, update_cache=update_caches)

@@ -81,6 +81,14 @@ CASES = {
         "Needs attention",
         "7: no labels",
     ),
+    "old quarantine": (
+        {
+            "status": make_status(quarantine=(QuarantineEntry("3", "", "no labels"),)),
+            "records": [make_run(day) for day in range(4, 11)],
+        },
+        "Healthy",
+        "",
+    ),
     "retained": ({"records": [make_run(10, retained=RETAINED)]}, "Needs attention", "sparkdl erase CONFIG"),
     "retained before a failure": (
         {"records": [make_run(9, retained=RETAINED), make_run(10, "failed")]},
