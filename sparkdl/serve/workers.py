@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection, wait
-from multiprocessing.process import BaseProcess
+from multiprocessing.context import SpawnProcess
 from typing import Any, NamedTuple
 
 from sparkdl.backends.processes import THREADS
@@ -57,7 +57,7 @@ class WorkerPool:
         Raises:
             SparkdlError: If a worker cannot start, ends early or fails. The others have then finished their requests.
         """
-        processes: list[BaseProcess] = []
+        processes: list[SpawnProcess] = []
         pipes = []
         with ExitStack() as stack:
             stopped = stack.enter_context(_receive_sigterm())
@@ -98,7 +98,7 @@ def _supervise(pipes: list[Connection], stopped: socket.socket, on_ready: Callab
     return None
 
 
-def _join(processes: Sequence[BaseProcess]) -> None:
+def _join(processes: Sequence[SpawnProcess]) -> None:
     deadline = time.monotonic() + STOP_S
     for process in processes:
         process.join(max(0, deadline - time.monotonic()))

@@ -160,7 +160,7 @@ def _serve(args: argparse.Namespace, listener: socket.socket, board: Board, on_r
     from sparkdl.serve.server import run_server
 
     import_allowed_modules(args.allow_code)
-    request_log = None
+    request_log: RequestLog | None = None
     settings: Mapping[str, Any] = {}
     if args.registry is None:
         load = cache(partial(_load_folder, args.model, args.int8, args.skip_invalid))
