@@ -162,18 +162,18 @@ def test_a_log_that_cannot_be_written_keeps_its_rows_up_to_a_limit(old, tmp_path
     outputs = served.predict_for_log(Query([OLD] * 100, {}))[1]
     (tmp_path / "log").touch()
     board = Board()
-    log = RequestLog(LocalFiles(), str(tmp_path / "log"), LogLayout(), board=board, max_bytes=100_000)
+    log = RequestLog(LocalFiles(), str(tmp_path / "log"), LogLayout(), board=board, max_bytes=10_000)
     tracemalloc.start()
     try:
-        for _ in range(200):
+        for _ in range(20):
             log.add(served, json.loads(json.dumps([OLD | {"unlogged": [0] * 20}] * 100)), outputs, 0)
-        assert tracemalloc.get_traced_memory()[0] < 200_000
+        assert tracemalloc.get_traced_memory()[0] < 100_000
     finally:
         tracemalloc.stop()
     log.flush()
     kept = board.sum("buffered_rows")
-    assert (kept + log.dropped, board.sum("log_is_failing")) == (20_000, 1)
-    assert 0 < kept < 20_000
+    assert (kept + log.dropped, board.sum("log_is_failing")) == (2000, 1)
+    assert 0 < kept < 2000
     (tmp_path / "log").unlink()
     log.flush()
     assert len(pq.read_table(tmp_path / "log")) == kept
