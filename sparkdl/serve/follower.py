@@ -40,6 +40,7 @@ class ModelFollower:
         read_standing: Looks up the current version in the registry.
         board: The records of the server's workers.
         hold_s: How long a request counts as recent. With 0, no version is held back.
+        allows_omitted: Whether a column that a row omits has a missing value.
 
     Attributes:
         current: The version that answers requests.
@@ -53,7 +54,9 @@ class ModelFollower:
         read_standing: Callable[[str], Standing] = lambda version: Standing(),
         board: Board | None = None,
         hold_s: float = 60.0,
+        allows_omitted: bool = False,
     ) -> None:
+        self._allows_omitted = allows_omitted
         self._load = load
         self._read_standing = read_standing
         self._board = board or Board()
@@ -142,7 +145,7 @@ class ModelFollower:
         return "", ""
 
     def _prepare(self, version: str, model: TrainedModel) -> LoadedModel:
-        loaded = LoadedModel(version, model)
+        loaded = LoadedModel(version, model, allows_omitted=self._allows_omitted)
         loaded.warm_up()
         return loaded
 

@@ -29,9 +29,13 @@ VALUES = {"probability": True}
 
 
 class LoadedModel:
-    """One version of a model, which predicts what its MLflow model would."""
+    """One version of a model, which predicts what its MLflow model would.
 
-    def __init__(self, version: str, model: TrainedModel) -> None:
+    With `allows_omitted`, a column that a row omits has a missing value. Otherwise the row is invalid.
+    """
+
+    def __init__(self, version: str, model: TrainedModel, *, allows_omitted: bool = False) -> None:
+        self._allows_omitted = allows_omitted
         self.version = version
         self.model = model
         self._adapter = MlflowModel(model)
@@ -84,11 +88,13 @@ class LoadedModel:
         return refused, f"Rows without {', '.join(omitted)} get null." if omitted else "Invalid rows get null."
 
     def _score(self, rows: list[Row], params: Mapping[str, Any]) -> Any:
-        if self._skips_invalid:
-            return self._score_or_skip(rows, params)
         columns = self.columns
         if self._reads_histories:  # the task knows which columns it can do without
             columns = tuple(name for name in columns if any(name in row for row in rows))
+        if self._allows_omitted:
+            rows = [dict.fromkeys(columns) | row for row in rows]
+        if self._skips_invalid:
+            return self._score_or_skip(rows, params)
         require_fields(rows, columns)
         return self._score_batch(rows, params)
 

@@ -27,7 +27,9 @@ def require_fields(rows: Sequence[Row], columns: Sequence[str]) -> None:
             try:
                 require_columns_exactly_once(columns, list(row))
             except DataError as e:
-                raise DataError(f"Row {number}: {e} Every row must have it; send null for a missing value.") from None
+                raise DataError(
+                    f"Row {number}: {e} Send null for a missing value, or serve with --allow-omitted."
+                ) from None
 
 
 def unify_types(rows: list[Row], columns: Sequence[str]) -> list[Row]:

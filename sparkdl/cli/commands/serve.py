@@ -80,6 +80,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument("--log-keep-days", type=float, metavar="N", help="delete older log files (default: keep all)")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
+    parser.add_argument("--allow-omitted", action="store_true", help="read a column that a row omits as missing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
     add_allow_code_option(parser)
     args = parser.parse_args(argv)
@@ -162,9 +163,10 @@ def _serve(args: argparse.Namespace, listener: socket.socket, board: Board, on_r
     import_allowed_modules(args.allow_code)
     request_log: RequestLog | None = None
     settings: Mapping[str, Any] = {}
+    follow = partial(ModelFollower, board=board, allows_omitted=args.allow_omitted)
     if args.registry is None:
         load = cache(partial(_load_folder, args.model, args.int8, args.skip_invalid))
-        models = ModelFollower(load, board=board, hold_s=0)
+        models = follow(load, hold_s=0)
     else:
         from sparkdl.lake import Registry, ServedModel
 
@@ -177,9 +179,7 @@ def _serve(args: argparse.Namespace, listener: socket.socket, board: Board, on_r
                 request_log.layout = request_log.layout._replace(columns=tuple(columns))
             return standing
 
-        models = ModelFollower(
-            served.load_production_model, read_standing=read_standing, board=board, hold_s=args.hold_s
-        )
+        models = follow(served.load_production_model, read_standing=read_standing, hold_s=args.hold_s)
         settings = served.registry.version(models.current.version).about.get("config", {})
     if args.log is not None:
         request_log = _open_request_log(args, settings, board)

@@ -72,6 +72,13 @@ def test_an_omitted_field_is_invalid_in_every_form(old, body):
     assert (~skipped).sum() == json.dumps(body).count("shop")
 
 
+def test_an_omitted_field_can_be_read_as_missing(old):
+    loaded = LoadedModel("1", old, allows_omitted=True)
+    expected = old.predict([{"x": 1, "shop": None}])[0]
+    for rows in ([{"x": 1}], [OLD, {"x": 1}]):
+        np.testing.assert_allclose(loaded.predict(Query(rows, {}))[-1], expected, rtol=1e-5)
+
+
 def test_booleans_and_numbers_may_share_a_column(old):
     rows = [OLD | {"x": x} for x in (2, True)]
     np.testing.assert_allclose(predict(old, {"inputs": rows}), old.predict([OLD | {"x": x} for x in (2, 1)]).ravel())
