@@ -15,7 +15,7 @@ import pytest
 import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.config import from_dict
-from sparkdl.lake import Registry, retrain
+from sparkdl.lake import Registry, replay, retrain
 from sparkdl.lake._adaptive import rows as adaptive_rows
 from sparkdl.lake._adaptive.state import read_state
 from sparkdl.lake.partitions._rows import PARTITION, add_partition_values
@@ -118,6 +118,16 @@ def test_a_replay_scores_each_partition_before_it_is_learned(spark, tmp_path, ca
     assert (tmp_path / "replay.png").read_bytes().startswith(b"\x89PNG")
     assert not (tmp_path / "registry").exists()
     assert not list((tmp_path / "temporary").glob("sparkdl-replay-*"))
+
+
+def test_a_replay_leaves_out_broken_labels_but_scores_a_lasting_change(spark, tmp_path):
+    days = {number: build_day(number) for number in range(1, 10)}
+    for number in (5, 7, 8, 9):
+        days[number] = days[number].set_column(2, "y", pa.array(20 - days[number]["y"].to_numpy()))
+    steps = replay(write_lake(tmp_path, days), "2024-01-04", "2024-01-09", spark=spark).steps
+    assert [step.decision == "quarantined" for step in steps] == [False, True, False, True, True, False]
+    assert [step.rows for step in steps] == [0, 0, 300, 300, 300, 300]
+    assert steps[1].retrained is None
 
 
 @pytest.mark.parametrize(

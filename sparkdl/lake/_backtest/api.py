@@ -32,6 +32,7 @@ def replay(
     """Run retraining on past partitions in a temporary registry, and score each partition before it is learned.
 
     The policy is the one that `retrain` would use now. The configured registry is only read, and MLflow is not used.
+    Partitions that are still quarantined after the last run are not scored.
 
     Args:
         config: Configuration with a `[lake]` section, or the path of its TOML file.
@@ -98,6 +99,7 @@ def _run_each(
             decision = "stopped"
             error = e
         step = ReplayStep(value, decision, round(time.monotonic() - start, 2))
-        yield FinishedRun(step, registry.get_production_version())
+        status = registry.read_status()
+        yield FinishedRun(step, status.production, status.quarantine)
     if error is not None and registry.latest() is None:
         raise error

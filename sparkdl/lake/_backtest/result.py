@@ -22,6 +22,8 @@ MAX_TICKS = 8
 class ReplayStep:
     """One partition of a replay. A metric is None if it cannot be computed, as before the first version.
 
+    A partition that stays quarantined has no metrics.
+
     Attributes:
         partition: Partition value.
         decision: The outcome of the run as of this partition, or "stopped" if a DataError ended it.

@@ -21,6 +21,7 @@ from sparkdl.lake.promotion._baseline import find_baseline_outputs
 from sparkdl.lake.promotion._histories import sum_holdout_scores
 from sparkdl.lake.promotion.gate import choose_metric
 from sparkdl.lake.promotion.scores import compute_metric_sums_for_models
+from sparkdl.lake.registry.status import QuarantineEntry
 from sparkdl.lake.registry.store import Version
 from sparkdl.lake.validation._quarantine import Quarantine
 
@@ -28,17 +29,19 @@ log = logging.getLogger(__name__)
 
 
 class FinishedRun(NamedTuple):
-    """A run's partition, decision and duration, and the production version after it."""
+    """A run's partition, decision and duration, and the production version and the quarantine after it."""
 
     step: ReplayStep
     production: Version | None
+    quarantine: Sequence[QuarantineEntry] = ()
 
 
 def score_runs(config: Config, spark: SparkSession, runs: Iterable[FinishedRun], last: str) -> ReplayResult:
     """Score the partition of each run with the version that the run before it left in production.
 
     `runs` is consumed lazily, so a registry may prune its versions meanwhile. Partitions whose labels are incomplete as
-    of the partition `last` are not scored.
+    of the partition `last` are not scored. Nor are those in the quarantine of the last run, because only later runs
+    tell a broken partition from the start of a lasting change.
     """
     assert config.lake is not None
     steps = []
@@ -46,20 +49,25 @@ def score_runs(config: Config, spark: SparkSession, runs: Iterable[FinishedRun],
     baseline = None
     with LakeTable(config, spark) as lake:
         listing = lake.list_partitions(last)
-        excluded = Quarantine(config.checks, listing).excluded
-        listing = replace(listing, partitions=tuple(p for p in listing.partitions if p.value not in excluded))
+        skipped = Quarantine(config.checks, listing).skipped
         labeled = {*select_labeled(listing, listing.partition_values, last, config.lake.label_delay)}
-        for step, production in runs:
+        labeled -= skipped
+        for step, production, quarantine in runs:
             if models and step.partition in labeled:
+                # As in production, a history lacks the partitions that are quarantined when the new one arrives.
+                sound = tuple(p for p in listing.partitions if p.value not in skipped or p.value == step.partition)
+                history = replace(listing, partitions=sound)
                 try:
-                    step = _score_partition(step, models, baseline, config.evaluation, lake, listing)
+                    step = _score_partition(step, models, baseline, config.evaluation, lake, history)
                 except DataError as e:
                     log.warning("Partition %s cannot be scored: %s", step.partition, e)
             steps.append(step)
+            skipped = Quarantine(config.checks, listing, quarantine).skipped
             if production is not None:
                 model = load(production.model_path)
                 models = [model, models[-1] if models else model]
                 baseline = production.about.get("baseline")
+    steps = [ReplayStep(s.partition, s.decision, s.seconds) if s.partition in skipped else s for s in steps]
     return ReplayResult(choose_metric(models[0], config.evaluation).name if models else "metric", tuple(steps))
 
 
