@@ -15,10 +15,9 @@ from sparkdl.config import Config
 from sparkdl.lake._monitoring.inputs import ColumnReference
 from sparkdl.lake._monitoring.outcomes import HitRate, OutcomeScorer
 from sparkdl.lake._monitoring.reading import create_reader
-from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.promotion.gate import choose_metric
 from sparkdl.lake.registry.store import Registry, Version
-from sparkdl.lake.run.runner import MANIFEST, STATISTICS
+from sparkdl.lake.run.runner import STATISTICS
 from sparkdl.lake.validation.statistics import ReferenceStatistics
 from sparkdl.nn import MAE, unwrap_loss
 from sparkdl.tasks.label_reader import LabelReader
@@ -79,7 +78,7 @@ def _describe_version(registry: Registry, version: Version, config: Config) -> V
     trained: tuple[str, ...] = ()
     if registry.files.exists(posixpath.join(version.folder, STATISTICS)):  # unless a program published the version
         statistics = ReferenceStatistics.from_json(registry.read_version_json(version, STATISTICS))
-        trained = Manifest.from_json(registry.read_version_json(version, MANIFEST)).partition_values
+        trained = registry.read_manifest(version).partition_values
     spec = get_task(model.data, model.model.loss).describe_input(model.data).spec or model.data.spec
     ranges = config.checks.ranges
     columns = {
