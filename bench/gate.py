@@ -23,12 +23,14 @@ from sparkdl._typing import Array
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.lake._adaptive.trainer import SAFETY_CONFIDENCE
 from sparkdl.lake.partitions._rows import PARTITION
+from sparkdl.lake.promotion import _uncertainty
 from sparkdl.lake.promotion.gate import NoEvidenceError, apply_holdout_rules, apply_safety_rules, collect_evidence
-from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums
+from sparkdl.lake.promotion.scores import GroupedMetricSums
 from sparkdl.train import METRICS, MetricSet
 
 __all__ = ["Candidate", "main", "measure_rejections"]
 
+BUCKETS = 20  # a fifth of a real run's, for speed
 OWN_ERROR = 0.15
 TAIL = 0.75  # standard deviation of the logarithm of a row's scale
 SIGNAL = 3.0  # standard deviation of what the models can predict
@@ -130,7 +132,9 @@ def main() -> None:
     options.add_argument("--metric", choices=["mse", "r2", "log_loss", "accuracy", "auc"], default="mse")
     options.add_argument("--policy", choices=["adaptive", "holdout"], default="adaptive")
     options.add_argument("--trials", type=int, default=200)
+    options.add_argument("--draws", type=int, default=100, help="of the bootstrap; a real run has 1,000")
     args = options.parse_args()
+    _uncertainty.DRAWS = args.draws
     print("| Candidate |", *(f"{partitions} x {rows} rows |" for partitions, rows in SIZES))
     print("|---" * (1 + len(SIZES)) + "|")
     for name, candidate in CANDIDATES.items():
