@@ -103,16 +103,18 @@ class RegistryReader:
     def read_status(self) -> RegistryStatus:
         """Return what is in production, pinned, withdrawn and quarantined."""
         status, is_complete = self._read_stored_status()
-        if is_complete or status.production is None or status.since is None:
+        production = status.production
+        since = status.since
+        if is_complete or production is None or since is None:
             return status
         # Up to release 0.4, the log had only promotions, and each version stored the quarantine.
-        entries = (QuarantineEntry(**entry) for entry in status.production.about.get("quarantine", ()))
+        entries = (QuarantineEntry(**entry) for entry in production.about.get("quarantine", ()))
         status = replace(status, quarantine=tuple(entries))
-        before = next((r["version"] for r in self._iter_log() if r["version"] != status.since.version), "")
-        if (before or "") < status.production.name:
+        before = next((record["version"] for record in self._iter_log() if record["version"] != since.version), None)
+        if before is None or before < production.name:
             return status
-        status = withdraw_later_versions(self, status, status.production, status.since.reason)
-        return replace(status, since=status.since._replace(action="rollback"))
+        status = withdraw_later_versions(self, status, production, since.reason)
+        return replace(status, since=since._replace(action="rollback"))
 
     def require_production_version(self) -> Version:
         """Return the production version, or raise ConfigError if there is none.

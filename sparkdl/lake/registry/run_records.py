@@ -54,9 +54,9 @@ def read_all_run_records(registry: RegistryReader, update_cache: bool = False) -
     return [*_read_through_cache(registry, update_cache).values()]
 
 
-def prune_run_records(registry: RegistryReader, keep: int | None) -> None:
-    """Delete all but the latest `keep` run records, or none for None. The caller must hold the registry's lock."""
-    if keep is None or len(_list_record_files(registry)) <= keep:
+def prune_run_records(registry: RegistryReader, keep: int) -> None:
+    """Delete all but the latest `keep` run records. The caller must hold the registry's lock."""
+    if len(_list_record_files(registry)) <= keep:
         return
     for name in [*_read_through_cache(registry, False)][:-keep]:
         registry.files.delete(_build_record_path(registry, name))

@@ -421,12 +421,15 @@ def maintain_registry(config: Config, registry: Registry, *, prunes: bool = True
     """Prune old versions and run records, rebuild the HTML report and sync MLflow. Failures are only logged."""
     settings = config.registry
     assert settings is not None
-    for what, action in (
-        ("prune old versions", lambda: prunes and registry.prune_versions(settings.keep)),
-        ("prune old run records", lambda: prunes and prune_run_records(registry, settings.keep_runs)),
-        ("write the HTML report", lambda: write_retraining_report(registry)),
-        ("update MLflow", lambda: settings.mlflow and sync_champion_alias(registry, settings.mlflow)),
-    ):
+    actions: dict[str, Callable[[], object]] = {}
+    if prunes:
+        actions["prune old versions"] = partial(registry.prune_versions, settings.keep)
+    if prunes and settings.keep_runs is not None:
+        actions["prune old run records"] = partial(prune_run_records, registry, settings.keep_runs)
+    actions["write the HTML report"] = partial(write_retraining_report, registry)
+    if settings.mlflow:
+        actions["update MLflow"] = partial(sync_champion_alias, registry, settings.mlflow)
+    for what, action in actions.items():
         try:
             action()
         except Exception as e:
