@@ -23,6 +23,7 @@ PACKAGE = Path(errors.__file__).parent
 API = tomllib.loads(Path(__file__).with_name("api.toml").read_text(encoding="utf-8"))
 SECTION = re.compile(r"(?m)^(Args|Attributes|Returns|Yields|Raises|Examples?|Notes?):\n((?:    .*\n|\n(?=    ))+)")
 EXCEPTIONS = {name: getattr(errors, name).exit_code for name in errors.__all__}
+WITH_UNLISTED_BASE = ("Registry",)  # classes whose inherited methods no other entry documents
 LOGGED = {"warning", "error"}
 
 
@@ -117,6 +118,8 @@ def _render_autodoc(sections: Mapping[str, Mapping[str, list[str]]]) -> Iterator
                 obj = getattr(importlib.import_module(module), name)
                 if inspect.isclass(obj) or inspect.isfunction(obj):
                     yield f".. auto{'class' if inspect.isclass(obj) else 'function'}:: {module}.{name}"
+                    if name in WITH_UNLISTED_BASE:
+                        yield "   :inherited-members:"
                 else:
                     yield f".. py:data:: {module}.{name}"
         yield "```"
