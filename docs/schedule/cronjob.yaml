@@ -24,7 +24,7 @@ spec:
           restartPolicy: Never
           containers:
             - name: nightly
-              image: registry.example.com/sparkdl:1 # the image from docs/clusters.md
+              image: registry.example.com/sparkdl:1 # the image from docs/clusters.md, with the jars for s3a://
               workingDir: /opt/sparkdl
               command: ["/bin/sh", "-c"]
               args:

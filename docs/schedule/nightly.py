@@ -40,7 +40,8 @@ def build_command(step: str, args: argparse.Namespace) -> list[str] | None:
         raise ConfigError(f"{args.conf} must have a [registry] and a [monitor] section. See docs/monitoring.md.")
     registry = Registry.at(config.registry.path, config.registry.name)
     production = registry.get_production_version()
-    is_from_tonight = production is not None and production.about["as_of"] >= args.as_of  # ISO dates sort as text
+    to_key = int if config.lake is not None and config.lake.type == "int" else str  # ISO dates sort as text
+    is_from_tonight = production is not None and to_key(production.about["as_of"]) >= to_key(args.as_of)
     if step == "monitor":
         is_first_night = is_from_tonight and len(registry.promotions()) == 1  # nothing has been scored yet
         return None if is_first_night else command

@@ -6,19 +6,18 @@ import os
 import posixpath
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
 
 from pyspark.sql import SparkSession
 
 from sparkdl.config import Config
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake._monitoring.store import FOLDER as MONITOR_FOLDER
 from sparkdl.lake.api import load_retraining_config, open_lake_and_registry, parse_partition_argument
 from sparkdl.lake.partitions.manifest import Manifest, format_partition_values
 from sparkdl.lake.registry.mlflow import delete_mirrored_versions, list_mirrored_versions, sync_champion_alias
-from sparkdl.lake.registry.run_records import RunRecord, rewrite_run_records
+from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records, rewrite_run_records
 from sparkdl.lake.registry.store import Registry
-from sparkdl.lake.report.page import write_retraining_report
+from sparkdl.lake.report.page import PAGE
 from sparkdl.lake.run._retained import find_retained_rows
 from sparkdl.lake.run._selection import RetrainingDataSource
 from sparkdl.lake.run.runner import RetrainResult, RetrainRun, maintain_registry
@@ -33,30 +32,50 @@ class Erasure:
 
     Attributes:
         partitions: The partitions that were deleted or rewritten after training.
-        versions: The registry's versions to delete, including unfinished ones.
-        mlflow_versions: Their copies in MLflow, by MLflow's numbers.
+        versions: The registry's versions to delete, including corrupt and unfinished ones.
+        mlflow_versions: The copies to delete in MLflow, by MLflow's numbers.
+        run_records: The number of run records with messages, which may quote the rows.
         as_of: The last partition that a replacement is trained on, or None if the production version stays.
+        left_out: The quarantined partitions that the replacement is not trained on.
         is_done: Whether the erasure was confirmed and is complete.
         replacement: The run that trained the replacement, if one did.
     """
 
     partitions: tuple[str, ...]
     versions: tuple[str, ...]
-    mlflow_versions: tuple[str, ...] = ()
-    as_of: str | None = None
+    mlflow_versions: tuple[str, ...]
+    run_records: int
+    as_of: str | None
+    left_out: tuple[str, ...]
     is_done: bool = False
     replacement: RetrainResult | None = None
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is nothing to delete."""
+        return not (self.versions or self.mlflow_versions or self.run_records)
+
     def __str__(self) -> str:
-        if not self.versions:
-            return "No version holds rows that the lake has lost."
-        lines = [f"Deleted or rewritten partitions: {format_partition_values(self.partitions) or 'none'}"]
-        if self.as_of is not None:
+        lines = []
+        if self.partitions:
+            lines.append(f"Deleted or rewritten partitions: {format_partition_values(self.partitions)}")
+        if self.as_of is None:
+            lines.append(
+                "The production version is not known to hold rows that the lake has lost. If it may have read them "
+                "before lake.since, or only to evaluate, pass --all (all_versions=True in Python)."
+            )
+        else:
             lines.append(f"Train from scratch as of {self.as_of} and promote the result, even if it is worse.")
-        lines.append(f"Delete versions {', '.join(self.versions)}.")
+        if self.left_out:
+            lines.append(f"Leave out {', '.join(self.left_out)}, unless you first run `sparkdl registry accept`.")
+        if self.versions:
+            lines.append(f"Delete versions {', '.join(self.versions)}.")
         if self.mlflow_versions:
             lines.append(f"Delete MLflow's versions {', '.join(self.mlflow_versions)}, with their files and runs.")
-        lines.append("Delete the checkpoints, the monitor's cache, and the messages in the affected run records.")
+        if not self.is_empty:
+            lines.append(
+                f"Delete the checkpoints, the monitor's cache, and the messages in {self.run_records} run records."
+            )
         return "\n".join(lines)
 
 
@@ -86,7 +105,8 @@ def erase(
         The list of what is deleted, and whether it has been.
 
     Raises:
-        ConfigError: If the configuration is invalid, no version is in production, or a run holds the registry's lock.
+        ConfigError: If the configuration is invalid, no version is in production, a run holds the registry's lock, or
+            the registry has changed since the list was made.
         DataError: If the replacement cannot be trained on the remaining rows. Nothing is deleted.
         TrainingError: If training fails. Nothing is deleted.
     """
@@ -107,58 +127,76 @@ def erase_lost_rows(
     all_versions: bool,
 ) -> Erasure:
     """Plan an erasure and, once it is confirmed, carry it out. See `erase` for the arguments."""
-    assert config.lake is not None
     assert config.registry is not None
-    registry.require_production_version()  # before the lock creates a folder
+    uri = config.registry.mlflow
+    plan = _plan_erasure(config, registry, lake, as_of, all_versions)
+    # The lock comes after the question, which must not block the scheduled runs.
+    if plan.is_empty or not (confirm(plan) if callable(confirm) else confirm):
+        return plan
     with registry.lock() as lock:
-        production = registry.require_production_version()
-        to_key = Manifest("", config.lake.type).to_sort_key
-        cutoffs = {version.name: version.about["as_of"] for version in registry.versions() if "as_of" in version.about}
-        retained = find_retained_rows(registry, lake, lake.list_partitions(max(cutoffs.values(), key=to_key)))
-        holders = {*(cutoffs if all_versions else retained.versions)}
-
-        def is_affected(cutoff: str) -> bool:
-            """Return whether a run with this cutoff may have read a lost row."""
-            return all_versions or any(to_key(cutoff) >= to_key(value) for value in retained.partitions[:1])
-
-        uri = config.registry.mlflow
-        # MLflow also keeps the versions that the registry has pruned.
-        mirrored = list_mirrored_versions(registry, uri) if uri else []
-        copies = [m.number for m in mirrored if m.name in holders or (m.name not in cutoffs and is_affected(m.as_of))]
-        plan = Erasure(
-            tuple(retained.partitions),
-            tuple(sorted({*holders, *registry.list_unfinished_versions()})),
-            tuple(copies),
-            (as_of or cutoffs[production.name]) if production.name in holders else None,
-        )
-        if not plan.versions or not (confirm(plan) if callable(confirm) else confirm):
-            return plan
+        if _plan_erasure(config, registry, lake, as_of, all_versions) != plan:
+            raise ConfigError(
+                f"Nothing was deleted, because {registry.root} has changed meanwhile. Repeat the erasure."
+            )
         try:
             if plan.as_of is not None:
                 result = RetrainRun(config, registry, lake, plan.as_of, False, True).replace_production(lock, reason)
                 if result.decision != "promoted":
                     raise DataError(f"Nothing was deleted, because there is no replacement: {result.record['reason']}")
                 plan = replace(plan, replacement=result)
-            # The versions go last. After a crash, they show the next call that there is something left to erase.
+            # What shows that there is something to erase goes last, so that a call after a crash finds it.
             delete_checkpoints(registry)
             registry.files.delete(posixpath.join(registry.root, MONITOR_FOLDER))
-            new = None if plan.replacement is None else plan.replacement.record["version"]
-            rewrite_run_records(registry, partial(_remove_messages, is_affected, new))
-            write_retraining_report(registry)
             if uri:
                 sync_champion_alias(registry, uri)
                 delete_mirrored_versions(registry, uri, plan.mlflow_versions)
-            registry.erase_versions(plan.versions, reason)
+            registry.files.delete(posixpath.join(registry.root, PAGE))
+            rewrite_run_records(registry, _remove_messages)
+            if plan.versions:
+                registry.erase_versions(plan.versions, reason)
         finally:
             maintain_registry(config, registry, prunes=False)
     return replace(plan, is_done=True)
 
 
-def _remove_messages(is_affected: Callable[[str], bool], replacement: str | None, record: RunRecord) -> RunRecord:
+def _plan_erasure(
+    config: Config, registry: Registry, lake: RetrainingDataSource, as_of: str | None, all_versions: bool
+) -> Erasure:
+    assert config.lake is not None
+    assert config.registry is not None
+    production = registry.require_production_version()
+    if "as_of" not in production.about:
+        raise ConfigError(f"Only retrained versions can be erased, but a program published version {production.name}.")
+    to_key = Manifest("", config.lake.type).to_sort_key
+    versions = registry.versions()
+    listing = lake.list_partitions(max((v.about["as_of"] for v in versions if "as_of" in v.about), key=to_key))
+    retained = find_retained_rows(registry, lake, listing)
+    stored = {version.name for version in versions}
+    holders = stored if all_versions else {*retained.versions}
+    # The run records remember losses whose versions have been pruned since. MLflow still has their copies.
+    records = read_all_run_records(registry)
+    noticed = (value for record in records for value in record.get("retained", {}).get("partitions", ()))
+    partitions = sorted({*retained.partitions, *noticed}, key=to_key)
+    copies = []
+    for copy in list_mirrored_versions(registry, config.registry.mlflow) if config.registry.mlflow else ():
+        may_hold = all_versions or bool(partitions and to_key(copy.as_of) >= to_key(partitions[0]))
+        if copy.name in holders or (copy.name not in stored and may_hold):
+            copies.append(copy.number)
+    cutoff = (as_of or production.about["as_of"]) if production.name in holders else None
+    quarantined = sorted({entry.partition for entry in registry.read_status().quarantine}, key=to_key)
+    return Erasure(
+        tuple(partitions),
+        tuple(sorted({*holders, *registry.list_unreadable_versions()})),
+        tuple(copies),
+        sum(_remove_messages(record) != record for record in records),
+        cutoff,
+        tuple(value for value in quarantined if cutoff is not None and to_key(value) <= to_key(cutoff)),
+    )
+
+
+def _remove_messages(record: RunRecord) -> RunRecord:
     """Remove the texts of a run record that may quote the data, such as unseen categories and the names of slices."""
     record = {key: value for key, value in record.items() if key != "retained"}
-    if not is_affected(record["as_of"]) or (replacement is not None and record.get("version") == replacement):
-        return record
     if record["decision"] != "promoted":
         record["reason"] = REMOVED
     if "checks" in record:

@@ -22,7 +22,7 @@ Loader = Callable[[], tuple[str, TrainedModel]]  # returns the same object until
 
 
 class Standing(NamedTuple):
-    """The registry's production version, whether it is pinned, and whether a given version was withdrawn or deleted."""
+    """The registry's production version, whether it is pinned, and whether a given version was withdrawn or erased."""
 
     production: str | None = None
     is_pinned: bool = False

@@ -55,6 +55,16 @@ class TracedLake(CheckedTables):
     def delete_person(self, day):
         self.write(day, self[day].filter(pc.starts_with(self[day]["tag"], "shop")))
 
+    def append(self, day):
+        earlier = self[day]
+        self.write(day)
+        self.write(day, pa.concat_tables([earlier, self[day]]))
+
+    def rescale_labels(self, day):
+        """Write new rows whose fault only a model can find."""
+        self.write(day)
+        self.write(day, self[day].set_column(2, "y", pc.multiply(self[day]["y"], 1000.0)))
+
     def compact(self, day):
         self.write(day, self[day][::-1])
 
@@ -75,7 +85,8 @@ class TracedLake(CheckedTables):
 
     def _hash(self, partition):
         hashes = sorted(zlib.crc32(repr(row).encode()) for row in self[int(partition.value)].to_pylist())
-        return partition._replace(fingerprint=f"all:{sum(hashes)}", sketch=" ".join(map(str, hashes[:8])))
+        sketch = {*hashes[:8], *(each for each in map(int, partition.sketch.split()) if each in hashes)}
+        return partition._replace(fingerprint=f"all:{sum(hashes)}", sketch=" ".join(map(str, sketch)))
 
 
 class TracedJob(Nights):

@@ -158,7 +158,7 @@ def test_a_rollback_holds_until_the_rows_are_replaced(tmp_path):
     registry.rollback()
     write_day(tmp_path, 2, day(2)[::-1])
     write_day(tmp_path, 3, day(3)[10:])
-    write_day(tmp_path, 4, day(14)[:10], "late")
+    write_day(tmp_path, 4, pa.concat_tables(map(day, range(20, 120))), "late")
     write_day(tmp_path, 5, day(15))
     assert retrain(config, "7").record["window"]["plan"].startswith("train on 2 partitions (5 to 6)")
     assert [entry.partition for entry in registry.read_status().quarantine] == ["2", "3", "4"]

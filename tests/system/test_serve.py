@@ -530,7 +530,7 @@ def test_the_log_takes_the_key_of_a_promoted_version(models, tmp_path):
     assert pq.read_table(tmp_path / "log")["id"].to_pylist() == ["7"]
 
 
-def test_a_withdrawn_or_deleted_version_is_not_held(models, tmp_path):
+def test_a_withdrawn_or_erased_version_is_not_held_but_a_pruned_one_is(models, tmp_path):
     narrow = sparkdl.fit(CASE.make_rows(200, 0), "tabular", sparkdl.DataSpec(["x"], "y"), training={"epochs": 1})
     registry = Registry.at(tmp_path, "m")
     damaged, wide, bad, erased, retrained = (
@@ -555,6 +555,10 @@ def test_a_withdrawn_or_deleted_version_is_not_held(models, tmp_path):
         registry.promote(retrained.name, erased.name, "")
         wait_until(lambda: call(port, path="/health")[1]["held"])
         shutil.rmtree(erased.folder)
+        registry.pin("to see that the server has checked the registry")
+        wait_until(lambda: call(port, path="/health")[1]["pinned"])
+        wait_for(200, erased)
+        registry.erase_versions([erased.name], "a request")
         wait_for(400, retrained)
         registry.rollback(damaged.name)
         wait_for(503, retrained)

@@ -42,12 +42,12 @@ def run(args: argparse.Namespace) -> int:
         return not args.dry_run
 
     result = erase(config, confirm=confirm, reason=args.reason, as_of=args.as_of, all_versions=args.all, spark=spark)
-    if not result.versions:
+    if result.is_empty:
         print(result)
     if result.replacement is not None:
         print(result.replacement)
     if result.is_done:
-        print(f"deleted versions {', '.join(result.versions)}. Stored predictions and request logs are unchanged.")
+        print("The erasure is complete. Stored predictions and request logs are unchanged.")
     return 0
 
 

@@ -200,19 +200,10 @@ def _read_standing(registry: Registry, version: str) -> tuple[Standing, Mapping[
     from sparkdl.serve.follower import Standing
 
     status = registry.read_status()
-    if status.production is None:  # the registry may only be unmounted, so a missing version proves nothing
-        return Standing(None, False, version in status.withdrawn), {}
-    is_withdrawn = status.production.name != version and (version in status.withdrawn or not _exists(registry, version))
-    standing = Standing(status.production.name, status.pin is not None, is_withdrawn)
-    return standing, status.production.about.get("config", {})
-
-
-def _exists(registry: Registry, version: str) -> bool:
-    try:
-        registry.version(version)
-    except ConfigError:
-        return False
-    return True
+    production = status.production
+    name = None if production is None else production.name
+    standing = Standing(name, status.pin is not None, version in status.withdrawn)
+    return standing, {} if production is None else production.about.get("config", {})
 
 
 def _list_log_columns(settings: Mapping[str, Any]) -> Sequence[str]:

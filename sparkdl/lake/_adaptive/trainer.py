@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.api import TrainedModel, load
+from sparkdl.api import TrainedModel
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
@@ -28,7 +28,7 @@ from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run._policy import is_given
 from sparkdl.lake.run._selection import RetrainingDataSource, Selection
 from sparkdl.lake.run.phases import PhaseTimer
-from sparkdl.lake.run.warm_start import fit_unless_interrupted, plan_checkpoints, update_target_statistics
+from sparkdl.lake.run.warm_start import fit_unless_interrupted, load_version, plan_checkpoints, update_target_statistics
 from sparkdl.lake.validation._surprises import find_surprises
 from sparkdl.storage.files import Files
 from sparkdl.train import FitSpec, Progress
@@ -241,7 +241,7 @@ class AdaptiveTrainer:
         then = state if version == self._parent else read_state(self._registry.files, version)
         if then is None or then.networks is None:
             return state.scores
-        model = self.start if version == self._parent else load(version.model_path)
+        model = self.start if version == self._parent else load_version(self._config, version)
         assert model is not None
         metric = choose_metric(model, self._config.evaluation)
         return update_scores(state.scores, model, then.networks, rows.samples[0], arrived, metric)

@@ -10,7 +10,7 @@ import math
 import sys
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from operator import attrgetter
@@ -82,8 +82,13 @@ def assess(
     versions: Mapping[str, VersionFacts],
     config: Config,
     to_sort_key: Callable[[str], Any],
+    *,
+    skipped: Collection[str] = (),
 ) -> list[Observation]:
-    """Compare each measurement with the earlier ones of its slice. `before` holds those of the lake's own inputs."""
+    """Compare each measurement with the earlier ones of its slice. `before` holds those of the lake's own inputs.
+
+    No version learns the `skipped` partitions, so they never define what is usual.
+    """
     histories = defaultdict[str, list[_Entry]](list)
     for m in before:
         insort(histories[m.slice], _Entry(m, to_sort_key(m.partition)), key=ORDER)
@@ -96,7 +101,8 @@ def assess(
         until = facts.trained_until
         learned = 0 if until is None else bisect_right(history, to_sort_key(until), key=ORDER)
         observations.append(_Assessment(now, history[:learned], history[learned:], facts, config).observe(overall))
-        insort(histories[m.slice], now, key=ORDER)
+        if m.partition not in skipped:
+            insort(histories[m.slice], now, key=ORDER)
         if not m.slice:  # which comes before the slices
             overall = now.alerted
     return observations

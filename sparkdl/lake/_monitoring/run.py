@@ -170,7 +170,8 @@ class MonitorRun:
             value for value, (_, labels) in state.digests.items() if not self._skipped.isdisjoint(labels or [value])
         }
         measurements = [m.without_labels() if m.partition in tainted else m for m in past]
-        observations = assess(state.before, measurements, state.versions, self._config, self._to_key)
+        skipped = self._skipped
+        observations = assess(state.before, measurements, state.versions, self._config, self._to_key, skipped=skipped)
         if not observations:
             raise DataError(f"{source} has no rows up to {self._as_of}. Score a partition first.")
         latest = [m for m in measurements if m.partition == observations[-1].partition and not m.slice]

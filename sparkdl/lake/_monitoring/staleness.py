@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from statistics import median_high
 from typing import Any
 
@@ -29,7 +29,7 @@ COMPACT_TIME = re.compile(r"((?:19|20)\d\d)-?(\d\d)(?:-?(\d\d)[-T_ ]?(\d\d)?)?")
 
 
 class Timeline:
-    """Counts the lake's partitions, and beyond its ends those that its usual spacing leads to expect.
+    """Counts the lake's partitions, and beyond its ends and in long gaps those that its usual spacing leads to expect.
 
     Attributes:
         as_of: The end of the listing.
@@ -47,6 +47,8 @@ class Timeline:
             points: list[Any] = times if self._has_times else [*map(int, self._values[-RECENT - 1 :])]
             self._spacing = median_high([b - a for a, b in pairwise(points) if b > a] or [self._spacing])
         self.week = math.ceil(RETRAINING_DAYS * DAY / self._spacing) if self._has_times else RETRAINING_DAYS
+        steps = (self._count_steps(*pair) for pair in pairwise(map(_parse_time, self._values)))
+        self._positions = [*accumulate(steps, initial=1)]
 
     def select_past(self, values: Iterable[str]) -> list[str]:
         """Sort the distinct values up to `as_of`. Those from before a change of `lake.type` are left out."""
@@ -62,10 +64,15 @@ class Timeline:
         return self._locate(self.as_of) - self._locate(value)
 
     def find_usual_interval(self, values: Sequence[str]) -> int:
-        """Return the longest recent interval between sorted values. One outage among several intervals is ignored."""
+        """Return the longest interval between sorted values that still recurs, unlike an outage or a backfill."""
         positions = map(self._locate, values[-RECENT - 1 :])
-        longest = sorted(b - a for a, b in pairwise(positions))[-2:]
-        return max(1, min(longest, default=1))
+        intervals = [b - a for a, b in pairwise(positions)]
+        while len(intervals) > 2:
+            first, second = sorted(sorted(range(len(intervals)), key=intervals.__getitem__)[-2:])
+            if len(intervals) - 1 - second <= 2 * (second - first):
+                return max(1, min(intervals[first], intervals[second]))
+            intervals = intervals[second + 1 :]
+        return max(1, min(intervals, default=1))
 
     def describe_end(self) -> str:
         """Return a sentence, with a leading space, if the lake itself is behind."""
@@ -76,7 +83,7 @@ class Timeline:
         to_key = self._listing.to_sort_key
         count = bisect_right(self._values, to_key(value), key=to_key)
         if 0 < count < len(self._values):
-            return count
+            return self._positions[count - 1]
         end = self._values[-1 if count else 0]
         time = _parse_time(value) if self._has_times else None
         if time is not None and (end_time := _parse_time(end)) is not None:
@@ -85,7 +92,13 @@ class Timeline:
             steps = (int(value) - int(end)) // self._spacing
         else:  # other strings have no distance
             steps = (value > end) - (value < end)
-        return int(max(count, 1) + steps)
+        return int(self._positions[max(count, 1) - 1] + steps)
+
+    def _count_steps(self, earlier: datetime | None, later: datetime | None) -> int:
+        """Return the distance of two neighbors in the lake: 1, unless partitions are missing for over a week."""
+        if not self._has_times or earlier is None or later is None or later - earlier <= RETRAINING_DAYS * DAY:
+            return 1
+        return max(1, round((later - earlier) / self._spacing))
 
 
 def check_predictions(timeline: Timeline, scored: Iterable[str], limit: int | None) -> str | None:

@@ -37,6 +37,7 @@ __all__ = ["LakeTable", "TrainingWindowData"]
 log = logging.getLogger(__name__)
 
 SKETCH_ROWS = 8
+SKETCH_RANGE = 1 << 40  # of the stored part of a row's hash
 
 
 @dataclass(frozen=True)
@@ -164,7 +165,8 @@ class LakeTable:
         )
 
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: TrainingWindowData) -> Manifest:
-        contents = self._hash_partitions(rows.unsampled)
+        sought = [int(text, 16) for p in manifest.partitions for text in p.sketch.split()]
+        contents = self._hash_partitions(rows.unsampled, sought)
         counts = Counter({value: content.rows for value, content in contents.items()})
         values = {*window.train, *window.holdout}
         expected = {p.value: p.rows for p in manifest.partitions if p.value in values}
@@ -251,26 +253,29 @@ class LakeTable:
         df = self._source.read(manifest, values, columns=self._columns)
         return df.select(*(quote_column(name) for name in self._columns if name in df.columns))
 
-    def _hash_partitions(self, df: DataFrame) -> dict[str, _Content]:
+    def _hash_partitions(self, df: DataFrame, sought: Collection[int] = ()) -> dict[str, _Content]:
         """Count and hash the rows of each partition. The hashes do not depend on row order or file layout.
 
-        The sketch is the lowest row hash in each of a few buckets: a one-permutation MinHash.
+        The sketch is the lowest row hash in each of a few buckets, and those of the `sought` ones that occur.
         """
         partition = F.trim(quote_column(self._lake.partition).cast("string"))
         hashed = df.select(partition.alias("partition"), content_hash(df, self._hashed_columns).alias("hash"))
         buckets = hashed.groupBy("partition", F.pmod("hash", F.lit(SKETCH_ROWS)))
+        short = F.pmod("hash", F.lit(SKETCH_RANGE))
+        found = F.collect_set(F.when(short.isin(*sought), short)) if sought else F.lit(None).cast("array<long>")
         try:
-            sums = buckets.agg(F.count("*"), F.sum(F.col("hash").cast("decimal(38,0)")), F.min("hash")).collect()
+            sums = buckets.agg(F.count("*"), F.sum(F.col("hash").cast("decimal(38,0)")), F.min("hash"), found).collect()
         except SPARK_ERRORS as e:
             raise convert_ingest_error(e) from e
-        by_partition = defaultdict[str, list[tuple[int, ...]]](list)
-        for value, _, *numbers in sums:
-            by_partition[normalize_partition_value(str(value), self._lake.type)].append(tuple(map(int, numbers)))
+        by_partition = defaultdict[str, list[Any]](list)
+        for value, _, *results in sums:
+            by_partition[normalize_partition_value(str(value), self._lake.type)].append(results)
         contents = {}
         for value, parts in by_partition.items():
-            counts, totals, lowest = zip(*parts, strict=True)
-            sketch = " ".join(sorted(f"{row_hash % (1 << 28):07x}" for row_hash in lowest))
-            contents[value] = _Content(sum(counts), f"{self._fingerprint_prefix}{sum(counts)}:{sum(totals)}", sketch)
+            counts, totals, lowest, kept = zip(*parts, strict=True)
+            hashes = {row_hash % SKETCH_RANGE for row_hash in lowest}.union(*filter(None, kept))
+            fingerprint = f"{self._fingerprint_prefix}{sum(counts)}:{sum(map(int, totals))}"
+            contents[value] = _Content(sum(counts), fingerprint, " ".join(f"{each:x}" for each in sorted(hashes)))
         return contents
 
     def _try_hash_partition_contents(self, manifest: Manifest, values: Collection[str]) -> dict[str, str]:

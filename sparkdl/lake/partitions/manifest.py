@@ -30,7 +30,7 @@ class Partition(NamedTuple):
         rows: Number of rows, or None if unknown.
         gone: Whether the partition was deleted from the lake after it was trained on.
         fingerprint: Hash of the model's columns in all rows, which compaction does not change, or "" if unknown.
-        sketch: Hashes of a few rows, separated by blanks. Two states of a partition that share many rows share a hash.
+        sketch: Hashes of a few rows, separated by blanks. A row stays in the sample when other rows are deleted.
         is_outdated: Whether the model was also trained on an earlier state, whose rows may have gone or been corrected.
     """
 

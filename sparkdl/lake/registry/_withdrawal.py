@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Protocol
 
 from sparkdl.errors import ModelFormatError
-from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.status import Promotion, QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.version import Version
@@ -32,7 +33,7 @@ def withdraw_later_versions(registry: History, status: RegistryStatus, target: V
         status,
         withdrawn={**status.withdrawn, **dict.fromkeys(sorted(names), reason)},
         quarantine=(*(entry for entry in status.quarantine if entry.partition not in held), *held.values()),
-        accepted=tuple(value for value in status.accepted if value not in held),
+        accepted={value: digest for value, digest in status.accepted.items() if value not in held},
     )
 
 
@@ -65,7 +66,9 @@ def _list_learned_partitions(
         if trained is None or restored is None:
             continue
         changes = trained.diff(restored)
-        learned = {*changes.new, *changes.changed}
+        before = {p.value: p for p in restored.partitions}
+        changed = (p for p in trained.partitions if p.value in changes.changed)
+        learned = {*changes.new, *(p.value for p in changed if not _has_only_lost_rows(before[p.value], p))}
         listed = version.about["config"].get("checks", {}).get("accept", ())
         accepted = {normalize_partition_value(str(value), trained.type) for value in listed}
         for p in (p for p in trained.partitions if p.value in learned):
@@ -78,6 +81,18 @@ def _list_learned_partitions(
                 was_accepted=first.was_accepted or p.value in accepted,
             )
     return held
+
+
+def _has_only_lost_rows(before: Partition, after: Partition) -> bool:
+    """Return whether a partition has shrunk, and its sketch has changed no more than a deletion explains.
+
+    Such a partition has nothing that the restored version has not learned, and an erasure must be able to train on it.
+    """
+    if not before.rows or not after.rows or after.rows >= before.rows or not before.sketch or not after.sketch:
+        return False
+    hashes = {*after.sketch.split()}
+    lost_share = 1 - after.rows / before.rows
+    return len(hashes - {*before.sketch.split()}) <= min(math.ceil(2 * lost_share * len(hashes)), len(hashes) - 1)
 
 
 def _try_read_manifest(registry: History, version: Version) -> Manifest | None:

@@ -65,10 +65,10 @@ def prune_run_records(registry: RegistryReader, keep: int) -> None:
 
 def rewrite_run_records(registry: RegistryReader, change: Callable[[RunRecord], RunRecord]) -> None:
     """Replace each run record with the result of `change`. The caller must hold the registry's lock."""
+    registry.files.delete(posixpath.join(registry.root, CACHE))
     for name, record in _read_records(registry, _list_record_files(registry)).items():
         if (changed := change(record)) != record:
             registry.files.write_bytes(_build_record_path(registry, name), encode_checksummed_json(changed))
-    registry.files.delete(posixpath.join(registry.root, CACHE))
 
 
 def _read_through_cache(registry: RegistryReader, update_cache: bool) -> dict[str, RunRecord]:

@@ -80,9 +80,10 @@ class RegistryStatus:
         production: The production version, or None.
         since: The decision that put it into production.
         pin: The decision that pinned production, or None. Retraining runs do not replace a pinned version.
-        withdrawn: The reason for each version that a rollback has taken out of production.
+        withdrawn: The reason for each version that a rollback has taken out of production, or an erasure has deleted.
         quarantine: The partitions that the data checks found broken, or that a withdrawn version learned.
-        accepted: Partitions that a person has released from the quarantine.
+        accepted: The digest of each partition that a person has released from the quarantine. The data checks apply
+            again once it is rewritten.
     """
 
     production: Version | None = None
@@ -90,7 +91,7 @@ class RegistryStatus:
     pin: LogEntry | None = None
     withdrawn: Mapping[str, str] = field(default_factory=dict)
     quarantine: tuple[QuarantineEntry, ...] = ()
-    accepted: tuple[str, ...] = ()
+    accepted: Mapping[str, str] = field(default_factory=dict)
 
     def list_held_partitions(self, trained: Manifest) -> list[str]:
         """List the partitions that a rollback holds and that a version has learned with the same rows.
@@ -121,5 +122,5 @@ class RegistryStatus:
             data["pin"] and LogEntry(*data["pin"]),
             data["withdrawn"],
             tuple(QuarantineEntry(**entry) for entry in data["quarantine"]),
-            tuple(data["accepted"]),
+            data["accepted"],
         )

@@ -16,6 +16,7 @@ from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import ConfigError
 from sparkdl.lake.registry._withdrawal import reinstate_version, withdraw_later_versions
 from sparkdl.lake.registry.reader import FORMAT_VERSION, VERSION, RegistryReader
+from sparkdl.lake.registry.run_records import FOLDER as RUNS_FOLDER
 from sparkdl.lake.registry.status import PROMOTING_ACTIONS, LogEntry, Promotion, QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.version import Version
 from sparkdl.storage.files import list_folder
@@ -210,7 +211,8 @@ class Registry(RegistryReader):
                     f"of {self.root} has: {', '.join(listed) or 'no partition'}."
                 )
             kept = tuple(entry for entry in status.quarantine if entry.partition not in values)
-            return replace(status, quarantine=kept, accepted=tuple(dict.fromkeys([*status.accepted, *values])))
+            accepted = {entry.partition: entry.digest for entry in status.quarantine if entry.partition in values}
+            return replace(status, quarantine=kept, accepted={**status.accepted, **accepted})
 
         self._record("accept", f"{', '.join(values)}: {reason}", release)
         self._update_report()
@@ -227,7 +229,8 @@ class Registry(RegistryReader):
 
         def merge(status: RegistryStatus) -> RegistryStatus:
             kept = [entry for entry in status.quarantine if entry not in removed]
-            decided = {*status.accepted, *(entry.partition for entry in kept)}
+            decided = {entry.partition for entry in kept}
+            decided |= {entry.partition for entry in added if status.accepted.get(entry.partition) == entry.digest}
             return replace(status, quarantine=(*kept, *(entry for entry in added if entry.partition not in decided)))
 
         released = {entry.partition for entry in removed} - {entry.partition for entry in added}
@@ -261,16 +264,16 @@ class Registry(RegistryReader):
                 self._delete_version(name)
         return deleted
 
-    def list_unfinished_versions(self) -> list[str]:
-        """List the versions that a crash has left with some of their files.
+    def list_unreadable_versions(self) -> list[str]:
+        """List the versions that are corrupt, or that a crash has left with some of their files.
 
         :meta private:
         """
-        names = (name for name, is_committed in self._list_version_folders().items() if not is_committed)
+        names = sorted(self._list_version_folders().keys() - {version.name for version in self.versions()})
         return [name for name in names if {*list_folder(self.files, self._join_to_root("versions", name))} - {BEGUN}]
 
     def erase_versions(self, names: Collection[str], reason: str) -> None:
-        """Delete versions, but keep their numbers reserved. The caller must hold `lock()`.
+        """Delete and withdraw versions, but keep their numbers reserved. The caller must hold `lock()`.
 
         :meta private:
         """
@@ -284,7 +287,7 @@ class Registry(RegistryReader):
                 self.files.delete(posixpath.join(folder, VERSION))
                 for entry in {*list_folder(self.files, folder)} - {BEGUN}:
                     self.files.delete(posixpath.join(folder, entry))
-            return status
+            return replace(status, withdrawn={**dict.fromkeys(names, "deleted by an erasure"), **status.withdrawn})
 
         self._record("delete", f"versions {', '.join(names)}: {reason}", delete)
 
@@ -312,11 +315,11 @@ class Registry(RegistryReader):
         return target
 
     def _update_report(self) -> None:
-        """Rewrite the HTML report, if retraining has written one. The decision stands even if this fails."""
-        from sparkdl.lake.report.page import PAGE, write_retraining_report  # servers and scoring jobs never need it
+        """Rewrite the HTML report, if retraining has run. The decision stands even if this fails."""
+        from sparkdl.lake.report.page import write_retraining_report  # servers and scoring jobs never need it
 
         try:
-            if self.files.exists(self._join_to_root(PAGE)):
+            if self.files.exists(self._join_to_root(RUNS_FOLDER)):
                 write_retraining_report(self, update_caches=False)
         except Exception as e:
             log.warning("Could not write the HTML report: %s", redact_text(str(e)))

@@ -30,6 +30,7 @@ def find_retained_rows(registry: Registry, lake: RetrainingDataSource, listing: 
     """Compare what the registry's versions have learned with the lake's `listing`."""
     partitions = set[str]()
     holders = list[str]()
+    unknown = list[str]()
     clean = set[str | None]()
     for version in reversed(registry.versions()):
         # A version has learned all that its parent has, so one manifest usually clears the whole lineage.
@@ -37,6 +38,7 @@ def find_retained_rows(registry: Registry, lake: RetrainingDataSource, listing: 
             try:
                 trained = registry.read_manifest(version)
             except ModelFormatError:  # damaged, or not published by a retraining run
+                unknown.append(version.name)
                 continue
             if trained.type != listing.type:  # trained on another lake
                 continue
@@ -45,4 +47,5 @@ def find_retained_rows(registry: Registry, lake: RetrainingDataSource, listing: 
                 holders.append(version.name)
                 continue
         clean.add(version.parent)
-    return RetainedRows(sorted(partitions, key=listing.to_sort_key), sorted(holders))
+    # Once rows are lost, a version whose training data is unknown may hold them too.
+    return RetainedRows(sorted(partitions, key=listing.to_sort_key), sorted([*holders, *unknown]) if holders else [])

@@ -62,7 +62,8 @@ class RetrainingDataSource(Protocol):
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: Any) -> Manifest:
         """Check that each table partition has as many rows as the partition listing `manifest` records.
 
-        Return the listing with hashes of the partitions' contents added. Raise DataError if a count differs.
+        Return the listing with hashes of the partitions' contents added. A partition's new sketch includes the
+        rows of its given one that it still has. Raise DataError if a count differs.
         """
 
     def read_training_window(self, manifest: Manifest, window: TrainingWindow, *, info: DataInfo | None = None) -> Any:
@@ -128,6 +129,7 @@ class Ancestry:
         status: The registry's status at the start of the run.
         lasting: The partitions of a lasting change that the previous run has learned.
         repeated: The withdrawn versions whose run is repeated with `force`.
+        oldest: For a version that replaces another, the first partition to learn, instead of `window.first`.
     """
 
     manifest: Manifest | None
@@ -137,6 +139,7 @@ class Ancestry:
     status: RegistryStatus
     lasting: tuple[str, ...]
     repeated: tuple[str, ...]
+    oldest: str | None
 
 
 @dataclass(frozen=True)
@@ -196,12 +199,17 @@ class DataSelector:
     def _plan(self, listing: Manifest, known: Manifest | None, quarantine: Quarantine) -> TrainingWindow:
         config = self.config
         assert config.lake is not None
-        options: dict[str, Any] = {"label_delay": config.lake.label_delay, "skipped": quarantine.skipped}
+        window = config.window
+        skipped = quarantine.skipped
+        if window.first and (oldest := self.ancestry.oldest) is not None:
+            window = replace(window, first=0)
+            skipped |= {v for v in listing.partition_values if listing.to_sort_key(v) < listing.to_sort_key(oldest)}
+        options: dict[str, Any] = {"label_delay": config.lake.label_delay, "skipped": skipped}
         try:
             if self.policy == "adaptive":
-                return plan_adaptive_window(config.window.first, listing, known, **options)
+                return plan_adaptive_window(window.first, listing, known, **options)
             production = self.ancestry.production_manifest
-            return plan_training_window(config.window, config.evaluation, listing, known, production, **options)
+            return plan_training_window(window, config.evaluation, listing, known, production, **options)
         except DataError as e:
             if "window" not in self.record:  # nothing has been read
                 raise DataError(" ".join([str(e), *map(_capitalize, quarantine.list_warnings())])) from None
@@ -213,7 +221,7 @@ class DataSelector:
     ) -> Selection:
         rows = self.lake.read_training_window(listing, window, info=self.ancestry.info)
         self.phases.begin("check", "checking the new rows")
-        listing = self.lake.verify_row_counts(listing, window, rows)
+        listing = self.lake.verify_row_counts(quarantine.add_sought_rows(listing), window, rows)
         report = self.lake.check_data_quality(rows, window, self.ancestry.statistics)
         warnings = [*window.partition_warnings, *report.warnings]
         if known is not None and known.kind != listing.kind:

@@ -17,7 +17,7 @@ import pyspark
 
 import sparkdl
 from sparkdl._stopping import get_stop_request
-from sparkdl.api import TrainedModel, load
+from sparkdl.api import TrainedModel
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import Cancelled, DataError, TrainingError
@@ -44,7 +44,7 @@ from sparkdl.lake.run._selection import (
     Selection,
 )
 from sparkdl.lake.run.phases import PhaseTimer
-from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, train_candidate
+from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, load_version, train_candidate
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 
@@ -66,7 +66,7 @@ class RetrainResult:
         path: Where this run stored the record, or None for dry and repeated runs.
         repeated: Whether an earlier run had already completed, so that nothing was trained.
         serving: For a repeated run, the name of the current production version.
-        is_withdrawn: For a repeated run, whether a rollback has withdrawn its version.
+        is_withdrawn: For a repeated run, whether a rollback keeps out partitions that its version has learned.
     """
 
     record: RunRecord
@@ -116,6 +116,7 @@ class RetrainRun:
         self.phases = PhaseTimer()
         self._settings = redact(to_dict(config))  # also registers the secrets, so that error messages mask them
         self._status = RegistryStatus()  # at the start of the run
+        self._oldest: str | None = None  # see `Ancestry.oldest`
         self._models: dict[str, TrainedModel] = {}
 
     def run(self) -> RetrainResult:
@@ -137,6 +138,7 @@ class RetrainRun:
         """
         with self.phases:
             self._status = self.registry.read_status()
+            self._oldest = self.registry.read_manifest(self.registry.require_production_version()).partition_values[0]
             return self._train_and_decide(lock, erasure=reason)
 
     def _train_and_decide(self, lock: Lock, erasure: str | None = None) -> RetrainResult:
@@ -171,7 +173,7 @@ class RetrainRun:
         if done:
             current = self._status.production
             serving = None if current is None else current.name
-            is_withdrawn = done[-1]["version"] in self._status.withdrawn
+            is_withdrawn = any(entry.version == done[-1]["version"] for entry in self._status.quarantine)
             record = {key: value for key, value in done[-1].items() if key != "retained"}
             if self.from_scratch:  # the user may expect it to remove rows that were deleted since
                 record |= self._describe_retained_rows(self.lake.list_partitions(self.as_of))
@@ -230,6 +232,7 @@ class RetrainRun:
             self._status,
             tuple(about.get("lasting", ())),
             self._list_repeated_withdrawn_versions(),
+            self._oldest,
         )
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
         listing = self.lake.list_partitions(self.as_of)
@@ -406,7 +409,7 @@ class RetrainRun:
 
     def _load_model(self, version: Version) -> TrainedModel:
         if version.name not in self._models:
-            self._models[version.name] = load(version.model_path)
+            self._models[version.name] = load_version(self.config, version)
         return self._models[version.name]
 
     def _read_manifest(self, version: Version | None) -> Manifest | None:

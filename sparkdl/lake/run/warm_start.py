@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._stopping import get_stop_request
-from sparkdl.api import TrainedModel
+from sparkdl.api import TrainedModel, load
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.api.training.resume import CheckpointPlan
@@ -112,6 +112,12 @@ def train_candidate(
             ) from e
         raise
     return CandidateModel(model, optimizer)
+
+
+def load_version(config: Config, version: Version) -> TrainedModel:
+    """Load a version to score the run's rows, of which it skips the invalid ones if the configuration now does."""
+    model = load(version.model_path)
+    return model.with_invalid_rows_allowed() if config.data.spec.handle_invalid == "skip" else model
 
 
 def _read_parent(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import groupby
 from typing import Any
 
@@ -24,7 +25,7 @@ class Quarantine:
         earlier: The registry's entries. A finding lasts until its partition is rewritten. A rollback's hold lasts until
             a person accepts the partition, or a run finds that its rows were replaced.
         changing: The value of `lasting` in the run of the parent version. A surprise that continues it is no fault.
-        accepted: Partitions that the registry has on record as accepted.
+        accepted: The digest of each partition that the registry has on record as accepted.
 
     Attributes:
         found: The reason for each partition that this run has quarantined.
@@ -38,7 +39,7 @@ class Quarantine:
         earlier: Iterable[QuarantineEntry] = (),
         changing: Iterable[str] = (),
         *,
-        accepted: Iterable[str] = (),
+        accepted: Mapping[str, str] | None = None,
     ) -> None:
         self._is_enabled = config.quarantine
         self._listing = listing
@@ -47,8 +48,10 @@ class Quarantine:
         self.excluded = self._normalize(config.exclude, "checks.exclude")
         if both := self._accepted & self.excluded:
             raise ConfigError(f"checks.accept and checks.exclude both name {min(both)}. Remove it from one of them.")
-        self._accepted |= {*accepted}
-        self._earlier = {entry.partition: entry for entry in earlier if self._is_in_force(entry)}
+        self._accepted |= {value for value, digest in (accepted or {}).items() if self._digests.get(value) == digest}
+        undecided = {entry.partition: entry for entry in earlier if self._is_undecided(entry)}
+        self._earlier = {value: entry for value, entry in undecided.items() if self._is_in_force(entry)}
+        self._rewritten = {value: undecided[value] for value in undecided.keys() - self._earlier.keys()}
         self._reopened = set[str]()
         self._notes = list[str]()
         self._changing = {*changing}
@@ -78,6 +81,11 @@ class Quarantine:
         learned = {} if trained is None else {p.value: p.digest for p in trained.partitions}
         to_key = self._listing.to_sort_key
         newest = max(map(to_key, learned), default=None)
+        if newest is not None and not can_test:
+            # The entries keep their old digests, so that the next run with a model examines the partitions.
+            for value in sorted(self._rewritten.keys() & self._digests.keys(), key=to_key):
+                self._earlier[value] = self._rewritten[value]
+                self._notes.append(f"partition {value} was rewritten, but stays quarantined until an update tests it.")
         for value, entry in list(self._earlier.items()):
             digest = self._digests.get(value)
             if digest is None:
@@ -92,6 +100,12 @@ class Quarantine:
                 del self._earlier[value]
             elif digest != entry.digest:
                 self._reopened.add(value)
+
+    def add_sought_rows(self, listing: Manifest) -> Manifest:
+        """Give each rewritten partition that a rollback holds the sketch of the withdrawn rows, to look for them."""
+        sketches = {value: entry.sketch for value, entry in self._earlier.items() if value in self._reopened}
+        partitions = (p._replace(sketch=sketches.get(p.value, "")) for p in listing.partitions)
+        return replace(listing, partitions=tuple(partitions)) if any(sketches.values()) else listing
 
     def renew_holds(self, measured: Manifest, values: Collection[str]) -> bool:
         """Hold the rewritten partitions among `values` again unless their rows are new. Return whether any is held."""
@@ -148,14 +162,16 @@ class Quarantine:
             entries[value] = earlier or QuarantineEntry(value, self._digests[value], reason)
         return [entries[value] for value in sorted(entries, key=self._listing.to_sort_key)]
 
-    def _is_in_force(self, entry: QuarantineEntry) -> bool:
-        value = entry.partition
+    def _is_undecided(self, entry: QuarantineEntry) -> bool:
         if entry.version:
-            return entry.was_accepted or value not in self._accepted
+            return entry.was_accepted or entry.partition not in self._accepted
+        return bool(self._select_undecided({entry.partition: entry.reason}))
+
+    def _is_in_force(self, entry: QuarantineEntry) -> bool:
+        to_key = self._listing.to_sort_key
         until = self._listing.until
-        is_later = until is not None and self._listing.to_sort_key(value) > self._listing.to_sort_key(until)
-        is_unchanged = is_later or self._digests.get(value) == entry.digest
-        return is_unchanged and bool(self._select_undecided({value: entry.reason}))
+        is_later = until is not None and to_key(entry.partition) > to_key(until)
+        return bool(entry.version) or is_later or self._digests.get(entry.partition) == entry.digest
 
     def _add(self, reasons: Mapping[str, str]) -> bool:
         added = self._select_undecided(reasons)

@@ -44,3 +44,16 @@ def test_labels_are_sought_in_the_partitions_that_cover_the_horizon(spacing, day
     partitions = tuple(Partition(str(t), "", 1, 1) for t in pd.date_range("2024-01-01", periods=13, freq=spacing))
     outcome = Outcome((), "y", 99, (), days=days)
     assert _count_label_partitions(outcome, Manifest("files", "timestamp", partitions)) == expected
+
+
+@pytest.mark.parametrize(("skipped", "kinds"), [((), []), (("5", "7"), ["missing"])])
+def test_a_fault_becomes_usual_only_if_its_partitions_were_learned(skipped, kinds):
+    def measure(day):
+        missing = 0.6 if day in (5, 7, 10) else 0.0
+        column = ColumnMeasurement(rows=1000, drift=0.01, chance=0.01, missing=missing, unknown=0.0)
+        return Measurement(str(day), "2" if day == 10 else "1", "", 1000, {"x": column})
+
+    shares = {"x": {"missing": 0.0, "unknown": 0.0}}
+    versions = {"1": VersionFacts("3", None, shares, []), "2": VersionFacts("9", None, shares, [])}
+    latest = assess([], [*map(measure, range(11))], versions, CONFIG, int, skipped=skipped)[-1]
+    assert [alert.kind for alert in latest.alerts] == kinds

@@ -101,3 +101,16 @@ def test_two_weekly_rejections_are_tolerated_unless_the_limit_is_set():
 def test_daily_retraining_of_an_hourly_lake_is_quiet():
     kind, values = LAKES["hours"]
     assert check_retraining(build_timeline(values, values[-1], kind), [], values[0], None) is None
+
+
+def test_the_gaps_of_a_backfill_do_not_widen_the_limit_but_recurring_ones_do():
+    assert check_predictions(build_timeline(DAYS[:71], DAYS[70]), [DAYS[0], DAYS[30], *DAYS[60:66]], None)
+    kind, hours = LAKES["hours"]
+    for now in range(57, 80):
+        daytime = [value for i, value in enumerate(hours[: now + 1]) if 9 <= i % 24 < 17]
+        assert check_predictions(build_timeline(hours[: now + 1], hours[now], kind), daytime, None) is None
+
+
+def test_a_lake_that_resumes_does_not_end_the_alert():
+    timeline = build_timeline([*DAYS[:20], DAYS[60]], DAYS[60])
+    assert "41 partitions before" in check_retraining(timeline, [], DAYS[19], None)

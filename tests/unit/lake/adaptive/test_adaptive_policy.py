@@ -312,3 +312,13 @@ def test_a_text_model_learns_new_words(tmp_path):
     nights.run(3)
     assert nights.run(4).decision == "promoted"
     assert [nights.production.evaluate(day(number))["accuracy"] > 0.95 for number in (0, 9)] == [True, True]
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("short_updates")
+def test_skipping_invalid_rows_can_be_turned_on_for_an_existing_registry(tmp_path):
+    labels = np.where(np.arange(300) % 3, line(4)["y"], np.nan)
+    tables = {day: line(day) for day in (1, 2, 3)} | {4: line(4).set_column(2, "y", pa.array(labels))}
+    nights = Nights(tmp_path, tables, **SMALL)
+    nights.run(3)
+    assert nights.run(4, data={"handle_invalid": "skip"}).record["version"] == "000002"

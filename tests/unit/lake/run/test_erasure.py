@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.data.info import get_statistics
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.registry.run_records import read_all_run_records
 from tests.support.lakes import Nights
 from tests.support.stores import run_until_killed
@@ -50,7 +50,9 @@ def test_runs_name_the_versions_that_hold_lost_rows_until_they_are_erased(job, c
 def test_compaction_loses_no_rows(job):
     job.lake.compact(3)
     assert "retained" not in job.run(5).record
-    assert str(job.erase()) == "No version holds rows that the lake has lost."
+    plan = job.erase(confirm=False)
+    assert (plan.versions, plan.as_of) == ((), None)
+    assert "pass --all" in str(plan)
 
 
 def test_nothing_changes_without_confirmation(job):
@@ -84,6 +86,64 @@ def test_only_a_withdrawn_version_is_deleted_if_production_is_clean(job):
     assert (erased.versions, erased.replacement, list_versions(job)) == (("000003",), None, [1, 2])
     assert find_tags(job.registry.root) <= job.lake.list_tags()
     assert job.run(5).record["version"] == "000004"  # the withdrawn version's number is not reused
+
+
+def test_a_broken_partition_stays_out_although_the_deletion_rewrote_it(tmp_path):
+    job = TracedJob(tmp_path, 6, evaluation={"margin": 100.0, "holdout_fraction": 0.3}, training={"epochs": 10})
+    job.run(3)
+    job.lake.rescale_labels(4)
+    job.run(5)
+    assert job.list_quarantined() == [4]
+    for day in (2, 4):
+        job.lake.delete_person(day)
+    assert job.erase().left_out == ("4",)
+    assert (job.list_learned(), job.list_quarantined()) == ([1, 2, 3, 5], [4])
+    job.lake.write(4)
+    job.run(6)
+    assert (job.list_learned(), job.list_quarantined()) == ([1, 2, 3, 4, 5, 6], [])
+
+
+def test_a_rollback_does_not_hold_the_partitions_that_a_deletion_rewrote(job):
+    for day in (1, 2, 3):
+        job.lake.delete_person(day)
+    job.run(5)
+    job.registry.rollback()
+    job.erase()
+    assert (job.list_learned(), job.list_quarantined()) == ([1, 2, 3, 4], [5])
+
+
+def test_the_replacement_learns_the_same_range_whatever_window_first_says(tmp_path):
+    job = TracedJob(tmp_path, 5, evaluation={"margin": 100.0}, window={"first": 2})
+    for day in (3, 5):
+        job.run(day)
+    job.lake.delete_person(3)
+    job.erase()
+    assert job.list_learned() == [2, 3, 4, 5]
+
+
+def test_run_records_are_cleaned_although_no_version_holds_the_rows(job):
+    job.lake.delete_person(3)
+    job.run_from_scratch(5)
+    job.run(6, registry={"keep": 1})
+    assert "person-3-2." in find_tags(job.registry.root)
+    assert job.erase().versions == ()
+    assert find_tags(job.registry.root) <= job.lake.list_tags()
+    assert job.erase().is_empty
+
+
+@pytest.mark.parametrize("name", ["manifest.json", "version.json"])
+def test_a_damaged_version_is_erased_too(job, name):
+    Path(job.registry.version(2).folder, name).write_text("{")
+    job.lake.delete_person(3)
+    assert job.erase().versions == ("000002", "000003")
+    assert find_tags(job.registry.root) <= job.lake.list_tags()
+
+
+def test_the_question_blocks_no_run_and_the_answer_covers_only_the_list(job):
+    job.lake.delete_person(3)
+    with pytest.raises(ConfigError, match="has changed meanwhile"):
+        job.erase(confirm=lambda _: job.run(5).decision == "promoted")
+    assert list_versions(job) == [1, 2, 3, 4]
 
 
 def test_nothing_is_deleted_without_a_replacement(job):

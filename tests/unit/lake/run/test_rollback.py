@@ -53,7 +53,9 @@ def test_a_run_with_only_held_data_says_why(job):
 
 
 @pytest.mark.parametrize(
-    ("change", "is_learned"), [("compact", False), ("delete_person", False), ("write", True)], ids=str
+    ("change", "is_learned"),
+    [("compact", False), ("delete_person", False), ("append", False), ("write", True)],
+    ids=str,
 )
 def test_a_held_partition_is_learned_only_if_its_rows_are_replaced(job, change, is_learned):
     job.registry.rollback()
@@ -156,6 +158,14 @@ def test_a_finding_is_on_record_although_nothing_was_promoted(job):
     assert (job.list_learned(), job.list_quarantined()) == ([1, 2, 3, 4], [])
     with pytest.raises(ConfigError, match=r"Only quarantined partitions can be accepted; got 4"):
         job.registry.accept([4])
+
+
+def test_an_accepted_partition_is_checked_again_once_it_is_rewritten(job):
+    job.registry.rollback()
+    job.registry.accept([3])
+    job.lake.break_labels(3)
+    job.run(4)
+    assert (job.list_learned(), job.list_quarantined()) == ([1, 2, 4], [3])
 
 
 def test_a_run_keeps_a_hold_that_was_added_while_it_checked_the_data(job, monkeypatch):

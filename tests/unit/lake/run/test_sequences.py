@@ -79,7 +79,13 @@ class Production(RuleBasedStateMachine):
         if results[0].decision == "promoted":
             assert {*self.lake} <= {*self.job.list_learned(), *self.job.list_quarantined()}
 
-    @rule(which=CHOICE, change=st.sampled_from(["write", "break_labels", "delete_person", "compact", "pop"]))
+    @rule()
+    def run_from_scratch(self):
+        self.today += 1
+        self.lake.write(self.today)
+        self.perform(lambda: self.job.run_from_scratch(self.today, evaluation=LENIENT), None)
+
+    @rule(which=CHOICE, change=st.sampled_from(["write", "break_labels", "delete_person", "append", "compact", "pop"]))
     def change_partition(self, which, change):
         day = sorted(self.lake, reverse=True)[which % len(self.lake)]
         if day != 1:  # something must be left to train on
@@ -124,13 +130,15 @@ class Production(RuleBasedStateMachine):
 
     @rule(kill=KILL)
     def erase(self, kill):
-        lost = find_tags(f"{self.registry.root}/versions") - self.lake.list_tags()
+        lost = find_tags(self.registry.root) - self.lake.list_tags()
         before = {version.name for version in self.registry.versions()}
         was_current = self.is_page_current
+        learned = {*self.job.list_learned()} & {*self.lake}
         results = []
         if self.perform(lambda: results.append(self.job.erase()), kill):
             self.erased_tags |= lost
             assert before - {version.name for version in self.registry.versions()} <= {*results[0].versions}
+            assert learned <= {*self.job.list_learned(), *self.job.list_quarantined()}
             self.is_page_current = results[0].is_done or was_current
 
     @invariant()
