@@ -98,7 +98,8 @@ class Timeline:
         """Return the distance of two neighbors in the lake: 1, unless partitions are missing for over a week."""
         if not self._has_times or earlier is None or later is None or later - earlier <= RETRAINING_DAYS * DAY:
             return 1
-        return max(1, round((later - earlier) / self._spacing))
+        steps: int = round((later - earlier) / self._spacing)
+        return max(1, steps)
 
 
 def check_predictions(timeline: Timeline, scored: Iterable[str], limit: int | None) -> str | None:
