@@ -170,7 +170,7 @@ def _plan_erasure(
     to_key = Manifest("", config.lake.type).to_sort_key
     versions = registry.versions()
     listing = lake.list_partitions(max((v.about["as_of"] for v in versions if "as_of" in v.about), key=to_key))
-    retained = find_retained_rows(registry, lake, listing)
+    retained = find_retained_rows(registry, lake, listing, {version.name: version.parent for version in versions})
     stored = {version.name for version in versions}
     holders = stored if all_versions else {*retained.versions}
     # The run records remember losses whose versions have been pruned since. MLflow still has their copies.

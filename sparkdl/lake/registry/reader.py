@@ -45,6 +45,13 @@ class RegistryReader:
         """Return all versions, oldest first. Corrupt versions are skipped with a warning."""
         return [version for name in self._list_numbered_entries("versions") if (version := self._read_version(name))]
 
+    def list_version_numbers(self) -> list[str]:
+        """List the names of the versions in one request, oldest first. Unfinished and erased ones are included.
+
+        :meta private:
+        """
+        return self._list_numbered_entries("versions")
+
     def version(self, name: str | int) -> Version:
         """Look up a version by its number.
 

@@ -34,7 +34,7 @@ from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.report.page import write_retraining_report
 from sparkdl.lake.run._policy import choose_policy
-from sparkdl.lake.run._retained import RetainedRows, find_retained_rows
+from sparkdl.lake.run._retained import RetainedRows, find_retained_rows, list_parents
 from sparkdl.lake.run._selection import (
     Ancestry,
     DataCheckResults,
@@ -242,7 +242,7 @@ class RetrainRun:
 
     def _describe_retained_rows(self, listing: Manifest) -> dict[str, Any]:
         """Return the run record's entry for the versions that hold rows which the lake has lost, if any does."""
-        retained = find_retained_rows(self.registry, self.lake, listing)
+        retained = find_retained_rows(self.registry, self.lake, listing, list_parents(self.registry))
         return {"retained": retained._asdict()} if retained.versions else {}
 
     def _list_repeated_withdrawn_versions(self) -> tuple[str, ...]:

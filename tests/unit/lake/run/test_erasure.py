@@ -44,7 +44,8 @@ def test_runs_name_the_versions_that_hold_lost_rows_until_they_are_erased(job, c
     assert "person-3-2." in find_tags(job.registry.root)
     assert job.erase().versions == ("000004", "000005")
     assert find_tags(job.registry.root) <= job.lake.list_tags()
-    assert "retained" not in job.run(7).record
+    job.lake.delete_person(2)
+    assert job.run(7).record["retained"] == {"partitions": ["2"], "versions": ["000006", "000007"]}
 
 
 def test_compaction_loses_no_rows(job):
