@@ -88,7 +88,7 @@ def run_registry_command(args: argparse.Namespace) -> str:
 
 
 def _decide(registry: Registry, args: argparse.Namespace) -> str:
-    """Record a person's decision, and describe it."""
+    """Run a subcommand that changes the production version, the pin or the quarantine, and return its output."""
     if args.command == "pin":
         registry.pin(args.reason)
         return f"version {registry.require_production_version().name} is pinned"

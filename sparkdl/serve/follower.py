@@ -30,7 +30,7 @@ class Standing(NamedTuple):
 
 
 class ModelFollower:
-    """Keeps `current` at the version that `load` returns.
+    """Switches the server to the registry's production version after a promotion or a rollback.
 
     A version takes over once every worker has loaded it, and has found that it accepts the recent requests. It takes
     over without that test from a version that was withdrawn.

@@ -72,7 +72,7 @@ class RecentRequests:
             self._bytes -= len(example.query)
 
     def __iter__(self) -> Iterator[Query]:
-        """Yield the requests that have not expired."""
+        """Yield the sampled requests that are recent enough to hold back a new version."""
         with self._lock:
             examples = [example for form in self._forms.values() for example in form.values()]
         number = self._board.sum("answered")

@@ -1,4 +1,4 @@
-"""Rules that judge each row of a request alone, whatever the other rows hold."""
+"""Validation of each row of a request, independently of the other rows."""
 
 from __future__ import annotations
 

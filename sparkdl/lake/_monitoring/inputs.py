@@ -129,7 +129,7 @@ class ColumnReference:
         return EncodedColumn(buckets, is_present & ((x < low) | (x > high)), _compute_log_magnitudes(x))
 
     def name_slices(self, stored: pa.Array) -> pa.Array:
-        """Spell the values that the model does not tell apart alike, and known categories as the lake does."""
+        """Convert logged values to slice names. Values that the model reads as equal get the same name."""
         assert self.reader is not None
         values = self.reader.read(stored)
         if isinstance(self.histogram, CategoryCounts):

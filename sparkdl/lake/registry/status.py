@@ -112,7 +112,7 @@ class RegistryStatus:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> RegistryStatus:
-        """Restore the result of `to_json`.
+        """Restore a registry status from the dict that `to_json` returns.
 
         :meta private:
         """
