@@ -44,7 +44,8 @@ from threadpoolctl import threadpool_info
 from sparkdl.compiled.fingerprint import cpu_features
 
 IMPORTED = ("mlp", "resnet20", "lstm", "transformer")
-SETTLING = 0.02  # warm-up seconds per turn
+# Warm-up seconds per turn. The idle threads of OpenBLAS spin for about 0.1 s, and take a core from the next side.
+SETTLING = 0.02 if os.environ["OMP_NUM_THREADS"] == "1" else 0.15
 SQUARE, PRODUCT = np.ones((2, 1024, 1024), np.float32)
 
 

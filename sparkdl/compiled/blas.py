@@ -53,7 +53,7 @@ def share_products(pool: Executor, threads: int) -> Iterator[None]:
 
 
 def get_product_helpers() -> tuple[Executor, int] | None:
-    """Return the arguments of `share_products` in this thread, or None outside its `with` block."""
+    """Return the pool that shares this thread's matrix products and the thread count, or None if there is none."""
     return _thread_state.helpers
 
 

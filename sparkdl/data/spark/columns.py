@@ -59,7 +59,11 @@ def _to_plain_type(sql: str, kind: DataType) -> str:
 
 
 def match_columns(df: DataFrame, names: Collection[str]) -> DataFrame:
-    """Respell the columns of `df` as in `names`, and add or replace those that `find_columns` computes."""
+    """Return `df` with a plain top-level column for each of `names` that it holds in another form.
+
+    A column that differs in letter case is renamed, a struct's field is extracted, and an interval or a collated string
+    is cast to a type that Arrow can read.
+    """
     found = find_columns(df, names)
     if computed := {name: column for name, column in found.items() if not isinstance(column, str)}:
         df = df.withColumns(computed)

@@ -82,9 +82,10 @@ def is_formatted(name: str, sample: pa.Array, missing: Sequence[str]) -> bool:
 
 
 def examine_strings(values: pa.Array, missing: Sequence[str], *, unit: str = "") -> Findings:
-    """Find out which formats fit a batch of strings, and how they read it. Number formats need not fit its words.
+    """Count the evidence for each number and time format in a batch of strings.
 
-    `unit` is a result of `choose_unit`, and is removed first.
+    Words such as "on request" do not rule out a number format. The column's `unit`, such as "kg", is first removed from
+    the strings.
     """
     texts, rows = _count_distinct(values, missing)
     if not len(texts):

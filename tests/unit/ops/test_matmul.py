@@ -144,6 +144,22 @@ def test_threads_share_a_product(shapes, threads, layouts, monkeypatch):
         check_against(fast.add_matmul(a, b, np.ones(product.shape, a.dtype)), a, product + 1)
 
 
+@pytest.mark.parametrize(("rows", "parts"), [(8, 0), (512, 2)])
+def test_other_threads_compute_parts_of_large_products_only(rows, parts):
+    a = np.ones((rows, 512), np.float32)
+    b = np.ones((512, 512), np.float32)
+    submitted = []
+
+    class RecordingPool(ThreadPoolExecutor):
+        def submit(self, function, *bounds):
+            submitted.append(bounds)
+            return super().submit(function, *bounds)
+
+    with RecordingPool(2) as pool, share_products(pool, 3), batch_invariant_matmul():
+        assert (fast.matmul(a, b) == 512).all()
+    assert len(submitted) == parts
+
+
 def test_views_of_one_array_can_be_multiplied() -> None:
     """Grouped convolution passes such views."""
     x, W = drawn(600, 4, 24), drawn(24, 4, 40)
