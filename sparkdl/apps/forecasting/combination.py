@@ -8,14 +8,14 @@ from itertools import product
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.apps.forecasting.loss import MASE_FACTOR, compute_mase, compute_simple_mase
+from sparkdl.apps.forecasting.loss import MASE_FACTOR, compare, compute_mase, compute_simple_mase
 from sparkdl.tasks.history import GainSpread
 from sparkdl.train import Metric
 
-# Weights of the network, the trend, the seasonal naive forecast and the last value.
+# Weights of the network, the trend, the base that the network corrects, and the last value.
 GRID = np.array([weights for weights in product(range(5), repeat=4) if sum(weights) == 4]) / 4
-# The held-out windows flatter the network, whose epoch they select, so the trend is more likely at first.
-LOG_PRIORS = -4 * GRID[:, 0] - 40 * GRID[:, 2:].sum(axis=1) - (GRID[:, 0] - GRID[:, 1]) ** 2
+TREND = int(GRID[:, 1].argmax())
+DEPARTURE_COST = 12.0  # in log probability, of a combination that is as far from the trend as the actual values are
 MAX_HORIZONS = 120  # the series share their held-out period, so more of them say little about other periods
 
 
@@ -23,7 +23,8 @@ MAX_HORIZONS = 120  # the series share their held-out period, so more of them sa
 class CombinationWeights(Metric):
     """Estimates `ForecastLoss.weights`: the mean of a grid of weights, in which those with a lower MASE count more.
 
-    With few horizons, the result stays near a fifth for the network and the rest for the trend.
+    A combination is less likely the further its forecasts lie from the trend's. In a few horizons, even a wild forecast
+    is often right by chance, so leaving the trend by much takes many horizons.
 
     Args:
         horizons: Number of held-out horizons that do not overlap, in all series.
@@ -37,14 +38,20 @@ class CombinationWeights(Metric):
         return "weights"
 
     def accumulator_size(self, out_shape: Shape) -> int:
-        return len(GRID)
+        return 2 * len(GRID)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        acc += [w @ compute_mase(z, y, weights) for weights in GRID]
+        trend_errors, shares = compare(z, y, GRID[TREND])
+        shares = shares * (w * y[:, MASE_FACTOR])[:, None]
+        for sums, weights in zip(acc.reshape(-1, 2), GRID, strict=True):
+            errors = compare(z, y, weights)[0]
+            sums += (shares * np.abs(errors)).sum(), (shares * np.abs(errors - trend_errors)).sum()
 
     def result(self, acc: Array) -> list[float]:
-        excess = np.log((acc + 1e-12) / (acc.min() + 1e-12))
-        scores = LOG_PRIORS - min(self.horizons, MAX_HORIZONS) * excess
+        errors, departures = acc.reshape(-1, 2).T
+        errors = errors + 1e-12
+        log_priors = -DEPARTURE_COST * departures / errors[TREND]
+        scores = log_priors - min(self.horizons, MAX_HORIZONS) * np.log(errors)
         shares = np.exp(scores - scores.max())
         return [float(weight) for weight in shares @ GRID / shares.sum()]
 

@@ -65,7 +65,7 @@ def _has_simple(z: Array, y: Array) -> bool:
     return bool(y.shape[1] > z.shape[2] - CHANGE)
 
 
-def compare(z: Array, y: Array, weights: Sequence[float] = NETWORK_ONLY) -> tuple[Array, Array]:
+def compare(z: Array, y: Array, weights: Sequence[float] | Array = NETWORK_ONLY) -> tuple[Array, Array]:
     """Return the errors (N, H) of the combined median, and each step's share (N, H) of its window, 0 in gaps."""
     horizon = z.shape[2]
     median = z[:, 0]
@@ -101,7 +101,8 @@ class ForecastLoss(Loss):
     Args:
         below: For each of `COVERAGES`, the factor from the predicted lower distance to that central interval's.
         above: The same for the upper distance.
-        weights: The shares in a forecast of the network, the trend, the seasonal naive forecast and the last value.
+        weights: The shares in a forecast of the network, the trend, the base that the network corrects, and the last
+            value.
     """
 
     below: tuple[float, ...] = tuple(NORMAL.tolist())

@@ -14,6 +14,8 @@ BAND_RATIO = 3
 CLEAR_SIGNAL = 6.0  # a squared mean of this many variances is kept in part, even if most phases are noise
 MAX_SIGNAL = 20.0  # in variances; bounds what one phase adds to the signal of its band
 AMPLITUDES = (0.2, 4.0)
+CLEAR_RECURRENCE = 2.0  # standard errors by which the changes of different cycles correlate in a certain season
+CHANGES_PER_CYCLE = 12  # in a longer cycle, a change spans several steps
 TINY = 1e-100
 
 
@@ -56,6 +58,27 @@ def estimate_profile(cells: Array, *, is_smooth: bool = True) -> Profile:
         width /= BAND_RATIO
     profile.values[:] += _shrink_means(rest.reshape(cells.shape), weights)
     return profile
+
+
+def measure_recurrence(values: Array, period: int) -> Array:
+    """Return the evidence (N, 1), from 0 to 1, that the changes of values (N, T) repeat in every cycle.
+
+    The levels of a random walk form smooth waves that pass for a season, but its changes are independent.
+    """
+    lag = max(1, period // CHANGES_PER_CYCLE)
+    changes = values[:, lag:] - values[:, :-lag]
+    changes = np.pad(changes, ((0, 0), (-changes.shape[1] % period, 0)), constant_values=np.nan)
+    is_known = ~np.isnan(changes.reshape(len(values), -1, period))
+    drift = np.nansum(changes, axis=1) / is_known.sum(axis=(1, 2)).clip(1)
+    cells = np.nan_to_num(changes - drift[:, None]).reshape(is_known.shape)
+    # Each cycle gets the same variance, so that a few volatile cycles do not decide.
+    cells /= np.sqrt((cells**2).sum(axis=2, keepdims=True) / is_known.sum(axis=2, keepdims=True).clip(1)) + TINY
+    counts = is_known.sum(axis=1)
+    pairs = (counts * (counts - 1)).sum(axis=1, keepdims=True).clip(1)
+    correlation = (cells.sum(axis=1) ** 2 - (cells**2).sum(axis=1)).sum(axis=1, keepdims=True) / pairs
+    overlap = (1 + 2 * lag**2) / (3 * lag)  # changes that share steps raise the variance by this factor
+    standard_error = np.sqrt(2 * overlap / pairs)
+    return np.asarray((correlation / np.minimum(CLEAR_RECURRENCE * standard_error, 1)).clip(0, 1))
 
 
 def average_around(values: Array, width: int, centers: Array | None = None) -> Array:

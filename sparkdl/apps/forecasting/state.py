@@ -80,6 +80,7 @@ def fit_state(data: Frame, spec: TimeSeries, time_format: str) -> dict[str, Any]
         "is_nonnegative": not negatives,
         "is_rarely_negative": negatives <= MAX_NEGATIVE_SHARE * values,
         "is_robust": True,
+        "expects_walks": True,
         "series": sum(part["series"] for part in parts),
     }
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.apps.forecasting.seasons import TINY, estimate_profile
+from sparkdl.apps.forecasting.seasons import TINY, estimate_profile, measure_recurrence
 
 HALF_LIVES = np.array([0.2, 0.8, 2, 5, 12, 30, 100])  # of the level, in steps
 DRIFTS = np.array([0, 0.5, 1])  # fractions of the long-run slope; the Theta method has 0.5
@@ -24,6 +24,7 @@ MIN_IDLE_SHARE = 0.3
 MIN_CHANCE = 0.003  # that a series which has sold before sells again
 SIZES = 21
 SHARPNESS = 1.5  # of the weights, per independent error
+FIRST_LEAD_SHARE = 0.5  # of the evidence one step ahead, that also counts for the later steps
 IDLE_SHARPNESS = 0.15  # a few sales decide the errors, and favor smoothers that lag behind a falling demand
 
 
@@ -56,8 +57,11 @@ def choose_history_length(season: int, horizon: int) -> int:
     return max(min(16 * season, max(4 * season, 1000)), min(12 * horizon, 2000), 120)
 
 
-def forecast_trend(history: Array, season: int, horizon: int) -> TrendForecast:
-    """Forecast the steps after each row of `history` (N, T), which has at least one value and NaN in gaps."""
+def forecast_trend(history: Array, season: int, horizon: int, *, expects_walks: bool = True) -> TrendForecast:
+    """Forecast the steps after each row of `history` (N, T), which has at least one value and NaN in gaps.
+
+    `expects_walks` guards against the seasons and reversions that a random walk shows by chance.
+    """
     lowest = np.nanmin(history, axis=1, keepdims=True)
     history = history - lowest
     idle = _measure_idle_share(history, max(2 * horizon, 12, season))
@@ -65,9 +69,12 @@ def forecast_trend(history: Array, season: int, horizon: int) -> TrendForecast:
     if season > 1:
         padded = np.pad(history, ((0, 0), (-history.shape[1] % season, 0)), constant_values=np.nan)
         profile = estimate_profile(padded.reshape(len(history), -1, season))
+        if expects_walks:
+            profile.values[:] *= measure_recurrence(history, season)
         effects = np.tile(profile.values, padded.shape[1] // season) * profile.scale(profile.levels)
         adjusted = (padded - effects)[:, -history.shape[1] :]
-    mean, residuals = _combine_smoothers(adjusted, horizon, np.where(idle > 0, IDLE_SHARPNESS, SHARPNESS))
+    sharpness = np.where(idle > 0, IDLE_SHARPNESS, SHARPNESS)
+    mean, residuals = _combine_smoothers(adjusted, horizon, sharpness, FIRST_LEAD_SHARE * expects_walks)
     if season > 1:
         mean += profile.values[:, np.arange(horizon) % season] * profile.scale(mean)
     active = np.sort(np.where(history > 0, history, np.nan), axis=1)
@@ -87,7 +94,7 @@ def _measure_idle_share(values: Array, steps: int) -> Array:
     return np.where((share >= MIN_IDLE_SHARE) & ((values == 0).sum(axis=1) >= MIN_PAST), share, 0)[:, None]
 
 
-def _combine_smoothers(values: Array, horizon: int, sharpness: Array) -> tuple[Array, Array]:
+def _combine_smoothers(values: Array, horizon: int, sharpness: Array, first_share: float) -> tuple[Array, Array]:
     """Return the combined forecast (N, H), and its errors (N, origins) one step ahead, with NaN where unknown."""
     length = values.shape[1]
     stride = max(1, horizon // 6) | 1
@@ -109,7 +116,10 @@ def _combine_smoothers(values: Array, horizon: int, sharpness: Array) -> tuple[A
     losses = np.sqrt(np.nansum(errors**2, axis=1)) + TINY
     independent = counts * np.minimum(1, np.sqrt(stride / (leads + 1)))
     excess = np.log(losses / losses.min(axis=2, keepdims=True))
-    weights = np.tile(PRIORS, len(HALF_LIVES)) * np.exp(-(sharpness * independent)[..., None] * excess)
+    penalties = (sharpness * independent)[..., None] * excess
+    # Errors far ahead overlap, so those few favor a slow smoother by chance.
+    penalties[:, 1:] += first_share * penalties[:, :1]
+    weights = np.tile(PRIORS, len(HALF_LIVES)) * np.exp(penalties.min(axis=2, keepdims=True) - penalties)
     weights /= weights.sum(axis=2, keepdims=True)
     steps = np.arange(horizon)
     interpolation = np.array([np.interp(steps, leads, row) for row in np.eye(len(leads))]).T

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ CONSTANT = 1e-12  # standard deviation, relative to the level, up to which a win
 MIN_CHANGE = 0.02  # in standard deviations; bounds the weight of a window that repeats almost exactly
 VOLATILITY_PARTS = 6
 RIDGE = 0.02
+BASE_SHARPNESS = 4  # the two parts of the base are weighted by this power of their inverse errors
 
 
 class Windows(NamedTuple):
@@ -29,7 +31,8 @@ class Windows(NamedTuple):
         origins: Position (N,) of its first forecast step.
         x: Network inputs (N, D).
         naive: The seasonal naive forecast (N, H).
-        base: The same, without spikes and adjusted for the calendar and the covariates.
+        base: The same, without spikes and adjusted for the calendar and the covariates. It moves toward `last` as far
+            as the window does not repeat.
         last: The last value (N, H), adjusted likewise.
         scale: Standard deviation (N,) of the past values, or 0 if they are constant.
         change: Their mean absolute seasonal difference (N,), divided by `scale`.
@@ -59,6 +62,11 @@ class Windows(NamedTuple):
 def is_robust(state: Mapping[str, Any]) -> bool:
     """Return whether a model uses the calendar, spike removal and the simple forecasts, which 0.3.0 lacked."""
     return bool(state.get("is_robust"))
+
+
+def expects_walks(state: Mapping[str, Any]) -> bool:
+    """Return whether a model allows for series that wander instead of repeating, which those of 0.4.0 did not."""
+    return bool(state.get("expects_walks"))
 
 
 def cut_windows(
@@ -96,9 +104,9 @@ def cut_windows(
         past = raw - calendar.of_rows[rows[:, :history]]
         ahead = calendar.look_up(series[block], origins[block, None] + steps[history:])
         covariates = take(known, rows)
-        trend = None if is_training else _forecast_trend(past, covariates, ahead, season)
+        trend = None if is_training else _forecast_trend(past, covariates, ahead, state)
         past = remove_spikes(past[:, -length:], season) if is_robust(state) else past[:, -length:]
-        x, base, last, scale, change = _scale(past, covariates[:, history - length :], static[block], season)
+        x, base, last, scale, change = _scale(past, covariates[:, history - length :], static[block], state)
         naive = _fill_last_season(raw[:, -length:], season)[:, np.arange(horizon) % season]
         lowest = np.nanmin(raw if is_robust(state) else raw[:, -length:], axis=1)
         yield Windows(
@@ -106,20 +114,22 @@ def cut_windows(
         )
 
 
-def _forecast_trend(past: Array, known: Array, ahead: Array, season: int) -> TrendForecast:
+def _forecast_trend(past: Array, known: Array, ahead: Array, state: Mapping[str, Any]) -> TrendForecast:
     """Forecast past (N, T) without the effect of known (N, T + H, C), and add that and the effects `ahead` (N, H)."""
     length = past.shape[1]
+    season = state["season"]
     if known.shape[2]:
         effect = _estimate_effect(past, known, season)
         past = past - effect[:, :length]
         ahead = ahead + effect[:, length:]
-    trend = forecast_trend(remove_spikes(past, season), season, ahead.shape[1])
+    trend = forecast_trend(remove_spikes(past, season), season, ahead.shape[1], expects_walks=expects_walks(state))
     return trend._replace(mean=trend.mean + ahead, median=trend.median + ahead)
 
 
-def _scale(past: Array, known: Array, static: Array, season: int) -> tuple[Array, Array, Array, Array, Array]:
+def _scale(past: Array, known: Array, static: Array, state: Mapping[str, Any]) -> tuple[Array, ...]:
     """Compute `x`, `base`, `last`, `scale` and `change` from past (N, L), known (N, L + H, C) and static (N, S)."""
     count, length = past.shape
+    season = state["season"]
     ahead = np.arange(known.shape[1] - length) % season
     shift = np.zeros(len(ahead))
     if known.shape[2]:
@@ -143,8 +153,23 @@ def _scale(past: Array, known: Array, static: Array, season: int) -> tuple[Array
     scaled[:, -season:] = (last_season - center[:, None]) / divisor
     gaps = np.add.reduceat(is_gap, np.arange(0, length, MASK_STRIDE), axis=1, dtype=np.float32) / MASK_STRIDE
     recent = np.nan_to_num(known[:, length - min(season, len(ahead)) :]).reshape(count, -1)
-    x = np.concatenate([scaled, gaps, volatility, recent, static], axis=1, dtype=np.float32)
-    return x, last_season[:, ahead] + shift, _find_latest(past)[:, None] + shift, scale, change
+    inputs = [scaled, gaps, volatility, recent, static]
+    base = last_season[:, ahead]
+    last = _find_latest(past)[:, None]
+    if expects_walks(state):
+        share = _weigh_last_value(centered / divisor, season, len(ahead))
+        base = base + share * (last - base)
+        inputs.append(share)
+    return np.concatenate(inputs, axis=1, dtype=np.float32), base + shift, last + shift, scale, change
+
+
+def _weigh_last_value(past: Array, season: int, horizon: int) -> Array:
+    """Return the share (N, 1) of the last value in the base, by its errors in past (N, L) against the last season's."""
+    reach = min(horizon, season)
+    lags = math.ceil(reach / 4), math.ceil(reach / 2), season
+    near, far, seasonal = (_average(np.abs(past[:, lag:] - past[:, :-lag])) for lag in lags)
+    odds = (seasonal / ((near + far) / 2 + CONSTANT)) ** BASE_SHARPNESS
+    return np.asarray(odds / (1 + odds))[:, None]
 
 
 def _average(values: Array, empty: float = 0.0) -> Array:

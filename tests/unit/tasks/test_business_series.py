@@ -9,9 +9,12 @@ import pytest
 
 import sparkdl
 from sparkdl import TimeSeries
+from sparkdl.apps.forecasting.combination import CombinationWeights
 from sparkdl.apps.forecasting.outliers import remove_spikes
+from sparkdl.apps.forecasting.seasons import measure_recurrence
 from sparkdl.apps.forecasting.task import Forecasting
 from sparkdl.apps.forecasting.trend import forecast_trend
+from sparkdl.apps.forecasting.windows import cut_windows
 from sparkdl.config import from_dict, to_dict
 from sparkdl.errors import ConfigError
 from sparkdl.tasks.groups import collect
@@ -112,6 +115,43 @@ def test_a_random_walk_does_not_beat_its_last_value():
     assert verdict.beats_baseline is False
     assert "chance explains" in verdict.warnings[0]
     assert verdict.metrics["mase"] < 1.1 * verdict.baseline["mase"]
+
+
+def test_the_trend_of_random_walks_is_as_good_as_their_last_value():
+    walks = draw_noise(400, 169, 0).cumsum(axis=1)
+    past, actual = np.split(walks, [156], axis=1)
+    error = np.abs(forecast_trend(past, 52, 13).median - actual).mean()
+    assert error < 1.04 * np.abs(past[:, -1:] - actual).mean()
+
+
+def test_only_a_season_that_repeats_recurs():
+    season = np.tile(10 * np.sin(np.arange(12)), 4)
+    assert measure_recurrence(draw_noise(50, 48) + season, 12).min() == 1
+    assert measure_recurrence(draw_noise(200, 48, 0).cumsum(axis=1), 12).mean() < 0.25
+    assert measure_recurrence(np.array([[1.0, np.nan, 2.0]]), 52) == 0
+
+
+def test_a_wild_network_that_is_right_once_by_chance_gets_little_weight():
+    # The trend forecasts 0 and the network 4, so a quarter of the network nearly hits the value 0.9.
+    z = np.array([[[4.0], [0.0], [0.0]]])
+    y = np.array([[0.9, 0.0, 0.0, 0.0, 1.0, 1.0, 1.0]])
+    shares = {}
+    for horizons in (1, 100):
+        metric = CombinationWeights(horizons)
+        sums = np.zeros(metric.accumulator_size(z.shape[1:]))
+        metric.update(sums, z, z, y, np.ones(1))
+        shares[horizons] = metric.result(sums)[0]
+    assert shares[1] < 0.01
+    assert shares[100] == pytest.approx(0.25, abs=0.01)
+
+
+def test_the_network_corrects_the_last_value_of_a_walk_and_the_last_season_of_a_cycle(model):
+    values = np.array([draw_noise(1, 100, 0)[0].cumsum(), 30 * (np.arange(100) % 7) + draw_noise(1, 100)[0]])
+    task = Forecasting(replace(SPEC, horizon=3), model._task.state)
+    panel = task._build_panel(pa.table(tabulate(DAYS, values)), np.array([0, 100, 200]))
+    (windows,) = cut_windows(panel, task.state, np.arange(2), panel.ends)
+    to_last, to_season = (np.abs(windows.base - each).sum(axis=1) for each in (windows.last, windows.naive))
+    assert (to_last < to_season).tolist() == [True, False]
 
 
 def test_closed_hours_and_days_are_zero_but_random_gaps_are_not():

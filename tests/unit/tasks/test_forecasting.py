@@ -40,7 +40,7 @@ def prepare(rows, spec=SPEC):
 
 
 def forecast_untrained(rows, spec=SPEC):
-    """A new network outputs zeros, which gives the seasonal naive forecast."""
+    """A new network outputs zeros, which gives the seasonal naive forecast for a series that repeats."""
     task, table = prepare(rows, spec)
     shape = (len(task.make_training_examples(table)["window"][0]),)
     model = nn.Model(task.build_network(None), ForecastLoss(), shape)
@@ -198,8 +198,11 @@ def test_the_intervals_of_single_series_cover_later_values(caplog):
 
 def test_gaps_take_the_value_of_an_earlier_season():
     rows = pd.DataFrame({"id": 1, "t": pd.date_range("2024-01-01", periods=21), "y": np.arange(21.0)})
+    season = 1000 * np.arange(7)
+    rows["y"] += np.tile(season, 3)
     rows.loc[16, "y"] = None
-    assert forecast_untrained(rows.drop([8, 15]))[1].prediction.tolist() == [14, 1, 9, 17, 18, 19, 20]
+    predicted = forecast_untrained(rows.drop([8, 15]))[1].prediction
+    np.testing.assert_allclose(predicted - season, [14, 1, 9, 17, 18, 19, 20], atol=1e-6)
 
 
 @pytest.mark.parametrize(
