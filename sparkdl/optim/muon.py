@@ -14,7 +14,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
+from sparkdl.fields import COUNT, FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.adam import AdamW, update_moments
 from sparkdl.optim.base import Segment, State
 from sparkdl.optim.blocks import norm
@@ -26,7 +26,6 @@ from sparkdl.optim.rule import (
     increment_step,
 )
 
-_ITERATIONS = 5
 _LINEAR, _CUBIC, _QUINTIC = 3.4445, -4.7750, 2.0315
 _UPDATE_RMS = 0.2  # typical of AdamW
 _ROUNDER = 1.5 * 2.0**28  # float64 values near this one are multiples of 2^-24
@@ -66,7 +65,7 @@ class Muon(Rule):
     """Orthogonalized momentum for hidden weight matrices, and AdamW for all other parameters (arXiv:2502.16982).
 
     A matrix w with gradient g is updated as m <- momentum m + (1 - momentum) g; w <- w - lr (0.2 sqrt(max(rows,
-    columns)) O + weight_decay w). O is the Nesterov momentum, momentum m + (1 - momentum) g, after five Newton-Schulz
+    columns)) O + weight_decay w). O is the Nesterov momentum, momentum m + (1 - momentum) g, after Newton-Schulz
     iterations have moved its singular values close to 1. The factor gives the update the size of AdamW's, so both share
     one learning rate. See `Rule` for per-parameter options.
 
@@ -83,6 +82,7 @@ class Muon(Rule):
         matrices: Glob patterns of the parameters to orthogonalize instead of the hidden matrices. A leading "!"
             excludes, and the last match applies. If the first pattern excludes, the others modify the default choice.
             Vectors and the tables that the inputs index always use AdamW.
+        iterations: Number of Newton-Schulz iterations. Fewer are faster, and leave small singular values below 1.
 
     Raises:
         ValueError: If a hyperparameter is out of range.
@@ -99,6 +99,7 @@ class Muon(Rule):
     weight_decay: float = field(default=0.01, kw_only=True, metadata=NON_NEGATIVE)
     momentum: float = field(default=0.95, kw_only=True, metadata=FRACTION)
     matrices: tuple[str, ...] = field(default=(), kw_only=True)
+    iterations: int = field(default=5, kw_only=True, metadata=COUNT)
 
     # The number of stacked matrices in each orthogonalized parameter. It is None until `_bind` supplies the network.
     _depths = cast("Mapping[str, int] | None", None)  # not annotated, since it is no configuration key
@@ -138,7 +139,7 @@ class Muon(Rule):
                     # The Nesterov momentum, in terms of m before this step.
                     nesterov = g[i] * (1.0 - self.momentum**2)
                     nesterov += m[i] * self.momentum**2
-                    out[i] = _orthogonalize(nesterov, self.eps, exact)
+                    out[i] = _orthogonalize(nesterov, self.eps, exact, self.iterations)
         if ranks.allreduce is not None and flat.size:
             ranks.allreduce(flat)
         return partial(self._complete_step, grad, state, segments, list(zip(stacks, directions, strict=True)))
@@ -252,7 +253,7 @@ def _restrict_groups(groups: ParameterGroups, start: int, stop: int) -> Paramete
     return ParameterGroups(bounds, groups.lr_multipliers[first:last], groups.weight_decays[first:last])
 
 
-def _orthogonalize(matrix: Array, eps: float, exact: bool = True) -> Array:
+def _orthogonalize(matrix: Array, eps: float, exact: bool = True, iterations: int = 5) -> Array:
     """Move the singular values of a matrix close to 1 by Newton-Schulz iteration. Return a new matrix.
 
     Replicas must stay bitwise identical, but a BLAS adds in an order that depends on the CPU and the thread count. With
@@ -264,7 +265,7 @@ def _orthogonalize(matrix: Array, eps: float, exact: bool = True) -> Array:
     round_in_place = _round_in_place if exact else np.asarray
     x /= max(norm(matrix.reshape(-1)), eps)
     tall = x.shape[0] > x.shape[1]
-    for _ in range(_ITERATIONS):
+    for _ in range(iterations):
         round_in_place(x)
         gram = round_in_place(x.T @ x if tall else x @ x.T)
         factor = gram @ gram.T  # NumPy computes only half of a symmetric product

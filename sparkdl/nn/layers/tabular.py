@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -16,13 +17,15 @@ from sparkdl.inputs import Input, Inputs
 from sparkdl.nn._memo import memoize
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads, add_gradient, get_accumulator, zero_untouched_gradients
-from sparkdl.nn.initializers import RandomNormal
+from sparkdl.nn.initializers import Constant, RandomNormal
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.embedding import embed, embed_grad
 from sparkdl.ops.lookups import ColumnTables, embed_columns, embed_columns_grad
+from sparkdl.ops.periodic import embed_periodically, embed_periodically_grad
 from sparkdl.ops.piecewise import embed_numbers, embed_numbers_grad
 
 NUMBERS = "numbers"  # parameter prefix for the binned numeric columns
+WAVES = ("f", "p", "a")
 
 
 @dataclass(frozen=True)
@@ -65,19 +68,30 @@ class TableEmbedding(Layer):
 
     The learned vectors are w_m for each bin m, w_M for a missing value, the bias v and the linear weight l.
 
-    Shapes: flat input and output rows; for J binned columns, parameters w (J, M + 1, dim), v and l (J, dim).
+    With a `frequency_scale`, a periodic embedding `a * cos(2 * pi * f * z + p)` from the same paper is added. Its waves
+    resolve finer detail than the bins, as coordinates need.
+
+    Shapes: flat input and output rows; for J binned columns, parameters w (J, M + 1, dim), and v, l, f, p and a
+    (J, dim).
 
     Args:
         inputs: The feature columns, in the order in which they appear in a row.
         dim: Embedding size. A categorical column's `Input.dim` overrides it.
+        frequency_scale: Standard deviation of the initial frequencies f, in cycles per standard deviation of a column.
+            0 omits the periodic embedding.
     """
 
     inputs: Sequence[Input]
     dim: int = 16
+    frequency_scale: float = field(default=0.0, kw_only=True)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "inputs", tuple(self.inputs))
         check_positive("TableEmbedding", "dim", self.dim)
+        if not 0 <= self.frequency_scale < math.inf:
+            raise InvalidValueError(
+                f"TableEmbedding(frequency_scale={self.frequency_scale}): the scale must be finite and at least 0."
+            )
         if not self.inputs:
             raise InvalidValueError("TableEmbedding needs at least one input column; got an empty list of inputs.")
 
@@ -97,6 +111,11 @@ class TableEmbedding(Layer):
             specs[f"{NUMBERS}/w"] = ParamSpec(shape, RandomNormal(0.3 / self._bin_count**0.5))
             specs[f"{NUMBERS}/v"] = ParamSpec((numbers, self.dim), RandomNormal(0.1))
             specs[f"{NUMBERS}/l"] = ParamSpec((numbers, self.dim), RandomNormal(0.3))
+        if self._has_waves:
+            for name, init in zip(
+                WAVES, (RandomNormal(self.frequency_scale), RandomNormal(3.0), Constant(0.3)), strict=True
+            ):
+                specs[f"{NUMBERS}/{name}"] = ParamSpec((numbers, self.dim), init)
         for part in self.inputs:
             if part.size:
                 specs[f"{escape_column_name(part)}/E"] = ParamSpec(
@@ -111,6 +130,8 @@ class TableEmbedding(Layer):
         if self._binned_columns:
             numbers = p[NUMBERS]
             embed_numbers(x, self._binned_positions, numbers["w"], numbers["v"], numbers["l"], y)
+        if self._has_waves:
+            y[:, self._wave_outputs] += embed_periodically(*self._list_wave_arguments(p, x, y.dtype))
         if self._category_columns:
             embed_columns(memoize(p, self._memo_key, self._collect_tables), x, y)
         for column, name, inputs, _, outputs in self._other_columns:
@@ -124,6 +145,10 @@ class TableEmbedding(Layer):
             numbers = g[NUMBERS]
             for name, grad in zip(("w", "v", "l"), grads, strict=True):
                 add_gradient(get_accumulator(numbers, name), grad)
+        if self._has_waves:
+            grads = embed_periodically_grad(*self._list_wave_arguments(p, x, dy.dtype), dy[:, self._wave_outputs])
+            for name, grad in zip(WAVES, grads, strict=True):
+                add_gradient(get_accumulator(g[NUMBERS], name), grad.reshape(-1, self.dim))
         if self._category_columns:
             zero_untouched_gradients(g)
             embed_columns_grad(memoize(g, self._memo_key, self._collect_tables), x, dy)
@@ -168,6 +193,22 @@ class TableEmbedding(Layer):
     def _binned_positions(self) -> Array:
         """Where each binned column starts in an input row and in an output row, as an array (J, 2)."""
         return np.array([(layout.inputs.start, layout.outputs.start) for layout in self._binned_columns], np.int64)
+
+    @cached_property
+    def _has_waves(self) -> bool:
+        return bool(self.frequency_scale and self._binned_columns)
+
+    @cached_property
+    def _wave_outputs(self) -> Array | slice:
+        """The positions (J * dim,) of the binned columns' embeddings in an output row, as a slice if they adjoin."""
+        positions = (self._binned_positions[:, 1:] + np.arange(self.dim)).reshape(-1)
+        return slice(positions[0], positions[-1] + 1) if np.ptp(positions) < len(positions) else positions
+
+    def _list_wave_arguments(self, p: Params, x: Array, dtype: np.dtype[Any]) -> tuple[Array, Array, Array, Array]:
+        """Return the standardized values (N, J * dim), and the frequencies, phases and amplitudes (J * dim,)."""
+        z = x[:, self._binned_positions[:, 0] + 1].astype(dtype).repeat(self.dim, axis=1)
+        f, phases, a = (p[NUMBERS][name].reshape(-1) for name in WAVES)
+        return z, f, phases, a
 
     @cached_property
     def _memo_key(self) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 
 from sparkdl._typing import Array
@@ -76,7 +78,8 @@ def _emit_piecewise_embeddings(
     """Add ONNX nodes that compute piecewise-linear embeddings of numeric features, and return them by feature name.
 
     Each embedding is `table[row] + fraction * slopes[row] + bias + standardized_value * weight`. `row` is the value's
-    bin number plus 1, or 0 for a missing value, and `fraction` is the value's position within its bin.
+    bin number plus 1, or 0 for a missing value, and `fraction` is the value's position within its bin. A periodic
+    embedding is added if the layer has one.
     """
     steps: Array = p["w"]
     n_features, rows, dim = steps.shape
@@ -103,6 +106,12 @@ def _emit_piecewise_embeddings(
     )
     for factor, vector in ((f, slope.name), (z, writer.add_weight(f"{path}/l", p["l"]))):
         y = writer.add_node("Add", [y.name, writer.add_node("Mul", [factor.name, vector], shape).name], shape)
+    if "f" in p:
+        angles = writer.add_node("Mul", [z.name, writer.add_weight(f"{path}/f", math.tau * p["f"])], shape)
+        angles = writer.add_node("Add", [angles.name, writer.add_weight(f"{path}/p", p["p"])], shape)
+        waves = writer.add_node("Cos", [angles.name], shape)
+        waves = writer.add_node("Mul", [waves.name, writer.add_weight(f"{path}/a", p["a"])], shape)
+        y = writer.add_node("Add", [y.name, waves.name], shape)
     layouts = [((1, dim), identity_axis_order((1, dim)))] * n_features
     pieces = (
         writer.add_multi_output_node("Split", [y.name], layouts, axis=1, num_outputs=n_features)

@@ -26,6 +26,7 @@ def tabular(
     dropout: float = 0.1,
     *,
     bags: int = 1,
+    frequency_scale: float = 0.0,
 ) -> Sequential:
     """Build a TabM model: column embeddings and a weight-sharing ensemble of two-layer MLPs.
 
@@ -41,6 +42,7 @@ def tabular(
         dropout: Dropout rate after each hidden dense layer.
         bags: Number of independent copies of the network, which share no weights. On a small table, `fit` trains them
             on different folds.
+        frequency_scale: Scale of the periodic embeddings of numbers, or 0 for none. See `TableEmbedding`.
 
     Returns:
         The network architecture, as a `Layer`. Its weights are created separately, when training starts.
@@ -53,5 +55,6 @@ def tabular(
     check_positive("tabular", "bags", bags)
     check_limit("bags", bags, MAX_BAGS)
     block = [Dense(hidden, init=LecunUniform()), ReLU(), *optional_dropout(dropout)]
-    net = Sequential((TableEmbedding(in_shape.parts, dim), Members(members), *block, *block, MemberDense(classes)))
+    embedding = TableEmbedding(in_shape.parts, dim, frequency_scale=frequency_scale)
+    net = Sequential((embedding, Members(members), *block, *block, MemberDense(classes)))
     return net if bags == 1 else join_bags(net, bags, in_shape)

@@ -29,6 +29,33 @@ def test_columns_become_vectors() -> None:
     np.testing.assert_allclose(y, expected, rtol=1e-12)
 
 
+@pytest.mark.parametrize("order", [(0, 1, 2), (0, 2, 1)], ids=["apart", "adjoining"])
+def test_periodic_embeddings_and_their_gradients(order):
+    columns = [
+        (PARTS[0], [[1.25, 0.5], [-1, 0]]),
+        (PARTS[1], [[3], [0]]),
+        (Input("lat", (2,), bins=2), [[2, 1], [0, -2]]),
+    ]
+    parts, values = zip(*(columns[i] for i in order), strict=True)
+    x = np.hstack(values)
+    layer = TableEmbedding(parts, 2, frequency_scale=1.0)
+    layout = Layout(layer.declare_params(tuple(Inputs(parts))))
+    vec, direction = RNG.standard_normal((2, layout.size))
+    f, p, a = (layout.view_by_name(vec)[f"numbers/{name}"][1] for name in "fpa")
+
+    def forward(params, layer=layer):
+        return layer.forward(layout.view_by_layer(params), x, Ctx())[0]
+
+    waves = forward(vec) - forward(vec, TableEmbedding(parts, 2))
+    np.testing.assert_allclose(waves.reshape(2, 3, 2)[:, order.index(2)], a * np.cos(2 * np.pi * f * [[1], [-2]] + p))
+    assert not waves.reshape(2, 3, 2)[:, order.index(1)].any()
+    dy = RNG.standard_normal(waves.shape)
+    grad = np.zeros(layout.size)
+    layer.backward(layout.view_by_layer(vec), x, dy, layout.view_by_layer(grad), Ctx())
+    change = (forward(vec + 1e-6 * direction) - forward(vec - 1e-6 * direction)) / 2e-6
+    assert grad @ direction == pytest.approx((dy * change).sum(), rel=1e-6)
+
+
 def test_unseen_and_missing_embeddings_start_at_zero() -> None:
     layout = Layout(TableEmbedding(PARTS).declare_params(tuple(Inputs(PARTS))))
     table = layout.view_by_name(layout.init(RNG, np.float64))["job/E"]
