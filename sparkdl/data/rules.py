@@ -48,6 +48,7 @@ class Rules:
         follows_large_tables: Large tables get finer target statistics, a larger network and a smaller validation share.
         counts_distinct_ids: Sparse updates are chosen from the distinct ids of a batch instead of its rows.
         reads_units: Amounts with a unit, durations and times of day in strings are numbers, and periods are times.
+        varies_networks: Bagged networks have periodic embeddings, and differ in their hyperparameters and rows.
     """
 
     uses_tuned_hyperparameters: bool = _since(2)
@@ -73,6 +74,7 @@ class Rules:
     follows_large_tables: bool = _since(7)
     counts_distinct_ids: bool = _since(7)
     reads_units: bool = _since(7)
+    varies_networks: bool = _since(7)
 
     @staticmethod
     @cache

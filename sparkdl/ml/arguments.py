@@ -42,6 +42,7 @@ IMAGE_FIELDS = {"height", "width", "nChannels", "data"}
 COLUMN_PARAMS = {"label": "labelCol", "weight": "weightCol", "valid_column": "validationIndicatorCol"}
 ONE_VS_REST_LABEL = "mc2b$"  # the prefix of the binary label column that OneVsRest makes
 SEED_MODULUS = 2**63  # Spark allows negative seeds
+TRAINING_PARAMS = {"epochs": "maxIter", "batch_size": "batchSize", "effort": "effort"}
 LBFGS_ITERATIONS = 100  # MLlib's default for maxIter
 
 
@@ -63,7 +64,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     strategy = _choose_strategy(values)
     full_batch = get_traits(strategy).is_full_batch
     options = ({"epochs": LBFGS_ITERATIONS} if full_batch else {}) | dict(values.get("training", {}))
-    options |= {key: values[p] for key, p in (("epochs", "maxIter"), ("batch_size", "batchSize")) if p in values}
+    options |= {key: values[name] for key, name in TRAINING_PARAMS.items() if name in values}
     if "seed" not in options or params.isSet("seed"):
         options["seed"] = values["seed"] % SEED_MODULUS
     training = SCHEMA.build_dataclass(TrainingConfig, options, ConfigLocation(SOURCE, "training"))

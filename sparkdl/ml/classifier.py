@@ -25,6 +25,7 @@ from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.tasks import OutputColumns
 from sparkdl.train import Callback, Training
+from sparkdl.train.config import Effort
 
 MAX_ABSENT_CLASSES = 1000  # beyond this, labels are codes such as years, and padding the vectors would waste memory
 
@@ -101,6 +102,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         tol: Convergence tolerance of L-BFGS.
         blockSize: Accepted for compatibility with MLlib, and ignored.
         indexByLabel: Whether `probability[k]` belongs to integer label k, as Spark's evaluators assume.
+        effort: On a small table, "fast" trains one network, "default" five, and "best" selects from 32.
         attributionsCol: Output column that maps each feature to its attribution. See `TrainedModel.explain`.
         attributionTarget: The class, tag, label column or quantile that the attributions explain.
         topK: Add the columns `topLabels` and `topProbabilities` with this many entries, best first.
@@ -146,6 +148,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         solver: str | None = None,
         tol: float | None = None,
         blockSize: int | None = None,
+        effort: Effort | None = None,
         attributionsCol: str | None = None,
         attributionTarget: str | float | None = None,
         indexByLabel: bool = True,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
 from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidationIndicatorCol, HasWeightCol
@@ -15,6 +15,7 @@ from sparkdl.config import ModelConfig
 from sparkdl.errors import InvalidValueError
 from sparkdl.ml.objects import make_param_converter
 from sparkdl.nn import Layer
+from sparkdl.train.config import Effort
 
 C = TypeVar("C", bound=type)
 NameOrDict = str | Mapping[str, Any]
@@ -84,6 +85,12 @@ def _convert_to_class_label(value: Any) -> Any:
 def _validate_solver_name(value: Any) -> str:
     if value != "l-bfgs":
         raise InvalidValueError(f'solver must be "l-bfgs"; got {value!r}. For gradient descent, set optimizer="sgd".')
+    return str(value)
+
+
+def _validate_effort(value: Any) -> str:
+    if value not in get_args(Effort):
+        raise InvalidValueError(f'effort must be "fast", "default" or "best"; got {value!r}.')
     return str(value)
 
 
@@ -167,6 +174,9 @@ class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStep
 class FitParams(Params):
     """Params that only apply during `fit` and are not copied to the model."""
 
+    effort = declare_param(
+        "effort", 'networks for a small table: "fast" (1), "default" (5) or "best" (selected from 32)', _validate_effort
+    )
     callbacks = _declare_object("callbacks", "a list of callbacks, as objects or dicts")
     initialModel = declare_param(
         "initialModel",

@@ -18,6 +18,7 @@ from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import Strategy
 from sparkdl.tasks import OutputColumns
 from sparkdl.train import Callback, Training
+from sparkdl.train.config import Effort
 
 
 @add_param_setters
@@ -68,6 +69,7 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         solver: str | None = None,
         tol: float | None = None,
         blockSize: int | None = None,
+        effort: Effort | None = None,
         attributionsCol: str | None = None,
         attributionTarget: str | float | None = None,
     ) -> None:

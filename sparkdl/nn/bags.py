@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
-from sparkdl._typing import Shape
+from sparkdl._typing import Array, Shape
 from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.batch_ensemble import MemberDense
@@ -36,3 +36,13 @@ def name_bag_parameter(bag: int, name: str) -> str:
 def count_bags(parameter_names: Iterable[str]) -> int:
     """Return the number of copies in the network that has these parameters, or 1 if the network is not bagged."""
     return len({match[0] for name in parameter_names if (match := BAG_PREFIX.match(name))}) or 1
+
+
+def infer_tabular_arguments(weights: Mapping[str, Array]) -> dict[str, float]:
+    """Return the arguments of `zoo.tabular` that a file of its weights implies. Other weights give none."""
+    shapes = {BAG_PREFIX.sub("", name): values.shape for name, values in weights.items()}
+    arguments: dict[str, float] = {"bags": bags} if (bags := count_bags(weights)) > 1 else {}
+    if "members_1/r" in shapes:
+        arguments["members"] = shapes["members_1/r"][0]
+        arguments["frequency_scale"] = float(any(name.endswith("/numbers/f") for name in shapes))
+    return arguments

@@ -21,6 +21,8 @@ from sparkdl.train.metrics import MetricSet
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.step.distillation import Teacher
 
+Effort = Literal["fast", "default", "best"]
+
 LOOPBACK = "127.0.0.1"
 MAX_PORT = 65535
 
@@ -73,6 +75,8 @@ class Training:
             stop if they differ.
         precision: "bfloat16" rounds the operands of matrix products to that type, which some CPUs multiply faster.
             Sums, weights and the optimizer's state stay in float32. The trained model scores in the same precision.
+        effort: How many networks the "tabular" model trains on a small table. "fast" trains one and "default" five.
+            "best" trains 32 varied networks as independent tasks, and builds a model of 12 from the best variants.
 
     Raises:
         ValueError: If a value is out of range, or bfloat16 is combined with float64.
@@ -101,6 +105,7 @@ class Training:
     microbatch_size: int | None = field(default=None, kw_only=True, metadata=COUNT)
     verify_import: bool = field(default=True, kw_only=True)
     precision: Precision = field(default="float32", kw_only=True)
+    effort: Effort = field(default="default", kw_only=True)
 
     def __post_init__(self) -> None:
         check_fields(self)

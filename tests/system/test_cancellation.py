@@ -16,6 +16,7 @@ import pytest
 import sparkdl
 from sparkdl import tuning
 from sparkdl.apps.tabular import bags as _bags
+from sparkdl.apps.tabular import networks
 from sparkdl.errors import Cancelled
 from sparkdl.strategies import ParameterServer
 from sparkdl.train import INTERRUPTED
@@ -115,9 +116,9 @@ def sleep_instead_of_training(shared, handle):
 @pytest.mark.parametrize("by_signal", [False, True])
 def test_stop_among_the_other_networks_returns_the_first(spark, context, monkeypatch, by_signal):
     collected = threading.Event()
-    collect = _bags._collect_rows
-    monkeypatch.setattr(_bags, "_collect_rows", lambda *arguments: (collect(*arguments), collected.set())[0])
-    monkeypatch.setattr(_bags, "_train_share_of_bags", sleep_instead_of_training)
+    collect = _bags.collect_rows
+    monkeypatch.setattr(_bags, "collect_rows", lambda *arguments: (collect(*arguments), collected.set())[0])
+    monkeypatch.setattr(networks, "_train_share_of_jobs", sleep_instead_of_training)
 
     def stop():
         if by_signal:

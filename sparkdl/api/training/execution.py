@@ -94,7 +94,7 @@ def train(
         Callbacks(plan.callbacks).start_phase("starting the workers")
         outcome.begin(run)
         first = train_on_shards(fit_spec, run, plan.strategy, dataset.shards, dataset.backend, plan.callbacks, writer)
-        finish(replace(first, _module=plan.module), fit_spec, plan, dataset, outcome)
+        finish(replace(first, _module=plan.module), fit_spec, plan, dataset, outcome, writer)
     return outcome.model
 
 
@@ -135,12 +135,28 @@ def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, C
     return fit_spec, run, writer
 
 
-def finish(model: TrainedModel, fit_spec: FitSpec, plan: FitPlan, dataset: Dataset, outcome: Outcome) -> None:
+def finish(
+    model: TrainedModel,
+    fit_spec: FitSpec,
+    plan: FitPlan,
+    dataset: Dataset,
+    outcome: Outcome,
+    checkpoints: CheckpointManager | None = None,
+) -> None:
     """Complete the model that the loop has trained with `fit_spec`, and store the result in `outcome`."""
     outcome.keep(replace(model, stop_reason=INTERRUPTED))
     count_tasks = partial(choose_task_count, dataset.cluster, plan.workload, plan.workers)
     loop = FinishedLoop(
-        plan.fit_spec, fit_spec, plan.callbacks, plan.freeze, dataset.shards, dataset.backend, count_tasks, outcome.keep
+        plan.fit_spec,
+        fit_spec,
+        plan.callbacks,
+        plan.freeze,
+        dataset.shards,
+        dataset.backend,
+        count_tasks,
+        outcome.keep,
+        checkpoints,
+        dataset.start.checkpoint is not None,
     )
     outcome.keep(plan.finisher.finish(model, loop))
 

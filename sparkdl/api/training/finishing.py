@@ -9,7 +9,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.quantiles import calibrate_quantiles
 from sparkdl.api.training.verdict import add_verdict
 from sparkdl.backends import Backend, Shards
-from sparkdl.train import Callback, FitSpec
+from sparkdl.train import Callback, CheckpointManager, FitSpec
 
 
 class FinishedLoop(NamedTuple):
@@ -24,6 +24,8 @@ class FinishedLoop(NamedTuple):
         backend: Runs tasks on the shards.
         count_tasks: Chooses the number of concurrent tasks for a number of further networks.
         keep: Receives the model that the fit returns if the next step is interrupted.
+        checkpoints: The writer of the loop's checkpoints, if any.
+        is_resumed: Whether the loop has started from a checkpoint.
     """
 
     planned: FitSpec
@@ -34,6 +36,8 @@ class FinishedLoop(NamedTuple):
     backend: Backend
     count_tasks: Callable[[int], int]
     keep: Callable[[TrainedModel], None]
+    checkpoints: CheckpointManager | None
+    is_resumed: bool
 
 
 class Finisher:

@@ -55,6 +55,7 @@ from sparkdl.train import (
     TrainState,
 )
 from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.train.config import Effort
 from sparkdl.train.interrupt import propagate_stop
 from sparkdl.train.step.allocator import release_freed_memory
 
@@ -125,6 +126,7 @@ def fit(
     scale_lr: bool = False,
     on_start: Callable[[FitSpec], None] | None = None,
     on_interrupt: OnInterrupt = "raise",
+    effort: Effort | None = None,
     **deprecated: Never,
 ) -> TrainedModel:
     """Train a neural network on a Spark DataFrame or an RDD, or on local data without Spark.
@@ -168,6 +170,8 @@ def fit(
         on_start: Called with the description of the fit after the data is read and before the first step.
         on_interrupt: What follows the final checkpoint after Ctrl-C, SIGTERM or the cancellation of the fit's Spark
             jobs. "raise" propagates the signal or raises `Cancelled`, and "return" returns the partially trained model.
+        effort: For "tabular" on a small table: "fast" trains one network, "default" five, and "best" selects an
+            ensemble from 32 varied networks. It sets `training.effort`.
 
     Returns:
         The trained model. Its `verdict` compares it with a baseline that ignores the features.
@@ -197,6 +201,7 @@ def fit(
     converted = convert_torch_optimization(net, given)
     rules = converted["optimizer"], converted["schedule"]
     training = resolve_training_options(converted["training"])
+    training = training if effort is None else replace(training, effort=effort)
     display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
 
     def announce(fit_spec: FitSpec, run: TrainState) -> None:

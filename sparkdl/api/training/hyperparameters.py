@@ -44,6 +44,13 @@ def choose_hyperparameters(
             f"Set data.defaults_version = {NEWEST_VERSION} if the strategy can use them."
         )
         departures.append(Departure(logging.INFO, message))
+    wants_best = request.settings.training.effort == "best" and request.separates_networks and start.weights is None
+    if wants_best and choice.finisher.networks == 1:
+        message = (
+            f'training one network, because effort "best" needs validation rows, at most {MANY_ROWS:,} training rows '
+            "and a small network without n-grams or encoders."
+        )
+        departures.append(Departure(logging.WARNING, message))
     training = drop_conflicting_defaults(choice.fit_spec.training, request.settings.training, strategy)
     if training.ema_decay != choice.fit_spec.training.ema_decay:
         reason = _explain_conflict(strategy, choice.fit_spec.training, "ema_decay")

@@ -14,7 +14,8 @@ from sparkdl.data.info import TargetScale
 from sparkdl.fields import is_omitted
 from sparkdl.lazy import LazyRegistry
 
-SAVED_BAGS = "model.bags"  # an entry of a saved network's flat configuration, present if the network is bagged
+SAVED_SIZES = "model"  # the section of a saved network's flat configuration that has the sizes of its weights
+SAVED_BAGS = f"{SAVED_SIZES}.bags"  # present if the network is bagged
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,7 @@ from sparkdl.api.training.settings import FitSettings, resolve_component, resolv
 from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.errors import ConfigError
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import describe_histories, match_task_and_network
@@ -91,6 +92,7 @@ def resolve_arguments(
             get_network_options(settings.net), settings.loss, metrics, valid is not None
         )
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
+    _check_effort(settings)
     if classes is not None:
         classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
     data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
@@ -112,6 +114,21 @@ def resolve_arguments(
         recipe=choose_recipe(settings.net, task),
         module=module,
     )
+
+
+def _check_effort(settings: FitSettings) -> None:
+    """Raise ConfigError if the network cannot follow `training.effort`."""
+    effort = settings.training.effort
+    preset = settings.hyperparameter_preset
+    if preset is None and effort == "best":
+        raise ConfigError(
+            f'effort "best" needs the network "tabular"; got {name_network(settings.net) or "another network"}. Remove '
+            "effort, or use sparkdl.tuning.search."
+        )
+    bags = None if preset is None else preset.args.get("bags")
+    if (effort == "fast" and bags not in (None, 1)) or (effort == "best" and bags == 1):
+        networks = "one network" if effort == "fast" else "several networks"
+        raise ConfigError(f'effort "{effort}" gives {networks}; got model.bags = {bags}. Remove one of the two.')
 
 
 def resolve_spec(spec: DataSpec | HistorySpec | Mapping[str, Any]) -> DataSpec:

@@ -18,7 +18,7 @@ from sparkdl._typing import Array
 from sparkdl.api.filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training._frozen_weights import restore_frozen_weights, save_frozen_weights
-from sparkdl.api.training.presets import SAVED_BAGS, find_legacy_target_scale, inherit_preprocessing_defaults
+from sparkdl.api.training.presets import SAVED_SIZES, find_legacy_target_scale, inherit_preprocessing_defaults
 from sparkdl.api.training.recipes.base import Origin
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.backends import Backend
@@ -29,7 +29,7 @@ from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Layout, OperatorGraph, freeze, has_affine_output
-from sparkdl.nn.bags import BAG_PREFIX, count_bags
+from sparkdl.nn.bags import BAG_PREFIX, infer_tabular_arguments
 from sparkdl.nn.codec import decode_layer
 from sparkdl.nn.imported import get_import_record
 from sparkdl.storage.location import Location
@@ -132,9 +132,9 @@ class StartingPoint:
     def saved_network_config(self) -> Settings | None:
         """The saved network's configuration as a flat dict, or None if it was not recorded."""
         config = self._flatten_saved_network()
-        if self.weights is None or (bags := count_bags(self.weights.tensors)) == 1:
+        if self.weights is None or not (sizes := infer_tabular_arguments(self.weights.tensors)):
             return config
-        return {**(config or {}), SAVED_BAGS: bags}
+        return {**(config or {}), **{f"{SAVED_SIZES}.{name}": value for name, value in sizes.items()}}
 
     @property
     def origin(self) -> Origin:

@@ -12,6 +12,8 @@ from sparkdl.api.training.defaults.large_batch import MANY_ROWS
 from sparkdl.api.training.presets import SAVED_BAGS
 from sparkdl.api.training.recipes.base import Choice, Constraints, Origin
 from sparkdl.apps.tabular.bags import Bagging
+from sparkdl.apps.tabular.defaults import MIN_BAGGED_ROWS
+from sparkdl.apps.tabular.variants import BEST_VARIANTS, DEFAULT_VARIANTS, OPTIMIZER_FACTORS, Variant
 from sparkdl.data import DataInfo
 from sparkdl.data.rules import get_rules
 from sparkdl.fields import is_omitted
@@ -21,10 +23,12 @@ from sparkdl.tasks.registry import get_task
 from sparkdl.train import Callback, EarlyStopping, FitSpec, StopAtValue, TimeBudget, Training
 
 DEFAULT_BAGS = 5
-MIN_ROWS = 500
+BEST_BAGS = 12
 MAX_VALUES = 1 << 25  # of the preprocessed rows, which the driver and each task hold
 MAX_PARAMETERS = 2_000_000  # of one network; embeddings of n-grams or of very many ids exceed it
 EMA_DECAY = 0.99
+MUON_MOMENTUM = 0.85
+MUON_ITERATIONS = 3  # more give no better model, and take a tenth of the time
 MIN_PATIENCE = 4
 PATIENCE_SHARE = 0.13  # of the epochs
 
@@ -45,7 +49,7 @@ class BaggingRules:
         """
         rules = get_rules(self.info.spec)
         stored = self.origin.resumed_networks
-        if not self._may_bag:
+        if not self._may_bag or self._effort == "fast":
             return 1
         if "bags" in self.args:
             bags = self.args["bags"]
@@ -68,7 +72,8 @@ class BaggingRules:
         constraints = self.constraints
         keeps_recipe = get_rules(self.info.spec).keeps_recipe
         default_bags = count_default_bags(fit_spec)
-        bags = self.count_bags() or default_bags
+        selects = self._effort == "best" and self._can_select(fit_spec)
+        bags = int(self.args.get("bags", BEST_BAGS)) if selects else self.count_bags() or default_bags
         # A network trains as those of a bagged model do, even if a setting leaves only one.
         if bags > 1 or (keeps_recipe and default_bags > 1 and self._may_bag):
             is_set = constraints.given.optimizer is not None or (constraints.overrides_optimizer and not keeps_recipe)
@@ -77,12 +82,34 @@ class BaggingRules:
                 callbacks = shorten_patience(callbacks, constraints.given.callbacks, fit_spec.training)
         rotates = self._can_rotate_folds(fit_spec)
         derives_from_bags = rotates and SAVED_BAGS in (self.origin.network_config or {})
-        finisher = Bagging(bags, rotates, self.origin.data if derives_from_bags else None)
+        ancestor = self.origin.data if derives_from_bags else None
+        finisher = Bagging(bags, rotates, ancestor, variants=self._list_variants(selects), selects=selects)
         return Choice(fit_spec, callbacks, finisher, self._explain_single_network(fit_spec) if bags == 1 else ())
 
     @property
     def _may_bag(self) -> bool:
         return self.constraints.separates_networks and not self.origin.is_warm_start
+
+    @property
+    def _effort(self) -> str:
+        return self.constraints.given.training.effort
+
+    def _can_select(self, fit_spec: FitSpec) -> bool:
+        """Return whether the fit can train many networks alone, and compare them on validation rows."""
+        is_joined = "bags" in self.args and self.count_bags() == 1
+        return self._may_bag and not is_joined and is_small_fit(fit_spec) and self.info.valid_rows > 0
+
+    def _list_variants(self, selects: bool) -> list[Variant]:
+        """List the hyperparameters of the other networks, which keep every value that the user has set."""
+        if not (selects or get_rules(self.info.spec).varies_networks):
+            return [Variant()]
+        given = self.constraints.given
+        fixed = [name for name in Variant._fields if name in self.args]
+        if given.optimizer is not None or self.constraints.overrides_optimizer:
+            fixed += OPTIMIZER_FACTORS
+        if given.schedule is not None or not is_omitted(given.training.epochs):
+            fixed.append("epochs")
+        return [variant.without(fixed) for variant in (BEST_VARIANTS if selects else DEFAULT_VARIANTS)]
 
     def _can_rotate_folds(self, fit_spec: FitSpec) -> bool:
         """Return whether other networks may train on the validation rows: only if nothing else relies on those rows."""
@@ -102,7 +129,7 @@ class BaggingRules:
 
     def _explain_single_network(self, fit_spec: FitSpec) -> list[str]:
         """Say why the user's settings leave one network, unless they ask for one."""
-        if "bags" in self.args or not self._may_bag:
+        if "bags" in self.args or self._effort != "default" or not self._may_bag:
             return []
         parameters = fit_spec.model.layout.num_trainable
         if count_default_bags(fit_spec) > 1:
@@ -121,12 +148,16 @@ def fits_in_one_task(info: DataInfo) -> bool:
     return info.train_rows <= MANY_ROWS and values <= MAX_VALUES
 
 
+def is_small_fit(fit_spec: FitSpec) -> bool:
+    """Return whether both the table and the network are small enough to train many networks."""
+    return fits_in_one_task(fit_spec.info) and fit_spec.model.layout.num_trainable <= MAX_PARAMETERS
+
+
 def count_default_bags(fit_spec: FitSpec) -> int:
     """Count the networks of a new model whose hyperparameters are all left to the defaults."""
     info = fit_spec.info
-    is_small = fits_in_one_task(info) and fit_spec.model.layout.num_trainable <= MAX_PARAMETERS
-    has_enough_rows = info.train_rows + info.valid_rows >= MIN_ROWS
-    return DEFAULT_BAGS if get_rules(info.spec).bags_small_tables and is_small and has_enough_rows else 1
+    has_enough_rows = info.train_rows + info.valid_rows >= MIN_BAGGED_ROWS
+    return DEFAULT_BAGS if get_rules(info.spec).bags_small_tables and is_small_fit(fit_spec) and has_enough_rows else 1
 
 
 def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
@@ -138,6 +169,8 @@ def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
     if keeps_optimizer or not isinstance(adam, AdamW):
         return fit_spec
     muon = Muon(**{option.name: getattr(adam, option.name) for option in fields(AdamW)})
+    if get_rules(fit_spec.info.spec).varies_networks:
+        muon = replace(muon, momentum=MUON_MOMENTUM, iterations=MUON_ITERATIONS)
     return replace(fit_spec, optimizer=muon)
 
 

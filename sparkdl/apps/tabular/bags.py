@@ -1,86 +1,34 @@
-"""Bagging: training further networks on other folds of a small table, and joining them into one model.
+"""Bagging: completing a model on a small table with further networks, and joining them into one.
 
-The fit itself trains the first network, with the user's strategy, callbacks and checkpoints. Each other network trains
-alone in one task, on a copy of the preprocessed rows, so the result does not depend on the number of tasks.
+The fit itself trains the first network, with the user's strategy, callbacks and checkpoints.
 """
 
 from __future__ import annotations
 
 import logging
-import math
-import operator
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import dataclass, replace
-from functools import partial
-from typing import NamedTuple
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from sparkdl import nn
-from sparkdl._typing import Array
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess
-from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.verdict import add_verdict, warn_of_seen_validation_rows
-from sparkdl.backends.base import Backend, BroadcastRef, Shards
-from sparkdl.backends.threads import LocalBackend
-from sparkdl.compiled.blas import single_threaded_blas
-from sparkdl.data import DataInfo, ShardHandle, ShardReader
+from sparkdl.apps.tabular.best import FOLDS, train_best_networks
+from sparkdl.apps.tabular.folds import Rows, collect_rows
+from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
+from sparkdl.apps.tabular.networks import Job, StoppedError, copy_epoch_selectors, open_trainer
+from sparkdl.apps.tabular.variants import Variant
+from sparkdl.config.settings import flatten_settings
+from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
-from sparkdl.data.shards.reader import CHUNK_ROWS, Batch, take_rows
+from sparkdl.data.rules import get_rules
 from sparkdl.nn.bags import join_bags, name_bag_parameter
-from sparkdl.train import (
-    INTERRUPTED,
-    BestModel,
-    Callback,
-    EarlyStopping,
-    FitSpec,
-    StepResult,
-    StepRunner,
-    TrainingLoop,
-    TrainState,
-)
+from sparkdl.train import INTERRUPTED, Callback, EarlyStopping, TrainState
 from sparkdl.train.callbacks.base import Callbacks
-from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.interrupt import stop_on_interrupt
-from sparkdl.train.sparse.exchange import EmbeddingExchange
-from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 
 log = logging.getLogger(__name__)
-
-BAG_SEEDS = 12  # random stream ID in the seed tuple (seed, stream, bag)
-JOB_VALUES = 1 << 22  # of the rows, that one job brings to the driver
-
-
-_Part = tuple[bool, tuple[int, int, int], Batch]  # whether the rows validate, their position, and the rows
-
-
-class _Rows(NamedTuple):
-    """All preprocessed rows of a fit, in the order of their hashes. The training rows come first."""
-
-    batch: Batch
-    train_rows: int
-
-
-@dataclass(frozen=True)
-class _Work:
-    """What the tasks need. `signals` reports an interrupt to tasks that are threads of the driver."""
-
-    task: FitSpec
-    callbacks: Sequence[EarlyStopping | BestModel]
-    freeze: Sequence[str]
-    rows: _Rows
-    bags: int
-    rotates: bool
-    tasks: int
-    signals: TrainState
-
-
-class _Bag(NamedTuple):
-    number: int
-    params: Array
-    updates: int
 
 
 @dataclass(frozen=True)
@@ -91,17 +39,23 @@ class Bagging(Finisher):
         bags: Number of separately trained networks in the model.
         rotates_folds: Whether the other networks may train on the validation rows.
         ancestor: The training data of a bagged model that this one derives from, and that saw such rows.
+        variants: The hyperparameters of the other networks.
+        selects: Whether the model consists of the best variants, instead of the first network and each variant in turn.
     """
 
     bags: int
     rotates_folds: bool
     ancestor: DataInfo | None
+    variants: Sequence[Variant] = field(default=(Variant(),), kw_only=True)
+    selects: bool = field(default=False, kw_only=True)
 
     @property
     def networks(self) -> int:
         return self.bags
 
     def describe(self) -> list[str]:
+        if self.selects:
+            return [f"then {self._count_jobs()} varied networks, for a model of {self.bags}"]
         return [f"the first of {self.bags} bagged networks"] if self.bags > 1 else []
 
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
@@ -112,12 +66,13 @@ class Bagging(Finisher):
         return model if self.ancestor is None else warn_of_seen_validation_rows(model, self.ancestor)
 
     def _add_bags_and_assess(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
-        Callbacks(loop.callbacks).start_phase(f"training the rest of the {self.bags} networks")
+        networks = f"{self._count_jobs()} varied" if self.selects else f"the rest of the {self.bags}"
+        Callbacks(loop.callbacks).start_phase(f"training {networks} networks")
         if self.rotates_folds:  # no row is new to all networks, so the first one is assessed and stands for the model
             model = add_verdict(model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend)
             loop.keep(replace(model, stop_reason=INTERRUPTED))
-            return add_bags(model, loop, self.bags, rotates=True)
-        model = add_bags(model, loop, self.bags, rotates=False)
+            return self._add_bags(model, loop)
+        model = self._add_bags(model, loop)
         loop.keep(replace(model, stop_reason=INTERRUPTED))
         return assess(model, loop)
 
@@ -129,158 +84,68 @@ class Bagging(Finisher):
             log.info("the model has 1 of %d networks, because training was stopped: %s", self.bags, reason)
         return self.bags > 1 and has_converged
 
+    def _count_jobs(self) -> int:
+        """Count the networks that can train at the same time."""
+        return len(self.variants) * FOLDS if self.selects else self.bags - 1
 
-def add_bags(first: TrainedModel, loop: FinishedLoop, count: int, rotates: bool) -> TrainedModel:
-    """Train the networks after the first, and return the model that averages all of them.
+    def _add_bags(self, first: TrainedModel, loop: FinishedLoop) -> TrainedModel:
+        """Return the model that averages all networks. After an interrupt, return the first network."""
+        signals = TrainState(np.zeros(0))
+        with stop_on_interrupt(signals, cancels_jobs=True):
+            if signals.stop_reason is not None:
+                return replace(first, stop_reason=INTERRUPTED)
+            rows = collect_rows(loop.shards, loop.backend)
+            rows = rows._replace(statistics=get_statistics(first.data) if self.rotates_folds else None)
+            try:
+                networks = self._train_networks(first, loop, rows, signals)
+            except StoppedError:
+                return replace(first, stop_reason=INTERRUPTED)
+        if rows.statistics is not None:
+            statistics = rows.statistics.with_totals(rows.statistics.count([rows.batch]))
+            first = replace(first, data=replace_statistics(first.data, statistics))
+        return _join_networks(first, networks)
 
-    If `rotates`, each network validates on its own fold, and otherwise all use the fit's validation rows.
-    After an interrupt, return the first network.
-    """
-    signals = TrainState(np.zeros(0))
-    with stop_on_interrupt(signals, cancels_jobs=True):
-        rows = None if signals.stop_reason else _collect_rows(loop.shards, loop.backend)
-        bags = [] if rows is None else _train_bags(loop, count, rows, rotates, signals)
-    if rows is None or signals.stop_reason is not None:
-        return replace(first, stop_reason=INTERRUPTED)
-    if rotates and (statistics := get_statistics(first.data)) is not None:
-        statistics = statistics.with_totals(statistics.count([rows.batch]))
-        first = replace(first, data=replace_statistics(first.data, statistics))
+    def _train_networks(
+        self, first: TrainedModel, loop: FinishedLoop, rows: Rows, signals: TrainState
+    ) -> list[TrainedNetwork]:
+        """Return all networks of the model."""
+        files = _open_network_files(loop) if self.selects else None
+        with open_trainer(loop, rows, self._count_jobs(), signals, files) as trainer:
+            if self.selects:
+                return train_best_networks(loop, trainer, rows, self.variants, self.bags, self.rotates_folds)
+            others = trainer.train([self._plan_job(number, first, loop) for number in range(1, self.bags)])
+        return [TrainedNetwork(first.params, first.saved_epoch or 0, first.updates), *others]
+
+    def _plan_job(self, number: int, first: TrainedModel, loop: FinishedLoop) -> Job:
+        """Give a network its own fold, or in every second case all rows and the best epoch of the first network."""
+        job = Job(number, self.variants[(number - 1) % len(self.variants)], number * self.rotates_folds)
+        needs_validation = loop.planned.schedule.monitored_metric is not None
+        may_take_all = self.rotates_folds and get_rules(first.data.spec).varies_networks and not needs_validation
+        if may_take_all and first.saved_epoch and number % 2 == 0:
+            return job._replace(fold=None, epochs=first.saved_epoch)
+        return job
+
+
+def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
+    if loop.checkpoints is None:
+        return None
+    task = loop.planned
+    settings = flatten_settings(model=task.model.net, optimizer=task.optimizer, schedule=task.schedule)
+    selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
+    given = {key: value for key, value in loop.checkpoints.about["settings"].items() if not key.startswith("strategy.")}
+    run = [given, settings, int(task.training.epochs), selectors, task.info.checksum]
+    return NetworkFiles(loop.checkpoints, run, loop.is_resumed)
+
+
+def _join_networks(first: TrainedModel, networks: Sequence[TrainedNetwork]) -> TrainedModel:
+    """Return a model like `first` that averages the networks."""
     single = first.model
-    model = replace(single, net=join_bags(single.net, count, single.in_shape), constants=None)
+    model = replace(single, net=join_bags(single.net, len(networks), single.in_shape), constants=None)
     params = np.empty(model.layout.size, first.params.dtype)
     views = model.layout.view_by_name(params)
-    for bag in (_Bag(0, first.params, first.updates), *bags):
-        for name, values in single.layout.view_by_name(bag.params).items():
-            views[name_bag_parameter(bag.number, name)][...] = values
-    verdict = first.verdict and replace(first.verdict, bags=count)
-    updates = first.updates or sum(bag.updates for bag in bags)  # the first may come complete from a checkpoint
+    for bag, network in enumerate(networks):
+        for name, values in single.layout.view_by_name(network.params).items():
+            views[name_bag_parameter(bag, name)][...] = values
+    verdict = first.verdict and replace(first.verdict, bags=len(networks))
+    updates = first.updates or sum(network.updates for network in networks)  # the first may come from a checkpoint
     return replace(first, model=model, params=params, updates=updates, verdict=verdict)
-
-
-def _train_bags(loop: FinishedLoop, count: int, rows: _Rows, rotates: bool, signals: TrainState) -> list[_Bag]:
-    backend = loop.backend
-    shards = loop.shards
-    callbacks = list(_copy_epoch_selection(loop.callbacks))
-    work = _Work(loop.planned, callbacks, loop.freeze, rows, count, rotates, loop.count_tasks(count - 1), signals)
-    with ExitStack() as stack:
-        if len(shards.handles) < work.tasks:  # a backend runs one task per shard
-            shards = backend.spread(shards, work.tasks)
-            stack.callback(shards.delete)
-        shared = stack.enter_context(backend.share(work))
-        stack.enter_context(single_threaded_blas())  # for threads, which may end in any order
-        return backend.tree_aggregate(shards, partial(_train_share_of_bags, shared), operator.add, 1)
-
-
-def _copy_epoch_selection(callbacks: Iterable[Callback]) -> Iterator[EarlyStopping | BestModel]:
-    """Yield the callbacks that select the best epoch, without their state and the side effects of subclasses."""
-    for each in callbacks:
-        if isinstance(each, EarlyStopping):
-            yield EarlyStopping(each.monitor, each.patience, each.min_delta, each.mode, each.restore_best)
-        elif isinstance(each, BestModel):
-            yield BestModel(each.monitor, each.mode)
-
-
-def _collect_rows(shards: Shards, backend: Backend) -> _Rows:
-    """Bring all rows to the driver, in as many jobs as keep each result small."""
-    info = shards.info
-    values = (info.train_rows + info.valid_rows) * (math.prod(info.shape) + math.prod(info.target_shape))
-    jobs = math.ceil(values / JOB_VALUES)
-    parts = []
-    for job in range(jobs):
-        parts += backend.tree_aggregate(shards, partial(_read_rows, info, job, jobs), operator.add, 1)
-    return _join_rows(parts)
-
-
-def _read_rows(info: DataInfo, job: int, jobs: int, handle: ShardHandle) -> list[_Part]:
-    """Return one job's share of each batch of a shard."""
-    start = info.get_shard_start_row(handle.part)
-    parts = []
-    with closing(ShardReader(handle, info)) as reader:
-        splits = reader.iter_training_batches(CHUNK_ROWS), reader.iter_validation_batches(CHUNK_ROWS)
-        for is_valid, batches in zip((False, True), splits, strict=True):
-            for number, batch in enumerate(batches):
-                share = np.array_split(np.arange(len(batch[1])), jobs)[job]
-                parts.append((is_valid, (start, number, job), take_rows(batch, share)))
-    return parts
-
-
-def _join_rows(parts: Iterable[_Part]) -> _Rows:
-    ordered = sorted(parts, key=lambda part: part[:2])
-    x, y, w = zip(*(batch for _, _, batch in ordered), strict=True)
-    batch = np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
-    return _Rows(batch, sum(len(y) for is_valid, _, (_, y, _) in ordered if not is_valid))
-
-
-def _train_share_of_bags(shared: BroadcastRef[_Work], handle: ShardHandle) -> list[_Bag]:
-    work = shared.value
-    numbers = range(1 + handle.part, work.bags, work.tasks) if handle.part < work.tasks else ()
-    with single_threaded_blas():
-        return [_train_bag(work, number) for number in numbers]
-
-
-def _train_bag(work: _Work, number: int) -> _Bag:
-    """Train one network in this thread."""
-    is_valid = select_fold(work.rows.batch[1], work.rows.train_rows, number if work.rotates else 0)
-    train, valid = (take_rows(work.rows.batch, np.flatnonzero(mask)) for mask in (~is_valid, is_valid))
-    task = work.task
-    if work.rotates and (statistics := get_statistics(task.info)) is not None:  # they must omit this fold's labels
-        statistics = statistics.with_totals(statistics.count([train]))
-        statistics.refresh(train[0])
-        statistics.refresh(valid[0])
-    info = replace(task.info, train_counts=(len(train[1]),), valid_counts=(len(valid[1]),))
-    seed = int(np.random.SeedSequence((task.training.seed, BAG_SEEDS, number)).generate_state(1)[0])
-    task = replace(task, info=info, training=replace(task.training, seed=seed, virtual_workers=None, profile=False))
-    task = divide_orthogonalization(task)
-    task, run, _ = StartingPoint({}).initialize_training_state(task, LocalBackend(), None, work.freeze)
-    worker = ShardWorker(task, ShardReader.from_batches(info, train, valid), RowAssignment(0))
-    callbacks = [*map(replace, work.callbacks), _StopWith(work.signals)]
-    try:
-        TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
-    finally:
-        worker.close()
-    return _Bag(number, nn.unfreeze(task.model, run.params)[1], run.step)
-
-
-def select_fold(y: Array, train_rows: int, fold: int) -> Array:
-    """Return which rows validate in a fold. Fold 0 consists of the rows after the first `train_rows`.
-
-    The other folds are equally large, hold each class in proportion, and are disjoint as far as the rows suffice.
-    """
-    is_valid = np.arange(len(y)) >= train_rows
-    count = len(y) - train_rows
-    if not fold or not count:
-        return is_valid
-    classes = y if y.ndim == 1 and y.dtype.kind == "i" else np.zeros(len(y), np.int64)
-    _, codes, sizes = np.unique(classes, return_inverse=True, return_counts=True)
-    candidates = np.flatnonzero(sizes[codes[:train_rows]] > 1)  # the only row of a class must train
-    if len(candidates) < count:
-        return is_valid
-    candidates = candidates[np.argsort(codes[candidates], kind="stable")]
-    positions = np.arange(count) * len(candidates) // count + (fold - 1) % (len(candidates) // count)
-    is_valid[:] = False
-    is_valid[candidates[positions]] = True
-    return is_valid
-
-
-@dataclass
-class _StopWith(Callback):
-    """Stops training once `signals` has been asked to stop."""
-
-    signals: TrainState
-
-    def step_end(self, run: TrainState, logs: object) -> None:
-        if self.signals.stop_reason is not None:
-            run.stop(self.signals.stop_reason)
-
-
-@dataclass(frozen=True)
-class _SingleWorkerSteps(StepRunner):
-    worker: ShardWorker
-    run: TrainState
-
-    def step(self, epoch: int, index: int) -> StepResult:
-        part, gradient, _ = self.worker.compute_step_gradient(EmbeddingExchange(), self.run.params, epoch, index)
-        return StepResult(gradient.apply(self.worker.task, self.run), part.metrics, changed=part.rows)
-
-    def evaluate(self, params: Array) -> Array:
-        return self.worker.evaluate(params).metrics

@@ -24,6 +24,7 @@ from sparkdl.tasks.registry import MULTILABEL, REGRESSION, get_task
 from sparkdl.train import EarlyStopping, Metric, Training
 from sparkdl.train.metrics import LogLoss, find_metric_for_loss
 
+MIN_BAGGED_ROWS = 500
 FEW_ROWS = 10_000
 MILLION = 1_000_000
 WIDENING_ROWS = 2_000_000
@@ -40,7 +41,8 @@ class Hyperparameters(NamedTuple):
     """Hyperparameters for one data set.
 
     `updates` is the step budget from which the epochs are derived, `rates` holds learning rate multipliers by parameter
-    name, and `patience_share` is the patience of early stopping as a share of the epochs.
+    name, and `patience_share` is the patience of early stopping as a share of the epochs. The parameters that match
+    `undecayed` have no weight decay.
     """
 
     members: int
@@ -57,6 +59,8 @@ class Hyperparameters(NamedTuple):
     min_epochs: int = 3
     patience_share: float = 0.0
     label_smoothing: float = 0.0
+    frequency_scale: float = 0.0
+    undecayed: tuple[str, ...] = ("members_*",)
 
 
 def select_hyperparameters(info: DataInfo) -> Hyperparameters:
@@ -85,7 +89,19 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
         max_epochs=30,
         patience_share=0.4,  # much of the gain comes late, when the learning rate has decayed
     )
-    return _grow_network(preset, info) if has_millions_of_rows(info) else preset
+    if has_millions_of_rows(info):
+        return _grow_network(preset, info)
+    is_small = rows >= MIN_BAGGED_ROWS and info.train_rows <= MANY_ROWS
+    return _add_periodic_embeddings(preset) if is_small and get_rules(info.spec).varies_networks else preset
+
+
+def _add_periodic_embeddings(preset: Hyperparameters) -> Hyperparameters:
+    """Spend the time of further members on periodic embeddings, which take over part of the bins' work."""
+    bins = f"{NUMBERS}/w"
+    # The members' scales select the features, so they learn fast.
+    rates = {**preset.rates, bins: preset.rates[bins] / 2, "members_*": 4.0, "member_dense_*/W": 0.3}
+    undecayed = (*preset.undecayed, f"{NUMBERS}/f", f"{NUMBERS}/p")
+    return preset._replace(members=2, frequency_scale=0.3, lr=0.8 * preset.lr, rates=rates, undecayed=undecayed)
 
 
 def has_millions_of_rows(info: DataInfo) -> bool:
@@ -142,7 +158,7 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     training = _fill_batch_size_and_epochs(components.training, info, preset)
     loss = components.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
     optimizer = AdamW(
-        preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
+        preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=preset.undecayed, rates=preset.rates
     )
     patience = max(8, round(preset.patience_share * training.epochs))
     stopping = EarlyStopping(

@@ -9,7 +9,7 @@ from typing import Any
 
 from sparkdl._typing import Shape
 from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.api.training.presets import SAVED_BAGS, Preset, map_layer_types_to_config_keys
+from sparkdl.api.training.presets import SAVED_SIZES, Preset, map_layer_types_to_config_keys
 from sparkdl.apps.tabular import defaults as tabular_defaults
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
@@ -55,7 +55,8 @@ class TabularModelPreset(Preset):
     def choose_network_arguments(self, info: DataInfo) -> dict[str, Any]:
         """Choose the arguments of `nn.zoo.tabular` for a data set."""
         preset = tabular_defaults.select_hyperparameters(info)
-        return {**{name: getattr(preset, name) for name in ("members", "hidden", "dim", "dropout")}, **self.args}
+        names = "members", "hidden", "dim", "dropout", "frequency_scale"
+        return {**{name: getattr(preset, name) for name in names}, **self.args}
 
     def fill_unset_components(self, info: DataInfo, components: FitComponents) -> FitComponents:
         """Add the default loss, optimizer, schedule, batch size, epochs and early stopping where the user set none."""
@@ -97,8 +98,12 @@ def _infer_layer_sizes(saved_network_config: Settings, dropout: float) -> dict[s
     sizes = {
         name: saved_network_config[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds
     }
-    if (bags := saved_network_config.get(SAVED_BAGS, 1)) != 1:
-        sizes["bags"] = bags
+    if "table_embedding" in kinds:  # a network of 0.4.0 lacks the key
+        sizes["frequency_scale"] = saved_network_config.get(f"{kinds['table_embedding']}.frequency_scale", 0.0)
+    stored = {
+        name: saved_network_config.get(f"{SAVED_SIZES}.{name}") for name in ("bags", "members", "frequency_scale")
+    }
+    sizes = {name: value for name, value in stored.items() if value is not None} | sizes
     if "members" in kinds and bool(dropout) != ("dropout" in kinds):  # its layers shift the names of the others
         sizes["dropout"] = 0.0 if dropout else saved_network_config[f"{kinds['dropout']}.rate"]
     return sizes

@@ -17,7 +17,7 @@ import argparse
 import json
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli import job
@@ -33,6 +33,7 @@ from sparkdl.config import Config, load
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import INTERRUPTED
+from sparkdl.train.config import Effort
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -46,6 +47,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("conf", nargs="?", help="TOML configuration file")
     add_data_options(parser, required=False)
     parser.add_argument("--output", metavar="FOLDER", help="folder to save the model in")
+    parser.add_argument("--effort", choices=get_args(Effort), help="on a small table: 1 network, 5, or the best of 32")
     parser.add_argument("--overwrite", action="store_true", help="replace an existing model")
     parser.add_argument("--profile", action="store_true", help="print the time spent per phase and layer")
     parser.add_argument("--contamination", type=float, metavar="SHARE", help="share of rows that --task anomaly flags")
@@ -65,7 +67,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         parser.error("--features, --exclude and --task cannot be combined with a configuration file; use --set")
     values = {key: getattr(args, name) for name, key in CONFIG_KEYS.items()}
     values |= {"data.format": args.format, "output.overwrite": args.overwrite, "training.profile": args.profile}
-    values["model.contamination"] = args.contamination
+    values |= {"model.contamination": args.contamination, "training.effort": args.effort}
     values = {key: value for key, value in values.items() if value}
     values |= args.histories
     values |= {f"data.options.{key}": value for key, value in args.option.items()}

@@ -162,9 +162,9 @@ def fit_unless_interrupted(config: Config, rows: Any, **options: Any) -> Trained
 
 
 def _without_default_bagging(config: Config) -> Config:
-    """Train one network unless `model.bags` is set, because every later run would fine-tune them all."""
+    """Train one network unless the user asks for more, because every later run would fine-tune them all."""
     model = config.model
-    if model.name != "tabular" or model.weights is not None:
+    if model.name != "tabular" or model.weights is not None or config.training.settings.effort == "best":
         return config
     return replace(config, model=replace(model, args={"bags": 1, **model.args}))
 

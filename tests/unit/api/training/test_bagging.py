@@ -15,7 +15,8 @@ from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.apps.tabular import bags as _bags
+from sparkdl.apps.tabular import networks
+from sparkdl.apps.tabular.folds import select_fold
 from sparkdl.errors import ConfigError, Interrupted
 from sparkdl.nn.bags import count_bags
 from sparkdl.samplers import GridSearch
@@ -115,7 +116,7 @@ def test_the_prediction_is_the_mean_of_distinct_networks(bagged):
 @pytest.mark.parametrize(("train_rows", "valid_rows"), [(85, 15), (850, 143), (7, 1), (20, 20)])
 def test_folds_are_disjoint_equally_large_and_stratified(train_rows, valid_rows):
     y = np.random.default_rng(0).permutation(train_rows + valid_rows) % 5 // 4
-    folds = [_bags.select_fold(y, train_rows, fold) for fold in range(min(5, 1 + (train_rows - 1) // valid_rows))]
+    folds = [select_fold(y, train_rows, fold) for fold in range(min(5, 1 + (train_rows - 1) // valid_rows))]
     assert np.sum(folds, axis=0).max() == 1
     assert [fold.sum() for fold in folds] == [valid_rows] * len(folds)
     for fold in folds[1:]:
@@ -124,7 +125,7 @@ def test_folds_are_disjoint_equally_large_and_stratified(train_rows, valid_rows)
 
 def test_the_only_row_of_a_class_never_validates():
     y = np.array([7, *[0, 1] * 10])
-    assert not any(_bags.select_fold(y, 17, fold)[0] for fold in range(10))
+    assert not any(select_fold(y, 17, fold)[0] for fold in range(10))
 
 
 @pytest.mark.parametrize("split", ["default", "valid", "valid_fraction", "valid_column", "key"])
@@ -157,8 +158,8 @@ def test_the_other_networks_do_not_depend_on_the_workers(backend, bagged, reques
 
 def test_idle_slots_train_the_other_networks(bagged, monkeypatch):
     parts = []
-    train = _bags._train_share_of_bags
-    monkeypatch.setattr(_bags, "_train_share_of_bags", lambda *a: parts.append(len(bags := train(*a))) or bags)
+    train = networks._train_share_of_jobs
+    monkeypatch.setattr(networks, "_train_share_of_jobs", lambda *a: parts.append(len(bags := train(*a))) or bags)
     model = fit(workers=0, backend=sparkdl.backends.LocalBackend(2))
     assert parts == [1, 1]
     np.testing.assert_array_equal(model.params, bagged.params)
@@ -226,15 +227,15 @@ def test_a_stopped_fit_has_one_network_and_resumes_to_the_whole_model(bagged, tm
 
 
 def test_an_interrupt_among_the_other_networks_returns_the_first(bagged, monkeypatch, tmp_path):
-    train = _bags._train_bag
+    train = networks._train_network
 
-    def interrupt_once(work, number):
-        if number == 1:
+    def interrupt_once(work, job):
+        if job.number == 1:
             os.kill(os.getpid(), signal.SIGINT)
-        return train(work, number)
+        return train(work, job)
 
     with monkeypatch.context() as patch, pytest.raises(Interrupted) as caught:
-        patch.setattr(_bags, "_train_bag", interrupt_once)
+        patch.setattr(networks, "_train_network", interrupt_once)
         fit(checkpoints=tmp_path)
     np.testing.assert_array_equal(caught.value.result.params, split_into_bags(bagged)[0])
     np.testing.assert_array_equal(fit(checkpoints=tmp_path).params, bagged.params)

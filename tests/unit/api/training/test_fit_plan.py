@@ -180,7 +180,7 @@ def test_a_strategy_that_cannot_keep_muon_says_so(strategy, message):
         ({"net": {"name": "tabular", "bags": 1}}, 1),
         ({"net": {"name": "tabular", "hidden": 64}}, 5),
         ({"training": {"batch_size": 100}}, 5),
-        ({"optimizer": {"lr": 0.015}}, 5),
+        ({"optimizer": {"lr": 0.012}}, 5),
         ({"schedule": "cosine"}, 5),
     ],
     ids=str,

@@ -11,6 +11,7 @@ import pytest
 import sparkdl
 from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.apps.tabular import bags as _bags
+from sparkdl.apps.tabular import folds
 from sparkdl.cli import job, saving
 from sparkdl.config import load
 from sparkdl.data import LocalShards
@@ -81,7 +82,7 @@ def test_distillation_passes_the_interrupt_on_with_the_student(monkeypatch, expe
 
 
 def test_second_interrupt_among_the_other_networks_returns_the_first(monkeypatch):
-    interrupt_before(monkeypatch, _bags, "_collect_rows", 2)
+    interrupt_before(monkeypatch, _bags, "collect_rows", 2)
     model = fit({"name": "tabular", "bags": 2}, on_interrupt="return")
     assert model.stop_reason == INTERRUPTED
     assert model.predict(ROWS).shape == (64, 2)
@@ -89,7 +90,7 @@ def test_second_interrupt_among_the_other_networks_returns_the_first(monkeypatch
 
 def test_rows_collected_in_several_jobs_give_the_same_networks(monkeypatch):
     whole = fit({"name": "tabular", "bags": 2})
-    monkeypatch.setattr(_bags, "JOB_VALUES", 50)
+    monkeypatch.setattr(folds, "JOB_VALUES", 50)
     np.testing.assert_array_equal(fit({"name": "tabular", "bags": 2}).params, whole.params)
 
 

@@ -13,7 +13,6 @@ import tomllib
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards
-from sparkdl.apps.tabular import bags as _bags
 from sparkdl.data import Category, ShardReader
 from sparkdl.data.info import get_statistics
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT
@@ -180,7 +179,7 @@ def test_each_bag_omits_its_validation_rows_and_the_model_counts_all(monkeypatch
         seen.append((info, train, valid))
         return from_batches(info, train, valid)
 
-    monkeypatch.setattr(_bags.ShardReader, "from_batches", record)
+    monkeypatch.setattr(ShardReader, "from_batches", record)
     bagged = fit(ROWS, {"name": "tabular", "bags": 2})
     ((info, train, valid),) = seen
     own = get_statistics(info).with_totals(get_statistics(info).count([train]))

@@ -1,0 +1,72 @@
+"""The finished networks of an interrupted fit, as the files `networks/NN.safetensors` of its checkpoint folder."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import posixpath
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.storage.tensors import from_safetensors, read_metadata, to_safetensors
+from sparkdl.train import CheckpointManager
+
+log = logging.getLogger(__name__)
+
+
+class TrainedNetwork(NamedTuple):
+    """A network's parameters, the epoch that they are from, and the updates that this fit has spent on them."""
+
+    params: Array
+    epoch: int
+    updates: int
+
+
+@dataclass(frozen=True)
+class NetworkFiles:
+    """Reads and writes the files. A file that is damaged or belongs to another run counts as missing.
+
+    Attributes:
+        checkpoints: The writer of the fit's checkpoints.
+        run: JSON values that determine all networks, such as the hyperparameters and the checksum of the rows.
+        is_resumed: Whether the fit may use earlier files.
+    """
+
+    checkpoints: CheckpointManager
+    run: object
+    is_resumed: bool
+
+    def read(self, number: int, job: object) -> TrainedNetwork | None:
+        """Return the stored network of a job, or None."""
+        if not self.is_resumed:
+            return None
+        try:
+            data = self.checkpoints.files.read_bytes(self._locate(number))
+            tensors = from_safetensors(data)
+            network = TrainedNetwork(tensors["params"], int(tensors["epoch"].item()), 0)
+        except (OSError, KeyError, ValueError):
+            return None
+        return network if read_metadata(data).get("digest") == self._compute_digest(job, network) else None
+
+    def write(self, number: int, job: object, network: TrainedNetwork) -> None:
+        """Store the network of a job. As with a checkpoint, a failure is only logged."""
+        lock = self.checkpoints.lock
+        if lock is not None and lock.lost:
+            return
+        tensors = {"params": network.params, "epoch": np.array([network.epoch])}
+        data = to_safetensors(tensors, metadata={"digest": self._compute_digest(job, network)})
+        try:
+            self.checkpoints.files.write_bytes(self._locate(number), data)
+        except OSError as e:
+            log.warning("%s could not be written; training continues without it: %s", self._locate(number), e)
+
+    def _locate(self, number: int) -> str:
+        return posixpath.join(self.checkpoints.folder, "networks", f"{number:02d}.safetensors")
+
+    def _compute_digest(self, job: object, network: TrainedNetwork) -> str:
+        description = json.dumps([self.run, job, network.epoch], sort_keys=True)
+        return hashlib.sha256(description.encode() + network.params.tobytes()).hexdigest()

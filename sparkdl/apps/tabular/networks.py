@@ -1,0 +1,206 @@
+"""Training further networks of a model, each alone in one task and on a copy of the preprocessed rows.
+
+A network follows from its `Job` and the rows, so the result does not depend on the number of tasks.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import operator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+
+from sparkdl import nn
+from sparkdl._typing import Array
+from sparkdl.api.training.finishing import FinishedLoop
+from sparkdl.api.training.resume import StartingPoint
+from sparkdl.apps.tabular.folds import Rows
+from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
+from sparkdl.apps.tabular.variants import Variant
+from sparkdl.backends.base import Backend, BroadcastRef, Shards
+from sparkdl.backends.threads import LocalBackend
+from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.data import ShardHandle, ShardReader
+from sparkdl.train import (
+    BestModel,
+    Callback,
+    EarlyStopping,
+    FitSpec,
+    StepResult,
+    StepRunner,
+    TrainingLoop,
+    TrainState,
+)
+from sparkdl.train.divided_muon import divide_orthogonalization
+from sparkdl.train.sparse.exchange import EmbeddingExchange
+from sparkdl.train.step.gradient import RowAssignment, ShardWorker
+
+log = logging.getLogger(__name__)
+
+BAG_SEEDS = 12  # random stream ID in the seed tuple (seed, stream, number)
+MIN_ROUND = 4  # networks per Spark job. An interrupt loses at most one round, and each result stays small.
+
+EpochSelector = EarlyStopping | BestModel
+
+
+class Job(NamedTuple):
+    """One network to train.
+
+    Attributes:
+        number: Distinguishes the network's seed from those of the others.
+        variant: Its hyperparameters.
+        fold: The rows that select its best epoch, or None if all rows train.
+        epochs: Where a network without a fold stops, within the learning rate schedule of its variant.
+    """
+
+    number: int
+    variant: Variant
+    fold: int | None
+    epochs: float = math.inf
+
+
+@dataclass(frozen=True)
+class _Work:
+    """What the tasks need. `signals` reports an interrupt to tasks that are threads of the driver."""
+
+    task: FitSpec
+    selectors: Sequence[EpochSelector]
+    freeze: Sequence[str]
+    rows: Rows
+    signals: TrainState
+
+
+class StoppedError(Exception):
+    """The fit was interrupted before all networks were trained."""
+
+
+@dataclass(frozen=True)
+class NetworkTrainer:
+    """Trains networks on `tasks` concurrent tasks. `files` keeps the finished ones for a resumed fit."""
+
+    backend: Backend
+    shards: Shards
+    work: BroadcastRef[_Work]
+    tasks: int
+    signals: TrainState
+    files: NetworkFiles | None
+
+    def train(self, jobs: Sequence[Job]) -> list[TrainedNetwork]:
+        """Return the network of each job. Raise StoppedError after an interrupt."""
+        stored = {job: self.files and self.files.read(job.number, job) for job in jobs}
+        networks = {job: network for job, network in stored.items() if network}
+        missing = [job for job in jobs if job not in networks]
+        size = self.tasks * math.ceil(MIN_ROUND / self.tasks)
+        for start in range(0, len(missing), size):
+            train = partial(_train_share_of_jobs, self.work, missing[start : start + size], self.tasks)
+            trained = self.backend.tree_aggregate(self.shards, train, operator.add, 1)
+            if self.signals.stop_reason is not None:
+                raise StoppedError
+            for job, network in trained:
+                networks[job] = network
+                if self.files is not None:
+                    self.files.write(job.number, job, network)
+            log.info("trained %d of %d further networks", len(networks), len(jobs))
+        return [networks[job] for job in jobs]
+
+
+@contextmanager
+def open_trainer(
+    loop: FinishedLoop, rows: Rows, jobs: int, signals: TrainState, files: NetworkFiles | None
+) -> Iterator[NetworkTrainer]:
+    """Send the rows to as many tasks as shorten the training of `jobs` networks."""
+    backend = loop.backend
+    shards = loop.shards
+    tasks = loop.count_tasks(jobs)
+    work = _Work(loop.planned, copy_epoch_selectors(loop.callbacks), loop.freeze, rows, signals)
+    with ExitStack() as stack:
+        if len(shards.handles) < tasks:  # a backend runs one task per shard
+            shards = backend.spread(shards, tasks)
+            stack.callback(shards.delete)
+        shared = stack.enter_context(backend.share(work))
+        stack.enter_context(single_threaded_blas())  # for threads, which may end in any order
+        yield NetworkTrainer(backend, shards, shared, tasks, signals, files)
+
+
+def copy_epoch_selectors(callbacks: Iterable[Callback]) -> list[EpochSelector]:
+    """Return the callbacks that select the best epoch, without their state and the side effects of subclasses."""
+    selectors: list[EpochSelector] = []
+    for each in callbacks:
+        if isinstance(each, EarlyStopping):
+            selectors.append(EarlyStopping(each.monitor, each.patience, each.min_delta, each.mode, each.restore_best))
+        elif isinstance(each, BestModel):
+            selectors.append(BestModel(each.monitor, each.mode))
+    return selectors
+
+
+def _train_share_of_jobs(
+    shared: BroadcastRef[_Work], jobs: Sequence[Job], tasks: int, handle: ShardHandle
+) -> list[tuple[Job, TrainedNetwork]]:
+    own = jobs[handle.part :: tasks] if handle.part < tasks else ()
+    with single_threaded_blas():
+        return [(job, _train_network(shared.value, job)) for job in own]
+
+
+def _train_network(work: _Work, job: Job) -> TrainedNetwork:
+    """Train one network in this thread."""
+    train, valid = work.rows.split(job.fold)
+    task = _adapt_task(work.task, job, len(train[1]), len(valid[1]))
+    task, run, _ = StartingPoint({}).initialize_training_state(task, LocalBackend(), None, work.freeze)
+    worker = ShardWorker(task, ShardReader.from_batches(task.info, train, valid), RowAssignment(0))
+    selectors = [] if job.fold is None else [_stretch(each, job.variant.epochs) for each in work.selectors]
+    callbacks = [*selectors, _Stop(work.signals, job.epochs * task.steps_per_epoch)]
+    try:
+        TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
+    finally:
+        worker.close()
+    return TrainedNetwork(nn.unfreeze(task.model, run.params)[1], run.restored_epoch or run.epoch, run.step)
+
+
+def _adapt_task(task: FitSpec, job: Job, train_rows: int, valid_rows: int) -> FitSpec:
+    """Return the fit of one network on one worker."""
+    info = replace(task.info, train_counts=(train_rows,), valid_counts=(valid_rows,))
+    seed = int(np.random.SeedSequence((task.training.seed, BAG_SEEDS, job.number)).generate_state(1)[0])
+    training = replace(task.training, seed=seed, virtual_workers=None, profile=False)
+    if job.fold is None:  # an epoch grows with the rows, in whole minibatches
+        most = max(1, train_rows // (training.batch_size * training.accumulate))
+        steps = min(most, round(task.steps_per_epoch * train_rows / task.info.train_rows))
+        training = replace(training, steps_per_epoch=steps)
+    return divide_orthogonalization(job.variant.apply(replace(task, info=info, training=training)))
+
+
+def _stretch(selector: EpochSelector, factor: float) -> EpochSelector:
+    """Return a new callback whose patience suits `factor` times the epochs."""
+    if isinstance(selector, EarlyStopping):
+        return replace(selector, patience=round(factor * selector.patience))
+    return replace(selector)
+
+
+@dataclass
+class _Stop(Callback):
+    """Stops training after `steps` updates, or once `signals` has been asked to stop."""
+
+    signals: TrainState
+    steps: float
+
+    def step_end(self, run: TrainState, logs: object) -> None:
+        if self.signals.stop_reason is not None or run.step >= self.steps:
+            run.stop(self.signals.stop_reason or "reached the best epoch of other networks")
+
+
+@dataclass(frozen=True)
+class _SingleWorkerSteps(StepRunner):
+    worker: ShardWorker
+    run: TrainState
+
+    def step(self, epoch: int, index: int) -> StepResult:
+        part, gradient, _ = self.worker.compute_step_gradient(EmbeddingExchange(), self.run.params, epoch, index)
+        return StepResult(gradient.apply(self.worker.task, self.run), part.metrics, changed=part.rows)
+
+    def evaluate(self, params: Array) -> Array:
+        return self.worker.evaluate(params).metrics
