@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable
 
-from sparkdl._typing import Array, Shape
+from sparkdl._typing import Shape
 from sparkdl.nn.containers.sequential import Concat, Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.batch_ensemble import MemberDense
@@ -38,11 +38,10 @@ def count_bags(parameter_names: Iterable[str]) -> int:
     return len({match[0] for name in parameter_names if (match := BAG_PREFIX.match(name))}) or 1
 
 
-def infer_tabular_arguments(weights: Mapping[str, Array]) -> dict[str, float]:
-    """Return the arguments of `zoo.tabular` that a file of its weights implies. Other weights give none."""
-    shapes = {BAG_PREFIX.sub("", name): values.shape for name, values in weights.items()}
+def infer_tabular_arguments(weights: Collection[str]) -> dict[str, float]:
+    """Return the arguments of `zoo.tabular` that the names of its weights imply. Other names give none."""
+    names = {BAG_PREFIX.sub("", name) for name in weights}
     arguments: dict[str, float] = {"bags": bags} if (bags := count_bags(weights)) > 1 else {}
-    if "members_1/r" in shapes:
-        arguments["members"] = shapes["members_1/r"][0]
-        arguments["frequency_scale"] = float(any(name.endswith("/numbers/f") for name in shapes))
+    if "members_1/r" in names:
+        arguments["frequency_scale"] = float(any(name.endswith("/numbers/f") for name in names))
     return arguments

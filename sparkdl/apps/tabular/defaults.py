@@ -96,12 +96,12 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
 
 
 def _add_periodic_embeddings(preset: Hyperparameters) -> Hyperparameters:
-    """Spend the time of further members on periodic embeddings, which take over part of the bins' work."""
+    """Add periodic embeddings, which take over part of the bins' work."""
     bins = f"{NUMBERS}/w"
     # The members' scales select the features, so they learn fast.
     rates = {**preset.rates, bins: preset.rates[bins] / 2, "members_*": 4.0, "member_dense_*/W": 0.3}
     undecayed = (*preset.undecayed, f"{NUMBERS}/f", f"{NUMBERS}/p")
-    return preset._replace(members=2, frequency_scale=0.3, lr=0.8 * preset.lr, rates=rates, undecayed=undecayed)
+    return preset._replace(frequency_scale=0.3, lr=0.8 * preset.lr, rates=rates, undecayed=undecayed)
 
 
 def has_millions_of_rows(info: DataInfo) -> bool:

@@ -100,9 +100,7 @@ def _infer_layer_sizes(saved_network_config: Settings, dropout: float) -> dict[s
     }
     if "table_embedding" in kinds:  # a network of 0.4.0 lacks the key
         sizes["frequency_scale"] = saved_network_config.get(f"{kinds['table_embedding']}.frequency_scale", 0.0)
-    stored = {
-        name: saved_network_config.get(f"{SAVED_SIZES}.{name}") for name in ("bags", "members", "frequency_scale")
-    }
+    stored = {name: saved_network_config.get(f"{SAVED_SIZES}.{name}") for name in ("bags", "frequency_scale")}
     sizes = {name: value for name, value in stored.items() if value is not None} | sizes
     if "members" in kinds and bool(dropout) != ("dropout" in kinds):  # its layers shift the names of the others
         sizes["dropout"] = 0.0 if dropout else saved_network_config[f"{kinds['dropout']}.rate"]

@@ -112,10 +112,9 @@ class TableEmbedding(Layer):
             specs[f"{NUMBERS}/v"] = ParamSpec((numbers, self.dim), RandomNormal(0.1))
             specs[f"{NUMBERS}/l"] = ParamSpec((numbers, self.dim), RandomNormal(0.3))
         if self._has_waves:
-            for name, init in zip(
-                WAVES, (RandomNormal(self.frequency_scale), RandomNormal(3.0), Constant(0.3)), strict=True
-            ):
-                specs[f"{NUMBERS}/{name}"] = ParamSpec((numbers, self.dim), init)
+            specs[f"{NUMBERS}/f"] = ParamSpec((numbers, self.dim), RandomNormal(self.frequency_scale))
+            specs[f"{NUMBERS}/p"] = ParamSpec((numbers, self.dim), RandomNormal(3.0))
+            specs[f"{NUMBERS}/a"] = ParamSpec((numbers, self.dim), Constant(0.3))
         for part in self.inputs:
             if part.size:
                 specs[f"{escape_column_name(part)}/E"] = ParamSpec(

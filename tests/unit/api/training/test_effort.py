@@ -198,12 +198,12 @@ def test_the_best_model_is_saved_and_fine_tuned(best, tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("weights", ["model", "model/weights.safetensors"])
 @pytest.mark.parametrize(("version", "rows"), [(5, 500), (7, 100), (7, 500)])
-def test_fine_tuning_keeps_the_members_and_the_periodic_embeddings_of_the_weights(version, rows, weights, tmp_path):
+def test_fine_tuning_has_periodic_embeddings_if_the_weights_do(version, rows, weights, tmp_path):
     model = fit(make_rows(rows), spec=replace(SPEC, defaults_version=version), effort="fast")
     model.save(tmp_path / "model")
     tuned = fit(make_rows(rows + 401), weights=tmp_path / weights, effort="default")
     assert tuned.model.layout.shapes() == model.model.layout.shapes()
-    assert tuned.model.out_shape[0] == (2 if (version, rows) == (7, 500) else 4)
+    assert ("table_embedding_0/numbers/f" in tuned.model.layout.shapes()) == ((version, rows) == (7, 500))
 
 
 @pytest.mark.long
