@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import Executor
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
+from typing import Any
 
 import numpy as np
 
@@ -62,10 +63,16 @@ def is_blas_single_threaded() -> bool:
     """Return whether the BLAS uses one thread, as it does in a Spark task with one core."""
     if find_spec("threadpoolctl") is None:
         return (os.cpu_count() or 2) == 1 or "1" in (os.environ.get(name) for name in THREAD_VARIABLES)
-    from threadpoolctl import threadpool_info
-
-    counts = [library["num_threads"] for library in threadpool_info() if library["user_api"] == "blas"]
+    counts = [library["num_threads"] for library in _find_blas_libraries().info()]
     return bool(counts) and max(counts) == 1
+
+
+@functools.cache
+def _find_blas_libraries() -> Any:
+    """Return a controller of the loaded BLAS libraries, which include NumPy's. The search takes milliseconds."""
+    from threadpoolctl import ThreadpoolController
+
+    return ThreadpoolController().select(user_api="blas")
 
 
 @functools.cache
@@ -102,12 +109,10 @@ class _SingleThreadLimit:
         self._limits = ExitStack()
 
     def __enter__(self) -> None:
-        from threadpoolctl import threadpool_limits
-
         with self._lock:
             if not self._users:
                 # Until the context exits, threadpoolctl ignores the limits that other threads set.
-                self._limits.enter_context(threadpool_limits(1, user_api="blas"))
+                self._limits.enter_context(_find_blas_libraries().limit(limits=1))
                 is_blas_single_threaded.cache_clear()
             self._users += 1
 

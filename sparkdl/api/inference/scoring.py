@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -406,6 +407,10 @@ def _get_thread_pool() -> MinibatchThreadPool:
     """Return the process-wide thread pool for inference. The first call also makes malloc keep freed memory."""
     retain_freed_memory(USUAL)
     return MinibatchThreadPool(get_worker_core_count())
+
+
+if hasattr(os, "register_at_fork"):  # a forked process inherits the pool without its threads
+    os.register_at_fork(after_in_child=_get_thread_pool.cache_clear)
 
 
 def _reshape_samples(x: Array, shape: Shape) -> Array:

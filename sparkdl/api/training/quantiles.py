@@ -18,6 +18,7 @@ from sparkdl.backends.base import BroadcastRef
 from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import INTERRUPTED, FitSpec, Metric, MetricSet, PartialResult
+from sparkdl.train.step.gradient import drop_cached_shard_workers
 
 
 def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
@@ -55,7 +56,10 @@ def _evaluate_on_split(
     depth = choose_tree_depth(len(shards.handles), 8 * metric_set.accumulator_size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(trained.params) as params:
         evaluate = partial(evaluate_shard if split == "valid" else _evaluate_training_rows, shared, params)
-        total = backend.tree_aggregate(shards, evaluate, PartialResult.add_in_place, depth)
+        try:
+            total = backend.tree_aggregate(shards, evaluate, PartialResult.add_in_place, depth)
+        finally:
+            drop_cached_shard_workers(evaluation)
     return metric_set.results(total.finalize_sums().metrics)
 
 

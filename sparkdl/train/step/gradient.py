@@ -180,7 +180,7 @@ class ShardWorker:
         task = self.task
         profile = self.create_profile_if_due()
         model = task.model if working is None else working.reduced_model
-        self.threads.limit_blas(model)  # before the batches are loaded, which may run a teacher
+        self.threads.limit_blas(model, task.training.batch_size)  # before a teacher computes the targets
         vec = out or StepVector.empty(model.layout, params.dtype)
         grad = vec.gradient_and_buffer_sums
         acc = task.metrics.create_accumulator()

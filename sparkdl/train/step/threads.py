@@ -49,8 +49,8 @@ class MinibatchThreadPool:
     """A pool of `count` threads that splits a minibatch by rows.
 
     A batch with little work uses fewer threads. If the batch is small relative to the network, the calling thread runs
-    the pass, and the threads share each large matrix product. If the network's outputs vary in length, or threadpoolctl
-    is not installed, the BLAS uses the cores instead.
+    the pass, and the threads share each large matrix product. The BLAS uses the cores instead if the network's outputs
+    vary in length, if threadpoolctl is not installed, or if no step is split and no compiled product can be shared.
     """
 
     def __init__(self, count: int) -> None:
@@ -84,7 +84,7 @@ class MinibatchThreadPool:
         w holds the sample weights (N,) or None. `objective` replaces the model's loss, as in mixup or distillation.
         If `first` is true, `grad` is overwritten instead. Return the batch's loss totals and the network outputs.
         """
-        self.limit_blas(model)
+        self.limit_blas(model, len(x))
         count = self._count_useful_threads(model, len(x), cost_in_forward_passes=3)
         if self._pool is None or count == 1 or ctx.exchange.outer is not None:
             with self._share_products():
@@ -105,25 +105,25 @@ class MinibatchThreadPool:
         if self._pool is None or count == 1:
             with self._share_products():
                 return model.predict_raw(params, x)
-        self.limit_blas(model)
-        parts = [x[rows] for rows in _split_evenly(len(x), count)]
-        futures = [
-            self._pool.submit(_call_with_errstate, np.geterr(), model.predict_raw, params, part) for part in parts[1:]
-        ]
-        first = model.predict_raw(params, parts[0])
-        return np.concatenate([first, *(future.result() for future in futures)])
+        own, *others = (x[rows] for rows in _split_evenly(len(x), count))
+        predict = functools.partial(model.predict_raw, params)
+        with single_threaded_blas():  # only for this batch, because scoring never closes its pool
+            futures = [self._pool.submit(_call_with_errstate, np.geterr(), predict, part) for part in others]
+            return np.concatenate([predict(own), *(future.result() for future in futures)])
 
     def parallel_map(self, function: Callable[[U], T], items: Iterable[U]) -> Iterator[T]:
         """Map `function` over `items` in parallel, preserving their order."""
         return map(function, items) if self._pool is None else self._pool.map(function, items)
 
-    def limit_blas(self, model: Model) -> None:
-        """Limit the BLAS to one thread until the pool is closed, if the pool's own threads can compute `model`.
+    def limit_blas(self, model: Model, max_rows: int) -> None:
+        """Limit the BLAS to one thread until the pool is closed, if the pool's threads can share a training step.
 
-        Every training step needs the limit, even if it is not split. Otherwise its rounding would depend on whether an
-        earlier batch was split, which a resumed fit cannot know.
+        Every step then needs the limit, even if it is not split. Otherwise its rounding would depend on whether an
+        earlier batch was split, which a resumed fit cannot know. `max_rows` bounds the rows of any step.
         """
-        if self._pool is not None and self._release_blas is None and not model.net.has_varying_outputs:
+        if self._pool is None or self._release_blas is not None or model.net.has_varying_outputs:
+            return
+        if _can_share_products(model) or self._count_useful_threads(model, max_rows, cost_in_forward_passes=3) > 1:
             limit = ExitStack()
             limit.enter_context(single_threaded_blas())
             self._release_blas = weakref.finalize(self, limit.close)  # a cached worker is dropped without `close`
@@ -148,7 +148,7 @@ class MinibatchThreadPool:
             self._work = model.net.estimate_cost(model.in_shape).work
         work = cost_in_forward_passes * num_rows * self._work
         is_bound_by_weights = work < LEAST_REUSE * model.layout.num_trainable
-        if is_bound_by_weights and model.precision == "float32" and can_share_products():
+        if is_bound_by_weights and _can_share_products(model):
             return 1
         counts = range(min(self.count, num_rows // LEAST_ROWS), 1, -1)
         return next((count for count in counts if work >= count * LEAST_WORK), 1)
@@ -281,6 +281,10 @@ class _ThreadedForwardBackward:
         first, *others = (grad[start:stop] for grad in self.grads)
         for other in others:
             first += other
+
+
+def _can_share_products(model: Model) -> bool:
+    return model.precision == "float32" and can_share_products()
 
 
 def _split_evenly(count: int, parts: int) -> list[slice]:

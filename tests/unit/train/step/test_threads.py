@@ -7,6 +7,7 @@ import subprocess
 import sys
 import warnings
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from threading import BrokenBarrierError
 from typing import Any
@@ -166,6 +167,40 @@ def test_a_step_is_rounded_alike_before_and_after_a_split_validation():
     """A resumed fit has not validated yet. Afterwards, the user's BLAS has its threads again."""
     environment = {**os.environ, "OMP_NUM_THREADS": "2", "OPENBLAS_NUM_THREADS": "2"}
     subprocess.run([sys.executable, "-c", AROUND_VALIDATION], env=environment, check=True)
+
+
+AROUND_SCORING = """
+import multiprocessing, numpy as np, pyarrow, sparkdl
+from threadpoolctl import threadpool_info
+from sparkdl import nn
+from sparkdl.train.step import gradient
+before = threadpool_info()
+rows = pyarrow.table({"x": np.linspace(0, 1, 3000), "y": np.linspace(0, 2, 3000)})
+spec = sparkdl.DataSpec(["x"], "y", valid_fraction=0.9)
+net = [nn.Dense(800), nn.Dense(800), nn.Dense(2)]
+model = sparkdl.fit(rows, net, spec, loss=nn.Quantile((0.1, 0.9)), training={"epochs": 1}, workers=1)
+assert not gradient._open
+model.predict(rows)
+assert all(library in threadpool_info() for library in before)
+child = multiprocessing.get_context("fork").Process(target=model.predict, args=(rows,), daemon=True)
+child.start()
+child.join(60)
+assert child.exitcode == 0
+"""
+
+
+@pytest.mark.long
+def test_calibration_and_scoring_release_the_blas_and_a_forked_process_can_score():
+    environment = {**os.environ, "OMP_NUM_THREADS": "2", "OPENBLAS_NUM_THREADS": "2"}
+    subprocess.run([sys.executable, "-c", AROUND_SCORING], env=environment, check=True)
+
+
+@pytest.mark.parametrize(("shares", "rows", "limits"), [(True, 8, True), (False, 8, False), (False, 16, True)])
+def test_the_blas_keeps_its_threads_if_the_pool_cannot_share_a_step(shares, rows, limits, monkeypatch):
+    monkeypatch.setattr(threads_module, "can_share_products", lambda: shares)
+    with closing(MinibatchThreadPool(2)) as pool:
+        pool.limit_blas(Model(nn.Dense(3), nn.SoftmaxCrossEntropy(), (4,)), rows)
+        assert (pool._release_blas is not None) == limits
 
 
 @pytest.mark.parametrize("kind", ["images", "sequence"])
