@@ -49,9 +49,10 @@ class CombinationWeights(Metric):
 
     def result(self, acc: Array) -> list[float]:
         errors, departures = acc.reshape(-1, 2).T
-        errors = errors + 1e-12
+        if not errors[TREND]:  # the trend is exact, or no window has a MASE
+            return [float(weight) for weight in GRID[TREND]]
         log_priors = -DEPARTURE_COST * departures / errors[TREND]
-        scores = log_priors - min(self.horizons, MAX_HORIZONS) * np.log(errors)
+        scores = log_priors - min(self.horizons, MAX_HORIZONS) * np.log(errors + 1e-12)
         shares = np.exp(scores - scores.max())
         return [float(weight) for weight in shares @ GRID / shares.sum()]
 

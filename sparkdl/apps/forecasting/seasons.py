@@ -15,6 +15,7 @@ CLEAR_SIGNAL = 6.0  # a squared mean of this many variances is kept in part, eve
 MAX_SIGNAL = 20.0  # in variances; bounds what one phase adds to the signal of its band
 AMPLITUDES = (0.2, 4.0)
 CLEAR_RECURRENCE = 2.0  # standard errors by which the changes of different cycles correlate in a certain season
+PERSISTENCES = (0.2, 0.5)  # autocorrelations of the residuals: the most by chance, and that of a monthly random walk
 CHANGES_PER_CYCLE = 12  # in a longer cycle, a change spans several steps
 TINY = 1e-100
 
@@ -60,25 +61,39 @@ def estimate_profile(cells: Array, *, is_smooth: bool = True) -> Profile:
     return profile
 
 
-def measure_recurrence(values: Array, period: int) -> Array:
-    """Return the evidence (N, 1), from 0 to 1, that the changes of values (N, T) repeat in every cycle.
+def estimate_chance_share(values: Array, residuals: Array, period: int) -> Array:
+    """Return the share (N, 1) of the seasonal profile of values (N, T) that a random walk has formed by chance.
 
-    The levels of a random walk form smooth waves that pass for a season, but its changes are independent.
+    The levels of a random walk form smooth waves that pass for a season, but its changes do not recur. The share is 0
+    if the `residuals` around the level and the season are independent, or if there are too few changes to tell.
     """
+    squares, differences = (_average_known(each**2) for each in (residuals, np.diff(residuals, axis=1)))
+    persistence = np.where(differences > 0, 1 - differences / (2 * squares + TINY), 0)
+    correlation, error = _correlate_cycles(values, period)
+    recurrence = (correlation / (CLEAR_RECURRENCE * error)).clip(0, 1)
+    power = (2 - 2 * CLEAR_RECURRENCE * error).clip(0, 1)
+    return np.asarray(np.interp(persistence, PERSISTENCES, (0, 1)) * power * (1 - recurrence))
+
+
+def _correlate_cycles(values: Array, period: int) -> tuple[Array, Array]:
+    """Return the mean correlation (N, 1) between the changes of different cycles, and its standard error."""
     lag = max(1, period // CHANGES_PER_CYCLE)
     changes = values[:, lag:] - values[:, :-lag]
     changes = np.pad(changes, ((0, 0), (-changes.shape[1] % period, 0)), constant_values=np.nan)
-    is_known = ~np.isnan(changes.reshape(len(values), -1, period))
-    drift = np.nansum(changes, axis=1) / is_known.sum(axis=(1, 2)).clip(1)
-    cells = np.nan_to_num(changes - drift[:, None]).reshape(is_known.shape)
+    cells = (changes - _average_known(changes)).reshape(len(values), -1, period)
+    counts = (~np.isnan(cells)).sum(axis=1)
     # Each cycle gets the same variance, so that a few volatile cycles do not decide.
-    cells /= np.sqrt((cells**2).sum(axis=2, keepdims=True) / is_known.sum(axis=2, keepdims=True).clip(1)) + TINY
-    counts = is_known.sum(axis=1)
+    cells = np.nan_to_num(cells) / (np.sqrt(_average_known(cells**2)) + TINY)
     pairs = (counts * (counts - 1)).sum(axis=1, keepdims=True).clip(1)
-    correlation = (cells.sum(axis=1) ** 2 - (cells**2).sum(axis=1)).sum(axis=1, keepdims=True) / pairs
+    products = (cells.sum(axis=1) ** 2 - (cells**2).sum(axis=1)).sum(axis=1, keepdims=True)
     overlap = (1 + 2 * lag**2) / (3 * lag)  # changes that share steps raise the variance by this factor
-    standard_error = np.sqrt(2 * overlap / pairs)
-    return np.asarray((correlation / np.minimum(CLEAR_RECURRENCE * standard_error, 1)).clip(0, 1))
+    return products / pairs, np.sqrt(2 * overlap / pairs)
+
+
+def _average_known(values: Array) -> Array:
+    """Average the values that are not NaN along the last axis, which is kept. Without any, the result is 0."""
+    counts = (~np.isnan(values)).sum(axis=-1, keepdims=True)
+    return np.asarray(np.nansum(values, axis=-1, keepdims=True) / counts.clip(1))
 
 
 def average_around(values: Array, width: int, centers: Array | None = None) -> Array:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.apps.forecasting.seasons import TINY, estimate_profile, measure_recurrence
+from sparkdl.apps.forecasting.seasons import TINY, estimate_chance_share, estimate_profile
 
 HALF_LIVES = np.array([0.2, 0.8, 2, 5, 12, 30, 100])  # of the level, in steps
 DRIFTS = np.array([0, 0.5, 1])  # fractions of the long-run slope; the Theta method has 0.5
@@ -69,9 +69,11 @@ def forecast_trend(history: Array, season: int, horizon: int, *, expects_walks: 
     if season > 1:
         padded = np.pad(history, ((0, 0), (-history.shape[1] % season, 0)), constant_values=np.nan)
         profile = estimate_profile(padded.reshape(len(history), -1, season))
-        if expects_walks:
-            profile.values[:] *= measure_recurrence(history, season)
         effects = np.tile(profile.values, padded.shape[1] // season) * profile.scale(profile.levels)
+        if expects_walks:
+            kept = 1 - estimate_chance_share(history, padded - profile.levels - effects, season)
+            profile.values[:] *= kept
+            effects *= kept
         adjusted = (padded - effects)[:, -history.shape[1] :]
     sharpness = np.where(idle > 0, IDLE_SHARPNESS, SHARPNESS)
     mean, residuals = _combine_smoothers(adjusted, horizon, sharpness, FIRST_LEAD_SHARE * expects_walks)

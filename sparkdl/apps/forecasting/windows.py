@@ -153,22 +153,22 @@ def _scale(past: Array, known: Array, static: Array, state: Mapping[str, Any]) -
     scaled[:, -season:] = (last_season - center[:, None]) / divisor
     gaps = np.add.reduceat(is_gap, np.arange(0, length, MASK_STRIDE), axis=1, dtype=np.float32) / MASK_STRIDE
     recent = np.nan_to_num(known[:, length - min(season, len(ahead)) :]).reshape(count, -1)
-    inputs = [scaled, gaps, volatility, recent, static]
+    x = np.concatenate([scaled, gaps, volatility, recent, static], axis=1, dtype=np.float32)
     base = last_season[:, ahead]
     last = _find_latest(past)[:, None]
     if expects_walks(state):
-        share = _weigh_last_value(centered / divisor, season, len(ahead))
-        base = base + share * (last - base)
-        inputs.append(share)
-    return np.concatenate(inputs, axis=1, dtype=np.float32), base + shift, last + shift, scale, change
+        base = base + _weigh_last_value(centered / divisor, season, len(ahead)) * (last - base)
+    return x, base + shift, last + shift, scale, change
 
 
 def _weigh_last_value(past: Array, season: int, horizon: int) -> Array:
     """Return the share (N, 1) of the last value in the base, by its errors in past (N, L) against the last season's."""
     reach = min(horizon, season)
-    lags = math.ceil(reach / 4), math.ceil(reach / 2), season
-    near, far, seasonal = (_average(np.abs(past[:, lag:] - past[:, :-lag])) for lag in lags)
-    odds = (seasonal / ((near + far) / 2 + CONSTANT)) ** BASE_SHARPNESS
+    lags = math.ceil(reach / 4), math.ceil(reach / 2)
+    # Where gaps leave an error unknown, the last season is preferred.
+    recent = sum(_average(np.abs(past[:, lag:] - past[:, :-lag]), empty=np.inf) for lag in lags) / len(lags)
+    seasonal = _average(np.abs(past[:, season:] - past[:, :-season]))
+    odds = (seasonal / (recent + CONSTANT)) ** BASE_SHARPNESS
     return np.asarray(odds / (1 + odds))[:, None]
 
 

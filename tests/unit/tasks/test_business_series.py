@@ -11,7 +11,6 @@ import sparkdl
 from sparkdl import TimeSeries
 from sparkdl.apps.forecasting.combination import CombinationWeights
 from sparkdl.apps.forecasting.outliers import remove_spikes
-from sparkdl.apps.forecasting.seasons import measure_recurrence
 from sparkdl.apps.forecasting.task import Forecasting
 from sparkdl.apps.forecasting.trend import forecast_trend
 from sparkdl.apps.forecasting.windows import cut_windows
@@ -124,11 +123,23 @@ def test_the_trend_of_random_walks_is_as_good_as_their_last_value():
     assert error < 1.04 * np.abs(past[:, -1:] - actual).mean()
 
 
-def test_only_a_season_that_repeats_recurs():
-    season = np.tile(10 * np.sin(np.arange(12)), 4)
-    assert measure_recurrence(draw_noise(50, 48) + season, 12).min() == 1
-    assert measure_recurrence(draw_noise(200, 48, 0).cumsum(axis=1), 12).mean() < 0.25
-    assert measure_recurrence(np.array([[1.0, np.nan, 2.0]]), 52) == 0
+@pytest.mark.parametrize(
+    ("season", "length", "known", "noise"),
+    [(7, 140, [0, 2, 4], 0.5), (7, 10, range(7), 0.5), (52, 104, range(52), 3.0), (4, 8, range(4), 0.0)],
+    ids=["three weekdays", "ten days", "two noisy years", "two exact years"],
+)
+def test_the_guard_against_walks_keeps_a_season_with_few_changes(season, length, known, noise):
+    t = np.arange(length + season)
+    truth = np.where(np.isin(t % season, known), 10 * np.sin(2 * np.pi * t / season), np.nan)
+    history = truth[:length] + noise / 2 * draw_noise(50, length, 0)
+    guarded, plain = (forecast_trend(history, season, season, expects_walks=each).median for each in (True, False))
+    assert np.nanmean(np.abs(guarded - truth[length:])) <= 1.05 * np.nanmean(np.abs(plain - truth[length:])) + 1e-9
+
+
+def test_a_series_that_repeats_exactly_is_forecast_exactly():
+    values = np.tile(np.resize([20.0, 21, 22, 21, 28, 34, 25], 107), (4, 1))
+    rows = tabulate(DAYS, values[:, :100])
+    np.testing.assert_allclose(fit(rows).forecast(rows).prediction, values[:, 100:].ravel(), atol=1e-6)
 
 
 def test_a_wild_network_that_is_right_once_by_chance_gets_little_weight():
