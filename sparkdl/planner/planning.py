@@ -61,6 +61,7 @@ class TrainingPlan:
         batches: Predictions for the recommended strategy with larger batch sizes.
         fit_summary: The line in which `fit` logs its plan for this configuration and cluster. Empty if the compute time
             is configured, or if the cluster cannot run the configuration.
+        candidates: Number of networks that effort = "best" trains side by side after the first, or 0.
     """
 
     rows: Mapping[str, Sequence[ScalingEstimate]]
@@ -72,6 +73,7 @@ class TrainingPlan:
     stages: Mapping[int, int] = field(default_factory=dict)
     batches: Sequence[batch_planning.BatchSizeEstimate] = ()
     fit_summary: str = field(default="", kw_only=True)
+    candidates: int = field(default=0, kw_only=True)
 
     def epoch_s(self, mode: str, workers: int) -> float:
         """Look up a predicted epoch time.
@@ -107,7 +109,8 @@ class TrainingPlan:
     def recommended_config_toml(self) -> str:
         """The recommended strategy and worker count as a TOML configuration snippet."""
         stages = f"\npipeline = {self.stages[self.workers]}" if self.mode == MODE else ""
-        return f'[strategy]\nname = "{self.mode}"{stages}\n\n[training]\nworkers = {self.workers}'
+        workers = f"0  # automatic, for {self.candidates} networks side by side" if self.candidates else self.workers
+        return f'[strategy]\nname = "{self.mode}"{stages}\n\n[training]\nworkers = {workers}'
 
     @property
     def recommendation_reason(self) -> str:
@@ -282,7 +285,19 @@ def plan(
         usable = [size for size in sizes if size <= (conditions.slots or size)]
         batches = list(batch_planning.simulate_batch_sizes(conditions, chosen, recommended, task, usable, samples))
     summary = "" if planned is None else str(planned)
-    return TrainingPlan(rows, samples, conditions, bottlenecks, chosen, best, stages, batches, fit_summary=summary)
+    candidates = planned.finisher.jobs if planned is not None and planned.finisher.selects else 0
+    return TrainingPlan(
+        rows,
+        samples,
+        conditions,
+        bottlenecks,
+        chosen,
+        best,
+        stages,
+        batches,
+        fit_summary=summary,
+        candidates=candidates,
+    )
 
 
 def _plan_as_fit(fit: _ConfiguredFit, config: Config, data: Any, hypothetical_slots: int) -> FitPlan | None:

@@ -105,7 +105,8 @@ def distill(
     _check_teacher(teacher)
     mentor = Teacher(teacher.model, teacher.params, temperature, soft)
     loss = unwrap_loss(teacher.model.loss)
-    training = replace(resolve_training_options(training), dtype=teacher.data.spec.dtype)
+    training = resolve_training_options(training, settings.pop("effort", None))
+    training = replace(training, dtype=teacher.data.spec.dtype, effort="default")  # the student is one network
     fit_settings = FitSettings(net, training=training, **{"loss": loss} | settings)
     options: dict[str, Any] = {"strategy": strategy, "workers": workers, "backend": backend}
     data = convert_training_frame(data, teacher.data.spec)

@@ -20,14 +20,15 @@ from sparkdl.api.training.settings import (
     resolve_callbacks,
     resolve_component,
     resolve_loss,
+    resolve_training_options,
 )
 from sparkdl.codec import ConfigLocation
-from sparkdl.config import SCHEMA, Config, ModelConfig, TrainingConfig, apply_overrides, convert_argument_to_config
+from sparkdl.config import SCHEMA, Config, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import find_keys_defining_network, get_parameter_defaults
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import Layer, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
@@ -92,11 +93,13 @@ class TrialSettings:
             metrics: Metrics to report in addition to the loss.
             callbacks: Training callbacks to run in every trial.
             scale_lr: Whether to multiply the learning rate by the number of workers.
-            **rules: `optimizer` and `schedule`, each as an object, name or dict.
+            **rules: `optimizer` and `schedule`, each as an object, name or dict, and `effort`.
         """
         model: Any = Sequential(net) if isinstance(net, list) else net
         model = ModelConfig(net.name, args=net.args) if isinstance(net, Preset) else resolve_component("model", model)
-        hyperparameters = convert_argument_to_config(Training, training, "training") or Training()
+        hyperparameters = resolve_training_options(training, rules.pop("effort", None))
+        if unknown := rules.keys() - UNNAMED.keys():
+            raise InvalidTypeError(f"A search takes no argument {min(unknown)!r}. Remove it, or check its spelling.")
         listed = (metrics,) if isinstance(metrics, str | Mapping | Metric) else metrics
         # A task with its own network stands for another task, with another loss, if the user brings a network.
         is_undecided = loss is None and choose_task(spec, None).network is not None

@@ -37,6 +37,7 @@ class Verdict:
         warnings: The warnings that the fit logged about these findings.
         bags: If above 1, the model averages this many networks, and `metrics` are those of the first one, because the
             others trained on its validation rows. The whole model usually scores better.
+        is_selected: Whether those networks were selected from other ones, so that the first is not among them.
         baseline_name: What the printed verdict calls the baseline, such as "seasonal naive".
         unit: What the metrics average over: "rows", "users" or "series".
         units: Number of those users or series, or None if it is `rows`.
@@ -54,6 +55,7 @@ class Verdict:
     baseline_name: str = field(default="baseline", kw_only=True)
     unit: str = field(default="rows", kw_only=True)
     units: int | None = field(default=None, kw_only=True)
+    is_selected: bool = field(default=False, kw_only=True)
     # The baseline's flat prediction. It is not saved.
     _prediction: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
@@ -73,6 +75,8 @@ class Verdict:
             rows += f" ({self.sample_rows:,} sampled)"
         caveat = "" if self.split == "valid" else "; there are no validation rows, so new rows may score worse"
         subject = "the model" if self.bags == 1 else f"the first of the model's {self.bags} networks"
+        if self.is_selected:
+            subject = f"a trial network for the model's {self.bags} selected networks"
         return f"{subject} {finding[self.beats_baseline]} on {rows}{caveat}"
 
     def _format_baseline(self, name: str) -> str:
@@ -95,6 +99,7 @@ class Verdict:
             tuple(map(str, data["leaks"])),
             tuple(map(str, data["warnings"])),
             bags=int(data.get("bags", 1)),
+            is_selected=bool(data.get("is_selected")),
             baseline_name=str(data.get("baseline_name", "baseline")),
             unit=str(data.get("unit", "rows")),
             units=None if data.get("units") is None else int(data["units"]),

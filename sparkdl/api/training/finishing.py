@@ -43,10 +43,17 @@ class FinishedLoop(NamedTuple):
 class Finisher:
     """Completes a trained model. A recipe whose models have several networks overrides the defaults."""
 
+    selects: bool = False  # whether the networks are selected from more, as effort = "best" asks
+
     @property
     def networks(self) -> int:
         """The number of separately trained networks. The training loop trains the first."""
         return 1
+
+    @property
+    def jobs(self) -> int:
+        """The number of networks that can train at the same time after the loop."""
+        return 0
 
     def describe(self) -> list[str]:
         """Return phrases for the description of the plan."""

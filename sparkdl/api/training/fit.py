@@ -200,8 +200,7 @@ def fit(
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
     converted = convert_torch_optimization(net, given)
     rules = converted["optimizer"], converted["schedule"]
-    training = resolve_training_options(converted["training"])
-    training = training if effort is None else replace(training, effort=effort)
+    training = resolve_training_options(converted["training"], effort)
     display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
 
     def announce(fit_spec: FitSpec, run: TrainState) -> None:

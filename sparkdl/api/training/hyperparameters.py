@@ -45,9 +45,9 @@ def choose_hyperparameters(
         )
         departures.append(Departure(logging.INFO, message))
     wants_best = request.settings.training.effort == "best" and request.separates_networks and start.weights is None
-    if wants_best and choice.finisher.networks == 1:
+    if wants_best and not choice.finisher.selects:
         message = (
-            f'training one network, because effort "best" needs validation rows, at most {MANY_ROWS:,} training rows '
+            f'effort "best" has no effect, because it needs validation rows, at most {MANY_ROWS:,} training rows '
             "and a small network without n-grams or encoders."
         )
         departures.append(Departure(logging.WARNING, message))

@@ -122,8 +122,8 @@ def _check_effort(settings: FitSettings) -> None:
     preset = settings.hyperparameter_preset
     if preset is None and effort == "best":
         raise ConfigError(
-            f'effort "best" needs the network "tabular"; got {name_network(settings.net) or "another network"}. Remove '
-            "effort, or use sparkdl.tuning.search."
+            f'effort "best" needs the default model; got {name_network(settings.net) or "another network"}. '
+            'Pass the string "tabular" as the network, or remove effort.'
         )
     bags = None if preset is None else preset.args.get("bags")
     if (effort == "fast" and bags not in (None, 1)) or (effort == "best" and bags == 1):

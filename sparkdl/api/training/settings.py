@@ -38,6 +38,7 @@ from sparkdl.tasks.registry import (
     get_task,
 )
 from sparkdl.train import Callback, FitSpec, Metric, Training
+from sparkdl.train.config import Effort
 
 if TYPE_CHECKING:
     from sparkdl.nn.onnx import ImportedNetwork
@@ -252,9 +253,10 @@ def resolve_component(section: str, value: Any, source: str = "fit") -> Any:
     return SCHEMA.convert(SECTIONS[section], value, ConfigLocation(source, section, python=True))
 
 
-def resolve_training_options(value: Training | Mapping[str, Any] | None) -> Training:
-    """Convert the `training` argument of `fit` to a `Training` options object. None gives the defaults."""
-    return Training() if value is None else convert_argument_to_config(Training, value, "training")
+def resolve_training_options(value: Training | Mapping[str, Any] | None, effort: Effort | None = None) -> Training:
+    """Convert the arguments `training` and `effort` of `fit` to a `Training`. None gives the defaults."""
+    training: Training = Training() if value is None else convert_argument_to_config(Training, value, "training")
+    return training if effort is None else replace(training, effort=effort)
 
 
 def resolve_callbacks(value: object) -> tuple[Callback, ...]:

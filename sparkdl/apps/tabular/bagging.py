@@ -28,7 +28,7 @@ MAX_VALUES = 1 << 25  # of the preprocessed rows, which the driver and each task
 MAX_PARAMETERS = 2_000_000  # of one network; embeddings of n-grams or of very many ids exceed it
 EMA_DECAY = 0.99
 MUON_MOMENTUM = 0.85
-MUON_ITERATIONS = 3  # more give no better model, and take a tenth of the time
+MUON_ITERATIONS = 3  # five give no better model, and make a step a tenth longer
 MIN_PATIENCE = 4
 PATIENCE_SHARE = 0.13  # of the epochs
 
@@ -54,7 +54,9 @@ class BaggingRules:
         if "bags" in self.args:
             bags = self.args["bags"]
             is_count = isinstance(bags, Integral) and 1 < int(bags) <= MAX_BAGS  # the network rejects other values
-            is_separate = is_count and fits_in_one_task(self.info) and rules.bags_small_tables
+            is_separate = (
+                is_count and fits_in_one_task(self.info) and (rules.bags_small_tables or self._effort == "best")
+            )
             return int(bags) if is_separate and stored != 1 else 1
         if stored is not None:
             return stored

@@ -53,9 +53,13 @@ class Bagging(Finisher):
     def networks(self) -> int:
         return self.bags
 
+    @property
+    def jobs(self) -> int:
+        return len(self.variants) * FOLDS if self.selects else self.bags - 1
+
     def describe(self) -> list[str]:
         if self.selects:
-            return [f"then {self._count_jobs()} varied networks, for a model of {self.bags}"]
+            return [f"then {self.jobs} varied networks, for a model of {self.bags}"]
         return [f"the first of {self.bags} bagged networks"] if self.bags > 1 else []
 
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
@@ -66,7 +70,7 @@ class Bagging(Finisher):
         return model if self.ancestor is None else warn_of_seen_validation_rows(model, self.ancestor)
 
     def _add_bags_and_assess(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
-        networks = f"{self._count_jobs()} varied" if self.selects else f"the rest of the {self.bags}"
+        networks = f"{self.jobs} varied" if self.selects else f"the rest of the {self.bags}"
         Callbacks(loop.callbacks).start_phase(f"training {networks} networks")
         if self.rotates_folds:  # no row is new to all networks, so the first one is assessed and stands for the model
             model = add_verdict(model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend)
@@ -84,10 +88,6 @@ class Bagging(Finisher):
             log.info("the model has 1 of %d networks, because training was stopped: %s", self.bags, reason)
         return self.bags > 1 and has_converged
 
-    def _count_jobs(self) -> int:
-        """Count the networks that can train at the same time."""
-        return len(self.variants) * FOLDS if self.selects else self.bags - 1
-
     def _add_bags(self, first: TrainedModel, loop: FinishedLoop) -> TrainedModel:
         """Return the model that averages all networks. After an interrupt, return the first network."""
         signals = TrainState(np.zeros(0))
@@ -103,14 +103,15 @@ class Bagging(Finisher):
         if rows.statistics is not None:
             statistics = rows.statistics.with_totals(rows.statistics.count([rows.batch]))
             first = replace(first, data=replace_statistics(first.data, statistics))
-        return _join_networks(first, networks)
+        verdict = first.verdict and replace(first.verdict, bags=self.bags, is_selected=self.selects)
+        return _join_networks(replace(first, verdict=verdict), networks)
 
     def _train_networks(
         self, first: TrainedModel, loop: FinishedLoop, rows: Rows, signals: TrainState
     ) -> list[TrainedNetwork]:
         """Return all networks of the model."""
         files = _open_network_files(loop) if self.selects else None
-        with open_trainer(loop, rows, self._count_jobs(), signals, files) as trainer:
+        with open_trainer(loop, rows, self.jobs, signals, files) as trainer:
             if self.selects:
                 return train_best_networks(loop, trainer, rows, self.variants, self.bags, self.rotates_folds)
             others = trainer.train([self._plan_job(number, first, loop) for number in range(1, self.bags)])
@@ -146,6 +147,5 @@ def _join_networks(first: TrainedModel, networks: Sequence[TrainedNetwork]) -> T
     for bag, network in enumerate(networks):
         for name, values in single.layout.view_by_name(network.params).items():
             views[name_bag_parameter(bag, name)][...] = values
-    verdict = first.verdict and replace(first.verdict, bags=len(networks))
     updates = first.updates or sum(network.updates for network in networks)  # the first may come from a checkpoint
-    return replace(first, model=model, params=params, updates=updates, verdict=verdict)
+    return replace(first, model=model, params=params, updates=updates)

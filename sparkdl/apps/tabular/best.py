@@ -1,8 +1,8 @@
 """The networks of effort = "best": cross-validating several variants, and selecting an ensemble from them.
 
 Each variant is trained on each fold. Greedy selection with replacement (Caruana et al. 2004) then picks the variants
-whose averaged out-of-fold predictions score best. Each pick adds one of its cross-validated networks to the model, and
-one that is trained on all rows until their median best epoch.
+whose averaged out-of-fold predictions score best. Each pick adds at most one of its cross-validated networks to the
+model. The rest are new networks of the picks, which train on all rows until their variant's median best epoch.
 """
 
 from __future__ import annotations
@@ -84,7 +84,10 @@ def _build_scorer(
         metrics = MetricSet(model.loss, loop.planned.metrics.metrics, (members * len(picks), *rest))
         sums = metrics.create_accumulator()
         for by_variant, (_, y, w) in zip(outputs, folds, strict=True):
-            metrics.update(sums, np.concatenate([by_variant[pick] for pick in picks], axis=1), y, w)
+            z = np.stack([by_variant[pick] for pick in picks], axis=1)
+            # The loss is a mean over the members, which gains nothing from an ensemble unless their outputs are merged.
+            z = np.broadcast_to(z.mean(axis=(1, 2), keepdims=True), z.shape) if monitor == "val_loss" else z
+            metrics.update(sums, z.reshape(len(y), -1, *rest), y, w)
         return sign * float(metrics.results(sums)[monitor.removeprefix("val_")])
 
     return measure

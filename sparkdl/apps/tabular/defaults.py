@@ -41,8 +41,7 @@ class Hyperparameters(NamedTuple):
     """Hyperparameters for one data set.
 
     `updates` is the step budget from which the epochs are derived, `rates` holds learning rate multipliers by parameter
-    name, and `patience_share` is the patience of early stopping as a share of the epochs. The parameters that match
-    `undecayed` have no weight decay.
+    name, and `patience_share` is the patience of early stopping as a share of the epochs.
     """
 
     members: int
@@ -60,7 +59,6 @@ class Hyperparameters(NamedTuple):
     patience_share: float = 0.0
     label_smoothing: float = 0.0
     frequency_scale: float = 0.0
-    undecayed: tuple[str, ...] = ("members_*",)
 
 
 def select_hyperparameters(info: DataInfo) -> Hyperparameters:
@@ -100,8 +98,7 @@ def _add_periodic_embeddings(preset: Hyperparameters) -> Hyperparameters:
     bins = f"{NUMBERS}/w"
     # The members' scales select the features, so they learn fast.
     rates = {**preset.rates, bins: preset.rates[bins] / 2, "members_*": 4.0, "member_dense_*/W": 0.3}
-    undecayed = (*preset.undecayed, f"{NUMBERS}/f", f"{NUMBERS}/p")
-    return preset._replace(frequency_scale=0.3, lr=0.8 * preset.lr, rates=rates, undecayed=undecayed)
+    return preset._replace(frequency_scale=0.3, lr=0.8 * preset.lr, rates=rates)
 
 
 def has_millions_of_rows(info: DataInfo) -> bool:
@@ -157,8 +154,14 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     preset = select_hyperparameters(info)
     training = _fill_batch_size_and_epochs(components.training, info, preset)
     loss = components.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
+    # A fine-tuned network may have frequencies and phases whatever the number of new rows.
+    waves = (f"{NUMBERS}/f", f"{NUMBERS}/p") if get_rules(info.spec).varies_networks else ()
     optimizer = AdamW(
-        preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=preset.undecayed, rates=preset.rates
+        preset.lr,
+        beta2=preset.beta2,
+        weight_decay=preset.weight_decay,
+        exclude=("members_*", *waves),
+        rates=preset.rates,
     )
     patience = max(8, round(preset.patience_share * training.epochs))
     stopping = EarlyStopping(

@@ -16,11 +16,14 @@ from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.apps.tabular import bagging, networks
+from sparkdl.apps.tabular import best as selection
 from sparkdl.apps.tabular.best import select_greedily
 from sparkdl.apps.tabular.variants import BEST_VARIANTS, Variant
 from sparkdl.errors import ConfigError, Interrupted
 from sparkdl.ml import NeuralNetworkClassifier
 from sparkdl.nn.bags import count_bags
+from sparkdl.samplers import GridSearch
+from sparkdl.tuning import search
 from tests.support.commands import require_success
 
 SPEC = sparkdl.DataSpec(["a", "b"], "y")
@@ -75,7 +78,7 @@ def test_the_effort_sets_the_number_of_networks(effort, bags):
 @pytest.mark.parametrize(
     ("net", "effort", "message"),
     [
-        ("mlp", "best", 'needs the network "tabular"; got mlp'),
+        ("mlp", "best", "needs the default model; got mlp"),
         (SMALL | {"bags": 1}, "best", "gives several networks; got model.bags = 1"),
         (SMALL | {"bags": 3}, "fast", "gives one network; got model.bags = 3"),
         (SMALL, "most", "effort must be one of"),
@@ -145,6 +148,24 @@ def test_a_variant_that_learns_nothing_is_not_selected(jobs, monkeypatch):
 
 
 @pytest.mark.long
+def test_a_loss_without_a_metric_still_selects_an_ensemble(monkeypatch):
+    scorers = []
+    build = selection._build_scorer
+    monkeypatch.setattr(selection, "_build_scorer", lambda *a: scorers.append(build(*a)) or scorers[0])
+    fit(ROWS.assign(y=ROWS.a * ROWS.b), loss="huber")
+    (measure,) = scorers
+    assert measure([0, 3]) < 0.995 * (measure([0]) + measure([3])) / 2
+
+
+@pytest.mark.long
+def test_the_winner_of_a_search_gets_the_effort():
+    options = {"training": SHORT, "sampler": GridSearch()}
+    assert count(search(ROWS, SMALL, SPEC, {"model.dim": [2]}, effort="best", **options).model) == 12
+    with pytest.raises(TypeError, match="takes no argument 'efort'"):
+        search(ROWS, SMALL, SPEC, {"model.dim": [2]}, efort="best", **options)
+
+
+@pytest.mark.long
 def test_no_network_trains_on_the_users_validation_rows(jobs):
     valid = make_rows(100, seed=1)
     model = fit(valid=valid)
@@ -190,7 +211,9 @@ def test_a_resumed_fit_trains_only_the_missing_and_damaged_networks(best, jobs, 
 @pytest.mark.long
 def test_the_best_model_is_saved_and_fine_tuned(best, tmp_path):
     best.save(tmp_path / "model")
-    np.testing.assert_array_equal(sparkdl.load(tmp_path / "model").predict(ROWS), best.predict(ROWS))
+    loaded = sparkdl.load(tmp_path / "model")
+    np.testing.assert_array_equal(loaded.predict(ROWS), best.predict(ROWS))
+    assert "a trial network for the model's 12 selected networks" in str(loaded.verdict)
     tuned = fit(make_rows(100, seed=1), "tabular", weights=tmp_path / "model", optimizer={"lr": 1e-5})
     np.testing.assert_allclose(tuned.predict(ROWS), best.predict(ROWS), atol=0.02)
 
@@ -218,6 +241,14 @@ def test_the_estimator_and_the_command_take_the_effort(spark, tmp_path):
     options = "--data", tmp_path / "rows.csv", "--label", "y", "--set", "model.hidden=8"
     require_success("train", *options, "--effort", "fast", "--output", tmp_path / "model")
     assert count(sparkdl.load(tmp_path / "model")) == 1
+
+
+@pytest.mark.long
+def test_the_plan_leaves_the_workers_of_the_best_effort_automatic(tmp_path):
+    ROWS.to_csv(tmp_path / "rows.csv", index=False)
+    data = f'[data]\ntrain = "{tmp_path / "rows.csv"}"\nfeatures = ["a", "b"]\nlabel = "y"\n'
+    (tmp_path / "job.toml").write_text(data + '[training]\neffort = "best"\nbackend = "threads"\n')
+    assert "workers = 0  # automatic, for 32" in require_success("plan", tmp_path / "job.toml", "--workers", "1,2")
 
 
 def test_a_negative_frequency_scale_is_refused():
