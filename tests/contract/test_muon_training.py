@@ -71,9 +71,9 @@ def orthogonalized(monkeypatch):
     calls = []
     orthogonalize = muon._orthogonalize
 
-    def record(matrix, eps, exact):
+    def record(matrix, eps, exact, iterations):
         calls.append(exact)
-        return orthogonalize(matrix, eps, exact)
+        return orthogonalize(matrix, eps, exact, iterations)
 
     monkeypatch.setattr(divided_muon, "COST_PER_ROUND", 0)
     monkeypatch.setattr(muon, "_orthogonalize", record)

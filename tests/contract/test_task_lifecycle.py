@@ -145,7 +145,8 @@ def test_mlflow_serves_named_outputs(name, case, model, rows, tmp_path, monkeypa
 def test_a_search_finds_the_rate_that_learns(name, case):
     spec = case.spec | {"valid_fraction": 0.2} if case.section == "data" else case.spec
     options = {"sampler": "grid", "slots": 1, "training": {**case.training, **BRIEFLY}, "on_trial": lambda _: None}
-    if name == "text_pairs":  # the encoder has random weights, and learns slowly
+    # The encoder has random weights and learns slowly, and an untrained forecaster already repeats the season.
+    if name in ("text_pairs", "forecasting"):
         options["training"] |= {"epochs": 6}
     result = search(case.make_rows(ROWS, 0), case.model, spec, {"optimizer.lr": [1e-9, 3e-3]}, **options)
     assert result.model._task.name == name

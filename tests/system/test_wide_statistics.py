@@ -36,7 +36,9 @@ def df(spark, table, tmp_path):
     scala = context._jsc.sc()
     scala.listenerBus().waitUntilEmpty()
     jobs = map(context.statusTracker().getJobInfo, scala.statusTracker().getJobIdsForTag(tmp_path.name))
-    sizes = [scala.statusStore().lastStageAttempt(stage).resultSize() for job in jobs for stage in job.stageIds]
+    # A long session forgets its skipped stages first, which have no results.
+    stages = [stage for job in jobs for stage in job.stageIds if context.statusTracker().getStageInfo(stage)]
+    sizes = [scala.statusStore().lastStageAttempt(stage).resultSize() for stage in stages]
     assert 1e6 < max(sizes) < MAX_RESULT_BYTES
 
 
