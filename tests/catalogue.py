@@ -659,6 +659,13 @@ LAYERS = [
         True,
     ),
     LayerCase("table_embedding", nn.TableEmbedding(_PARTS, 3), tuple(Inputs(_PARTS)), _parts, discrete=True),
+    LayerCase(
+        "table_embedding-periodic",
+        nn.TableEmbedding(_PARTS, 3, frequency_scale=0.5),
+        tuple(Inputs(_PARTS)),
+        _parts,
+        discrete=True,
+    ),
     LayerCase("table_embedding-plain", nn.TableEmbedding(_PARTS[4:]), (2,), discrete=True),
     LayerCase("members", nn.Members(3), (4,)),
     LayerCase("members-ones", nn.Members(2, nn.Ones()), (4,)),
@@ -820,6 +827,7 @@ OPTIMIZERS = [
     OptimizerCase("lamb", optim.LAMB()),
     OptimizerCase("lamb-no-decay", optim.LAMB(weight_decay=0.0)),
     OptimizerCase("muon", optim.Muon()),
+    OptimizerCase("muon-3_iterations", optim.Muon(iterations=3)),
 ]
 
 OUTER = [

@@ -52,7 +52,7 @@ class Finisher:
 
     @property
     def jobs(self) -> int:
-        """The number of networks that can train at the same time after the loop."""
+        """The number of networks that can train concurrently after the first network."""
         return 0
 
     def describe(self) -> list[str]:

@@ -62,10 +62,10 @@ def estimate_profile(cells: Array, *, is_smooth: bool = True) -> Profile:
 
 
 def estimate_chance_share(values: Array, residuals: Array, period: int) -> Array:
-    """Return the share (N, 1) of the seasonal profile of values (N, T) that a random walk has formed by chance.
+    """Estimate the spurious fraction (N, 1) of the seasonal profile of the series `values` (N, T).
 
-    The levels of a random walk form smooth waves that pass for a season, but its changes do not recur. The share is 0
-    if the `residuals` around the level and the season are independent, or if there are too few changes to tell.
+    A random walk can look seasonal, but its differences are uncorrelated between cycles. The fraction is 0 if the
+    `residuals` around the level and the season have no autocorrelation, or if the series is too short for the test.
     """
     squares, differences = (_average_known(each**2) for each in (residuals, np.diff(residuals, axis=1)))
     persistence = np.where(differences > 0, 1 - differences / (2 * squares + TINY), 0)
@@ -76,7 +76,7 @@ def estimate_chance_share(values: Array, residuals: Array, period: int) -> Array
 
 
 def _correlate_cycles(values: Array, period: int) -> tuple[Array, Array]:
-    """Return the mean correlation (N, 1) between the changes of different cycles, and its standard error."""
+    """Return the mean correlation (N, 1) of the differenced series between seasonal cycles, and its standard error."""
     lag = max(1, period // CHANGES_PER_CYCLE)
     changes = values[:, lag:] - values[:, :-lag]
     changes = np.pad(changes, ((0, 0), (-changes.shape[1] % period, 0)), constant_values=np.nan)

@@ -65,7 +65,7 @@ def is_robust(state: Mapping[str, Any]) -> bool:
 
 
 def expects_walks(state: Mapping[str, Any]) -> bool:
-    """Return whether a model allows for series that wander instead of repeating, which those of 0.4.0 did not."""
+    """Return whether a forecaster's simple forecasts allow for random walks. Models of 0.4.0 lack the flag."""
     return bool(state.get("expects_walks"))
 
 

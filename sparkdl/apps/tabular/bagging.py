@@ -97,7 +97,7 @@ class BaggingRules:
         return self.constraints.given.training.effort
 
     def _can_select(self, fit_spec: FitSpec) -> bool:
-        """Return whether the fit can train many networks alone, and compare them on validation rows."""
+        """Return whether effort = "best" applies: a new model on a small table that has validation rows."""
         is_joined = "bags" in self.args and self.count_bags() == 1
         return self._may_bag and not is_joined and is_small_fit(fit_spec) and self.info.valid_rows > 0
 

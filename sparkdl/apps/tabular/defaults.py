@@ -34,6 +34,7 @@ TABLE_BATCH = 4096
 TABLE_EMA_DECAY = 0.98
 MANY_CLASSES = 10
 NUMBERS = "table_embedding_*/numbers"
+FREQUENCIES_AND_PHASES = (f"{NUMBERS}/f", f"{NUMBERS}/p")  # of periodic embeddings; they have no weight decay
 CATEGORY_DEFAULTS = {"min_category_count": OverridableDefaultInt(10), "category_dropout": OverridableDefaultFloat(10.0)}
 
 
@@ -94,7 +95,7 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
 
 
 def _add_periodic_embeddings(preset: Hyperparameters) -> Hyperparameters:
-    """Add periodic embeddings, which take over part of the bins' work."""
+    """Enable periodic embeddings of numeric columns, with the learning rates that were tuned for them."""
     bins = f"{NUMBERS}/w"
     # The members' scales select the features, so they learn fast.
     rates = {**preset.rates, bins: preset.rates[bins] / 2, "members_*": 4.0, "member_dense_*/W": 0.3}
@@ -154,14 +155,8 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     preset = select_hyperparameters(info)
     training = _fill_batch_size_and_epochs(components.training, info, preset)
     loss = components.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
-    # A fine-tuned network may have frequencies and phases whatever the number of new rows.
-    waves = (f"{NUMBERS}/f", f"{NUMBERS}/p") if get_rules(info.spec).varies_networks else ()
     optimizer = AdamW(
-        preset.lr,
-        beta2=preset.beta2,
-        weight_decay=preset.weight_decay,
-        exclude=("members_*", *waves),
-        rates=preset.rates,
+        preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
     )
     patience = max(8, round(preset.patience_share * training.epochs))
     stopping = EarlyStopping(

@@ -28,7 +28,7 @@ class TrainedNetwork(NamedTuple):
 
 @dataclass(frozen=True)
 class NetworkFiles:
-    """Reads and writes the files. A file that is damaged or belongs to another run counts as missing.
+    """Checkpoints of finished networks. A file that is corrupt or belongs to another run counts as missing.
 
     Attributes:
         checkpoints: The writer of the fit's checkpoints.
@@ -41,7 +41,7 @@ class NetworkFiles:
     is_resumed: bool
 
     def read(self, number: int, job: object) -> TrainedNetwork | None:
-        """Return the stored network of a job, or None."""
+        """Return the checkpointed network of a training job, or None if the network must be trained."""
         if not self.is_resumed:
             return None
         try:

@@ -67,7 +67,7 @@ class Job(NamedTuple):
 
 @dataclass(frozen=True)
 class _Work:
-    """What the tasks need. `signals` reports an interrupt to tasks that are threads of the driver."""
+    """The broadcast value of the tasks that train networks. `signals` stops tasks that are threads of the driver."""
 
     task: FitSpec
     selectors: Sequence[EpochSelector]
@@ -82,7 +82,7 @@ class StoppedError(Exception):
 
 @dataclass(frozen=True)
 class NetworkTrainer:
-    """Trains networks on `tasks` concurrent tasks. `files` keeps the finished ones for a resumed fit."""
+    """Trains independent networks in `tasks` concurrent backend tasks, and checkpoints finished networks in `files`."""
 
     backend: Backend
     shards: Shards
@@ -129,7 +129,7 @@ def open_trainer(
 
 
 def copy_epoch_selectors(callbacks: Iterable[Callback]) -> list[EpochSelector]:
-    """Return the callbacks that select the best epoch, without their state and the side effects of subclasses."""
+    """Return a fresh copy of each `EarlyStopping` and `BestModel` callback. A subclass becomes its base class."""
     selectors: list[EpochSelector] = []
     for each in callbacks:
         if isinstance(each, EarlyStopping):

@@ -13,7 +13,7 @@ from sparkdl.api.training.presets import SAVED_BAGS
 from sparkdl.api.training.recipes.base import Choice, Constraints, Origin, Recipe, varies_loss
 from sparkdl.api.training.recipes.inputs import INPUT_RECIPES, choose_input_recipe
 from sparkdl.apps.tabular.bagging import BaggingRules
-from sparkdl.apps.tabular.defaults import choose_batch_rule
+from sparkdl.apps.tabular.defaults import FREQUENCIES_AND_PHASES, choose_batch_rule
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
@@ -84,6 +84,8 @@ class TabularRecipe(DefaultRecipe):
         optimizer = filled.optimizer
         if given.optimizer is not None or not isinstance(optimizer, Rule):
             return filled
+        if self.build_network(info, origin).keywords["frequency_scale"]:
+            optimizer = replace(optimizer, exclude=(*optimizer.exclude, *FREQUENCIES_AND_PHASES))
         if self.preset.args.get("bags", (origin.network_config or {}).get(SAVED_BAGS, 1)) != 1:
             return filled._replace(optimizer=_match_nested_names(optimizer))
         return filled._replace(optimizer=choose_input_recipe(info).adapt_optimizer(optimizer, info))

@@ -68,8 +68,8 @@ class TableEmbedding(Layer):
 
     The learned vectors are w_m for each bin m, w_M for a missing value, the bias v and the linear weight l.
 
-    With a `frequency_scale`, a periodic embedding `a * cos(2 * pi * f * z + p)` from the same paper is added. Its waves
-    resolve finer detail than the bins, as coordinates need.
+    With a `frequency_scale`, the periodic embedding `a * cos(2 * pi * f * z + p)` is added, with learned amplitudes
+    a, frequencies f and phases p. High frequencies resolve finer detail than the bins, as in geographic coordinates.
 
     Shapes: flat input and output rows; for J binned columns, parameters w (J, M + 1, dim), and v, l, f, p and a
     (J, dim).

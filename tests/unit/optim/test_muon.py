@@ -162,3 +162,15 @@ def test_invalid_patterns_are_rejected():
         Muon(matrices="*/W")
     with pytest.raises(ConfigError, match=r"optimizer.matrices.*'dense_7/W'.*dense_0/W"):
         list_orthogonalized(nn.Sequential((nn.Dense(2),)), (2,), matrices=["dense_7/W"])
+
+
+@pytest.mark.parametrize("iterations", [1, 3, 5])
+def test_each_iteration_applies_the_quintic_to_the_singular_values(iterations):
+    expected = np.array([0.6, 0.8])
+    for _ in range(iterations):
+        expected = 3.4445 * expected - 4.7750 * expected**3 + 2.0315 * expected**5
+    optimizer = Muon(1.0, weight_decay=0.0, iterations=iterations)
+    params = np.zeros(4)
+    segments = nn.Layout(nn.Dense(2, bias=False).declare_params((2,))).trainable_segments
+    optimizer.step(params, np.array([3.0, 0, 0, 4]), optimizer.init(params), 1.0, segments)
+    np.testing.assert_allclose(params[[0, 3]], -0.2 * np.sqrt(2) * expected, rtol=1e-4)

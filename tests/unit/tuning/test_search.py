@@ -276,7 +276,7 @@ def test_search_keeps_unsearched_preset_defaults() -> None:
     assert pasted["optimizer"] == {
         "name": "adamw",
         "lr": 0.02,
-        "exclude": ["members_*", "table_embedding_*/numbers/f", "table_embedding_*/numbers/p"],
+        "exclude": ["members_*"],
         "beta2": 0.95,
         "weight_decay": 0.1,
         "rates": {"table_embedding_*/numbers/w": 2.0, "table_embedding_*/numbers/l": 5.0, "member_dense_*/b": 10.0},

@@ -224,7 +224,14 @@ def test_the_best_model_is_saved_and_fine_tuned(best, tmp_path):
 def test_fine_tuning_has_periodic_embeddings_if_the_weights_do(version, rows, weights, tmp_path):
     model = fit(make_rows(rows), spec=replace(SPEC, defaults_version=version), effort="fast")
     model.save(tmp_path / "model")
-    tuned = fit(make_rows(rows + 401), weights=tmp_path / weights, effort="default")
+    tasks = []
+    tuned = fit(
+        make_rows(100 if (version, rows) == (7, 500) else 600),
+        weights=tmp_path / weights,
+        effort="default",
+        on_start=tasks.append,
+    )
+    assert ("table_embedding_*/numbers/f" in tasks[0].optimizer.exclude) == ((version, rows) == (7, 500))
     assert tuned.model.layout.shapes() == model.model.layout.shapes()
     assert ("table_embedding_0/numbers/f" in tuned.model.layout.shapes()) == ((version, rows) == (7, 500))
 
