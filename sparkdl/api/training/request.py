@@ -23,6 +23,7 @@ from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import Auto, Strategy, check_compatibility
+from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import describe_histories, match_task_and_network
 from sparkdl.train import Metric
@@ -92,7 +93,7 @@ def resolve_arguments(
             get_network_options(settings.net), settings.loss, metrics, valid is not None
         )
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
-    _check_effort(settings)
+    _check_effort(settings, chosen)
     if classes is not None:
         classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
     data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
@@ -116,14 +117,18 @@ def resolve_arguments(
     )
 
 
-def _check_effort(settings: FitSettings) -> None:
-    """Raise ConfigError if the network cannot follow `training.effort`."""
+def _check_effort(settings: FitSettings, strategy: Strategy) -> None:
+    """Raise ConfigError if the network or the strategy cannot follow `training.effort`."""
     effort = settings.training.effort
     preset = settings.hyperparameter_preset
     if preset is None and effort == "best":
         raise ConfigError(
             f'effort "best" needs the default model; got {name_network(settings.net) or "another network"}. '
             'Pass the string "tabular" as the network, or remove effort.'
+        )
+    if effort == "best" and get_traits(strategy).is_full_batch:
+        raise ConfigError(
+            f'effort "best" trains on minibatches; got the strategy {type(strategy).__name__}. Remove one of the two.'
         )
     bags = None if preset is None else preset.args.get("bags")
     if (effort == "fast" and bags not in (None, 1)) or (effort == "best" and bags == 1):

@@ -119,7 +119,7 @@ class Bagging(Finisher):
 
     def _plan_job(self, number: int, first: TrainedModel, loop: FinishedLoop) -> Job:
         """Give a network its own fold, or in every second case all rows and the best epoch of the first network."""
-        job = Job(number, self.variants[(number - 1) % len(self.variants)], number * self.rotates_folds)
+        job = Job(number, self.variants[(number - 1) % len(self.variants)], number if self.rotates_folds else 0)
         needs_validation = loop.planned.schedule.monitored_metric is not None
         may_take_all = self.rotates_folds and get_rules(first.data.spec).varies_networks and not needs_validation
         if may_take_all and first.saved_epoch and number % 2 == 0:

@@ -36,13 +36,15 @@ def train_best_networks(
 ) -> list[TrainedNetwork]:
     """Return `count` networks. Unless `rotates`, every fold is the fit's validation rows, and no network sees those."""
     pairs = product(variants, range(FOLDS))
-    jobs = [Job(1 + i, variant, fold * rotates) for i, (variant, fold) in enumerate(pairs)]
+    jobs = [Job(1 + i, variant, fold if rotates else 0) for i, (variant, fold) in enumerate(pairs)]
     trained = trainer.train(jobs)
     candidates = [trained[start : start + FOLDS] for start in range(0, len(jobs), FOLDS)]
     measure = _build_scorer(loop, rows, candidates, rotates)
     picks = select_greedily(measure, len(variants), math.ceil(count / 2))
     for pick in sorted(set(picks)):
-        log.info("selected %d of %d times: %s", picks.count(pick), len(picks), variants[pick])
+        log.info(
+            "selected %d of %d times, as factors on the defaults: %s", picks.count(pick), len(picks), variants[pick]
+        )
     # The picks take the folds in turn, so that the kept networks lack different rows.
     kept = dict.fromkeys((pick, i % FOLDS) for i, pick in enumerate(sorted(picks)))
     new_jobs = []
@@ -70,7 +72,7 @@ def _build_scorer(
     """Return a function that scores an ensemble of variants by the metric that selects epochs. Lower is better."""
     model = loop.planned.model
     most = max(1, MAX_OUTPUTS // math.prod(model.out_shape))
-    folds = [rows.split(fold * rotates)[1] for fold in range(FOLDS)]
+    folds = [rows.split(fold if rotates else 0)[1] for fold in range(FOLDS)]
     folds = [take_rows(batch, np.arange(min(most, len(batch[1])))) for batch in folds]
     outputs: list[list[Array]] = [
         [model.predict_raw(networks[fold].params, x) for networks in candidates] for fold, (x, _, _) in enumerate(folds)

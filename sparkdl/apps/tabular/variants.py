@@ -34,7 +34,8 @@ class Variant(NamedTuple):
         if isinstance(net, nn.Sequential):
             net = nn.Sequential([self._adapt_layer(layer) for layer in net.layers])
         optimizer = task.optimizer
-        if self != self.without(OPTIMIZER_FACTORS) and isinstance(optimizer, Rule):
+        changes_optimizer = self != self.without(OPTIMIZER_FACTORS)
+        if changes_optimizer and isinstance(optimizer, Rule):
             bins = f"{NUMBERS}/w"
             rates = {name: rate * self.bin_rate if name == bins else rate for name, rate in optimizer.rates.items()}
             weight_decay = optimizer.weight_decay * self.weight_decay

@@ -10,7 +10,7 @@ from typing import Any
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact
 from sparkdl.lake.registry.store import Version
-from sparkdl.lake.run.warm_start import has_architecture_changed
+from sparkdl.lake.run.warm_start import has_architecture_changed, has_effort_changed
 from sparkdl.lake.validation.distribution import NumericHistogram
 from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
 from sparkdl.storage.records import stringify_non_finite
@@ -28,11 +28,12 @@ ENCODING_KEYS = (
 
 
 def has_model_changed(config: Config, version: Version) -> bool:
-    """Return whether the configured network, loss, features or their encoding differ from those of `version`."""
+    """Return whether the network, effort, loss, features or their encoding differ from those of `version`."""
     before = version.about["config"]
     now = json.loads(json.dumps(stringify_non_finite(redact(to_dict(config)))))  # as the registry stores it
     return (
         has_architecture_changed(config, version)
+        or has_effort_changed(config, version)
         or before.get("loss") != now.get("loss")
         or any(before["data"].get(key) != now["data"].get(key) for key in ENCODING_KEYS)
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import posixpath
 import zlib
 from collections.abc import Callable
@@ -32,6 +33,8 @@ from sparkdl.tasks.groups import Frame
 from sparkdl.tasks.registry import HISTORY_TASKS
 from sparkdl.train import INTERRUPTED, FitSpec
 from sparkdl.train.checkpoint.warm_start import SavedWeights, read_weights
+
+log = logging.getLogger(__name__)
 
 WORK = "work"  # registry subfolder for the checkpoints of an unfinished run
 OPTIMIZER = "optimizer.safetensors"  # in a version's folder
@@ -75,6 +78,13 @@ def train_candidate(
         KeyboardInterrupt: If Ctrl-C stopped the training. See `fit` for other errors.
     """
     assert config.registry is not None
+    if parent_version is not None and has_effort_changed(config, parent_version):
+        log.warning(
+            'training.effort = "%s" has no effect, because the run fine-tunes the networks of version %s. '
+            "To apply it, use --from-scratch (from_scratch=True in Python).",
+            config.training.settings.effort,
+            parent_version.name,
+        )
     optimizer = None
     if config.registry.optimizer_state:
         before = (
@@ -177,6 +187,12 @@ def has_architecture_changed(config: Config, parent_version: Version) -> bool:
     return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or any(
         before.get(section) != now.get(section) for section in sections
     )
+
+
+def has_effort_changed(config: Config, parent_version: Version) -> bool:
+    """Return whether `training.effort` differs from that of `parent_version`. Versions of 0.4.0 record none."""
+    before: str = parent_version.about["config"].get("training", {}).get("effort", "default")
+    return before != config.training.settings.effort
 
 
 def delete_checkpoints(registry: Registry) -> None:

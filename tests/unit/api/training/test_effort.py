@@ -89,6 +89,11 @@ def test_an_effort_that_the_network_cannot_follow_is_refused(net, effort, messag
         fit(net=net, effort=effort)
 
 
+def test_the_best_effort_refuses_a_strategy_without_minibatches():
+    with pytest.raises(ConfigError, match='effort "best" trains on minibatches; got the strategy L'):
+        fit(net=SMALL | {"dropout": 0.0}, strategy="lbfgs")
+
+
 def test_the_best_effort_without_validation_rows_warns():
     planned = plan(spec=replace(SPEC, valid_fraction=0.0), training={"effort": "best", "epochs": 1})
     ((level, message),) = planned.departures
