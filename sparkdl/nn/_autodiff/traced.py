@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
+from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError
@@ -21,12 +22,6 @@ RULES: dict[Any, Callable[..., Any]] = {}  # NumPy function or ufunc -> its trac
 UFUNC_REDUCTIONS = {np.add: np.sum, np.multiply: np.prod, np.maximum: np.max, np.minimum: np.min}
 MIN_ELEMENTS_PER_INDEX = 16  # from which sorting the indices is faster than `np.add.at`
 REMEDY = "Use other NumPy functions, call other layers through nn.apply_layer, or write the gradient by hand."
-
-
-def _make_operator(ufunc: Any, is_reflected: bool = False) -> Callable[..., Any]:
-    if is_reflected:
-        return lambda self, other: ufunc(other, self)
-    return lambda *operands: ufunc(*operands)
 
 
 def _make_augmented_assignment(ufunc: Any) -> Callable[..., Any]:
@@ -47,7 +42,7 @@ def _make_method(function: Any) -> Callable[..., Any]:
     return lambda *args, **kwargs: function(*args, **kwargs)
 
 
-class Traced:
+class Traced(NDArrayOperatorsMixin):
     """An array whose operations are recorded. It has the operators and the common methods of `numpy.ndarray`."""
 
     __slots__ = ("index", "tape", "value")
@@ -65,22 +60,6 @@ class Traced:
     T = property(lambda self: np.transpose(self))
     mT = property(lambda self: np.swapaxes(self, -1, -2))
 
-    __add__ = _make_operator(np.add)
-    __sub__ = _make_operator(np.subtract)
-    __mul__ = _make_operator(np.multiply)
-    __truediv__ = _make_operator(np.divide)
-    __floordiv__ = _make_operator(np.floor_divide)
-    __mod__ = _make_operator(np.remainder)
-    __pow__ = _make_operator(np.power)
-    __matmul__ = _make_operator(np.matmul)
-    __radd__ = _make_operator(np.add, True)
-    __rsub__ = _make_operator(np.subtract, True)
-    __rmul__ = _make_operator(np.multiply, True)
-    __rtruediv__ = _make_operator(np.divide, True)
-    __rfloordiv__ = _make_operator(np.floor_divide, True)
-    __rmod__ = _make_operator(np.remainder, True)
-    __rpow__ = _make_operator(np.power, True)
-    __rmatmul__ = _make_operator(np.matmul, True)
     __iadd__ = _make_augmented_assignment(np.add)
     __isub__ = _make_augmented_assignment(np.subtract)
     __imul__ = _make_augmented_assignment(np.multiply)
@@ -89,16 +68,6 @@ class Traced:
     __imod__ = _make_augmented_assignment(np.remainder)
     __ipow__ = _make_augmented_assignment(np.power)
     __imatmul__ = _make_augmented_assignment(np.matmul)
-    __neg__ = _make_operator(np.negative)
-    __pos__ = _make_operator(np.positive)
-    __abs__ = _make_operator(np.absolute)
-    __lt__ = _make_operator(np.less)
-    __le__ = _make_operator(np.less_equal)
-    __gt__ = _make_operator(np.greater)
-    __ge__ = _make_operator(np.greater_equal)
-    __eq__ = _make_operator(np.equal)
-    __ne__ = _make_operator(np.not_equal)
-    __hash__ = None  # type: ignore[assignment]
 
     all = _make_method(np.all)
     any = _make_method(np.any)
