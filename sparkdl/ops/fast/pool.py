@@ -14,7 +14,13 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Index1, Index2, Real2, kernel, supports_dtypes
 from sparkdl.ops.fast.gather import compute_channel_block_offsets, gather_channel_blocks
-from sparkdl.ops.fast.pool2x2 import can_use_2x2_pooling_kernel, max_pool_2x2, max_pool_2x2_grad, max_pool_2x2_values
+from sparkdl.ops.fast.pool2x2 import (
+    _flatten_to_image_rows,
+    can_use_2x2_pooling_kernel,
+    max_pool_2x2,
+    max_pool_2x2_grad,
+    max_pool_2x2_values,
+)
 from sparkdl.ops.pool import build_averaging_weights
 from sparkdl.ops.window import Pair, Window
 
@@ -35,19 +41,10 @@ def max_pool(x: Array, win: Window) -> Any:
         return max_pool_2x2(x)
     if not _can_use_pooling_kernel(x, x.shape[2], win) or win.kernel[0] * win.kernel[1] > 255:
         return NotImplemented
-    n, height, width, c = x.shape
-    oh, ow = win.out_size((height, width))
-    y, at = np.empty((n, oh, ow, c), x.dtype), np.empty((n, oh, ow, c), np.uint8)
-    columns = _build_window_gather_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
-    rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _max_pool_with_argmax(
-        _flatten_to_image_rows(x),
-        *rows,
-        columns.order,
-        columns.runs,
-        _flatten_to_image_rows(y),
-        _flatten_to_image_rows(at),
-    )
+    y = _allocate_output(x, win)
+    at = np.empty(y.shape, np.uint8)
+    windows = _describe_windows(x, y, win)
+    _max_pool_with_argmax(_flatten_to_image_rows(x), *windows, _flatten_to_image_rows(y), _flatten_to_image_rows(at))
     return y, at
 
 
@@ -57,12 +54,8 @@ def max_pool_values(x: Array, win: Window) -> Any:
         return max_pool_2x2_values(x)
     if not _can_use_pooling_kernel(x, x.shape[2], win):
         return NotImplemented
-    n, height, width, c = x.shape
-    oh, ow = win.out_size((height, width))
-    y = np.empty((n, oh, ow, c), x.dtype)
-    columns = _build_window_gather_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
-    rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _max_pool_without_argmax(_flatten_to_image_rows(x), *rows, columns.order, columns.runs, _flatten_to_image_rows(y))
+    y = _allocate_output(x, win)
+    _max_pool_without_argmax(_flatten_to_image_rows(x), *_describe_windows(x, y, win), _flatten_to_image_rows(y))
     return y
 
 
@@ -74,18 +67,9 @@ def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Any:
         return max_pool_2x2_grad(dy, at, size)
     if not _can_use_pooling_kernel(dy, size[1], win) or at.dtype != np.uint8:
         return NotImplemented
-    n, oh, ow, c = dy.shape
-    dx = np.empty((n, *size, c), dy.dtype)
-    columns = _build_window_gather_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
-    rows = size[0], oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _compute_max_pool_grad(
-        _flatten_to_image_rows(dy),
-        _flatten_to_image_rows(at),
-        *rows,
-        columns.back,
-        columns.runs,
-        _flatten_to_image_rows(dx),
-    )
+    dx = np.empty((len(dy), *size, dy.shape[3]), dy.dtype)
+    windows = _describe_windows(dx, dy, win, backward=True)
+    _compute_max_pool_grad(_flatten_to_image_rows(dy), _flatten_to_image_rows(at), *windows, _flatten_to_image_rows(dx))
     return dx
 
 
@@ -93,18 +77,10 @@ def avg_pool(x: Array, win: Window, counts: Array) -> Any:
     """Average-pool x with zero padding, dividing each window's sum by its entry in `counts` (OH, OW)."""
     if not _can_use_pooling_kernel(x, x.shape[2], win):
         return NotImplemented
-    n, height, width, c = x.shape
-    oh, ow = win.out_size((height, width))
-    y = np.empty((n, oh, ow, c), x.dtype)
-    columns = _build_window_gather_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
-    rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
+    y = _allocate_output(x, win)
+    windows = _describe_windows(x, y, win)
     _compute_avg_pool(
-        _flatten_to_image_rows(x),
-        build_averaging_weights(counts, y),
-        *rows,
-        columns.order,
-        columns.runs,
-        _flatten_to_image_rows(y),
+        _flatten_to_image_rows(x), build_averaging_weights(counts, y), *windows, _flatten_to_image_rows(y)
     )
     return y
 
@@ -113,18 +89,10 @@ def avg_pool_grad(dy: Array, size: Pair, win: Window, counts: Array) -> Any:
     """Compute the input gradient of average pooling by spreading the output gradient dy over each window."""
     if not _can_use_pooling_kernel(dy, size[1], win):
         return NotImplemented
-    n, oh, ow, c = dy.shape
-    dx = np.empty((n, *size, c), dy.dtype)
-    columns = _build_window_gather_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
-    rows = size[0], oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _compute_avg_pool_grad(
-        _flatten_to_image_rows(dy),
-        build_averaging_weights(counts, dy),
-        *rows,
-        columns.back,
-        columns.runs,
-        _flatten_to_image_rows(dx),
-    )
+    dx = np.empty((len(dy), *size, dy.shape[3]), dy.dtype)
+    windows = _describe_windows(dx, dy, win, backward=True)
+    weights = build_averaging_weights(counts, dy)
+    _compute_avg_pool_grad(_flatten_to_image_rows(dy), weights, *windows, _flatten_to_image_rows(dx))
     return dx
 
 
@@ -132,10 +100,16 @@ def _can_use_pooling_kernel(x: Array, width: int, win: Window) -> bool:
     return supports_dtypes(x) and win.dilation == (1, 1) and width * x.shape[3] >= MIN_ROW_ELEMENTS
 
 
-def _flatten_to_image_rows(x: Array) -> Array:
-    """Reshape (N, H, W, C) to contiguous image rows (N H, W C)."""
-    n, h, w, c = x.shape
-    return np.ascontiguousarray(x).reshape(n * h, w * c)
+def _allocate_output(x: Array, win: Window) -> Array:
+    return np.empty((len(x), *win.out_size(x.shape[1:3]), x.shape[3]), x.dtype)
+
+
+def _describe_windows(x: Array, y: Array, win: Window, *, backward: bool = False) -> tuple[Any, ...]:
+    """Return the arguments that every kernel takes, from `height` to `column_runs`, for pooling x into y."""
+    _, height, width, c = x.shape
+    columns = _build_window_gather_indices(width, y.shape[2], c, win.kernel[1], win.stride[1], win.pads[1][0])
+    order = columns.back if backward else columns.order
+    return height, y.shape[1], win.kernel[0], win.stride[0], win.pads[0][0], order, columns.runs
 
 
 @functools.lru_cache(64)
