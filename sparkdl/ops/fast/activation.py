@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -46,54 +47,42 @@ def hard_swish(x: Array) -> Any:
     """Compute y = x min(max(x / 6 + 1 / 2, 0), 1)."""
     if x.dtype != np.float32:
         return NotImplemented
-    y = allocate_aligned(x.shape, x.dtype)
-    _compute_hard_swish(x.ravel(), y.reshape(-1))
-    return y
+    return _run_elementwise(_compute_hard_swish, x)
 
 
 def hard_swish_grad(x: Array, dy: Array) -> Any:
     """Compute the input gradient of hard swish."""
     if not x.dtype == dy.dtype == np.float32 or x.shape != dy.shape:
         return NotImplemented
-    dx = allocate_aligned(x.shape, x.dtype)
-    _compute_hard_swish_grad(x.ravel(), dy.ravel(), dx.reshape(-1))
-    return dx
+    return _run_elementwise(_compute_hard_swish_grad, x, dy)
 
 
 def tanh_grad(y: Array, dy: Array) -> Any:
     """Compute the input gradient of tanh from its output y: dx = dy (1 - y^2)."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = allocate_aligned(y.shape, y.dtype)
-    _compute_tanh_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
-    return dx
+    return _run_elementwise(_compute_tanh_grad, y, dy)
 
 
 def sigmoid(x: Array) -> Any:
     """Compute the sigmoid y = 1 / (1 + e^-x)."""
     if x.dtype != np.float32:
         return NotImplemented
-    y = allocate_aligned(x.shape, x.dtype)
-    _compute_sigmoid(x.reshape(-1), y.reshape(-1))
-    return y
+    return _run_elementwise(_compute_sigmoid, x)
 
 
 def sigmoid_grad(y: Array, dy: Array) -> Any:
     """Compute the input gradient of the sigmoid from its output y: dx = dy y (1 - y)."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = allocate_aligned(y.shape, y.dtype)
-    _compute_sigmoid_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
-    return dx
+    return _run_elementwise(_compute_sigmoid_grad, y, dy)
 
 
 def softplus(x: Array) -> Any:
     """Compute the softplus y = log(1 + e^x), in the stable form max(x, 0) + log(1 + e^-|x|)."""
     if x.dtype != np.float32:
         return NotImplemented
-    y = allocate_aligned(x.shape, x.dtype)
-    _compute_softplus(x.reshape(-1), y.reshape(-1))
-    return y
+    return _run_elementwise(_compute_softplus, x)
 
 
 def leaky_relu(x: Array, slope: float) -> Any:
@@ -105,27 +94,21 @@ def leaky_relu_grad(y: Array, dy: Array, slope: float) -> Any:
     """Compute the leaky ReLU gradient from its output y: dx = dy where y > 0, else slope * dy. Needs slope >= 0."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = allocate_aligned(y.shape, y.dtype)
-    _apply_leaky_relu_slope(y.reshape(-1), dy.reshape(-1), y.dtype.type(slope), dx.reshape(-1))
-    return dx
+    return _run_elementwise(_apply_leaky_relu_slope, y, dy, y.dtype.type(slope))
 
 
 def elu(x: Array, alpha: float) -> Any:
     """Compute the ELU activation: y = x where x > 0, else alpha (e^x - 1)."""
     if x.dtype != np.float32:
         return NotImplemented
-    y = allocate_aligned(x.shape, x.dtype)
-    _compute_elu(x.reshape(-1), x.dtype.type(alpha), y.reshape(-1))
-    return y
+    return _run_elementwise(_compute_elu, x, x.dtype.type(alpha))
 
 
 def elu_grad(y: Array, dy: Array, alpha: float) -> Any:
     """Compute the input gradient of ELU from its output y: dx = dy where y > 0, else dy (y + alpha)."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = allocate_aligned(y.shape, y.dtype)
-    _compute_elu_grad(y.reshape(-1), dy.reshape(-1), y.dtype.type(alpha), dx.reshape(-1))
-    return dx
+    return _run_elementwise(_compute_elu_grad, y, dy, y.dtype.type(alpha))
 
 
 def silu(x: Array) -> Any:
@@ -141,18 +124,14 @@ def silu_grad(x: Array, s: Array, dy: Array) -> Any:
     """Compute the input gradient of SiLU, dx = dy s (1 + x (1 - s)), where s = sigmoid(x)."""
     if any(a.dtype != np.float32 for a in (x, s, dy)):
         return NotImplemented
-    dx = allocate_aligned(x.shape, x.dtype)
-    _compute_silu_grad(x.reshape(-1), s.reshape(-1), dy.reshape(-1), dx.reshape(-1))
-    return dx
+    return _run_elementwise(_compute_silu_grad, x, s, dy)
 
 
 def gate_by_silu(x: Array, values: Array) -> Any:
     """Compute y = silu(x) values."""
     if not x.dtype == values.dtype == np.float32 or x.shape != values.shape:
         return NotImplemented
-    y = allocate_aligned(x.shape, x.dtype)
-    _compute_silu_gate(x.ravel(), values.ravel(), y.reshape(-1))
-    return y
+    return _run_elementwise(_compute_silu_gate, x, values)
 
 
 def gate_by_silu_grad(x: Array, values: Array, dy: Array) -> Any:
@@ -163,6 +142,14 @@ def gate_by_silu_grad(x: Array, values: Array, dy: Array) -> Any:
     dvalues = allocate_aligned(x.shape, x.dtype)
     _compute_silu_gate_grad(x.ravel(), values.ravel(), dy.ravel(), dx.reshape(-1), dvalues.reshape(-1))
     return dx, dvalues
+
+
+def _run_elementwise(compute: Callable[..., None], x: Array, *others: Any) -> Array:
+    """Call a kernel with x and `others`, arrays flattened, and a new output like x. Return that output."""
+    y = allocate_aligned(x.shape, x.dtype)
+    operands = [each.ravel() if isinstance(each, np.ndarray) else each for each in others]
+    compute(x.ravel(), *operands, y.reshape(-1))
+    return y
 
 
 @kernel

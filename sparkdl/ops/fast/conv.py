@@ -26,7 +26,6 @@ def unfold_windows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
     (kh, kw), (sh, sw), (dh, dw), (eh, ew) = win.kernel, win.stride, win.dilation, win.dilated_kernel_size
     n, height, width, c = seen.shape
     oh, ow = (height - eh) // sh + 1, (width - ew) // sw + 1
-    rows = buffer[: n * oh * ow * kh * kw * c].reshape(n * oh * ow, kh * kw * c)
     seen = np.ascontiguousarray(seen)
     if kw * c < SHORT_RUN:
         columns = buffer[: n * oh * ow * kh * kw * c].reshape(kh, kw, c, n, oh, ow)
