@@ -156,17 +156,6 @@ def _split_channel_groups(a: Array, groups: int) -> Array:
     return a.reshape(math.prod(a.shape[:-1]), groups, a.shape[-1] // groups).transpose(1, 0, 2)
 
 
-def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:
-    """Split a convolution's output into blocks, and yield each block's position and the input that it reads.
-
-    The position is an (image slice, row slice) pair. The input is a padded region (n, h, w, C).
-    """
-    low, high = BLOCK_PIXELS
-    pixels = min(max(BLOCK_ELEMENTS // (math.prod(win.kernel) * x.shape[3]), low), high)
-    for block in iter_output_blocks(out_shape, pixels):
-        yield block, extract_padded_patch(x, block, win, out_shape[2])
-
-
 def _iter_im2row_matrices(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tuple[Block, Array]]:
     """Split a convolution's output into blocks, and yield each block's position and its unfolded input.
 
@@ -174,7 +163,10 @@ def _iter_im2row_matrices(x: Array, out_shape: Shape, win: Window, groups: int) 
     sliding window. Its memory is reused for the next block.
     """
     buffer = np.empty(0, x.dtype)
-    for block, seen in _iter_patches(x, out_shape, win):
+    low, high = BLOCK_PIXELS
+    limit = min(max(BLOCK_ELEMENTS // (math.prod(win.kernel) * x.shape[3]), low), high)
+    for block in iter_output_blocks(out_shape, limit):
+        seen = extract_padded_patch(x, block, win, out_shape[2])
         pixels = (block[0].stop - block[0].start) * (block[1].stop - block[1].start) * out_shape[2]
         size = pixels * math.prod(win.kernel) * x.shape[3]
         if buffer.size < size:

@@ -12,6 +12,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops import window
+from sparkdl.ops.scratch import iter_batch_slices
 
 BLOCK_ELEMENTS = 1 << 17  # output elements per block
 
@@ -38,9 +39,8 @@ def depthwise_grad_weights(x: Array, dy: Array, win: window.Window) -> Array:
 def depthwise_grad_data(dy: Array, filters: Array, size: window.Pair, win: window.Window) -> Array:
     """Compute the input gradient of a depthwise convolution, shape (N, *size, C)."""
     dx, kw = np.zeros((len(dy), *size, dy.shape[3]), filters.dtype), win.kernel[1]
-    images = max(1, BLOCK_ELEMENTS // max(1, dy[:1].size))
-    for start in range(0, len(dy), images):
-        dx_block, dy_block = dx[start : start + images], dy[start : start + images]
+    for images in iter_batch_slices(dy, BLOCK_ELEMENTS):
+        dx_block, dy_block = dx[images], dy[images]
         for tap in window.iter_kernel_taps(size, (dy.shape[1], dy.shape[2]), win):
             dx_block[(slice(None), *tap.inside)] += (
                 dy_block[(slice(None), *tap.out)] * filters[tap.place // kw, tap.place % kw]

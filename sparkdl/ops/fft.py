@@ -20,6 +20,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.ops.pad import pad2d
 from sparkdl.ops.window import Pair, Window
 
 BLOCK_ELEMENTS = 1 << 22  # transform elements per block
@@ -36,7 +37,7 @@ def fft_conv2d(x: Array, W: Array, win: Window, groups: int, b: Array | None = N
     K = _transform_filters(W, win, size, groups).conj()
     y = np.empty((len(x), oh, ow, W.shape[3]), W.dtype)
     for images in _iter_batch_slices(len(x), size, x.shape[3] + W.shape[3]):
-        Y = _merge_groups(_compute_image_fft(_pad_images(x[images], win), size, groups) @ K)
+        Y = _merge_groups(_compute_image_fft(pad2d(x[images], win.pads), size, groups) @ K)
         full = _inverse_transform(Y, size, W.dtype)
         y[images] = full[:, : oh * win.stride[0] : win.stride[0], : ow * win.stride[1] : win.stride[1]]
     if b is not None:
@@ -49,7 +50,7 @@ def fft_grad_weights(x: Array, dy: Array, win: Window, groups: int) -> Array:
     size, (eh, ew), (dh, dw) = _choose_fft_size(x.shape[1:3], win), win.dilated_kernel_size, win.dilation
     dW = np.zeros((*win.kernel, x.shape[3] // groups, dy.shape[3]), dy.dtype)
     for images in _iter_batch_slices(len(x), size, x.shape[3] + dy.shape[3]):
-        X = _compute_image_fft(_pad_images(x[images], win), size, groups)
+        X = _compute_image_fft(pad2d(x[images], win.pads), size, groups)
         D = _compute_image_fft(_upsample_with_zeros(dy[images], win), size, groups)
         product = (X.swapaxes(-1, -2) @ D.conj()).transpose(0, 1, 3, 2, 4)  # (lh, lw, c, groups, f)
         taps = np.fft.irfft2(product.reshape(*product.shape[:3], -1), size, axes=(0, 1))
@@ -88,10 +89,6 @@ def _next_fast_length(n: int) -> int:
         if rest == 1:
             return m
     raise AssertionError
-
-
-def _pad_images(x: Array, win: Window) -> Array:
-    return np.pad(x, ((0, 0), *win.pads, (0, 0)))
 
 
 def _upsample_with_zeros(dy: Array, win: Window) -> Array:
