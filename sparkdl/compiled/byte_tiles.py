@@ -11,6 +11,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from sparkdl.compiled.emitter import VectorEmitter
 from sparkdl.compiled.fingerprint import cpu_features
 
 COLUMNS, GROUP = 16, 16  # columns per tile, and products accumulated per iteration
@@ -52,25 +53,23 @@ def build_int8_tile_intrinsic(rows: int) -> Callable[..., None]:
     return operation
 
 
-class _TileEmitter:
+class _TileEmitter(VectorEmitter):
     """Emits LLVM IR that computes one tile, a small block of the output, of an int8 matrix product.
 
     In the methods, `t` indexes the tile's rows and `q` the SIMD registers that hold its 16 columns.
     """
 
     def __init__(self, context: Any, builder: Any, signature: Any, rows: int) -> None:
-        from llvmlite import ir
+        from numba import types
 
-        self.ir, self.context, self.builder, self.signature = ir, context, builder, signature
-        self.rows, self.bytes, self.instructions = (
-            rows,
-            get_int8_register_bytes() or 32,
-            INSTRUCTIONS.get(get_int8_register_bytes()),
-        )
-        self.parts = 4 * COLUMNS // self.bytes
-        self.byte, self.short, self.int, self.index = (ir.IntType(bits) for bits in (8, 16, 32, 64))
+        self.register_bytes = get_int8_register_bytes() or 32
+        super().__init__(context, builder, types.float32, nbytes=self.register_bytes)  # one lane per 32-bit sum
+        self.signature = signature
+        self.rows = rows
+        self.instructions = INSTRUCTIONS.get(get_int8_register_bytes())
+        self.parts = COLUMNS // self.lanes
         self.bytes_of, self.shorts_of, self.ints_of = (
-            ir.VectorType(kind, self.bytes // size) for kind, size in ((self.byte, 1), (self.short, 2), (self.int, 4))
+            self.ir.VectorType(self.ir.IntType(8 * size), self.register_bytes // size) for size in (1, 2, 4)
         )
 
     def emit_tile(self, a: Any, b: Any, c: Any, row_params: Any, column_params: Any, num_groups: Any) -> None:
@@ -94,11 +93,13 @@ class _TileEmitter:
                     )
                     for k in range(0, GROUP, 4)
                 ]
-                for here in range(0, 4 * COLUMNS, self.bytes)
+                for here in range(0, 4 * COLUMNS, self.register_bytes)
             ]
             for t in range(self.rows):
                 row = builder.mul(self.index(t), at)
-                xs = [self._broadcast_scalar(self._emit_load(pa, builder.add(place, row), self.int)) for place in fours]
+                xs = [
+                    self.broadcast_scalar(self._emit_load(pa, builder.add(place, row), self.int32)) for place in fours
+                ]
                 for q, others in enumerate(factors):
                     self._add_products(sums[t, q], xs, others)
         self._dequantize(sums, c, row_params, column_params)
@@ -109,10 +110,10 @@ class _TileEmitter:
             self._unpack_operand(place, value) for place, value in ((2, out), (3, row_params), (4, column_params))
         )
         builder, number = self.builder, self.context.get_value_type(self.signature.args[2][0].dtype)
-        numbers_of = self.ir.VectorType(number, self.bytes // 4)
+        numbers_of = self.ir.VectorType(number, self.lanes)
         for (t, q), place in sums.items():
-            f, row = self.index(q * self.bytes // 4), builder.add(t0, self.index(t))
-            step, zero = (self._broadcast_scalar(self._emit_load(each, row, number)) for each in (steps, zeros))
+            f, row = self.index(q * self.lanes), builder.add(t0, self.index(t))
+            step, zero = (self.broadcast_scalar(self._emit_load(each, row, number)) for each in (steps, zeros))
             scale, total, bias = (
                 self._emit_load(pe, builder.add(builder.add(f0, f), builder.mul(line, self.index(i))), numbers_of)
                 for i in range(3)
@@ -136,21 +137,13 @@ class _TileEmitter:
 
     def _multiply_add_pairs(self, instruction_index: int, result_type: Any, a: Any, b: Any) -> Any:
         """Emit a[2i] b[2i] + a[2i + 1] b[2i + 1], as one instruction if available and as portable IR otherwise."""
-        from numba.core import cgutils
-
         if self.instructions:
-            kind = self.ir.FunctionType(result_type, [a.type, b.type])
-            function = cgutils.get_or_insert_function(self.builder.module, kind, self.instructions[instruction_index])
-            return self.builder.call(function, [a, b])
-        wide, lanes = (
-            self.ir.VectorType(result_type.element, a.type.count),
-            self.ir.VectorType(self.int, result_type.count),
-        )
+            return self._call_llvm_intrinsic(self.instructions[instruction_index], result_type, [a, b])
+        wide = self.ir.VectorType(result_type.element, a.type.count)
         extend = self.builder.sext if instruction_index else self.builder.zext
         products = self.builder.mul(extend(a, wide), self.builder.sext(b, wide))
-        unset = self.ir.Constant(wide, self.ir.Undefined)
-        places = (self.ir.Constant(lanes, list(range(first, a.type.count, 2))) for first in (0, 1))
-        return self.builder.add(*(self.builder.shuffle_vector(products, unset, each) for each in places))
+        even, odd = (self.shuffle_vectors(products, products, range(first, a.type.count, 2)) for first in (0, 1))
+        return self.builder.add(even, odd)
 
     def _unpack_operand(self, argument_index: int, value: Any) -> list[Any]:
         """Unpack an operand tuple, replacing each array by its data pointer."""
@@ -171,10 +164,3 @@ class _TileEmitter:
         return self.builder.load(
             self.builder.bitcast(self.builder.gep(pointer, [offset]), llvm_type.as_pointer()), align=1
         )
-
-    def _broadcast_scalar(self, value: Any) -> Any:
-        """Broadcast a scalar to all lanes of a vector."""
-        kind, lanes = (self.ir.VectorType(each, self.bytes // 4) for each in (value.type, self.int))
-        unset = self.ir.Constant(kind, self.ir.Undefined)
-        first = self.builder.insert_element(unset, value, self.int(0))
-        return self.builder.shuffle_vector(first, unset, self.ir.Constant(lanes, [0] * lanes.count))
