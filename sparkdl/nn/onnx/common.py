@@ -11,6 +11,7 @@ from sparkdl._typing import Shape
 from sparkdl.errors import require_package
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import Arctan, Arctanh, Log, ReLU, Sigmoid, Softplus, Tanh
+from sparkdl.nn.layers.elementwise import HardSwish
 from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
 
 OPSET = 21
@@ -21,6 +22,7 @@ FLOAT, INT64, BOOL, DOUBLE = 1, 7, 9, 11  # ONNX element types
 ELEMENTWISE: dict[type[Layer], str] = {
     Arctan: "Atan",
     Arctanh: "Atanh",
+    HardSwish: "HardSwish",
     Log: "Log",
     ReLU: "Relu",
     Sigmoid: "Sigmoid",

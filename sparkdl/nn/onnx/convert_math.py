@@ -20,7 +20,7 @@ from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
-from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, Power, PReLU
 from sparkdl.nn.layers.parameter import Expand, Parameter
 from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, require_onnx_package, to_shortest_decimal
 from sparkdl.nn.onnx.operator import OnnxNode
@@ -293,7 +293,6 @@ MATH: dict[str, Converter] = {
     "HardSigmoid": make_layer_converter(
         lambda op: Affine(op.get_attribute("alpha"), op.get_attribute("beta")), lambda op: Clip(0.0, 1.0)
     ),
-    "HardSwish": _make_converter_from_layer(HardSwish()),
     "Identity": make_layer_converter(),
     "LeakyRelu": make_layer_converter(lambda op: LeakyReLU(op.get_attribute("alpha"))),
     "LogSoftmax": _convert_softmax,

@@ -6,7 +6,7 @@ function adds the layer's ONNX nodes to the graph and returns the output tensor.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,13 +20,13 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm
 from sparkdl.nn.layers.normalization import BatchNorm
-from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
+from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D, _parse_border_sizes
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 from sparkdl.nn.layers.window import build_sliding_window
 from sparkdl.nn.onnx.common import ELEMENTWISE, ExportedTensor, channels_first_order
 from sparkdl.nn.onnx.functions import build_log_sigmoid_function, build_silu_function
 from sparkdl.nn.onnx.writer import GraphWriter
-from sparkdl.ops.window import Pads, resolve_padding, to_height_width
+from sparkdl.ops.window import Pair, to_height_width
 
 Emitter = Callable[[GraphWriter, Any, Params, ExportedTensor, str], ExportedTensor]
 PAD_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
@@ -41,7 +41,7 @@ def emit_padding(
     return writer.add_node("Pad", [x.name, writer.add_int_constant(*pads[0], *pads[1])], shape, x.order, mode=mode)
 
 
-def _to_onnx_pads(pads: Pads) -> list[int]:
+def _to_onnx_pads(pads: Sequence[Pair]) -> list[int]:
     return [side[end] for end in (0, 1) for side in pads]
 
 
@@ -55,29 +55,22 @@ def _emit_dense(writer: GraphWriter, layer: Dense, p: Params, x: ExportedTensor,
     return writer.add_node("Add", [y.name, *bias], shape) if bias else y
 
 
-def _emit_conv(writer: GraphWriter, layer: Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    win = build_sliding_window("Conv2D", x.shape, layer.kernel, layer.stride, layer.padding, layer.dilation)
-    y_shape, pads = layer.out_shape(x.shape), _to_onnx_pads(win.pads)
+def _emit_conv(writer: GraphWriter, layer: Conv1D | Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    conv = layer._equivalent_2d_layer if isinstance(layer, Conv1D) else layer
+    is_1d = conv is not layer
+    image = (1, *x.shape) if is_1d else x.shape
+    win = build_sliding_window(type(layer).__name__, image, conv.kernel, conv.stride, conv.padding, conv.dilation)
+    y_shape = layer.out_shape(x.shape)
+    sides = win.pads[is_1d:]
+    pads = _to_onnx_pads(sides)
     x = writer.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(pads):
-        x, pads = emit_padding(writer, x, {1: win.pads[0], 2: win.pads[1]}, PAD_MODES[layer.padding_mode]), [0] * 4
-    inputs = [x.name, writer.add_weight(f"{path}/W", p["W"].transpose(3, 2, 0, 1))]
+        x = emit_padding(writer, x, dict(enumerate(sides, 1)), PAD_MODES[layer.padding_mode])
+        pads = [0] * len(pads)
+    inputs = [x.name, writer.add_weight(f"{path}/W", np.moveaxis(p["W"], (-1, -2), (0, 1)))]
     inputs += [writer.add_weight(f"{path}/b", p["b"])] if layer.bias else []
-    options = {"strides": win.stride, "dilations": win.dilation, "pads": pads, "group": layer.groups}
-    return writer.add_node("Conv", inputs, y_shape, x.order, kernel_shape=win.kernel, **options)
-
-
-def _emit_conv1d(writer: GraphWriter, layer: Conv1D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    conv = layer._equivalent_2d_layer
-    win = build_sliding_window("Conv1D", (1, *x.shape), conv.kernel, conv.stride, conv.padding, conv.dilation)
-    sides, y_shape = win.pads[1], layer.out_shape(x.shape)
-    x = writer.transpose(x, channels_first_order(x.shape))
-    if layer.padding_mode != "zeros" and any(sides):
-        x, sides = emit_padding(writer, x, {1: sides}, PAD_MODES[layer.padding_mode]), (0, 0)
-    inputs = [x.name, writer.add_weight(f"{path}/W", p["W"].transpose(2, 1, 0))]
-    inputs += [writer.add_weight(f"{path}/b", p["b"])] if layer.bias else []
-    options = {"strides": [layer.stride], "dilations": [layer.dilation], "pads": sides, "group": layer.groups}
-    return writer.add_node("Conv", inputs, y_shape, x.order, kernel_shape=[layer.kernel], **options)
+    options = {"strides": win.stride[is_1d:], "dilations": win.dilation[is_1d:], "pads": pads, "group": layer.groups}
+    return writer.add_node("Conv", inputs, y_shape, x.order, kernel_shape=win.kernel[is_1d:], **options)
 
 
 def _emit_conv_transpose(
@@ -182,7 +175,7 @@ def _emit_dropout(writer: GraphWriter, layer: Dropout, p: Params, x: ExportedTen
 
 
 def _emit_zero_pad(writer: GraphWriter, layer: ZeroPad2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    rows, cols = _resolve_padding_sides(layer.padding)
+    rows, cols = _parse_border_sizes("ZeroPad2D", layer.padding)
     return emit_padding(writer, x, {1: rows, 2: cols})
 
 
@@ -194,7 +187,7 @@ def _emit_pad_channels(
 
 def _emit_crop(writer: GraphWriter, layer: Crop2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     shape: Shape = layer.out_shape(x.shape)
-    starts = [lo for lo, _ in _resolve_padding_sides(layer.crop)]
+    starts = [lo for lo, _ in _parse_border_sizes("Crop2D", layer.crop)]
     ends = [lo + n for lo, n in zip(starts, shape, strict=False)]
     inputs = [x.name, *(writer.add_int_constant(*v) for v in (starts, ends, (x.to_onnx_axis(1), x.to_onnx_axis(2))))]
     return writer.add_node("Slice", inputs, shape, x.order)
@@ -210,14 +203,10 @@ def _emit_up_sample(writer: GraphWriter, layer: UpSample2D, p: Params, x: Export
     return writer.add_node("Resize", [x.name, "", scales], shape, x.order, **options)
 
 
-def _resolve_padding_sides(padding: Any) -> Pads:
-    return resolve_padding(padding, (1, 1), (1, 1), (1, 1))
-
-
 EMITTERS: dict[type[Layer], Emitter] = {
     **dict.fromkeys(ELEMENTWISE, _emit_elementwise),
     BatchNorm: _emit_batch_norm,
-    Conv1D: _emit_conv1d,
+    Conv1D: _emit_conv,
     Conv2D: _emit_conv,
     Conv2DTranspose: _emit_conv_transpose,
     Crop2D: _emit_crop,

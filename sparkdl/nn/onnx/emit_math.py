@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from sparkdl.nn.layer import Layer, Params
-from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
+from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, Power, PReLU
 from sparkdl.nn.layers.parameter import Expand, Parameter
 from sparkdl.nn.layers.shape import Pad, Reduce, Slice, Take
 from sparkdl.nn.onnx.common import FLOAT, FUNCTIONS, INT64, ExportedTensor
@@ -46,10 +46,6 @@ def _emit_power(writer: GraphWriter, layer: Power, p: Params, x: ExportedTensor,
 def _emit_clip(writer: GraphWriter, layer: Clip, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     limits = ["" if limit is None else _add_scalar_constant(writer, limit) for limit in (layer.low, layer.high)]
     return writer.add_node("Clip", [x.name, *limits], x.shape, x.order)
-
-
-def _emit_hard_swish(writer: GraphWriter, layer: HardSwish, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return writer.add_node("HardSwish", [x.name], x.shape, x.order)
 
 
 def _emit_prelu(writer: GraphWriter, layer: PReLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
@@ -121,7 +117,6 @@ FORMULA_EMITTERS: dict[type[Layer], Emitter] = {
     Clip: _emit_clip,
     Elementwise: _emit_elementwise,
     Expand: _emit_expand,
-    HardSwish: _emit_hard_swish,
     PReLU: _emit_prelu,
     Pad: _emit_pad,
     Parameter: _emit_parameter,

@@ -62,13 +62,7 @@ def _split_features(writer: GraphWriter, layer: TableEmbedding, x: ExportedTenso
     """Return the ONNX tensor of each tabular feature by name, splitting x by column if necessary."""
     if x.name == writer.whole:
         return writer.parts
-    widths = [part.width for part in layer.inputs]
-    pieces = [x]
-    if len(widths) > 1:
-        layouts = [((width,), (0, 1)) for width in widths]
-        pieces = writer.add_multi_output_node(
-            "Split", [writer.restore_axis_order(x).name, writer.add_int_constant(*widths)], layouts, axis=1
-        )
+    pieces = writer.split_columns(x, [part.width for part in layer.inputs])
     return {part.name: piece for part, piece in zip(layer.inputs, pieces, strict=True)}
 
 

@@ -50,6 +50,8 @@ class SymbolicTensor(NamedTuple):
 
 def _take_first(array: Array, axis: int) -> Array:
     """Reduce an axis along which a constant is repeated to length 1."""
+    if (array != array.take([0], axis=axis)).any():
+        raise InvalidValueError(f"{INDEPENDENCE_RULE}, but a constant varies along the batch axis.")
     return array if array.shape[axis] == 1 else derive_leaf(array.take([0], axis=axis), "repeated", [array])
 
 
@@ -214,8 +216,6 @@ class SymbolicTensorOps:
         array = array.reshape([1 if n == 1 else self.get_axis_length(x, axis) for n, group in each for axis in group])
         if 0 in factors:
             rows = factors.index(0)
-            if (array != array.take([0], axis=rows)).any():
-                raise InvalidValueError(f"{INDEPENDENCE_RULE}, but a constant varies along the batch axis.")
             array = _take_first(array, rows).reshape(array.shape[:rows] + array.shape[rows + 1 :])
             factors.remove(0)
         array = array.transpose(np.argsort(factors).tolist())
@@ -238,8 +238,6 @@ class SymbolicTensorOps:
         """
         for i, group in enumerate(reversed(x.axes), 1):
             if group == (0,) and i <= array.ndim and array.shape[-i] == self.rows:
-                if (array != array.take([0], axis=-i)).any():
-                    raise InvalidValueError(f"{INDEPENDENCE_RULE}, but a constant varies along the batch axis.")
                 array = _take_first(array, -i)
         lengths = tuple(n for n in array.shape if n != 1)
         places = iter(range(1, len(lengths) + 1))

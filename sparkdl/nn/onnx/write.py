@@ -112,13 +112,7 @@ def _emit_graph(writer: GraphWriter, layer: Graph, p: Params, x: ExportedTensor,
     layers = {node.name: node.layer for node in layer.nodes}
     values = {DEFAULT_INPUT: x}
     if layer.inputs:
-        x, widths = writer.restore_axis_order(x), [math.prod(i.shape) for i in layer.inputs]
-        layouts = [((width,), (0, 1)) for width in widths]
-        parts = (
-            writer.add_multi_output_node("Split", [x.name, writer.add_int_constant(*widths)], layouts, axis=1)
-            if len(layouts) > 1
-            else [x]
-        )
+        parts = writer.split_columns(writer.restore_axis_order(x), [math.prod(i.shape) for i in layer.inputs])
         values = {i.name: writer.reshape(part, i.shape) for i, part in zip(layer.inputs, parts, strict=True)}
     for node in layer.nodes:
         ys = [values[name] for name in node.inputs]

@@ -131,6 +131,13 @@ class GraphWriter:
         shape = (*xs[0].shape[:-1], sum(x.shape[-1] for x in xs))
         return self.add_node("Concat", names, shape, order, axis=order.index(len(shape)))
 
+    def split_columns(self, x: ExportedTensor, widths: Sequence[int]) -> list[ExportedTensor]:
+        """Split x (N, D) into consecutive parts with the given numbers of columns."""
+        if len(widths) == 1:
+            return [x]
+        inputs = [self.restore_axis_order(x).name, self.add_int_constant(*widths)]
+        return self.add_multi_output_node("Split", inputs, [((width,), (0, 1)) for width in widths], axis=1)
+
     def build_model_proto(self, y: ExportedTensor, element_type: int = 1) -> Any:
         """Build and validate the ModelProto with the output y, whose ONNX element type is `element_type`."""
         return self.build_with_outputs({"output": GraphOutput(y, element_type)})
