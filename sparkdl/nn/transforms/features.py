@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-import numpy as np
-
 from sparkdl._typing import Array, Shape
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph
-from sparkdl.nn.containers.sequential import Concat, Sequential
+from sparkdl.nn.containers.sequential import Concat, Sequential, assign_layer_names
 from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layers.batch_ensemble import MemberDense
 from sparkdl.nn.layers.dense import Dense
@@ -18,6 +16,7 @@ from sparkdl.nn.layers.shape import Flatten
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.losses.basic import MSE
 from sparkdl.nn.model import Model
+from sparkdl.nn.transforms.transfer import pack_parameters
 
 
 def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
@@ -32,18 +31,15 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
     constants = {prefix + name: value for name, value in model.layout.constants.items() if name in kept}
     net = Sequential([body, Flatten()])
     extractor = Model(net, MSE(), model.in_shape, FrozenParameters(constants) or None, precision=model.precision)
-    views, vec = model.layout.view_by_name(params), np.empty(extractor.layout.size, params.dtype)
-    for name, view in extractor.layout.view_by_name(vec).items():
-        view[...] = views[name.removeprefix(prefix)]
-    return extractor, vec
+    values = {prefix + name: view for name, view in model.layout.view_by_name(params).items()}
+    return extractor, pack_parameters(extractor, values, params.dtype)
 
 
 def find_linear_head(net: Layer, prefix: str = "") -> str | None:
     """Return the name prefix of the final Dense layer's parameters, or None if the network ends in another layer."""
     if isinstance(net, Sequential) and net.layers:
-        return find_linear_head(
-            net.layers[-1], f"{prefix}{config_name_of(type(net.layers[-1]))}_{len(net.layers) - 1}/"
-        )
+        name, layer = assign_layer_names(net.layers)[-1]
+        return find_linear_head(layer, f"{prefix}{name}/")
     if isinstance(net, Graph) and len(net.outputs) == 1 and (last := net.nodes[-1]).layer is not None:
         return find_linear_head(last.layer, f"{prefix}{last.name}/")
     return prefix if isinstance(net, Dense) else None

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.nn._autodiff.passes import iter_parameters
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph
-from sparkdl.nn.containers.sequential import Concat, Residual, Sequential
-from sparkdl.nn.layer import Layer, Params, config_name_of
+from sparkdl.nn.containers.sequential import Concat, Residual, Sequential, assign_layer_names
+from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.batch_ensemble import Members
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D, Conv1DTranspose
@@ -49,22 +49,16 @@ def fuse_for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     model, params = unfreeze(model, params)
     net, tree = _fuse_sublayers(model.net, model.layout.view_by_layer(params))
     folded = replace(model, net=net)
-    return folded, pack_parameters(folded, dict(_flatten_params(tree)), params.dtype)
+    values = {"/".join(path): value for path, value, _ in iter_parameters(tree)}
+    return folded, pack_parameters(folded, values, params.dtype)
 
 
 def _fuse_sublayers(layer: Layer, p: Params) -> Folded:
     """Recursively merge adjacent sublayers for inference. Return the new layer and its renamed parameters."""
     if isinstance(layer, Sequential):
-        layers_with_params = [
-            _fuse_sublayers(part, p.get(_make_sublayer_name(part, i), {})) for i, part in enumerate(layer.layers)
-        ]
-        layers_with_params = list(_merge_adjacent_layers(layers_with_params))
-        return Sequential([part for part, _ in layers_with_params]), _group_params_by_layer_name(layers_with_params)
+        return _assemble(Sequential, list(_merge_adjacent_layers(_fuse_each(layer.layers, p))))
     if isinstance(layer, Concat):
-        layers_with_params = [
-            _fuse_sublayers(part, p.get(_make_sublayer_name(part, i), {})) for i, part in enumerate(layer.branches)
-        ]
-        return Concat([part for part, _ in layers_with_params]), _group_params_by_layer_name(layers_with_params)
+        return _assemble(Concat, _fuse_each(layer.branches, p))
     if isinstance(layer, Residual):
         body, body_p = _fuse_sublayers(layer.body, p.get("body", {}))
         if layer.shortcut is None:
@@ -117,17 +111,11 @@ def _fold_ensemble_scales_into_dense(scales: Array, p: Params) -> Params:
     return wide | ({"b": np.tile(p["b"], members)} if "b" in p else {})
 
 
-def _make_sublayer_name(layer: Layer, index: int) -> str:
-    return f"{config_name_of(type(layer))}_{index}"
+def _fuse_each(layers: Sequence[Layer], p: Params) -> list[Folded]:
+    return [_fuse_sublayers(layer, p.get(name, {})) for name, layer in assign_layer_names(layers)]
 
 
-def _group_params_by_layer_name(layers_with_params: list[Folded]) -> Params:
-    return {_make_sublayer_name(layer, i): p for i, (layer, p) in enumerate(layers_with_params)}
-
-
-def _flatten_params(tree: Params, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for name, value in tree.items():
-        if isinstance(value, Mapping):
-            yield from _flatten_params(value, f"{prefix}{name}/")
-        else:
-            yield prefix + name, value
+def _assemble(container: type[Sequential | Concat], parts: Sequence[Folded]) -> Folded:
+    """Put the layers into a container, and their parameters under the names that it gives them."""
+    layers = [layer for layer, _ in parts]
+    return container(layers), {name: p for (name, _), (_, p) in zip(assign_layer_names(layers), parts, strict=True)}

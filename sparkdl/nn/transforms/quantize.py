@@ -16,7 +16,7 @@ from sparkdl.nn.layers.cross_attention import CrossAttention
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.fold import fuse_for_inference
-from sparkdl.nn.transforms.transfer import freeze_at_values
+from sparkdl.nn.transforms.transfer import freeze_at_values, pack_parameters
 from sparkdl.ops.int8 import Int8Matrix
 
 PRODUCTS = {Dense: ("W",), MultiHeadAttention: ("W", "Wo"), CrossAttention: ("Wq", "W", "Wo")}  # used only in x @ W
@@ -39,12 +39,9 @@ def _transpose_linear_weights(model: Model, params: Array) -> tuple[Model, Array
     net, names = model.net.transpose_linear_weights(MIN_DIM)
     if not names:
         return model, params
-    weights = model.layout.view_by_name(params)
+    weights = {name: view.T if name in names else view for name, view in model.layout.view_by_name(params).items()}
     model = replace(model, net=net)
-    params = np.empty_like(params)
-    for name, view in model.layout.view_by_name(params).items():
-        view[...] = weights[name].T if name in names else weights[name]
-    return model, params
+    return model, pack_parameters(model, weights, params.dtype)
 
 
 def quantize_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
