@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sparkdl._typing import Shape
-from sparkdl.nn.containers.sequential import Sequential
-from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.activation import ReLU, Tanh
 from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.dense import Dense
-from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.nn.layers.shape import Flatten
+from sparkdl.nn.zoo.blocks import build_sequential, dense_relu
 
 
 def cnn(
@@ -44,12 +42,7 @@ def cnn(
         if batch_norm:
             layers.append(BatchNorm())
         layers += [ReLU(), MaxPool2D()]
-    layers += [Flatten(), Dense(hidden, init=HeNormal()), ReLU()]
-    if dropout:
-        layers.append(Dropout(dropout))
-    net = Sequential([*layers, Dense(classes)])
-    net.out_shape(in_shape)  # validates in_shape
-    return net
+    return build_sequential([*layers, Flatten(), *dense_relu(hidden, dropout), Dense(classes)], in_shape)
 
 
 def lenet5(in_shape: Shape, classes: int) -> Layer:
@@ -65,12 +58,9 @@ def lenet5(in_shape: Shape, classes: int) -> Layer:
         The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     padding = "valid" if min(in_shape[:2], default=0) >= 32 else "same"
-    net = Sequential(
-        [
-            *(Conv2D(6, 5, padding=padding), Tanh(), AvgPool2D()),
-            *(Conv2D(16, 5, padding="valid"), Tanh(), AvgPool2D()),
-            *(Flatten(), Dense(120), Tanh(), Dense(84), Tanh(), Dense(classes)),
-        ]
-    )
-    net.out_shape(in_shape)  # validates in_shape
-    return net
+    layers = [
+        *(Conv2D(6, 5, padding=padding), Tanh(), AvgPool2D()),
+        *(Conv2D(16, 5, padding="valid"), Tanh(), AvgPool2D()),
+        *(Flatten(), Dense(120), Tanh(), Dense(84), Tanh(), Dense(classes)),
+    ]
+    return build_sequential(layers, in_shape)

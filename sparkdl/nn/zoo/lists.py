@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.inputs import Input, Inputs
+from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_BLOCKS, check_limit
-from sparkdl.nn.containers.graph import Graph, Node
+from sparkdl.nn.containers.graph import Node
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.attention import PositionalEncoding
@@ -22,8 +22,7 @@ from sparkdl.nn.layers.recurrent import GRU, LSTM
 from sparkdl.nn.layers.tabular import TableEmbedding
 from sparkdl.nn.layers.tokens import ListTokens
 from sparkdl.nn.layers.transformer import TransformerBlock
-from sparkdl.nn.zoo.blocks import dense_relu
-from sparkdl.nn.zoo.tables import select_columns
+from sparkdl.nn.zoo.tables import _build_graph, _build_mlp, select_columns
 
 
 def list_gru(
@@ -139,8 +138,7 @@ def _build_model_with_list_columns(
         nodes.append(Node(f"list{i}", "row", Sequential([*steps, *sequence_encoder])))
     if others:
         nodes.append(Node("others", "row", Sequential([select_columns(parts, others), TableEmbedding(others, dim)])))
-    head = [layer for units in hidden for layer in dense_relu(units, dropout)]
-    nodes.append(Node("logits", [node.name for node in nodes], Sequential([*head, Dense(classes)])))
-    net = Graph(nodes, "logits", [Input("row", tuple(in_shape))])
-    net.out_shape(in_shape)
-    return net
+    nodes.append(
+        Node("logits", [node.name for node in nodes], Sequential([*_build_mlp(hidden, dropout), Dense(classes)]))
+    )
+    return _build_graph(nodes, in_shape)

@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sparkdl._typing import Shape
-from sparkdl.nn.containers.sequential import Sequential
-from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Layer
-from sparkdl.nn.layers.activation import ReLU
 from sparkdl.nn.layers.dense import Dense
-from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.shape import Flatten
+from sparkdl.nn.zoo.blocks import build_sequential, dense_relu
 
 
 def mlp(in_shape: Shape, classes: int, hidden: Sequence[int] = (128,), dropout: float = 0.0) -> Layer:
@@ -26,11 +23,5 @@ def mlp(in_shape: Shape, classes: int, hidden: Sequence[int] = (128,), dropout: 
     Returns:
         The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
-    layers: list[Layer] = [Flatten()]
-    for units in hidden:
-        layers += [Dense(units, init=HeNormal()), ReLU()]
-        if dropout:
-            layers.append(Dropout(dropout))
-    net = Sequential([*layers, Dense(classes)])
-    net.out_shape(in_shape)  # validates in_shape
-    return net
+    layers = [layer for units in hidden for layer in dense_relu(units, dropout)]
+    return build_sequential([Flatten(), *layers, Dense(classes)], in_shape)
