@@ -13,7 +13,7 @@ from sparkdl.compiled import dispatch_to
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.base import State
 from sparkdl.optim.blocks import _flush_momentum
-from sparkdl.optim.rule import ElementwiseRule
+from sparkdl.optim.rule import ElementwiseRule, Rule
 
 
 @dispatch_to("sparkdl.optim.fast")
@@ -49,17 +49,20 @@ def compute_adam_direction(
 
 
 @dataclass(frozen=True)
-class _Adam(ElementwiseRule):
-    """Base class of the Adam and AdamW optimizers, which differ only in how they apply weight decay."""
+class _MomentRule(Rule):
+    """Base class for optimizers that keep Adam's moving averages of the gradient (m) and of its square (v)."""
 
     lr: float = field(default=0.001, metadata=POSITIVE)
     beta1: float = field(default=0.9, metadata=FRACTION)
     beta2: float = field(default=0.999, metadata=FRACTION)
     eps: float = field(default=1e-8, metadata=POSITIVE)
 
-    @property
-    def state_vector_names(self) -> tuple[str, ...]:
-        return ("m", "v")
+    state_vector_names = ("m", "v")
+
+
+@dataclass(frozen=True)
+class _Adam(_MomentRule, ElementwiseRule):
+    """Base class of the Adam and AdamW optimizers, which differ only in how they apply weight decay."""
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
         m, v = slots["m"], slots["v"]
@@ -90,9 +93,7 @@ class Adam(_Adam):
         [-0.1, 0.1]
     """
 
-    @property
-    def decoupled(self) -> bool:
-        return False
+    decoupled = False
 
 
 @dataclass(frozen=True)
@@ -113,13 +114,11 @@ class AdamW(_Adam):
 
     weight_decay: float = field(default=0.01, kw_only=True, metadata=NON_NEGATIVE)
 
-    @property
-    def decoupled(self) -> bool:
-        return True
+    decoupled = True
 
 
 @dataclass(frozen=True)
-class Nadam(ElementwiseRule):
+class Nadam(_MomentRule, ElementwiseRule):
     """Adam with Nesterov momentum (Dozat 2016).
 
     The update is w <- w - lr (mu_{t+1} m / (1 - M_{t+1}) + (1 - mu_t) g / (1 - M_t)) / (sqrt(vhat) + eps), with the
@@ -138,14 +137,7 @@ class Nadam(ElementwiseRule):
     """
 
     lr: float = field(default=0.002, metadata=POSITIVE)
-    beta1: float = field(default=0.9, metadata=FRACTION)
-    beta2: float = field(default=0.999, metadata=FRACTION)
-    eps: float = field(default=1e-8, metadata=POSITIVE)
     decoupled: bool = field(default=False, kw_only=True)
-
-    @property
-    def state_vector_names(self) -> tuple[str, ...]:
-        return ("m", "v")
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
         m, v = slots["m"], slots["v"]

@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
-from sparkdl.optim.adam import compute_adam_direction, update_moments
+from sparkdl.optim.adam import _MomentRule, compute_adam_direction, update_moments
 from sparkdl.optim.base import Segment, State
 from sparkdl.optim.blocks import allocate_scratch, iter_block_slices, iter_tensor_spans, norm
 from sparkdl.optim.rule import Rule, increment_step
@@ -66,7 +66,7 @@ class LARS(Rule):
 
 
 @dataclass(frozen=True)
-class LAMB(Rule):
+class LAMB(_MomentRule):
     """Adam with a layer-wise trust ratio (You et al., arXiv:1904.00962).
 
     The update is w <- w - lr (norm(w) / norm(r)) r, where r = mhat / (sqrt(vhat) + eps) + weight_decay w. The ratio is
@@ -82,15 +82,8 @@ class LAMB(Rule):
         weight_decay: Strength of the weight decay.
     """
 
-    lr: float = field(default=0.001, metadata=POSITIVE)
-    beta1: float = field(default=0.9, metadata=FRACTION)
-    beta2: float = field(default=0.999, metadata=FRACTION)
     eps: float = field(default=1e-6, metadata=POSITIVE)
     weight_decay: float = field(default=0.01, kw_only=True, metadata=NON_NEGATIVE)
-
-    @property
-    def state_vector_names(self) -> tuple[str, ...]:
-        return ("m", "v")
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)

@@ -14,13 +14,12 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, FRACTION, NON_NEGATIVE, POSITIVE
-from sparkdl.optim.adam import AdamW, update_moments
+from sparkdl.fields import COUNT, FRACTION, NON_NEGATIVE
+from sparkdl.optim.adam import AdamW, _MomentRule, update_moments
 from sparkdl.optim.base import Segment, State
 from sparkdl.optim.blocks import norm
 from sparkdl.optim.rule import (
     ParameterGroups,
-    Rule,
     _group_params_by_decay_and_lr,
     decay_and_update_weights,
     increment_step,
@@ -61,7 +60,7 @@ class MatrixStack(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Muon(Rule):
+class Muon(_MomentRule):
     """Orthogonalized momentum for hidden weight matrices, and AdamW for all other parameters (arXiv:2502.16982).
 
     A matrix w with gradient g is updated as m <- momentum m + (1 - momentum) g; w <- w - lr (0.2 sqrt(max(rows,
@@ -92,10 +91,6 @@ class Muon(Rule):
         0.95
     """
 
-    lr: float = field(default=0.001, metadata=POSITIVE)
-    beta1: float = field(default=0.9, metadata=FRACTION)
-    beta2: float = field(default=0.999, metadata=FRACTION)
-    eps: float = field(default=1e-8, metadata=POSITIVE)
     weight_decay: float = field(default=0.01, kw_only=True, metadata=NON_NEGATIVE)
     momentum: float = field(default=0.95, kw_only=True, metadata=FRACTION)
     matrices: tuple[str, ...] = field(default=(), kw_only=True)
@@ -110,10 +105,6 @@ class Muon(Rule):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_patterns("matrices", "*/W")
-
-    @property
-    def state_vector_names(self) -> tuple[str, ...]:
-        return ("m", "v")
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
