@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from sparkdl.fields import Interval
+from sparkdl.fields import Interval, check_fields
 from sparkdl.limits import MAX_TRIALS
 from sparkdl.samplers.space import Space
 
@@ -125,6 +125,13 @@ class Sampler(Protocol):
         Raises:
             ValueError: If the algorithm does not support the problem.
         """
+
+
+class _CheckedSampler:
+    """Base class of the built-in samplers, which checks their fields against the declared ranges."""
+
+    def __post_init__(self) -> None:
+        check_fields(self)
 
 
 def find_unused_trial_number(count: int, finished: Sequence[FinishedTrial], running: Collection[Trial]) -> int | None:

@@ -11,7 +11,7 @@ from functools import partial
 import numpy as np
 
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import COUNT, Interval, check_fields
+from sparkdl.fields import COUNT, Interval
 from sparkdl.limits import MAX_TRIALS
 from sparkdl.samplers import base
 from sparkdl.samplers.mutations import mutate_layers
@@ -22,7 +22,7 @@ LAYERS_KEY = "model.layers"
 
 
 @dataclass(frozen=True)
-class Evolution:
+class Evolution(base._CheckedSampler):
     """Architecture search by regularized evolution (Real et al. 2018, arXiv:1802.01548).
 
     The population starts as the given network and mutations of it. Each later trial mutates the winner of a tournament,
@@ -42,9 +42,6 @@ class Evolution:
     population: int = field(default=20, metadata={"within": Interval(2, MAX_TRIALS, integer=True)})
     sample: int = field(default=5, metadata=COUNT)
     growth: float = field(default=4.0, metadata={"within": Interval(1, math.inf, "[)")})
-
-    def __post_init__(self) -> None:
-        check_fields(self)
 
     def begin(self, problem: base.SearchProblem) -> base.NextTrial:
         """Start an evolutionary architecture search.

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 
-from sparkdl.fields import Interval, check_fields
+from sparkdl.fields import Interval
 from sparkdl.limits import MAX_RUNGS, MAX_TRIALS
 from sparkdl.samplers import base
 
 
 @dataclass(frozen=True)
-class SuccessiveHalving:
+class SuccessiveHalving(base._CheckedSampler):
     """Asynchronous successive halving, or ASHA (Li et al. 2018, arXiv:1810.05934).
 
     Trials train with increasing epoch budgets, called rungs. The first rung is `reduction**(1-rungs)` of the epochs.
@@ -28,9 +29,6 @@ class SuccessiveHalving:
     trials: int = field(default=64, metadata=base.TRIAL_COUNT)
     reduction: int = field(default=4, metadata={"within": Interval(2, MAX_TRIALS, integer=True)})
     rungs: int = field(default=3, metadata={"within": Interval(1, MAX_RUNGS, integer=True)})
-
-    def __post_init__(self) -> None:
-        check_fields(self)
 
     @property
     def rung_epoch_fractions(self) -> tuple[float, ...]:
@@ -68,9 +66,7 @@ class SuccessiveHalving:
         If `no_new_trials` is set, each rung promotes at least its best trial.
         """
         started = {result.trial.key for result in finished} | {trial.key for trial in running}
-        for share, next_share in reversed(
-            [*zip(self.rung_epoch_fractions, self.rung_epoch_fractions[1:], strict=False)]
-        ):
+        for share, next_share in reversed(list(pairwise(self.rung_epoch_fractions))):
             rung = [result for result in finished if result.trial.share == share]
             quota = max(len(rung) // self.reduction, int(no_new_trials))
             for result in base.sort_trials_best_first(rung)[:quota]:

@@ -7,13 +7,20 @@ import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from sparkdl.fields import check_fields
 from sparkdl.limits import MAX_TRIALS, check_limit
-from sparkdl.samplers.base import TRIAL_COUNT, FinishedTrial, NextTrial, SearchProblem, Trial, find_unused_trial_number
+from sparkdl.samplers.base import (
+    TRIAL_COUNT,
+    FinishedTrial,
+    NextTrial,
+    SearchProblem,
+    Trial,
+    _CheckedSampler,
+    find_unused_trial_number,
+)
 
 
 @dataclass(frozen=True)
-class RandomSearch:
+class RandomSearch(_CheckedSampler):
     """Quasi-random search (Bergstra and Bengio 2012). Trial 0 is the baseline configuration.
 
     Args:
@@ -21,9 +28,6 @@ class RandomSearch:
     """
 
     trials: int = field(default=32, metadata=TRIAL_COUNT)
-
-    def __post_init__(self) -> None:
-        check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
         """Start a random search.
@@ -43,7 +47,7 @@ class RandomSearch:
 
 
 @dataclass(frozen=True)
-class GridSearch:
+class GridSearch(_CheckedSampler):
     """Exhaustive search over all combinations of values.
 
     Args:
@@ -51,9 +55,6 @@ class GridSearch:
     """
 
     points: int = field(default=3, metadata=TRIAL_COUNT)
-
-    def __post_init__(self) -> None:
-        check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
         """Start a grid search.

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sparkdl.errors import InvalidValueError, require_package
-from sparkdl.fields import check_fields
 from sparkdl.samplers import base
 from sparkdl.samplers.space import Distribution, Integers, LogIntegers, LogUniform, OneOf, Uniform
 
@@ -17,7 +16,7 @@ NUMBER = "sparkdl_trial"  # the Optuna user attribute that stores sparkdl's tria
 
 
 @dataclass(frozen=True)
-class OptunaSearch:
+class OptunaSearch(base._CheckedSampler):
     """Search with an Optuna sampler (Akiba et al. 2019). Requires the `optuna` extra.
 
     Args:
@@ -33,9 +32,6 @@ class OptunaSearch:
     options: Mapping[str, bool | int | float | str] = field(default_factory=dict)
     storage: str | None = None
     study: str = "sparkdl"
-
-    def __post_init__(self) -> None:
-        check_fields(self)
 
     def begin(self, problem: base.SearchProblem) -> base.NextTrial:
         """Start a search by creating or loading the Optuna study.

@@ -8,7 +8,7 @@ from functools import partial
 
 import numpy as np
 
-from sparkdl.fields import UNIT, Interval, check_fields
+from sparkdl.fields import UNIT, Interval
 from sparkdl.limits import MAX_TRIALS
 from sparkdl.samplers import base
 
@@ -17,7 +17,7 @@ FACTORS = (0.8, 1.2)  # perturbation factors from the paper
 
 
 @dataclass(frozen=True)
-class PopulationBased:
+class PopulationBased(base._CheckedSampler):
     """Population-based training (Jaderberg et al. 2017, arXiv:1711.09846).
 
     After each round, the worst members copy the weights, optimizer state and hyperparameters of one of the best, then
@@ -35,9 +35,6 @@ class PopulationBased:
     steps: int = field(default=8, metadata=base.TRIAL_COUNT)
     quantile: float = field(default=0.25, metadata={"within": Interval(0, 0.5, "(]")})
     resample: float = field(default=0.25, metadata=UNIT)
-
-    def __post_init__(self) -> None:
-        check_fields(self)
 
     def begin(self, problem: base.SearchProblem) -> base.NextTrial:
         """Start population-based training.
