@@ -343,10 +343,7 @@ class Concat(Container):
         ]
         if not ctx.dx:
             return dy
-        dx = dxs[0]
-        for other in dxs[1:]:
-            dx = dx + other  # not in place: an identity branch returns a view of dy
-        return dx
+        return sum(dxs[1:], dxs[0])  # not in place: an identity branch returns a view of dy
 
     def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:
         return Cost(moved=2 * math.prod(self.out_shape(in_shape)))

@@ -65,9 +65,6 @@ class Hinge(PerSampleLoss):
         dz[at, y] = -dz.sum(axis=1)
         return loss, dz
 
-    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        basic.check_classification_shapes("Hinge", out_shape, classes, target_shape)
-
 
 @dataclass(frozen=True)
 class BinaryHinge(basic.ElementwiseLoss):
