@@ -29,9 +29,7 @@ class AdaGrad(ElementwiseRule):
     eps: float = field(default=1e-10, metadata=POSITIVE)
     decoupled: bool = field(default=False, kw_only=True)
 
-    @property
-    def state_vector_names(self) -> tuple[str, ...]:
-        return ("G",)
+    state_vector_names = ("G",)
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
         G = slots["G"]

@@ -37,9 +37,7 @@ class LARS(Rule):
     trust: float = field(default=0.001, metadata=POSITIVE)
     weight_decay: float = field(default=0.0005, kw_only=True, metadata=NON_NEGATIVE)
 
-    @property
-    def state_vector_names(self) -> tuple[str, ...]:
-        return ("velocity",)
+    state_vector_names = ("velocity",)
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)

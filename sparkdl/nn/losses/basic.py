@@ -306,10 +306,7 @@ class BinaryCrossEntropy(ElementwiseLoss):
     """
 
     from_logits = True
-
-    @property
-    def _domain(self) -> str:
-        return "targets in [0, 1]"
+    _domain = "targets in [0, 1]"
 
     def _find_invalid_targets(self, y: Array) -> Array:
         return np.asarray(~((y >= 0) & (y <= 1)).all(axis=1))  # also finds NaN

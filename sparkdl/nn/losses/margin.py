@@ -80,16 +80,13 @@ class BinaryHinge(basic.ElementwiseLoss):
     """
 
     from_logits = True
+    _domain = "targets 0 and 1"
 
     margin: float = 1.0
     squared: bool = False
 
     def __post_init__(self) -> None:
         _check_margin(self)
-
-    @property
-    def _domain(self) -> str:
-        return "targets 0 and 1"
 
     def _find_invalid_targets(self, y: Array) -> Array:
         return np.asarray(((y != 0) & (y != 1)).any(axis=1))

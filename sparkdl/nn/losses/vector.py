@@ -57,10 +57,7 @@ class KLDivergence(PerSampleLoss):
     """
 
     from_logits = True
-
-    @property
-    def _domain(self) -> str:
-        return "probabilities that sum to 1"
+    _domain = "probabilities that sum to 1"
 
     def _find_invalid_targets(self, y: Array) -> Array:
         return np.asarray(~((y >= 0).all(axis=1) & (np.abs(y.sum(axis=1) - 1) <= 1e-3)))  # also finds NaN
