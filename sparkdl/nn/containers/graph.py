@@ -267,11 +267,9 @@ class Graph(Container):
         Returns:
             The estimated operation counts and memory traffic of one sample's forward pass.
         """
-        shapes, layers, total = (
-            self._infer_shapes(in_shape),
-            self._map_node_names_to_layers(),
-            self.estimate_cost_excluding_children(in_shape),
-        )
+        shapes = self._infer_shapes(in_shape)
+        layers = self._map_node_names_to_layers()
+        total = self.estimate_cost_excluding_children(in_shape)
         depths = dict.fromkeys(self._list_input_names(), 0)
         for node in self.nodes:
             inputs = [shapes[name] for name in node.inputs]
@@ -285,11 +283,9 @@ class Graph(Container):
         return replace(total, depth=max(depths[name] for name in self.outputs))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _GraphForwardCache]:
-        values, cache, layers = (
-            self.split_named_inputs(x),
-            _GraphForwardCache({}, {}, {}),
-            self._map_node_names_to_layers(),
-        )
+        values = self.split_named_inputs(x)
+        cache = _GraphForwardCache({}, {}, {})
+        layers = self._map_node_names_to_layers()
         cache.shapes.update((name, v.shape) for name, v in values.items())
         remaining_uses = Counter(name for node in self.nodes for name in node.inputs) + Counter(self.outputs)
         for node in self.nodes:

@@ -197,10 +197,8 @@ class MaxPool3D(_Pool3D):
 
     @property
     def _plane_and_depth_pools(self) -> tuple[Layer, Layer]:
-        d, (over_plane, over_depth) = (
-            _to_depth_height_width("MaxPool3D", "dilation", self.dilation),
-            self._split_plane_and_depth_options(),
-        )
+        d = _to_depth_height_width("MaxPool3D", "dilation", self.dilation)
+        over_plane, over_depth = self._split_plane_and_depth_options()
         return MaxPool2D(*over_plane, d[1:]), MaxPool2D(*over_depth, (d[0], 1))
 
 

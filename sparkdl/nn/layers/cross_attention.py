@@ -108,10 +108,8 @@ class CrossAttention(Layer):
         mask = find_unmasked_steps(x, self.mask_value)
         query_mask, key_mask = (None, None) if mask is None else (mask[:, :t], mask[:, t:])
         query_input, context = (np.ascontiguousarray(part, p["W"].dtype) for part in (x[:, :t], x[:, t:]))
-        q, kv = (
-            apply_linear(flatten_leading_axes(query_input), p["Wq"], p.get("bq")),
-            apply_linear(flatten_leading_axes(context), p["W"], p.get("b")),
-        )
+        q = apply_linear(flatten_leading_axes(query_input), p["Wq"], p.get("bq"))
+        kv = apply_linear(flatten_leading_axes(context), p["W"], p.get("b"))
         joined = np.empty_like(q)
         (query_heads, out), (k, v) = self._split_heads(query_input, q, joined), self._split_heads(context, kv)
         P = attention(query_heads, k, v, key_mask, False, out)

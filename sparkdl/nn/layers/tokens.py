@@ -97,10 +97,8 @@ class FeatureTokens(Layer):
         return np.zeros((len(dy), *Inputs(self.inputs)), dy.dtype) if ctx.dx else dy
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        inner, known = (
-            self._embedded_and_linear_indices[0],
-            {} if self._embedding_layer is None else self._embedding_layer.declare_embedding_lookups(in_shape),
-        )
+        inner = self._embedded_and_linear_indices[0]
+        known = {} if self._embedding_layer is None else self._embedding_layer.declare_embedding_lookups(in_shape)
         return {name: inner[list(at)].tolist() for name, at in known.items()}
 
     def estimate_cost(self, in_shape: Shape) -> Cost:

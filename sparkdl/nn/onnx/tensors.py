@@ -176,10 +176,8 @@ class SymbolicTensorOps:
         `excluded_axes` lists the axes to exclude from broadcasting. These axes keep their lengths and are stored last.
         """
         rank = max(len(x.axes) for x in xs)
-        xs, excluded_axes = (
-            [x._replace(axes=((),) * (rank - len(x.axes)) + x.axes) for x in xs],
-            [axis % rank for axis in excluded_axes],
-        )
+        xs = [x._replace(axes=((),) * (rank - len(x.axes)) + x.axes) for x in xs]
+        excluded_axes = [axis % rank for axis in excluded_axes]
         sizes = [self.get_shape(x) for x in xs]
         wide = [max(column) for column in zip(*sizes, strict=True)]
         whole = [

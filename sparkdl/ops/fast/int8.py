@@ -29,10 +29,8 @@ def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Any:
     column_params[:2, :columns] = W.scale, W.totals
     if bias is not None:
         column_params[2, :columns] = bias
-    q, row_params = (
-        get_scratch_buffer("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8),
-        np.zeros((3, ROWS), x.dtype),
-    )
+    q = get_scratch_buffer("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8)
+    row_params = np.zeros((3, ROWS), x.dtype)
     _quantize_and_multiply(np.ascontiguousarray(x), x.dtype.type(STEPS), strips, column_params, y, q, row_params)
     return y if y.shape[1] == columns else y[:, :columns].copy()
 
@@ -67,12 +65,10 @@ def _quantize_and_multiply(
 ) -> None:
     rows, columns = y.shape
     size, strip = x_quantized.shape[1], weight_strips.shape[1]
-    flat_q, flat_w, flat_y, flat_params = (
-        x_quantized.reshape(-1),
-        weight_strips.reshape(-1),
-        y.reshape(-1),
-        column_params.reshape(-1),
-    )
+    flat_q = x_quantized.reshape(-1)
+    flat_w = weight_strips.reshape(-1)
+    flat_y = y.reshape(-1)
+    flat_params = column_params.reshape(-1)
     step, zero, ends = row_params
     for start in range(0, rows, ROWS):
         count = min(ROWS, rows - start)
