@@ -104,7 +104,9 @@ def _allocate_output(x: Array, win: Window) -> Array:
     return np.empty((len(x), *win.out_size(x.shape[1:3]), x.shape[3]), x.dtype)
 
 
-def _describe_windows(x: Array, y: Array, win: Window, *, backward: bool = False) -> tuple[Any, ...]:
+def _describe_windows(
+    x: Array, y: Array, win: Window, *, backward: bool = False
+) -> tuple[int, int, int, int, int, Array, Array]:
     """Return the arguments that every kernel takes, from `height` to `column_runs`, for pooling x into y."""
     _, height, width, c = x.shape
     columns = _build_window_gather_indices(width, y.shape[2], c, win.kernel[1], win.stride[1], win.pads[1][0])
