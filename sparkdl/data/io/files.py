@@ -453,7 +453,7 @@ def _read_feather_file(file: DataFile, names: Sequence[str]) -> Iterator[pa.Reco
 
 def _read_parquet_file(file: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
     with file.open_seekable() as stream:
-        yield from _read_row_groups(stream, names, None, BATCH_ROWS, file.filesystem.type_name == "local")
+        yield from read_parquet_batches(stream, names, filesystem=file.filesystem)
 
 
 def _read_parquet_schema(file: DataFile) -> pa.Schema:
@@ -550,7 +550,7 @@ def _convert_io_errors_to_data_error(path: str) -> Iterator[None]:
 
 
 def read_parquet_batches(
-    path: str,
+    path: str | pa.NativeFile,
     names: Sequence[str],
     byte_range: tuple[int, int] | None = None,
     rows: int = BATCH_ROWS,
@@ -560,22 +560,12 @@ def read_parquet_batches(
     """Read the named columns of a Parquet file, at most `rows` rows at a time.
 
     If a `byte_range` (start, stop) is given, only the row groups whose midpoint is in the range are read.
+    `path` may also be a stream that was opened on `filesystem`.
     """
     is_local = filesystem is None or filesystem.type_name == "local"
-    return _read_row_groups(path, names, byte_range, rows, is_local, filesystem)
-
-
-def _read_row_groups(
-    source: Any,
-    names: Sequence[str],
-    byte_range: tuple[int, int] | None,
-    rows: int,
-    is_local: bool,
-    filesystem: fs.FileSystem | None = None,
-) -> Iterator[pa.RecordBatch]:
     with pq.ParquetFile(
-        source,
-        filesystem=filesystem,
+        path,
+        filesystem=None if isinstance(path, pa.NativeFile) else filesystem,
         buffer_size=READ_BYTES if is_local else REMOTE_READ_BYTES,
         pre_buffer=False,
         page_checksum_verification=True,
@@ -583,11 +573,8 @@ def _read_row_groups(
     ) as file:
         groups = {i: file.metadata.row_group(i) for i in range(file.metadata.num_row_groups)}
         if byte_range is not None:
-            groups = {
-                i: group
-                for i, group in groups.items()
-                if byte_range[0] <= find_row_group_midpoint(group) < byte_range[1]
-            }
+            start, stop = byte_range
+            groups = {i: group for i, group in groups.items() if start <= find_row_group_midpoint(group) < stop}
         row_bytes = max((_estimate_decoded_bytes(g) / g.num_rows for g in groups.values() if g.num_rows), default=1)
         batch_rows = int(max(1, min(rows, BATCH_BYTES / max(1, row_bytes))))
         yield from file.iter_batches(batch_rows, row_groups=list(groups), columns=list(names))
