@@ -349,12 +349,9 @@ def make_temporary_path(path: str) -> str:
 
 def _require_regular_file(path: str) -> str:
     """Return `path` if it is a regular file. Reading a pipe or device could block forever."""
-    try:
+    with _ignore_errors((errno.ELOOP,)):
         if stat.S_ISREG(os.stat(path).st_mode):
             return path
-    except OSError as e:
-        if e.errno != errno.ELOOP:
-            raise
     raise NotARegularFileError(
         errno.EINVAL, "The path is a folder, device, pipe or circular link, not a regular file", path
     )

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
-import os
 import re
 import tempfile
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -86,11 +86,8 @@ class HadoopFiles:
     def resolve_scheme(self, path: str) -> str:
         """Replace `s3:` or `s3n:` with `s3a:`, unless the platform has a connector for that scheme."""
         scheme, _, rest = path.partition("://")
-        return (
-            f"s3a://{rest}"
-            if rest and scheme in ("s3", "s3n") and not self.find_filesystem_class_name(scheme)
-            else path
-        )
+        needs_s3a = rest and scheme in ("s3", "s3n") and not self.find_filesystem_class_name(scheme)
+        return f"s3a://{rest}" if needs_s3a else path
 
     def translate_s3a_settings(self, bucket: str) -> dict[str, str] | None:
         """Convert a bucket's Hadoop `fs.s3a.*` settings to options for direct S3 access.
@@ -134,20 +131,17 @@ class HadoopFiles:
 
     def read_bytes(self, path: str) -> bytes:
         size = self.size(path)
-        if not self._may_use_disk:
-            read = self._jvm.org.apache.commons.io.IOUtils.toByteArray
-            with (
-                _translate_java_errors(path),
-                closing(self.get_filesystem(path).open(self.to_hadoop_path(path))) as f,
-            ):
-                return b"".join(read(f, min(CHUNK_BYTES, size - start)) for start in range(0, size, CHUNK_BYTES))
-        with tempfile.TemporaryDirectory() as scratch, _translate_java_errors(path):
-            copy = os.path.join(scratch, "data")
-            self.get_filesystem(path).copyToLocalFile(
-                False, self.to_hadoop_path(path), self._to_local_hadoop_path(copy), True
-            )
-            with open(copy, "rb") as f:
-                return f.read()
+        with _translate_java_errors(path):
+            system = self.get_filesystem(path)
+            source = self.to_hadoop_path(path)
+            if not self._may_use_disk:
+                read = self._jvm.org.apache.commons.io.IOUtils.toByteArray
+                with closing(system.open(source)) as f:
+                    return b"".join(read(f, min(CHUNK_BYTES, size - start)) for start in range(0, size, CHUNK_BYTES))
+            with tempfile.TemporaryDirectory() as scratch:
+                copy = Path(scratch, "data")
+                system.copyToLocalFile(False, source, self.to_hadoop_path(f"file://{copy}"), True)
+                return copy.read_bytes()
 
     def size(self, path: str) -> int:
         with _translate_java_errors(path):
@@ -162,14 +156,13 @@ class HadoopFiles:
 
     def create(self, path: str, data: bytes) -> bool:
         with _translate_java_errors(path):
-            if self.scheme(path) in S3_SCHEMES and not self.get_filesystem(path).hasPathCapability(
-                self.to_hadoop_path(path), CONDITIONAL
-            ):
+            target = self.to_hadoop_path(path)
+            if self.scheme(path) in S3_SCHEMES and not self.get_filesystem(path).hasPathCapability(target, CONDITIONAL):
                 fix = "Upgrade S3A, run pip install obstore (used with standard S3A settings)"
                 files.warn_unsafe_locks(self.get_filesystem(path).getUri().toString(), fix)
             try:
                 with self._open_for_exclusive_creation(path) as system:
-                    builder = system.createFile(self.to_hadoop_path(path)).overwrite(False).recursive()
+                    builder = system.createFile(target).overwrite(False).recursive()
                     out = builder.opt(CONDITIONAL, True).build()
                     out.write(bytearray(data))
                     out.close()
@@ -183,17 +176,15 @@ class HadoopFiles:
         temporary = files.make_temporary_path(path)
         with _translate_java_errors(path):
             system = self.get_filesystem(path)
-            if (
-                system.exists(self.to_hadoop_path(path))
-                and system.getFileStatus(self.to_hadoop_path(path)).isDirectory()
-            ):
+            target = self.to_hadoop_path(path)
+            if system.exists(target) and system.getFileStatus(target).isDirectory():
                 raise files.PathIsFolderError(f"Cannot write the file {path}: it is a folder.")
             try:
                 self._upload(system, temporary, data)
                 # Some file systems cannot rename onto an existing file. There the path is briefly missing, but a
                 # reader never sees a partial file.
-                if not system.rename(self.to_hadoop_path(temporary), self.to_hadoop_path(path)):
-                    system.delete(self.to_hadoop_path(path), False)
+                if not system.rename(self.to_hadoop_path(temporary), target):
+                    system.delete(target, False)
                     self._rename(system, temporary, path)
             finally:
                 system.delete(self.to_hadoop_path(temporary), False)
@@ -204,9 +195,8 @@ class HadoopFiles:
 
     def listdir(self, path: str) -> list[str]:
         with _translate_java_errors(path):
-            return sorted(
-                entry.getPath().getName() for entry in self.get_filesystem(path).listStatus(self.to_hadoop_path(path))
-            )
+            entries = self.get_filesystem(path).listStatus(self.to_hadoop_path(path))
+            return sorted(entry.getPath().getName() for entry in entries)
 
     def mkdirs(self, path: str) -> None:
         with _translate_java_errors(path):
@@ -244,10 +234,9 @@ class HadoopFiles:
                     out.write(bytearray(data[start : start + CHUNK_BYTES]))
             return
         with tempfile.TemporaryDirectory() as scratch:
-            original = os.path.join(scratch, "data")
-            with open(original, "wb") as f:
-                f.write(data)
-            filesystem.copyFromLocalFile(False, True, self._to_local_hadoop_path(original), self.to_hadoop_path(path))
+            copy = Path(scratch, "data")
+            copy.write_bytes(data)
+            filesystem.copyFromLocalFile(False, True, self.to_hadoop_path(f"file://{copy}"), self.to_hadoop_path(path))
 
     def _rename(self, filesystem: Any, source: str, target: str) -> None:
         if not filesystem.rename(self.to_hadoop_path(source), self.to_hadoop_path(target)):
@@ -259,9 +248,6 @@ class HadoopFiles:
     def to_hadoop_path(self, path: str) -> Any:
         # Hadoop rejects "s3a://bucket" without a trailing slash as a relative path.
         return self._jvm.org.apache.hadoop.fs.Path(re.sub(r"^(\w+://[^/]+)$", r"\1/", self.resolve_scheme(path)))
-
-    def _to_local_hadoop_path(self, path: str) -> Any:
-        return self.to_hadoop_path(f"file://{path}")
 
     def get_filesystem(self, path: str) -> Any:
         """Return the Java FileSystem for a path. For local paths use the raw one, which writes no .crc files."""
