@@ -35,6 +35,7 @@ from sparkdl.data.tabular.columns import align_column_types, build_record_dtype,
 from sparkdl.data.tabular.companions import add_companions
 from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.data.tabular.kinds.base import TableColumn
+from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.tabular.kinds.times import Time
 from sparkdl.data.vision.values import holds_image_files
 from sparkdl.errors import DataError
@@ -282,14 +283,10 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
 
 def _is_single_array_column(arrow_types: list[pa.DataType]) -> bool:
     """Return whether the features are a single column of numeric arrays, vectors or bytes."""
-    element = arrow_types[0]
-    while is_list(element):
-        element = get_logical_type(element.value_type)
-    return len(arrow_types) == 1 and (
-        is_ml_vector_type(arrow_types[0])
-        or is_binary_type(arrow_types[0])
-        or (is_list(arrow_types[0]) and is_number(element))
-    )
+    kind = arrow_types[0]
+    depth, element = unnest(kind)
+    is_array = is_ml_vector_type(kind) or is_binary_type(kind) or (depth > 0 and is_number(element))
+    return len(arrow_types) == 1 and is_array
 
 
 def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> StorageField:
@@ -342,9 +339,7 @@ def _choose_array_column_storage(
     """Choose the storage dtype and shape of a list or vector column. `training_dtype` is the training dtype."""
     if is_ml_vector_type(arrow_type):
         return StorageField(columns, "vector", training_dtype, shape)
-    depth, element = 0, arrow_type
-    while is_list(element):
-        depth, element = depth + 1, element.value_type
+    depth, element = unnest(arrow_type)
     if not is_number(element):
         remedy = _suggest_numeric_conversion(element)
         raise DataError(

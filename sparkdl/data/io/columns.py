@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_list, is_spark_image_type, is_text
+from sparkdl.data.io.arrow import is_spark_image_type, is_text, map_leaf_types
 from sparkdl.data.io.normalize import (
     _standardize_strings,
     decode_arrow_encodings,
@@ -288,11 +288,7 @@ def _find_rows_of_wrong_length(
 
 def _cast_to_plain_lists(values: pa.Array) -> pa.Array:
     """Cast large and fixed-size lists to plain lists at every nesting level."""
-
-    def to_plain_list_type(arrow_type: pa.DataType) -> pa.DataType:
-        return pa.list_(to_plain_list_type(arrow_type.value_type)) if is_list(arrow_type) else arrow_type
-
-    target = to_plain_list_type(values.type)
+    target = map_leaf_types(values.type, lambda leaf: leaf)
     return values if values.type == target else values.cast(target)
 
 
