@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -225,27 +225,24 @@ class _ShardFormatConverter:
             x, self.features = read_columns_as_matrix(self.features, batch, problems)
         y = self._read_target_column(batch, problems)
         w = None if spec.weight is None else _read_sample_weights(spec.weight, spec.dtype, batch, problems)
-        for name in filter(None, (*spec.key, spec.valid_column)):
-            problems.add(name, "null", np.flatnonzero(null_mask(get_decoded_column(batch, name))), "null")
+        keys = {name: get_decoded_column(batch, name) for name in (*spec.key, spec.valid_column) if name}
+        for name, values in keys.items():
+            problems.add(name, "null", np.flatnonzero(null_mask(values)), "null")
         self.stats.add_invalid_rows(problems)
-        kept = (
-            ~problems.bad
-            if spec.unlabelled is None
-            else ~problems.bad & self._compute_labeled_row_mask(y, spec.unlabelled)
-        )
+        kept = ~problems.bad
+        if spec.unlabelled is not None:
+            kept &= self._compute_labeled_row_mask(y, spec.unlabelled)
         self.usable = kept
         if not kept.any():
             return None
         if not kept.all():
             ok = pa.array(kept)
-            keys = pa.record_batch(
-                {name: get_decoded_column(batch, name) for name in (*spec.key, spec.valid_column) if name}
-            )
-            x, y, batch = x[kept], y.filter(ok), keys.filter(ok) if keys.num_columns else keys
+            x, y = x[kept], y.filter(ok)
+            keys = {name: values.filter(ok) for name, values in keys.items()}
             self._categories = {name: coded.select_rows(kept) for name, coded in self._categories.items()}
             self._payloads = None if self._payloads is None else self._payloads[kept]
             w = None if w is None else w.filter(ok)
-        return self._build_output_batch(batch, np.ascontiguousarray(x), y, w)
+        return self._build_output_batch(keys, np.ascontiguousarray(x), y, w)
 
     def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
         name = self.label.name
@@ -293,7 +290,7 @@ class _ShardFormatConverter:
         return np.asarray(pc.not_equal(y, value).fill_null(True).to_numpy(zero_copy_only=False))
 
     def _build_output_batch(
-        self, batch: pa.RecordBatch, x: Array, y: pa.Array, w: pa.Array | None
+        self, keys: Mapping[str, pa.Array], x: Array, y: pa.Array, w: pa.Array | None
     ) -> tuple[pa.RecordBatch, Array]:
         spec = self.spec
         # A label that only the metrics read must affect neither the split nor the minibatches.
@@ -303,11 +300,11 @@ class _ShardFormatConverter:
             content = select_identifying_bytes(
                 self.features.table, x[:, 0].view(build_record_dtype(self.features.table))
             )
-        h = _compute_row_hashes(spec.key, batch, content, None if is_label_unused else y, w)
+        h = _compute_row_hashes([keys[name] for name in spec.key], content, None if is_label_unused else y, w)
         if self._is_validation is not None:
             valid = np.full(len(x), self._is_validation)
         elif spec.valid_column is not None:
-            valid = np.asarray(get_decoded_column(batch, spec.valid_column).to_numpy(zero_copy_only=False))
+            valid = np.asarray(keys[spec.valid_column].to_numpy(zero_copy_only=False))
         else:
             valid = validation_mask(h, spec.valid_fraction, moved=self._packing._corrections.moved)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
@@ -349,15 +346,11 @@ def _read_sample_weights(name: str, dtype: str, batch: pa.RecordBatch, problems:
     return w
 
 
-def _compute_row_hashes(
-    key: tuple[str, ...], batch: pa.RecordBatch, x: Array, y: pa.Array | None, w: pa.Array | None
-) -> Array:
+def _compute_row_hashes(key: list[pa.Array], x: Array, y: pa.Array | None, w: pa.Array | None) -> Array:
     content = [hash_rows(x.view(np.uint8)), *(hash_column(column) for column in (y, w) if column is not None)]
     if not key:
         return combine_hashes(content)
-    return combine_key_and_content_hashes(
-        combine_hashes([hash_column(get_decoded_column(batch, name)) for name in key]), combine_hashes(content)
-    )
+    return combine_key_and_content_hashes(combine_hashes(list(map(hash_column, key))), combine_hashes(content))
 
 
 def _to_fixed_binary(x: Array) -> pa.Array:
