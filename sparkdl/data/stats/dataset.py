@@ -233,12 +233,11 @@ class DatasetStats:
             self.sizes = dict(sorted(self.sizes.items(), key=lambda item: -item[1].rows)[:MAX_SIZES])
 
     def _merge_label_counts(self, labels: dict[Any, int] | None) -> None:
-        if self.labels is not None and labels is not None:
-            self.labels = self.labels | {label: rows + self.labels.get(label, 0) for label, rows in labels.items()}
-        else:
+        if self.labels is None or labels is None:
             self.labels = None
-        if self.labels is not None and len(self.labels) > MAX_LABELS:
-            self.labels = None
+            return
+        merged = self.labels | {label: rows + self.labels.get(label, 0) for label, rows in labels.items()}
+        self.labels = merged if len(merged) <= MAX_LABELS else None
 
 
 def _restore_labels(packing: RowStorageSpec, y: pa.Array) -> pa.Array:

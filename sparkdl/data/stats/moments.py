@@ -90,16 +90,19 @@ class Moments:
             v = x[start : start + rows].astype(np.float64)
             finite = np.isfinite(v)
             v[~finite] = 0.0
-            square = _square_exactly(v)
+            sum_terms: Iterable[Array] = [v]
+            square_terms: Iterable[Array] = _square_exactly(v)
             if w is None:
                 self.weight.add_integers(_sum_columns(finite))
-                self._accumulate_sums_and_squares([v], square)
             else:
                 share = np.where(finite, w[start : start + rows, None], 0.0)
-                self._accumulate_sums_and_squares(
-                    _multiply_exactly(share, v), [part for term in square for part in _multiply_exactly(share, term)]
-                )
+                sum_terms = _multiply_exactly(share, v)
+                square_terms = [part for term in square_terms for part in _multiply_exactly(share, term)]
                 self.weight.add(share)
+            for part in sum_terms:
+                self.sum.add(part)
+            for part in square_terms:
+                self.square.add(part)
 
     def merge(self, other: Moments) -> None:
         """Add another accumulator's total weights, sums and sums of squares to this one, in place."""
@@ -129,12 +132,6 @@ class Moments:
         new = cls(data["columns"])
         new.weight, new.sum, new.square = (ExactSum.from_json(data[name]) for name in ("weight", "sum", "square"))
         return new
-
-    def _accumulate_sums_and_squares(self, sum_terms: Iterable[Array], square_terms: Iterable[Array]) -> None:
-        for part in sum_terms:
-            self.sum.add(part)
-        for part in square_terms:
-            self.square.add(part)
 
 
 def _sum_columns(integer_matrix: Array) -> Array:

@@ -40,7 +40,7 @@ class TableStats:
         self.times: dict[str, RowSample] = {}
         self.counts: dict[str, ValueCounts] = {}
         self.codes: dict[str, ValueCounts] = {}
-        self.missing: dict[str, int] = {}
+        self.missing = Counter[str]()
         self.truncated = Counter[str]()
 
     @classmethod
@@ -83,7 +83,7 @@ class TableStats:
             if column.is_variable_length:
                 self.truncated[column.name] += sign * int(stored[:, TRUNCATED].sum())
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
-            self.missing[column.name] = self.missing.get(column.name, 0) + sign * int(np.count_nonzero(empty))
+            self.missing[column.name] += sign * int(np.count_nonzero(empty))
 
     def update_embedding_moments(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
         """Update the running means and variances of text and image embeddings from frozen pretrained encoders.
@@ -124,8 +124,7 @@ class TableStats:
         for mine, theirs in ((self.counts, other.counts), (self.codes, other.codes)):
             for name, counts in theirs.items():
                 mine.setdefault(name, ValueCounts()).merge(counts)
-        for name, rows in other.missing.items():
-            self.missing[name] = self.missing.get(name, 0) + rows
+        self.missing.update(other.missing)
 
     def to_json(self) -> dict[str, Any]:
         """Return the column statistics as a JSON-serializable dict, to send to the driver."""
@@ -146,7 +145,7 @@ class TableStats:
         """Rebuild the statistics from the output of `to_json`."""
         new = cls()
         new.truncated = Counter(data["truncated"])
-        new.rows, new.missing = data["rows"], dict(data["missing"])
+        new.rows, new.missing = data["rows"], Counter(data["missing"])
         new.moments, new.sample = Moments.from_json(data["moments"]), RowSample.from_json(data["sample"])
         new.steps = {name: Moments.from_json(moments) for name, moments in data["steps"].items()}
         new.times = {name: RowSample.from_json(sample) for name, sample in data["times"].items()}
