@@ -248,15 +248,9 @@ def _join_notes(blocks: Iterable[ShardWriterMessage]) -> Iterator[ShardWriterMes
 
 def _blocks_to_arrow(blocks: list[ShardWriterMessage]) -> pa.RecordBatch:
     part, valid, rows, note = zip(*blocks, strict=True)
-    return pa.RecordBatch.from_arrays(
-        [
-            pa.array(part, pa.int32()),
-            pa.array(valid, pa.bool_()),
-            pa.array([None if r is None else serialize_rows(r) for r in rows], pa.binary()),
-            pa.array(note, pa.string()),
-        ],
-        ["part", "valid", "rows", "note"],
-    )
+    serialized = [None if each is None else serialize_rows(each) for each in rows]
+    schema = pa.schema({"part": pa.int32(), "valid": pa.bool_(), "rows": pa.binary(), "note": pa.string()})
+    return pa.record_batch([part, valid, serialized, note], schema=schema)
 
 
 def _deserialize_blocks(batches: Iterable[pa.RecordBatch]) -> Iterator[ShardWriterMessage]:

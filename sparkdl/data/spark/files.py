@@ -130,6 +130,8 @@ def read_files(
     listing = {key: value for key, value in options.items() if is_file_listing_option(key)}
     choices = None if like is None else get_saved_reader_settings(like)
     file_format, needs_driver = inspect_files(spark, paths, format, bool(listing))
+    is_scored = spec is None and info is not None
+    label = None if spec is None else spec.label_name
     if needs_driver:
         files = open_file_dataset(
             DataFiles(paths[0], format, options),
@@ -143,8 +145,6 @@ def read_files(
         )
         files.require_columns(columns or (), paths[0])
         rows = create_dataframe_on_driver(spark, files, name)
-        is_scored = spec is None and info is not None
-        label = None if spec is None else spec.label_name
         return rows if is_scored else _store_reader_options_in_metadata(rows, files.choices, label)
     _, options = split_sheet_option(options)
     try:
@@ -197,11 +197,7 @@ def read_files(
             ) from error
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
     rows = resolve_path_columns(rows, paths[0], list_image_columns(spec, info))
-    return (
-        rows
-        if spec is None and info is not None
-        else _store_reader_options_in_metadata(rows, choices, reader.inference.label)
-    )
+    return rows if is_scored else _store_reader_options_in_metadata(rows, choices, label)
 
 
 def get_saved_reader_settings(df: DataFrame) -> SavedReaderSettings | None:
