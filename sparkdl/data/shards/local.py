@@ -26,7 +26,7 @@ from sparkdl.data.shards.regroup import read_shard_blocks, regroup_blocks
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.shards.writer import BATCH_BYTES, TrainValidWriter
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
+from sparkdl.data.stats.finalize import NO_ROWS, build_data_info, update_shard_counts
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError
 from sparkdl.storage.encryption import generate_key
@@ -173,13 +173,9 @@ def _convert_batches_to_shard_format(
     stream = iter(batches)
     first = next(stream, None)
     if first is None:
-        raise DataError(
-            "the data have no rows. Check the data path and any row filter or date range applied to the input."
-        )
-    packing = match_training_types(
-        resolve_column_storage(spec if training_packing is None else training_packing.validation_spec, first.schema),
-        preprocess,
-    )
+        raise DataError(NO_ROWS)
+    spec = spec if training_packing is None else training_packing.validation_spec
+    packing = match_training_types(resolve_column_storage(spec, first.schema), preprocess)
     packing = packing if training_packing is None else match_training_storage_types(packing, training_packing)
     packing = replace(packing, _corrections=corrections or Corrections())
     return packing, encode_rows_and_group_by_shard(

@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 
 SKEW_FACTOR = 1.5  # warn if a shard exceeds its expected size by this factor
 SKEW_SIGMAS = 6.0  # and by this many standard deviations
+NO_ROWS = "the data have no rows. Check the data path and any row filter or date range applied to the input."
 
 
 def build_data_info(
@@ -206,9 +207,7 @@ def _build_channel_normalizer(
 def _summarize_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str:
     """Return a summary of the invalid rows that `handle_invalid` permits. Raise DataError if no row remains."""
     if not stats.rows:
-        raise DataError(
-            "the data have no rows. Check the data path and any row filter or date range applied to the input."
-        )
+        raise DataError(NO_ROWS)
     summary = describe_invalid_rows(stats.found, stats) if stats.found else ""
     if summary:
         log.warning('data.handle_invalid = "%s": %s', packing.spec.handle_invalid, summary)
