@@ -52,11 +52,9 @@ class Preprocess:
     @cached_property
     def _needs_float64(self) -> bool:
         """Whether a mean is so large that subtracting it in float32 would lose precision."""
-        return (
-            self.mean is not None
-            and self.std is not None
-            and bool((np.abs(self.mean) > MAX_FLOAT32_MEAN * self.std).any())
-        )
+        if self.mean is None or self.std is None:
+            return False
+        return bool((np.abs(self.mean) > MAX_FLOAT32_MEAN * self.std).any())
 
     def __call__(self, x: Array) -> Array:
         """Scale and standardize a batch of features.

@@ -200,13 +200,10 @@ def match_training_storage_types(
     `validation_storage` describes the validation data, and `training_storage` the training data.
     """
     features = _match_training_storage_dtype(validation_storage.features, training_storage.features)
-    if validation_storage.label is None or training_storage.label is None:
-        return replace(validation_storage, features=features)
-    return replace(
-        validation_storage,
-        features=features,
-        label=_match_training_storage_dtype(validation_storage.label, training_storage.label),
-    )
+    label = validation_storage.label
+    if label is not None and training_storage.label is not None:
+        label = _match_training_storage_dtype(label, training_storage.label)
+    return replace(validation_storage, features=features, label=label)
 
 
 def _match_training_storage_dtype(validation_field: StorageField, training_field: StorageField) -> StorageField:
@@ -404,11 +401,8 @@ def _choose_single_label_storage(name: str, target_kind: str, training_dtype: st
         if not (is_list(kind) or is_ml_vector_type(kind)):
             remedy = _suggest_numeric_conversion(kind)
             raise _build_type_error(name, schema, "a regression target must be numeric", remedy)
-        return replace(
-            _choose_array_column_storage((name,), kind, None, "float64", is_label=True),
-            dtype="float64",
-            largest=_max_float(training_dtype),
-        )
+        field = _choose_array_column_storage((name,), kind, None, "float64", is_label=True)
+        return replace(field, dtype="float64", largest=_max_float(training_dtype))
     if is_text(kind):
         return StorageField((name,), "string", "str")
     if not is_number(kind):
@@ -420,9 +414,9 @@ def _choose_single_label_storage(name: str, target_kind: str, training_dtype: st
         raise _build_type_error(name, schema, "a class label must be a number, a boolean or a string", remedy)
     if pa.types.is_boolean(kind):
         return StorageField((name,), "bool", "int64")
-    return (
-        StorageField((name,), "int", "int64") if is_integral_type(kind) else StorageField((name,), "float", "float64")
-    )
+    if is_integral_type(kind):
+        return StorageField((name,), "int", "int64")
+    return StorageField((name,), "float", "float64")
 
 
 def _suggest_numeric_conversion(arrow_type: pa.DataType) -> str:

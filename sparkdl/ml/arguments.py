@@ -89,12 +89,11 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         optimizer = (
             apply_overrides("optimizer", optimizer, lr) if isinstance(optimizer, Optimizer) else (optimizer or {}) | lr
         )
+    has_classes = isinstance(choose_task(spec, loss), Classification) and not is_torch_module(network)
     return {
         "net": network,
         "spec": spec,
-        "classes": _list_declared_classes(df, spec.label, values)
-        if isinstance(choose_task(spec, loss), Classification) and not is_torch_module(network)
-        else None,
+        "classes": _list_declared_classes(df, spec.label, values) if has_classes else None,
         "loss": loss,
         "optimizer": optimizer,
         "schedule": converted["schedule"],
@@ -194,12 +193,8 @@ def _choose_network(
         if spec.image != "none" or len(spec.shape or ()) == 3:
             return spec, "cnn"
         tabular = expand_vector_features_in_spec(df, spec)
-        if (
-            tabular.entries
-            or spec.columns
-            or not is_array
-            or _has_sparse_vector_feature(df, spec, param_values.get("initialModel"))
-        ):
+        is_table = tabular.entries or spec.columns or not is_array
+        if is_table or _has_sparse_vector_feature(df, spec, param_values.get("initialModel")):
             return tabular, "tabular"
     numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)
     scaled = spec.standardize or spec.mean is not None or spec.scale != 1.0 or spec.columns or spec.numbers
@@ -211,13 +206,8 @@ def _has_sparse_vector_feature(df: DataFrame, spec: DataSpec, initial_model: Any
 
     When fine-tuning the model `initial_model`, the result is False if that model read the vectors as dense arrays.
     """
-    if (
-        spec.shape
-        or spec.standardize
-        or spec.mean
-        or spec.scale != 1.0
-        or not detect_text_and_sparse_columns(df, spec.features)
-    ):
+    has_array_options = spec.shape or spec.standardize or spec.mean or spec.scale != 1.0
+    if has_array_options or not detect_text_and_sparse_columns(df, spec.features):
         return False
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
     return model is None or bool(model.data.spec.columns)

@@ -44,11 +44,9 @@ def make_param_converter(name: str) -> Callable[[Any], Any]:
 
     def validate_and_serialize(value: Any) -> Any:
         obj = build_param_object(name, value)
-        return (
-            [_serialize_param_value(name, item) for item in obj]
-            if name == "callbacks"
-            else _serialize_param_value(name, obj)
-        )
+        if name == "callbacks":
+            return [_serialize_param_value(name, item) for item in obj]
+        return _serialize_param_value(name, obj)
 
     return validate_and_serialize
 

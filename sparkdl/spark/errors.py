@@ -60,12 +60,9 @@ def summarize_error(error: BaseException) -> str:
     if trace and (match := PYTHON_ERROR.search(tail)):
         name, message = match.groups()
         detail = str(message or name).strip()
-        missing = NO_MODULE.match(detail)
-        return (
-            detail
-            if missing is None
-            else f"{detail} on an executor{_describe_executor_python()}. {_format_install_advice(missing[1])}"
-        )
+        if missing := NO_MODULE.match(detail):
+            return f"{detail} on an executor{_describe_executor_python()}. {_format_install_advice(missing[1])}"
+        return detail
     causes = JAVA_ERROR.findall(text)
     cause = causes[-1].strip() if causes else text.strip().split("\n\n")[0]
     if file := READ_ERROR.search(text):

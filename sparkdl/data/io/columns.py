@@ -54,10 +54,8 @@ def read_columns_as_matrix(
         if field.shape is None:
             invalid_rows.add(field.name, "null or empty", np.arange(len(values)), "null")
             return np.zeros((len(values), 0), field.dtype), field
-    read = {"list": _list_column_to_matrix, "vector": _densify_ml_vectors, "binary": _binary_column_to_matrix}[
-        field.kind
-    ]
-    x = read(field, values, invalid_rows)
+    readers = {"list": _list_column_to_matrix, "vector": _densify_ml_vectors, "binary": _binary_column_to_matrix}
+    x = readers[field.kind](field, values, invalid_rows)
     if field.shape is None and x.shape[1]:
         field = replace(field, shape=(x.shape[1],), learnt=True)
     return x, field
@@ -88,9 +86,8 @@ def read_scalar_column(field: StorageField, batch: pa.RecordBatch, invalid_rows:
     null = null_mask(values)
     invalid_rows.add(field.name, "null", np.flatnonzero(null), "null")
     if is_text(values.type):
-        return nullify_oversized_strings(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, invalid_rows).fill_null(
-            ""
-        )
+        texts = nullify_oversized_strings(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, invalid_rows)
+        return texts.fill_null("")
     y = to_numpy_vector(values, field.dtype)
     _record_non_finite_rows(field, field.name, y[:, None], values, invalid_rows)
     return pa.array(y + 0.0 if y.dtype.kind == "f" else y)  # -0.0 equals 0.0
@@ -204,9 +201,8 @@ def _densify_ml_vectors(field: StorageField, values: pa.Array, problems: Invalid
         return _list_elements_to_matrix(field, values, dense_values.flatten(), rows, width, problems)
     x = np.zeros((len(values), width), field.dtype)
     dense_rows, sparse_rows = rows[dense[rows]], rows[~dense[rows]]
-    x[dense_rows] = to_numpy_vector(elements.take(pa.array(dense_rows)).flatten(), field.dtype).reshape(
-        len(dense_rows), width
-    )
+    dense_values = elements.take(pa.array(dense_rows))
+    x[dense_rows] = to_numpy_vector(dense_values.flatten(), field.dtype).reshape(len(dense_rows), width)
     sparse_values = elements.take(pa.array(sparse_rows))
     row = np.repeat(sparse_rows, to_numpy_vector(pc.list_value_length(sparse_values), np.int64))
     col = to_numpy_vector(indices.take(pa.array(sparse_rows)).flatten(), np.int64)

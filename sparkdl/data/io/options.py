@@ -167,9 +167,8 @@ def merge_options(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> di
         return _FIELDS_BY_LOWER_NAME.get(name.lower(), name.lower())
 
     overridden = set(map(normalize_option_name, options))
-    return {name: value for name, value in defaults.items() if normalize_option_name(name) not in overridden} | dict(
-        options
-    )
+    kept = {name: value for name, value in defaults.items() if normalize_option_name(name) not in overridden}
+    return kept | dict(options)
 
 
 def split_sheet_option(options: Mapping[str, Any]) -> tuple[str | None, dict[str, Any]]:

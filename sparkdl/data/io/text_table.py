@@ -127,10 +127,8 @@ class CsvJsonReader:
         `layout` describes the file's encoding, separator and header. If `layout` is None, these are detected, and the
         part must begin at the start of the file.
         """
-        result, complete = (
-            SchemaScanResult(TextParserState(split.path), layout or TextFileLayout()),
-            split.at_start and split.at_end,
-        )
+        result = SchemaScanResult(TextParserState(split.path), layout or TextFileLayout())
+        complete = split.at_start and split.at_end
         try:
             if layout is None:
                 result.layout, blocks = self._detect_encoding_and_dialect(split.chunks, result.state)

@@ -102,11 +102,8 @@ def parse_values(texts: pa.Array, value_format: str) -> pa.Array | None:
     standard = normalize_number_or_date_strings(encoded.dictionary, value_format)
     if standard.null_count:
         return None
-    parsed = (
-        _parse_numbers(standard)
-        if value_format in NUMBER_FORMATS
-        else _cast_to_first_fitting_type(standard, TIME_TYPES)
-    )
+    is_numeric = value_format in NUMBER_FORMATS
+    parsed = _parse_numbers(standard) if is_numeric else _cast_to_first_fitting_type(standard, TIME_TYPES)
     return None if parsed is None else parsed.take(encoded.indices)
 
 
@@ -145,10 +142,8 @@ def _regex_matches_to_iso8601(matches: pa.StructArray) -> pa.Array:
     hours, half = pad_to_two_digits(hour).cast(pa.int64()), pc.ascii_upper(half)
     hours = pc.if_else(pc.and_(pc.not_equal(half, ""), pc.equal(hours, 12)), 0, hours)
     hours = pc.if_else(pc.equal(half, "PM"), pc.add(hours, 12), hours)
-    date, clock = (
-        join(year, pad_to_two_digits(month), pad_to_two_digits(day), "-"),
-        join(pad_to_two_digits(hours), pad_to_two_digits(minute), pad_to_two_digits(second), ":"),
-    )
+    date = join(year, pad_to_two_digits(month), pad_to_two_digits(day), "-")
+    clock = join(pad_to_two_digits(hours), pad_to_two_digits(minute), pad_to_two_digits(second), ":")
     offset = pc.replace_substring_regex(pc.ascii_upper(offset), "UTC|GMT", "Z")
     return pc.if_else(pc.equal(hour, ""), date, join(date, "T", clock, ".", pc.utf8_rpad(fraction, 6, "0"), offset, ""))
 

@@ -134,12 +134,10 @@ def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int
     """
     problems, field = InvalidRowCollector(batch.num_rows, start=start), packing.features
     if field.kind == "table":
-        x, _ = columns_to_structured_array(
-            field.table, expand_vectors(batch, packing.spec, problems), packing.spec.missing, problems
-        )
-        x = attach_variable_length_bytes(
-            x, serialize_variable_length_columns(field.table, batch, packing.spec.missing, problems, x)
-        )
+        table = expand_vectors(batch, packing.spec, problems)
+        x, _ = columns_to_structured_array(field.table, table, packing.spec.missing, problems)
+        payloads = serialize_variable_length_columns(field.table, batch, packing.spec.missing, problems, x)
+        x = attach_variable_length_bytes(x, payloads)
     else:
         x, field = read_columns_as_matrix(field, batch, problems)
     stats = DatasetStats()

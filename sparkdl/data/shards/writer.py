@@ -140,10 +140,8 @@ class TrainValidWriter(AbstractContextManager["TrainValidWriter"]):
         self._files = {
             valid: ShardWriter(f"{name}.{split}.arrow", batch_bytes, key=key) for valid, split in enumerate(SPLITS)
         }
-        self._stats, self._duplicates = (
-            DatasetStats(),
-            None if packing is None else DuplicateRowTrainValidSplitter(packing),
-        )
+        self._stats = DatasetStats()
+        self._duplicates = None if packing is None else DuplicateRowTrainValidSplitter(packing)
 
     def add(self, block: ShardWriterMessage) -> None:
         """Append received rows to the training or validation file, and accumulate any statistics sent with them."""

@@ -424,12 +424,8 @@ def _to_display_path(uri: str) -> str:
 def _group_lines_by_file_split(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, FileSplit]]:
     """Group a Spark task's text lines by input split (a byte range of a file), yielding (URI, split)."""
     for (uri, code), runs in groupby(_join_lines_per_file_split(batches), key=lambda run: run[:2]):
-        yield (
-            uri,
-            FileSplit(
-                _to_display_path(uri), _regroup_into_fixed_size_blocks(run[2] for run in runs), code < 2, bool(code % 2)
-            ),
-        )
+        blocks = _regroup_into_fixed_size_blocks(run[2] for run in runs)
+        yield uri, FileSplit(_to_display_path(uri), blocks, at_start=code < 2, at_end=bool(code % 2))
 
 
 def _join_lines_per_file_split(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, bytes]]:

@@ -219,8 +219,6 @@ def _is_same_type(stored: pa.DataType, wanted: pa.DataType) -> bool:
 
 def _reads_same_in_spark_and_pyarrow(spark_type: DataType) -> bool:
     """Return whether Spark and PyArrow read the same values from a Parquet column of this type."""
-    return (
-        _reads_same_in_spark_and_pyarrow(spark_type.elementType)
-        if isinstance(spark_type, ArrayType)
-        else isinstance(spark_type, PORTABLE_TYPES)
-    )
+    if isinstance(spark_type, ArrayType):
+        return _reads_same_in_spark_and_pyarrow(spark_type.elementType)
+    return isinstance(spark_type, PORTABLE_TYPES)

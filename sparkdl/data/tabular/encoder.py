@@ -314,12 +314,8 @@ def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None
     digit_strings = []
     for i, (old, new) in enumerate(zip(preprocess.features, packing.features.table, strict=True)):
         is_numeric = is_number(get_element_type(new.arrow_type))
-        if (
-            not is_numeric
-            or old.column.source != "text"
-            or old.index_vocabulary is None
-            or old.column.scale is not None
-        ):
+        is_plain_text = old.column.source == "text" and old.column.scale is None
+        if not is_numeric or not is_plain_text or old.index_vocabulary is None:
             continue
         if new.source == "whole" and old.index_vocabulary.accepts_integers:
             digit_strings.append(new.name)

@@ -193,11 +193,8 @@ class Vocabulary:
                 )
             fresh = values.filter(pc.invert(pc.is_in(values, initial_vocabulary.values))) if len(values) else values
             values = pa.concat_arrays([initial_vocabulary.values, fresh]) if len(fresh) else initial_vocabulary.values
-        return cls(
-            values[: max(max_size, 0 if initial_vocabulary is None else len(initial_vocabulary.values))]
-            if max_size
-            else values
-        )
+        known = 0 if initial_vocabulary is None else len(initial_vocabulary.values)
+        return cls(values[: max(max_size, known)] if max_size else values)
 
     @property
     def size(self) -> int:
