@@ -13,10 +13,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data._padding import pad_lists
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
-from sparkdl.data.io.normalize import null_mask
+from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.rules import get_rules
 from sparkdl.data.schema import RowStorageSpec, StorageField
 from sparkdl.data.shards.hashing import (
@@ -333,6 +332,17 @@ class _ShardFormatConverter:
 def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
     """Concatenate batches that have the same schema."""
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
+
+
+def pad_lists(lists: pa.Array, least: int, fill: float) -> pa.Array:
+    """Fill up flat lists of numbers to the longest one, and to at least `least` elements. Nulls stay nulls."""
+    lengths = to_numpy_vector(pc.list_value_length(lists), np.int64)
+    length = int(lengths.max(initial=least))
+    elements = pa.concat_arrays([lists.flatten().cast(pa.float64(), safe=False), pa.array([fill], pa.float64())])
+    positions = np.full((len(lists), length), len(elements) - 1)
+    positions[np.arange(length) < lengths[:, None]] = np.arange(len(elements) - 1)
+    offsets = np.arange(len(lists) + 1, dtype=np.int32) * length
+    return pa.ListArray.from_arrays(offsets, elements.take(positions.ravel()), mask=pa.array(null_mask(lists)))
 
 
 def _read_sample_weights(name: str, dtype: str, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
