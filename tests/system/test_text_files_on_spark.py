@@ -88,6 +88,24 @@ def test_reader_choices_and_shards_match_those_without_spark(spark, tmp_path):
 
 
 @pytest.mark.long
+def test_a_numeric_label_with_a_word_takes_the_format_of_the_other_columns(session, tmp_path):
+    (tmp_path / "a.csv").write_text("x;price\n" + "".join(f"{i},5;1.{i}\n" for i in range(200, 300)) + "0,5;sold\n")
+    spec = DataSpec(("x",), "price", target="values", handle_invalid="skip")
+    with (
+        materialize_shards(read_files(session, tmp_path, spec=spec), spec, workers=1) as (_, on_spark),
+        materialize_shards(tmp_path, spec, workers=1) as (_, local),
+    ):
+        assert on_spark.info.target_scale[0] == local.info.target_scale[0] == (1249.5,)
+
+
+@pytest.mark.long
+def test_dots_that_look_like_thousands_separators_give_a_warning_on_spark(spark, tmp_path, caplog):
+    (tmp_path / "a.csv").write_text("n,price\n1,900\n2,1.490\n")
+    read_files(spark, tmp_path)
+    assert "separate thousands" in caplog.text
+
+
+@pytest.mark.long
 def test_spark_only_options_use_sparks_parser(spark, tmp_path):
     (tmp_path / "a.csv").write_text('code||x||y\n07||NA||"a""b"\n08||1||c\n')
     rows = read_files(spark, tmp_path, options={"sep": "||"}, spec=DataSpec(("code", "x"), "y", text="code"))

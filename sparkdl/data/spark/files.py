@@ -484,12 +484,7 @@ def _parse_file_splits(
 
 def _scan_result_to_json(result: SchemaScanResult) -> str:
     """Serialize a task's type-inference result as JSON, so that the driver does not have to unpickle task output."""
-    profiles = {}
-    for name, profile in result.profiles.items():
-        types = profile.candidates
-        encoded = None if types is None else pa.schema(list(types.items())).serialize().to_pybytes().hex()
-        ambiguous = list(profile.ambiguous.items())
-        profiles[name] = [encoded, profile.has_text, profile.all_quoted, ambiguous, profile._spellings]
+    profiles = {name: _profile_to_json(profile) for name, profile in result.profiles.items()}
     return json.dumps(
         [asdict(result.state), asdict(result.layout), profiles, result.error, result.rescan], default=list
     )
@@ -497,10 +492,25 @@ def _scan_result_to_json(result: SchemaScanResult) -> str:
 
 def _scan_result_from_json(text: str) -> SchemaScanResult:
     state, layout, profiles, error, rescan = json.loads(text)
-    for name, (encoded, has_text, all_quoted, ambiguous, spellings) in profiles.items():
-        types = encoded and {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
-        profiles[name] = ColumnTypeCandidates(
-            types, has_text, all_quoted, {(a, b): value for (a, b), value in ambiguous}, _spellings=frozenset(spellings)
-        )
+    profiles = {name: _profile_from_json(profile) for name, profile in profiles.items()}
     state["warnings"], layout["names"] = set(state["warnings"]), tuple(map(sys.intern, layout["names"]))
     return SchemaScanResult(TextParserState(**state), TextFileLayout(**layout), profiles, error, rescan)
+
+
+def _profile_to_json(profile: ColumnTypeCandidates) -> dict[str, Any]:
+    types = profile.candidates
+    return vars(profile) | {
+        "candidates": None if types is None else pa.schema(list(types.items())).serialize().to_pybytes().hex(),
+        "ambiguous": list(profile.ambiguous.items()),
+        "_numbers": profile._numbers and _profile_to_json(profile._numbers),
+    }
+
+
+def _profile_from_json(data: dict[str, Any]) -> ColumnTypeCandidates:
+    if encoded := data["candidates"]:
+        data["candidates"] = {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
+    data["ambiguous"] = {(a, b): value for (a, b), value in data["ambiguous"]}
+    data["_numbers"] = data["_numbers"] and _profile_from_json(data["_numbers"])
+    return ColumnTypeCandidates(
+        **data | {name: frozenset(data[name]) for name in ("_examples", "_signs", "_spellings")}
+    )
