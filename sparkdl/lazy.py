@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import pkgutil
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections import UserDict
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -28,33 +29,18 @@ def make_lazy_getattr(package: str, module_by_name: Mapping[str, str]) -> Callab
     return import_attribute_on_access
 
 
-class LazyRegistry(MutableMapping[str, T]):
+class LazyRegistry(UserDict[str, T]):
     """Objects by name. An entry may be a path, "module:object", which is imported when the entry is first read."""
 
     def __init__(self, entries: Mapping[str, T | str]) -> None:
-        self._entries: dict[str, Any] = dict(entries)
+        self.data: dict[str, Any] = dict(entries)
 
     def __getitem__(self, name: str) -> T:
-        if isinstance(self._entries[name], str):
-            self._entries[name] = pkgutil.resolve_name(self._entries[name])
-        entry: T = self._entries[name]
+        if isinstance(self.data[name], str):
+            self.data[name] = pkgutil.resolve_name(self.data[name])
+        entry: T = self.data[name]
         return entry
-
-    def __setitem__(self, name: str, entry: T) -> None:
-        self._entries[name] = entry
-
-    def __delitem__(self, name: str) -> None:
-        del self._entries[name]
-
-    def __contains__(self, name: object) -> bool:
-        return name in self._entries
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._entries)
-
-    def __len__(self) -> int:
-        return len(self._entries)
 
     def find_name(self, entry: object) -> str | None:
         """Return the name of an object that was read from the registry, or None. Nothing is imported."""
-        return next((name for name, known in self._entries.items() if known is entry), None)
+        return next((name for name, known in self.data.items() if known is entry), None)
