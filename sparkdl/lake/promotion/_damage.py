@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
+from sparkdl.lake.promotion.scores import MetricComparison
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
 TOLERANCE = 0.2  # share by which the error may grow on all rows, beyond sampling noise
@@ -22,17 +22,6 @@ SCORE_NOISE = 1.5  # of a score between 0 and 1, in standard errors
 MIN_HITS = 3  # a score, or a log loss, summed over the rows, below which a difference is chance
 ROUNDING = 1e-9  # share of the baseline's error below which a difference is rounding
 EXCUSE = 4.0  # a gain on the new partitions excuses this multiple of it as a loss elsewhere
-
-
-class Comparison(Protocol):
-    """A metric's values for the candidate and for production on some rows."""
-
-    @property
-    def rows(self) -> int: ...
-    @property
-    def challenger(self) -> float: ...
-    @property
-    def champion(self) -> float | None: ...
 
 
 def is_bounded(metric: str) -> bool:
@@ -53,7 +42,7 @@ class Damage:
     """
 
     metric: str
-    total: Comparison
+    total: MetricComparison
     baseline: float | None
     standard_error: float
     margin: float
@@ -63,7 +52,7 @@ class Damage:
         new, old = self._to_errors(self.total)
         return new - old - self.margin > self._compute_limit(old, self.total.rows, TOLERANCE, 1.0)
 
-    def is_ruined(self, partition: Comparison) -> bool:
+    def is_ruined(self, partition: MetricComparison) -> bool:
         """Return whether the loss on one partition is far larger still, and the others do not make up for it."""
         total_new, total_old = self._to_errors(self.total)
         new, old = self._to_errors(partition)
@@ -71,7 +60,7 @@ class Damage:
         limit = self._compute_limit(max(old, total_old), partition.rows, PARTITION_TOLERANCE, PARTITION_NOISE)
         return total_new - total_old > self.margin and new - old - self.margin > limit
 
-    def is_excused(self, part: Comparison, fresh: Sequence[Comparison], *, needs_proof: bool) -> bool:
+    def is_excused(self, part: MetricComparison, fresh: Sequence[MetricComparison], *, needs_proof: bool) -> bool:
         """Return whether the gain on the `fresh` partitions is in proportion to the loss on `part`, as after a change.
 
         A model that moves towards a new relation gains as much RMSE on it as it loses on the old one, apart from noise
@@ -102,7 +91,7 @@ class Damage:
         rounding = 0.0 if self.baseline is None else ROUNDING * self._to_error(self.baseline)
         return tolerance * size + noise_factor * noise + rounding
 
-    def _to_errors(self, part: Comparison) -> tuple[float, float]:
+    def _to_errors(self, part: MetricComparison) -> tuple[float, float]:
         assert part.champion is not None
         return self._to_error(part.challenger), self._to_error(part.champion)
 

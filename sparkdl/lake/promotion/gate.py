@@ -20,7 +20,7 @@ from sparkdl.lake.promotion._damage import MIN_HITS, Damage, is_bounded
 from sparkdl.lake.promotion._uncertainty import MetricFunction, draw_differences
 from sparkdl.lake.promotion.baseline import describe_baseline, find_baseline_outputs
 from sparkdl.lake.promotion.histories import sum_holdout_scores
-from sparkdl.lake.promotion.scores import GroupedMetricSums, compute_metric_sums_for_models
+from sparkdl.lake.promotion.scores import GroupedMetricSums, MetricComparison, compute_metric_sums_for_models
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
 
@@ -32,14 +32,6 @@ MAX_LISTED = 3  # slices listed in a message
 
 class NoEvidenceError(DataError):
     """The metric cannot be computed on the holdout rows."""
-
-
-class MetricComparison(NamedTuple):
-    """One metric's value for the candidate model and for the production model, if any, on the same rows."""
-
-    rows: int
-    challenger: float
-    champion: float | None = None
 
 
 @dataclass(frozen=True)

@@ -43,6 +43,14 @@ TABLE = "__table"  # column with the index of the dataset that a row came from
 RESULT_SCHEMA = "dataset long, sums binary, slices string, unknown long"
 
 
+class MetricComparison(NamedTuple):
+    """One metric's value for the candidate model and for the production model, if any, on the same rows."""
+
+    rows: int
+    challenger: float
+    champion: float | None = None
+
+
 class GroupedMetricSums(NamedTuple):
     """Running sums from which the metric of each of M compared models is computed. A metric needs `size` sums.
 
