@@ -58,6 +58,11 @@ class SearchResult:
         return [name for name in names if name.startswith("val_") and name != self.monitor]
 
     @property
+    def _column_names(self) -> list[str]:
+        metrics = (self.monitor, *self._secondary_metric_names)
+        return ["trial", *metrics, "epochs", "seconds", *self._searched_hyperparameter_names]
+
+    @property
     def results(self) -> pd.DataFrame:
         """A pandas DataFrame with each trial's metrics, epochs, duration, hyperparameters and error."""
         import pandas as pd
@@ -68,33 +73,16 @@ class SearchResult:
             | {**self.given, **r.trial.values}
             for r in self.records
         ]
-        names = [
-            "trial",
-            self.monitor,
-            *self._secondary_metric_names,
-            "epochs",
-            "seconds",
-            *self._searched_hyperparameter_names,
-            "error",
-        ]
         errors = pd.Series([r.error for r in self.records], dtype=object)  # pandas 3 would turn None into NaN
-        return pd.DataFrame(rows, columns=names).assign(error=errors)
+        return pd.DataFrame(rows, columns=[*self._column_names, "error"]).assign(error=errors)
 
     def to_toml(self) -> UnquotedReprString:
         """Format the best hyperparameters as TOML for a configuration file."""
         return UnquotedReprString(to_toml(self.settings))
 
     def __repr__(self) -> str:
-        head = [
-            "trial",
-            self.monitor,
-            *self._secondary_metric_names,
-            "epochs",
-            "seconds",
-            *self._searched_hyperparameter_names,
-        ]
         rows = [self._format_row(record) for record in self.records[:MAX_SHOWN_TRIALS]]
-        lines = [format_table([head, *rows], align=">")]
+        lines = [format_table([self._column_names, *rows], align=">")]
         failures = [r for r in self.records if r.error is not None]
         lines += (
             [f"... and {len(self.records) - MAX_SHOWN_TRIALS} more"] if len(self.records) > MAX_SHOWN_TRIALS else []
