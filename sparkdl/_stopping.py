@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from types import FrameType
 
 from sparkdl.errors import Cancelled, TrainingError
 
@@ -86,3 +88,13 @@ def shield_from_stop() -> Iterator[None]:
             yield
     finally:
         request.shields.pop()
+
+
+@contextmanager
+def handle_signal(number: int, handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
+    """Install a signal handler for the duration of a block on the main thread."""
+    previous = signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        signal.signal(number, previous)

@@ -14,6 +14,7 @@ from typing import Any
 
 import uvicorn
 
+from sparkdl._stopping import handle_signal
 from sparkdl.errors import ConfigError
 from sparkdl.serve.app import Limits, ScoringApp
 from sparkdl.serve.board import Board
@@ -80,8 +81,7 @@ def run_server(
         )
         server = uvicorn.Server(config)
         # uvicorn raises the signal again after draining, and the default handler would then kill the process.
-        previous = signal.signal(signal.SIGTERM, server.handle_exit)
-        stack.callback(signal.signal, signal.SIGTERM, previous)  # only after the last requests are logged
+        stack.enter_context(handle_signal(signal.SIGTERM, server.handle_exit))  # until the last requests are logged
         stack.callback(stop.set)
         if poll_s is not None:
             threading.Thread(target=models.follow, args=(poll_s, stop), name="sparkdl-follow", daemon=True).start()

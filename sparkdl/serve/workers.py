@@ -15,6 +15,7 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.context import SpawnProcess
 from typing import Any, NamedTuple
 
+from sparkdl._stopping import handle_signal
 from sparkdl.backends.processes import THREADS
 from sparkdl.errors import SparkdlError
 from sparkdl.serve.board import RECORD, Board
@@ -120,12 +121,8 @@ def _run_worker(serve: Callable[[Worker], int], worker: Worker) -> None:
 def _receive_sigterm() -> Iterator[socket.socket]:
     """Yield a socket that SIGTERM makes readable."""
     reader, writer = socket.socketpair()
-    with reader, writer:
-        previous = signal.signal(signal.SIGTERM, lambda *_: writer.close())
-        try:
-            yield reader
-        finally:
-            signal.signal(signal.SIGTERM, previous)
+    with reader, writer, handle_signal(signal.SIGTERM, lambda *_: writer.close()):
+        yield reader
 
 
 @contextmanager

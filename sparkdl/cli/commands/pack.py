@@ -14,10 +14,10 @@ import shlex
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 
+from sparkdl._stopping import handle_signal
 from sparkdl.cli._packing.environment import Environment, inspect_interpreter
 from sparkdl.cli._packing.requirements import MATCHED, choose_spark_version, list_requirements, pin_local_versions
 from sparkdl.cli.command import create_parser, parse_columns
@@ -64,7 +64,8 @@ def run(args: argparse.Namespace) -> int:
     target = Path(args.output)
     target.parent.mkdir(parents=True, exist_ok=True)
     with (
-        _unwind_on_sigterm(),
+        # Treat SIGTERM like Ctrl-C, so that pip ends and the temporary folders are removed.
+        handle_signal(signal.SIGTERM, signal.default_int_handler),
         tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as staging,
         tempfile.TemporaryDirectory(prefix="sparkdl-pack-") as build,
     ):
@@ -93,16 +94,6 @@ def run(args: argparse.Namespace) -> int:
     print(f"the nodes need: {python} at {interpreter.path}, {system}, and Spark {spark}")
     print(f"next: sparkdl submit --master yarn --environment {shlex.quote(str(target))} COMMAND ...")
     return 0
-
-
-@contextmanager
-def _unwind_on_sigterm() -> Iterator[None]:
-    """Treat SIGTERM like Ctrl-C, so that pip ends and the temporary folders are removed."""
-    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous)
 
 
 def _announce(step: str) -> None:

@@ -24,6 +24,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from sparkdl._security import parse_security
+from sparkdl._stopping import handle_signal
 from sparkdl._text import format_suggestion
 from sparkdl.cli._encoders import stage_encoders
 from sparkdl.cli._submit import driver
@@ -231,13 +232,9 @@ def _run_spark_submit(
             received.append(number)
             process.send_signal(number)
 
-        previous = {number: signal.signal(number, forward) for number in (signal.SIGINT, signal.SIGTERM)}
-        try:
+        with handle_signal(signal.SIGINT, forward), handle_signal(signal.SIGTERM, forward):
             if read_line and process.stdout:
                 for line in process.stdout:
                     read_line(line)
             code = process.wait()
-        finally:
-            for number, handler in previous.items():
-                signal.signal(number, handler)
     return code if code >= 0 else 128 - code, bool(received)
