@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from contextlib import closing
 from dataclasses import replace
@@ -12,7 +11,7 @@ from pyspark.sql import SparkSession
 from sparkdl.api import load as load_model
 from sparkdl.config import Config, LakeConfig, load
 from sparkdl.config.retraining import MonitorConfig
-from sparkdl.credentials import redact, redact_text
+from sparkdl.credentials import redact
 from sparkdl.data.spark.location import locate
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.api import parse_partition_argument
@@ -22,7 +21,6 @@ from sparkdl.lake.monitoring.run import RUNS_BY_UNIT, MonitorRun, MonitorState
 from sparkdl.lake.monitoring.store import MEASUREMENTS, RESULT, MonitorStore
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.store import Registry
-from sparkdl.lake.report.page import write_retraining_report
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.base import LakeSource
@@ -30,8 +28,6 @@ from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.supervision import supervise_session
 from sparkdl.spark.waits import watch_jobs
 from sparkdl.tasks.registry import get_task
-
-log = logging.getLogger(__name__)
 
 
 def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: SparkSession | None = None) -> MonitorResult:
@@ -93,7 +89,7 @@ def monitor(config: Config | str | os.PathLike[str], as_of: str, *, spark: Spark
         if is_latest:
             store.write(MEASUREMENTS, {"as_of": as_of, "type": stored.type, **state.to_json()})
             store.write(RESULT, result.to_json())
-            _update_report(registry)
+            registry._update_report(even_without_runs=True)
         elif saved is not None:
             advice = f"If that was a mistake, delete {redact(store.folder)}."
             note = f"Nothing is stored, because an earlier run was as of {saved['as_of']}. {advice}"
@@ -119,10 +115,3 @@ def _list_predictions(source: LakeSource, name: str, as_of: str) -> Manifest:
     if not listing.partitions:
         raise DataError(f"{name} has no predictions up to {as_of}. Score a partition first, or set a later as_of.")
     return listing
-
-
-def _update_report(registry: Registry) -> None:
-    try:
-        write_retraining_report(registry, update_caches=False)
-    except Exception as e:  # the alerts must still reach the scheduler
-        log.warning("Could not write the HTML report: %s", redact_text(str(e)))

@@ -314,12 +314,12 @@ class Registry(RegistryReader):
         self._update_report()
         return target
 
-    def _update_report(self) -> None:
-        """Rewrite the HTML report, if retraining has run. The decision stands even if this fails."""
+    def _update_report(self, *, even_without_runs: bool = False) -> None:
+        """Rewrite the HTML report, if retraining has run. A decision or a monitor's alerts stand even if this fails."""
         from sparkdl.lake.report.page import write_retraining_report  # servers and scoring jobs never need it
 
         try:
-            if self.files.exists(self._join_to_root(RUNS_FOLDER)):
+            if even_without_runs or self.files.exists(self._join_to_root(RUNS_FOLDER)):
                 write_retraining_report(self, update_caches=False)
         except Exception as e:
             log.warning("Could not write the HTML report: %s", redact_text(str(e)))
