@@ -84,27 +84,21 @@ class RetrainResult:
         return "\n".join([f"{as_of}: {reason}", f"plan: {self.record['window']['plan']}.", *warnings])
 
 
+@dataclass(eq=False, repr=False)
 class RetrainRun:
     """Fine-tunes the production model on new data and decides whether to promote it. See `retrain` for arguments."""
 
-    def __init__(
-        self,
-        config: Config,
-        registry: Registry,
-        lake: RetrainingDataSource,
-        as_of: str,
-        force: bool,
-        from_scratch: bool,
-    ) -> None:
-        self.config = config
-        self.registry = registry
-        self.lake = lake
-        self.as_of = as_of
-        self.force = force
-        self.from_scratch = from_scratch
-        self.record: RunRecord = {"as_of": as_of, "began": format_current_utc_time()}
+    config: Config
+    registry: Registry
+    lake: RetrainingDataSource
+    as_of: str
+    force: bool
+    from_scratch: bool
+
+    def __post_init__(self) -> None:
+        self.record: RunRecord = {"as_of": self.as_of, "began": format_current_utc_time()}
         self.phases = PhaseTimer()
-        self._settings = redact(to_dict(config))  # also registers the secrets, so that error messages mask them
+        self._settings = redact(to_dict(self.config))  # also registers the secrets, so that error messages mask them
         self._status = RegistryStatus()  # at the start of the run
         self._oldest: str | None = None  # see `Ancestry.oldest`
         self._models: dict[str, TrainedModel] = {}
@@ -217,7 +211,7 @@ class RetrainRun:
         about = {} if previous is None else previous.about
         ancestry = Ancestry(
             self._read_manifest(parent_version),
-            self._read_version_json(parent_version, STATISTICS),
+            None if parent_version is None else self.registry.read_version_json(parent_version, STATISTICS),
             None if parent is None else parent.data,
             None if champion == parent_version else self._read_manifest(champion),
             self._status,
@@ -405,10 +399,6 @@ class RetrainRun:
 
     def _read_manifest(self, version: Version | None) -> Manifest | None:
         return None if version is None else self.registry.read_manifest(version)
-
-    def _read_version_json(self, version: Version | None, name: str) -> dict[str, Any] | None:
-        """Read a JSON file from a version's folder, or return None if there is no version."""
-        return None if version is None else self.registry.read_version_json(version, name)
 
 
 def maintain_registry(settings: RegistryConfig, registry: Registry, *, prunes: bool = True) -> None:
