@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import posixpath
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
@@ -125,6 +124,13 @@ def train(
     trackers = create_trackers(config.tracking)
     progress = Progress()
     progress._shows_outcome = False
+
+    def before_first_step(task: FitSpec) -> None:
+        if output.model is not None:
+            check_model_can_be_saved(task, output.model)
+        if on_start is not None:
+            on_start(task)
+
     model = fit_from_config(
         config,
         HintedRows(rows, hints),
@@ -132,7 +138,7 @@ def train(
         weights=config.model.weights,
         checkpoints=None if checkpoints is None else build_checkpoint_config(config, checkpoints),
         callbacks=[*history, *trackers, progress],
-        on_start=partial(_check_model_saveable_and_call_hook, output.model, on_start),
+        on_start=before_first_step,
     )
     outcome = save_and_test_model(config, model, test, trained_on=rows)
     if model.stop_reason != INTERRUPTED:
@@ -229,15 +235,6 @@ def open_dataset(
 def infer_file_format(path: str) -> str:
     """Return the file format implied by the extension of `path`, defaulting to Parquet."""
     return detect_format([path]) or "parquet"
-
-
-def _check_model_saveable_and_call_hook(
-    model_path: str | None, on_start: Callable[[FitSpec], None] | None, task: FitSpec
-) -> None:
-    if model_path is not None:
-        check_model_can_be_saved(task, model_path)
-    if on_start is not None:
-        on_start(task)
 
 
 def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | None = None) -> tuple[Any, Any, Any]:

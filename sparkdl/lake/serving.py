@@ -158,7 +158,7 @@ def score_partition(
     """
     version, model = served.load_production_model()
     about = served.registry.version(version).about
-    config = _restore_lake_config(_read_lake_section(about, lake_sql), lake, lake_options or {})
+    config = _restore_lake_config(about, lake, lake_options or {}, lake_sql)
     is_lake_path = config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out))
     if is_lake_path or str(out).lower() == (config.table or "").lower():
         raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
@@ -218,7 +218,7 @@ def open_labeled_partition(
 
     The rows include the earlier partitions if the model needs histories.
     """
-    config = _restore_lake_config(_read_lake_section(version.about, lake_sql), lake, lake_options)
+    config = _restore_lake_config(version.about, lake, lake_options, lake_sql)
     value = normalize_partition_value(as_of, config.type, "as_of")
     task = get_task(model.data, model.model.loss)
     spec, info = task.describe_input(model.data)
@@ -237,13 +237,6 @@ def open_labeled_partition(
             log.warning("Version %s was trained on partition %s, so these metrics may be too good", version.name, value)
         sound = [each for each in _list_sound_partitions(registry, manifest, value, version.about) if each in labeled]
         yield value, source.read(manifest, task.select_scoring_partitions(sound, value))
-
-
-def _read_lake_section(about: Mapping[str, Any], sql: str | None) -> Mapping[str, Any]:
-    stored = about.get("config", {}).get("lake")
-    if stored is None:
-        raise ConfigError("The version has no lake, because retraining did not publish it. Name the data instead.")
-    return dict(stored if sql is None else {**stored, "sql": sql})
 
 
 def _require_partition(manifest: Manifest, value: str, config: LakeConfig) -> None:
@@ -274,8 +267,15 @@ def _identify_option(option: Any) -> Any:
         return option.agg(F.sum(row_hash(option).cast("decimal(38,0)"))).collect()[0][0]
 
 
-def _restore_lake_config(stored: Mapping[str, Any], path: str | None, overrides: Mapping[str, str]) -> LakeConfig:
+def _restore_lake_config(
+    about: Mapping[str, Any], path: str | None, overrides: Mapping[str, str], sql: str | None
+) -> LakeConfig:
     """Rebuild a model version's `[lake]` configuration. Redacted credentials must come from the environment."""
+    stored = about.get("config", {}).get("lake")
+    if stored is None:
+        raise ConfigError("The version has no lake, because retraining did not publish it. Name the data instead.")
+    if sql is not None:
+        stored = {**stored, "sql": sql}
     if SQL_MASK in (stored.get("sql") or ""):
         raise ConfigError(
             "The model's lake.sql query contained credentials, which the registry does not store. Pass the complete "

@@ -118,7 +118,9 @@ def distill(
                 "the teacher supplies missing labels, which flatters it in validation. Pass labelled rows as valid"
             )
         if is_unlabelled or _list_token_columns(teacher):
-            data = _cache(add_predictions(teacher, open_rows(teacher, data)), cached)
+            data = add_predictions(teacher, open_rows(teacher, data))
+            if is_spark_frame(data):  # kept on disk, so that the teacher scores each row once
+                data = cached.enter_context(cache_rows(data))
         if _list_token_columns(teacher):
             request = _request_n_gram_student(mentor, teacher, data, valid, fit_settings, options)
         else:
@@ -157,13 +159,6 @@ def _check_teacher(teacher: TrainedModel) -> None:
 def _list_token_columns(teacher: TrainedModel) -> list[str]:
     """List the text columns that the teacher's own layers encode, and that a student must read in another way."""
     return [name for name, kind in teacher.data.spec.columns.items() if isinstance(kind, Text) and kind.is_fine_tuned]
-
-
-def _cache(rows: Any, cleanup: ExitStack) -> Any:
-    """Keep a Spark DataFrame on disk, so that the teacher scores each row once."""
-    if is_spark_frame(rows):
-        return cleanup.enter_context(cache_rows(rows))
-    return rows
 
 
 def _request_n_gram_student(
