@@ -204,7 +204,6 @@ class Collector(Callback):
         with self._lock:
             records = self._epochs.to_json()
             step = max(1, len(records) // BRIEF_RECORDS)
-            settings = {} if self._about is None else self._about["settings"]
             return {
                 "number": self.number,
                 "name": self.name,
@@ -212,7 +211,7 @@ class Collector(Callback):
                 "seconds": round_for_display(self._get_elapsed_seconds()),
                 "records": [*records[:-1:step], *records[-1:]],
                 "saved": self._outcome.get("saved"),
-                "about": {"settings": {key: settings[key] for key in keys if key in settings}},
+                "about": {"settings": {key: self.settings[key] for key in keys if key in self.settings}},
             }
 
     @property

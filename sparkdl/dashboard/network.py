@@ -64,12 +64,8 @@ class _LayerGraphBuilder:
         """
         if not isinstance(layer, Container) or depth == self._depth:
             cost = layer.estimate_cost(shape)
-            label = path or config_name_of(type(layer))
-            return (
-                self.add_node(
-                    label, config_name_of(type(layer)), layer.out_shape(shape), sources, cost.parameters, cost.work
-                ),
-            )
+            kind = config_name_of(type(layer))
+            return (self.add_node(path or kind, kind, layer.out_shape(shape), sources, cost.parameters, cost.work),)
         prefix = f"{path}/" if path else ""
         if isinstance(layer, Graph):
             return self._add_graph_layer_nodes(layer, shape, prefix, sources, depth)

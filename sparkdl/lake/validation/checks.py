@@ -109,8 +109,9 @@ def run_data_quality_checks(
     old = ReferenceStatistics() if reference_statistics is None else ReferenceStatistics.from_json(reference_statistics)
     now = profile.build_histograms(old.columns)
     rows = {value: profile.rows.get(value, 0) for value in new_partitions}
-    compared = {name: _compare_histograms(old.columns[name], d) for name, d in now.items() if name in old.columns}
-    drift = {name: c.stability for name, c in compared.items() if c is not None}
+    comparisons = {name: _compare_histograms(old.columns[name], d) for name, d in now.items() if name in old.columns}
+    compared = {name: c for name, c in comparisons.items() if c is not None}
+    drift = {name: c.stability for name, c in compared.items()}
     measurements = [*_measure_row_counts(rows, profile.duplicate_fraction, old.partitions, config)]
     for name, d in now.items():
         measurements += _measure_column_quality(name, profile, d, old.columns.get(name), config)
@@ -118,7 +119,6 @@ def run_data_quality_checks(
     drift_checks = {
         name: _measure_drift(name, comparison, old.drift.get(name, ()), config, name in labels)
         for name, comparison in compared.items()
-        if comparison is not None
     }
     measurements += drift_checks.values()
     stops = [check.text for check in measurements if check.exceeds("stop")]
@@ -130,13 +130,13 @@ def run_data_quality_checks(
     ruined = {}
     if isinstance(label, str) and profile.labels:
         # A run stores its statistics only if it has accepted all partitions in them.
-        usual = old.columns[label] if compared.get(label) and old.columns[label].total_row_count else now[label]
+        usual = old.columns[label] if label in compared and old.columns[label].total_row_count else now[label]
         ruined = find_ruined_labels(rows, profile.labels, usual, old.uniform_labels)
         uniform = [own.low for own in profile.labels.values() if has_implausibly_equal_labels(own, usual)]
         updated = replace(updated, uniform_labels=[*dict.fromkeys([*old.uniform_labels, *uniform])][-RECENT:])
     return DataQualityReport(
         rows, tuple(warnings), tuple(stops), drift, updated.to_json(), now,
-        {name: c for name, c in compared.items() if c is not None}, moved, ruined=ruined, profile=profile,
+        compared, moved, ruined=ruined, profile=profile,
     )  # fmt: skip
 
 

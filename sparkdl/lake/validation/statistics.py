@@ -73,10 +73,8 @@ class DataProfile:
         values = batch.columns
         numbers = values[2:][: len(self.kinds.numbers)]
         categories = values[2 + len(self.kinds.numbers) :]
-        for value, count in zip(
-            *(part.to_pylist() for part in values[PARTITION].value_counts().flatten()), strict=True
-        ):
-            self.rows[str(value)] += count
+        for entry in values[PARTITION].value_counts().to_pylist():
+            self.rows[str(entry["values"])] += entry["counts"]
         x = np.empty((batch.num_rows, len(numbers)))
         for j, (name, column) in enumerate(zip(self.kinds.numbers, numbers, strict=True)):
             x[:, j] = column.to_numpy(zero_copy_only=False)  # nulls become NaN
