@@ -22,6 +22,7 @@ from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import TrialJob, TrialOutcome
 
 GRACE_S = 60.0  # a trial counts as hung after twice its timeout plus this
+NOT_STARTED = "The trial was canceled before it began, because the hyperparameter search was stopped."
 
 
 class TrialExecutor(Protocol):
@@ -112,9 +113,7 @@ class ProcessTrialExecutor:
     def _start_worker(self) -> _TrialProcess:
         with self._lock:
             if self._stopped:
-                raise TrainingError(
-                    "The trial was canceled before it began, because the hyperparameter search was stopped."
-                )
+                raise TrainingError(NOT_STARTED)
             self._workers.append(_TrialProcess(f"sparkdl-trials-{len(self._workers)}"))
             return self._workers[-1]
 

@@ -24,7 +24,7 @@ from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.storage.files import make_temporary_path
 from sparkdl.tuning.shard_cache import ShardCache
-from sparkdl.tuning.slots import GRACE_S
+from sparkdl.tuning.slots import GRACE_S, NOT_STARTED
 from sparkdl.tuning.trial_job import TrialJob, TrialOutcome
 
 PART_BYTES = 64 << 20  # size of one broadcast chunk
@@ -68,9 +68,7 @@ class SparkTrialExecutor(AbstractContextManager["SparkTrialExecutor"]):
         with self._backend.share((job, shards.handles[0]._replace(stats=""))) as shared, jobs:
             with self._lock:
                 if self._stopped:
-                    raise TrainingError(
-                        "The trial was canceled before it began, because the hyperparameter search was stopped."
-                    )
+                    raise TrainingError(NOT_STARTED)
                 self._running.add(jobs)
             timer.start()
             try:
