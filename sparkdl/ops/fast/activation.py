@@ -52,7 +52,7 @@ def hard_swish(x: Array) -> Any:
 
 def hard_swish_grad(x: Array, dy: Array) -> Any:
     """Compute the input gradient of hard swish."""
-    if not x.dtype == dy.dtype == np.float32 or x.shape != dy.shape:
+    if not x.dtype == dy.dtype == np.float32:
         return NotImplemented
     return _run_elementwise(_compute_hard_swish_grad, x, dy)
 
@@ -129,7 +129,7 @@ def silu_grad(x: Array, s: Array, dy: Array) -> Any:
 
 def gate_by_silu(x: Array, values: Array) -> Any:
     """Compute y = silu(x) values."""
-    if not x.dtype == values.dtype == np.float32 or x.shape != values.shape:
+    if not x.dtype == values.dtype == np.float32:
         return NotImplemented
     return _run_elementwise(_compute_silu_gate, x, values)
 
@@ -144,8 +144,10 @@ def gate_by_silu_grad(x: Array, values: Array, dy: Array) -> Any:
     return dx, dvalues
 
 
-def _run_elementwise(compute: Callable[..., None], x: Array, *others: Any) -> Array:
+def _run_elementwise(compute: Callable[..., None], x: Array, *others: Any) -> Any:
     """Call a kernel with x and `others`, arrays flattened, and a new output like x. Return that output."""
+    if any(isinstance(each, np.ndarray) and each.shape != x.shape for each in others):
+        return NotImplemented
     y = allocate_aligned(x.shape, x.dtype)
     operands = [each.ravel() if isinstance(each, np.ndarray) else each for each in others]
     compute(x.ravel(), *operands, y.reshape(-1))

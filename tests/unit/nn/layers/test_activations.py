@@ -113,3 +113,20 @@ def test_softmax_rejects_scalar_samples(layer: Softmax | LogSoftmax) -> None:
 def test_layers_apply_their_function(layer: ReLU, expected: list[float]) -> None:
     y, _ = layer.forward({}, np.array([[-1.0, 2.0]]), Ctx())
     np.testing.assert_allclose(y, [expected], rtol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "compute_gradient",
+    [
+        act.tanh_grad,
+        act.sigmoid_grad,
+        lambda y, dy: act.leaky_relu_grad(y, dy, 0.1),
+        lambda y, dy: act.elu_grad(y, dy, 1.0),
+        lambda y, dy: act.silu_grad(y, y, dy),
+    ],
+    ids=["tanh", "sigmoid", "leaky_relu", "elu", "silu"],
+)
+def test_an_output_gradient_is_broadcast(compute_gradient):
+    y = np.linspace(-0.9, 0.9, 6, dtype=np.float32).reshape(2, 3)
+    dy = np.float32([[1, 2, 3], [7, 8, 9]])[:1]
+    np.testing.assert_allclose(compute_gradient(y, dy), compute_gradient(y, dy.repeat(2, axis=0)), rtol=1e-5)
