@@ -17,6 +17,7 @@ from sparkdl import credentials
 from sparkdl.__main__ import main
 from sparkdl.cli._packing.requirements import choose_spark_version
 from sparkdl.cli._submit.driver import decode_argument
+from sparkdl.cli.commands import submit
 from sparkdl.cli.commands.submit import build_command, parse_args
 from sparkdl.cli.spark_install import check_spark_submit, read_spark_defaults
 from sparkdl.errors import ConfigError
@@ -131,6 +132,11 @@ def test_cluster_mode_arguments_hold_nothing_that_yarn_or_kubernetes_rewrites() 
     assert re.fullmatch(r"[-\w/=%]+", "".join(sent), re.ASCII)
     assert list(map(decode_argument, sent)) == arguments
     assert build(f"--no-package {shlex.join(arguments)}")[-len(arguments) :] == arguments
+
+
+def test_every_command_that_takes_a_master_can_be_submitted() -> None:
+    commands = Path(submit.__file__).parent.glob("*.py")
+    assert {path.stem for path in commands if "add_master_option(" in path.read_text()} <= set(submit.SPARK_COMMANDS)
 
 
 def test_dry_run_masks_credentials_in_encoded_arguments(capsys: pytest.CaptureFixture[str]) -> None:
