@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
@@ -42,15 +43,8 @@ class CommError(SparkdlError):
         super().__init__(f"{where}: {reason}" + (f", after {elapsed_s:.1f} s" if operation else ""))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle_error, (
-            type(self),
-            self.reason,
-            self.rank,
-            self.peer,
-            self.operation,
-            self.elapsed_s,
-            self.culprit,
-        )
+        keywords = {name: getattr(self, name) for name in ("rank", "peer", "operation", "elapsed_s", "culprit")}
+        return partial(type(self), **keywords), (self.reason,)
 
 
 class PeerLost(CommError):
@@ -71,15 +65,3 @@ class MessageMismatch(CommError):
 
 class RendezvousError(CommError):
     """The ranks could not find, reach or authenticate one another."""
-
-
-def _unpickle_error(
-    error_type: type[CommError],
-    reason: str,
-    rank: int,
-    peer: int | None,
-    operation: str,
-    elapsed_s: float,
-    culprit: int | None,
-) -> CommError:
-    return error_type(reason, rank=rank, peer=peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit)
