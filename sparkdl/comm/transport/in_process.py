@@ -114,12 +114,9 @@ class InProcessTransport(Transport):
                 return ready
             arrived.wait(remaining_s)
 
-    def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> None:
-        return None  # threads can read each other's memory anyway
-
     def abort(self, reason: str) -> None:
         if self._broken is None:
-            self._group.abort_all_ranks(errors.CommError(reason, rank=self.rank, culprit=self.rank))
+            self.interrupt(reason)
             self.close()
 
     def interrupt(self, reason: str) -> None:
@@ -160,11 +157,7 @@ class InProcessTransport(Transport):
             raise copy.copy(self._broken)
         check_buffer(self.rank, self.size, peer, buf, write=operation_name != "isend")
         if self._group.failure is not None:
-            raise self._mark_failed_and_notify_peers(
-                self._build_abort_error(
-                    self._group.failure, peer, describe_operation(operation_name, peer, tag, buf), 0.0
-                )
-            )
+            raise self._relay_failure(self._group.failure, peer, describe_operation(operation_name, peer, tag, buf))
 
     def _wait_for_queue_item(
         self, source: queue.SimpleQueue[T | None], operation_name: str, peer: int, tag: int, buf: Array
@@ -184,20 +177,20 @@ class InProcessTransport(Transport):
             kind, reason = errors.OperationTimeout, f"timed out without progress, although rank {peer} is alive"
         operation, elapsed_s = describe_operation(operation_name, peer, tag, buf), time.monotonic() - start
         if self._group.failure is not None:
-            raise self._mark_failed_and_notify_peers(
-                self._build_abort_error(self._group.failure, peer, operation, elapsed_s)
-            )
+            raise self._relay_failure(self._group.failure, peer, operation, elapsed_s)
         raise self._mark_failed_and_notify_peers(
             kind(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s)
         )
 
-    def _build_abort_error(
-        self, first_failure: errors.CommError, peer: int, operation: str, elapsed_s: float
-    ) -> errors.PeerAborted:
-        reason, culprit = f"rank {first_failure.culprit} failed: {first_failure.reason}", first_failure.culprit
-        return errors.PeerAborted(
-            reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit
+    def _relay_failure(
+        self, first: errors.CommError, peer: int, operation: str, elapsed_s: float = 0.0
+    ) -> errors.CommError:
+        """Mark the transport as failed because of the group's `first` failure, and return the error to raise."""
+        reason = f"rank {first.culprit} failed: {first.reason}"
+        error = errors.PeerAborted(
+            reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s, culprit=first.culprit
         )
+        return self._mark_failed_and_notify_peers(error)
 
     def _mark_failed_and_notify_peers(self, error: errors.CommError) -> errors.CommError:
         """Mark the transport as failed, notify the other ranks and return `error`."""
