@@ -86,7 +86,10 @@ def accept_shared_memory(wake_event: WakeEvent) -> Sharing:
     process, descriptor, peer_event, size, token = _OFFER.unpack((yield b"", _OFFER.size))
     channel = None
     with suppress(OSError, ValueError):
-        channel = _open_shared_memory_channel(process, descriptor, size, token, peer_event)
+        memory = _map_peer_file(_build_proc_fd_path(process, descriptor), token, size)
+        if memory is not None:
+            wake_end = _open_peer_file(_build_proc_fd_path(process, peer_event), os.O_WRONLY)
+            channel = SharedMemoryChannel(memory, 1, wake_end)
     with _close_channel_on_error(channel):
         confirmed = yield _ANSWER.pack(channel is not None, os.getpid(), wake_event.write_end), 1
     if channel is not None and not confirmed[0]:
@@ -180,17 +183,6 @@ def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | 
         return -1, None
     memory[_TOKEN_AT:CONTROL_BYTES] = token
     return descriptor, memory
-
-
-def _open_shared_memory_channel(
-    peer_pid: int, memory_fd: int, size: int, token: bytes, wake_fd: int
-) -> SharedMemoryChannel | None:
-    memory = _map_peer_file(_build_proc_fd_path(peer_pid, memory_fd), token, size)
-    return (
-        None
-        if memory is None
-        else SharedMemoryChannel(memory, 1, _open_peer_file(_build_proc_fd_path(peer_pid, wake_fd), os.O_WRONLY))
-    )
 
 
 def _map_peer_file(path: str, token: bytes, size: int) -> mmap.mmap | None:
