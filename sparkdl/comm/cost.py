@@ -8,7 +8,7 @@ and Gropp 2005). A rank can send and receive at the same time. In the formulas, 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import sqrt
 from typing import NamedTuple
 
@@ -170,9 +170,20 @@ def simulate_schedule_seconds(
 
     `link(a, b)` returns the latency and bandwidth between ranks a and b.
     """
-    return _CollectiveDurationSimulator(
-        [list_schedule_steps(schedule, rank, size, count, segment) for rank in range(size)], itemsize, link
-    ).run()
+    ranks = [_SimulatedRank(list_schedule_steps(schedule, rank, size, count, segment)) for rank in range(size)]
+    ready = deque(range(size))
+    while ready:
+        rank = ready.popleft()
+        peer = _deliver_next_message(ranks, rank, itemsize, link)
+        if peer is None:
+            continue
+        for moved in (rank, peer):
+            ranks[moved].advance()
+            # These ranks may now be able to receive.
+            ready.append(moved)
+            ready.extend(send.peer for send in ranks[moved].current_step.sends)
+    assert all(r.step == len(r.steps) for r in ranks), "the schedule blocks; see the checker"
+    return max(r.in_free for r in ranks)
 
 
 class _SimulatedRank:
@@ -187,54 +198,30 @@ class _SimulatedRank:
     def current_step(self) -> ScheduleStep:
         return self.steps[self.step] if self.step < len(self.steps) else ScheduleStep()
 
-    def advance(self) -> bool:
-        """Move to the collective's next step if all current messages are delivered. Return whether the rank moved."""
-        if (self.sent, self.received) != (len(self.current_step.sends), len(self.current_step.recvs)) or not any(
-            self.current_step
-        ):
-            return False
-        self.step, self.sent, self.received = self.step + 1, 0, 0
-        self.out_free = self.in_free = max(self.out_free, self.in_free)
-        return True
+    def advance(self) -> None:
+        """Move to the collective's next step if all current messages are delivered."""
+        sends, recvs = self.current_step
+        if (sends or recvs) and (self.sent, self.received) == (len(sends), len(recvs)):
+            self.step += 1
+            self.sent = self.received = 0
+            self.out_free = self.in_free = max(self.out_free, self.in_free)
 
 
-class _CollectiveDurationSimulator:
-    """Simulates the messages of a collective operation to predict its duration."""
-
-    def __init__(
-        self, plans: list[tuple[ScheduleStep, ...]], itemsize: int, link: Callable[[int, int], LinkCost]
-    ) -> None:
-        self.ranks = [_SimulatedRank(steps) for steps in plans]
-        self.itemsize, self.link = itemsize, link
-
-    def run(self) -> float:
-        ready = deque(range(len(self.ranks)))
-        while ready:
-            rank = ready.popleft()
-            peer = self._deliver_next_message(rank)
-            if peer is None:
-                continue
-            for moved in (rank, peer):
-                self.ranks[moved].advance()
-                # These ranks may now be able to receive.
-                ready.append(moved)
-                ready.extend(send.peer for send in self.ranks[moved].current_step.sends)
-        assert all(r.step == len(r.steps) for r in self.ranks), "the schedule blocks; see the checker"
-        return max(r.in_free for r in self.ranks)
-
-    def _deliver_next_message(self, rank: int) -> int | None:
-        """Deliver the next message to `rank` and return its sender, or None if no message is ready."""
-        own = self.ranks[rank]
-        if own.received == len(own.current_step.recvs):
-            return None
-        recv = own.current_step.recvs[own.received]
-        peer = self.ranks[recv.peer]
-        if peer.sent == len(peer.current_step.sends) or peer.current_step.sends[peer.sent].peer != rank:
-            return None
-        link, nbytes = self.link(recv.peer, rank), (recv.stop - recv.start) * self.itemsize
-        end = max(own.in_free, peer.out_free) + link.alpha + nbytes * link.beta
-        peer.out_free = end
-        own.in_free = end + (0 if recv.how == "copy" else nbytes * link.gamma)
-        peer.sent += 1
-        own.received += 1
-        return recv.peer
+def _deliver_next_message(
+    ranks: Sequence[_SimulatedRank], rank: int, itemsize: int, link: Callable[[int, int], LinkCost]
+) -> int | None:
+    """Deliver the next message to `rank` and return its sender, or None if no message is ready."""
+    own = ranks[rank]
+    if own.received == len(own.current_step.recvs):
+        return None
+    recv = own.current_step.recvs[own.received]
+    peer = ranks[recv.peer]
+    if peer.sent == len(peer.current_step.sends) or peer.current_step.sends[peer.sent].peer != rank:
+        return None
+    alpha, beta, gamma = link(recv.peer, rank)
+    nbytes = (recv.stop - recv.start) * itemsize
+    peer.out_free = max(own.in_free, peer.out_free) + alpha + nbytes * beta
+    own.in_free = peer.out_free + (0 if recv.how == "copy" else nbytes * gamma)
+    peer.sent += 1
+    own.received += 1
+    return recv.peer
