@@ -29,8 +29,22 @@ INDEX = np.uint32
 SAMPLE = 4096  # minimum sample size from which DGC estimates its threshold
 
 
+class _IndexValueCompressor(Compressor):
+    """Base class of compressors whose message holds the values of a `ratio` of the elements, then their indices."""
+
+    route: ClassVar[Route] = "gather"
+    ratio: float
+
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+        return _count_elements_to_send(self.ratio, size) * (itemsize + INDEX().itemsize)
+
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
+        values, indices = split_leading_values(message, message.size // (out.itemsize + INDEX().itemsize), out.dtype)
+        out[indices.view(INDEX)] += values * out.dtype.type(scale)
+
+
 @dataclass(frozen=True)
-class TopK(OptionalFeedbackCompressor):
+class TopK(OptionalFeedbackCompressor, _IndexValueCompressor):
     """Send the values and indices of the gradient elements with the largest magnitude.
 
     Args:
@@ -38,22 +52,15 @@ class TopK(OptionalFeedbackCompressor):
         feedback: Use error feedback, which adds the compression error to the next gradient.
     """
 
-    route: ClassVar[Route] = "gather"
     ratio: float = field(default=0.01, metadata=RATIO)
     feedback: bool = field(default=True, kw_only=True)
-
-    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return _count_index_value_bytes(_count_elements_to_send(self.ratio, size), itemsize)
 
     def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         return _pack_index_value_pairs(v, _top_k_indices(np.abs(v), _count_elements_to_send(self.ratio, v.size)))
 
-    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
-        _add_index_value_pairs(out, message, scale)
-
 
 @dataclass(frozen=True)
-class DGC(Compressor):
+class DGC(_IndexValueCompressor):
     """Deep gradient compression: top-k with momentum correction (Lin et al. 2018, arXiv:1712.01887).
 
     The top-k threshold is estimated from a sample. Use an optimizer without momentum.
@@ -64,7 +71,6 @@ class DGC(Compressor):
         warm_up: Number of messages over which the fraction decays geometrically from 0.25 to `ratio`.
     """
 
-    route: ClassVar[Route] = "gather"
     ratio: float = field(default=0.001, metadata=RATIO)
     momentum: float = field(default=0.9, metadata=FRACTION)
     warm_up: int = field(default=0, metadata=NATURAL)
@@ -75,9 +81,6 @@ class DGC(Compressor):
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {"messages": np.zeros(1, np.int64)}
-
-    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return _count_index_value_bytes(_count_elements_to_send(self.ratio, size), itemsize)
 
     def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         k = _count_elements_to_send(self.compute_send_fraction(int(state["messages"][0])), v.size)
@@ -93,9 +96,6 @@ class DGC(Compressor):
         if indices.size > k:
             indices = indices[_top_k_indices(magnitude[indices], k)]
         return _pack_index_value_pairs(v, indices)
-
-    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
-        _add_index_value_pairs(out, message, scale)
 
     def compute_send_fraction(self, messages: int) -> float:
         """Return the fraction of gradient elements to send, which decays to `ratio` during warm-up.
@@ -200,15 +200,6 @@ def _top_k_indices(magnitude: Array, k: int) -> Array:
     return np.sort(np.argpartition(magnitude, -k)[-k:])
 
 
-def _count_index_value_bytes(count: int, itemsize: int) -> int:
-    return count * (itemsize + INDEX().itemsize)
-
-
 def _pack_index_value_pairs(v: Array, indices: Array) -> Array:
     assert v.size < 1 << 32, v.size
     return concat_bytes(v[indices], indices.astype(INDEX))
-
-
-def _add_index_value_pairs(out: Array, message: Array, scale: float) -> None:
-    values, indices = split_leading_values(message, message.size // (out.itemsize + INDEX().itemsize), out.dtype)
-    out[indices.view(INDEX)] += values * out.dtype.type(scale)
