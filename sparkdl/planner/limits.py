@@ -9,6 +9,10 @@ from sparkdl.planner.scaling import ScalingEstimate
 
 SLOWDOWN = 2.0  # an overhead is a bottleneck once it slows a step by this factor
 BATCH = "a larger training.batch_size"
+EXCHANGES = {  # by strategy: the name of its communication bottleneck, and the remedy
+    "allreduce": ("exchange between workers", f"{BATCH}, a compressor, or model_averaging"),
+    "tree_aggregate": ("driver, by tree_aggregate", f"{BATCH}, or allreduce"),
+}
 
 
 class Bottleneck(NamedTuple):
@@ -34,24 +38,10 @@ def find_bottlenecks(
     less efficient.
     """
     bottlenecks = []
-    if "allreduce" in estimates_by_strategy:
-        remedy = f"{BATCH}, a compressor, or model_averaging"
-        bottlenecks.append(
-            Bottleneck(
-                "exchange between workers",
-                _find_bottleneck_worker_count(estimates_by_strategy["allreduce"], _communication_slowdown),
-                remedy,
-            )
-        )
-    if "tree_aggregate" in estimates_by_strategy:
-        remedy = f"{BATCH}, or allreduce"
-        bottlenecks.append(
-            Bottleneck(
-                "driver, by tree_aggregate",
-                _find_bottleneck_worker_count(estimates_by_strategy["tree_aggregate"], _communication_slowdown),
-                remedy,
-            )
-        )
+    for strategy, (name, remedy) in EXCHANGES.items():
+        if strategy in estimates_by_strategy:
+            onset = _find_bottleneck_worker_count(estimates_by_strategy[strategy], _communication_slowdown)
+            bottlenecks.append(Bottleneck(name, onset, remedy))
     each = next(iter(estimates_by_strategy.values()))  # compute time is the same for all strategies
     if fixed_global_batch and each[0].workers == 1:
         alone_s = each[0].local_step_s
