@@ -179,16 +179,14 @@ class AllreduceSimulator:
         return self._step.sent_bytes if self.cluster.workers > 1 else 0.0
 
     def _build_allreduce_simulator(self, nbytes: float) -> CollectiveSimulator:
-        cluster, size, hosts = (
-            self.cluster,
-            self.cluster.workers,
-            RankPlacement.from_host_names(self.cluster.host_index_by_rank),
-        )
+        cluster = self.cluster
+        size = cluster.workers
+        hosts = RankPlacement.from_host_names(cluster.host_index_by_rank)
         if self.algorithm == "shared":
             return SharedMemoryAllreduceSimulator(cluster, nbytes)
         schedules = ALLREDUCE | {
             "hierarchical": HierarchicalSchedule(hosts),
-            "hierarchical_sliced": _build_hierarchical_schedule(hosts),
+            "hierarchical_sliced": HierarchicalSchedule(hosts, hosts.max_leaders_per_host),
         }
         if self.algorithm not in schedules:
             hint = format_suggestion(self.algorithm, (*schedules, "shared", *AUTOMATIC_NAMES))
@@ -205,7 +203,3 @@ class AllreduceSimulator:
         return CollectiveScheduleSimulator(
             schedule, cluster, count, segment, ITEM_BYTES, formula, schedule in lockstep.ROTATIONAL
         )
-
-
-def _build_hierarchical_schedule(hosts: RankPlacement) -> CollectiveSchedule:
-    return HierarchicalSchedule(hosts, hosts.max_leaders_per_host)

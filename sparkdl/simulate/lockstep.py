@@ -7,7 +7,7 @@ takes a fraction of a second in total.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -53,30 +53,25 @@ def vectorize_symmetric_schedule(
     Every rank r must act like rank 0 with its peers shifted by r, as in a ring. The element count must be a multiple of
     the number of ranks.
     """
-    ranks = np.arange(cluster.workers)
-
-    @cache
-    def build_communication_round(
-        destination: int, source: int, nbytes: float, reduced: bool
-    ) -> VectorizedScheduleStep:
-        peers, sources = (ranks + destination) % cluster.workers, (ranks + source) % cluster.workers
-        return _build_communication_round(
-            peers, sources, np.full(ranks.size, nbytes), np.full(ranks.size, reduced), cluster
-        )
-
+    build_round = cache(partial(_build_shifted_round, cluster))
     rounds = []
     for (send,), (recv,) in list_schedule_steps(schedule, 0, cluster.workers, count, segment):
-        rounds.append(
-            build_communication_round(send.peer, recv.peer, (send.stop - send.start) * itemsize, recv.how != "copy")
-        )
+        rounds.append(build_round(send.peer, recv.peer, (send.stop - send.start) * itemsize, recv.how != "copy"))
     return rounds
 
 
 def build_ring_shift_round(shift: int, nbytes: float, cluster: Cluster) -> VectorizedScheduleStep:
     """Build a simulated round in which each rank r sends `nbytes` to rank r + shift, which adds them to its own."""
-    ranks = np.arange(cluster.workers)
-    to, source = (ranks + shift) % cluster.workers, (ranks - shift) % cluster.workers
-    return _build_communication_round(to, source, np.full(ranks.size, nbytes), np.full(ranks.size, True), cluster)
+    return _build_shifted_round(cluster, shift, -shift, nbytes, reduced=True)
+
+
+def _build_shifted_round(
+    cluster: Cluster, to: int, source: int, nbytes: float, reduced: bool
+) -> VectorizedScheduleStep:
+    """Build a round in which each rank r sends `nbytes` to rank r + to, and receives them from rank r + source."""
+    size = cluster.workers
+    peers, sources = ((np.arange(size) + shift) % size for shift in (to, source))
+    return _build_communication_round(peers, sources, np.full(size, nbytes), np.full(size, reduced), cluster)
 
 
 def vectorize_schedule(
