@@ -187,23 +187,19 @@ def _open_source(
     value_counts: Mapping[str, pa.Table] | None = None,
 ) -> Source:
     """Open training data without reading its rows. The arguments are those of `materialize_shards`."""
+    fitted = {"labels": labels, "preprocess": preprocess, "value_counts": value_counts}
     if is_spark_frame(data):
-        return _SparkSource(data, valid, spec, info, labels, preprocess, value_counts)
-    return _LocalSource(data, valid, spec, info, labels, preprocess, value_counts)
+        return _SparkSource(data, valid, spec, info, fitted)
+    if info is None and preprocess is not None:  # the column types of the model still apply
+        info = DataInfo(spec, (), (), (), (), preprocess, labels)
+    return _LocalSource(data, valid, spec, info, fitted)
 
 
 class _SparkSource:
     """Training and validation rows in Spark DataFrames. Methods import lazily, since local fits need no PySpark."""
 
     def __init__(
-        self,
-        data: DataFrame,
-        valid: Any,
-        spec: DataSpec,
-        info: DataInfo | None,
-        labels: LabelMap | None,
-        preprocess: Preparation | None,
-        value_counts: Mapping[str, pa.Table] | None,
+        self, data: DataFrame, valid: Any, spec: DataSpec, info: DataInfo | None, fitted: dict[str, Any]
     ) -> None:
         _require_batch(data)
         _require_batch(valid)
@@ -212,7 +208,7 @@ class _SparkSource:
         self.rows = data
         self._info = info
         self._valid = valid
-        self._fitted: dict[str, Any] = {"labels": labels, "preprocess": preprocess, "value_counts": value_counts}
+        self._fitted = fitted
         self._sample: dict[str, pa.Array] = {}
 
     @property
@@ -316,24 +312,13 @@ class _SparkSource:
 class _LocalSource:
     """Training and validation rows in files or in memory. The methods are those of `_SparkSource`."""
 
-    def __init__(
-        self,
-        data: Any,
-        valid: Any,
-        spec: DataSpec,
-        info: DataInfo | None,
-        labels: LabelMap | None,
-        preprocess: Preparation | None,
-        value_counts: Mapping[str, pa.Table] | None,
-    ) -> None:
-        if info is None and preprocess is not None:  # the column types of the model still apply
-            info = DataInfo(spec, (), (), (), (), preprocess, labels)
+    def __init__(self, data: Any, valid: Any, spec: DataSpec, info: DataInfo | None, fitted: dict[str, Any]) -> None:
         self.rows = _open_local_data(data, spec, info)
         if info is not None:
             check_ml_attributes(self.rows, info, spec.required_columns)
         self._valid = valid
         self._info = info
-        self._fitted: dict[str, Any] = {"labels": labels, "preprocess": preprocess, "value_counts": value_counts}
+        self._fitted = fitted
 
     @property
     def column_names(self) -> list[str]:
