@@ -107,33 +107,22 @@ class Profile:
         """Yield the timing report's rows for the code sections nested in `parent`, depth first and slowest first."""
         inside = [p for p in spans if p[:-1] == parent]
         for path in sorted(inside, key=lambda p: -self.seconds[p]):
-            seconds = self.seconds[path]
-            calls = self.calls[path]
-            yield "  " * len(parent) + path[-1], f"{seconds:.3f}", _format_percent(seconds, total), f"{calls:,}"
+            yield "  " * len(parent) + path[-1], *_format_share(self.seconds[path], total), f"{self.calls[path]:,}"
             yield from self._build_nested_timing_rows(path, spans, total)
 
     def _build_layer_timing_rows(self) -> list[Sequence[str]]:
         times = self.get_seconds_by_layer()
         total = sum(sum(row.values()) for row in times.values())
-        return [
-            (
-                layer,
-                *(
-                    cell
-                    for direction in ("forward", "backward")
-                    for cell in _format_seconds_and_percent(row.get(direction, 0.0), total)
-                ),
-            )
-            for layer, row in times.items()
-        ]
+        rows: list[Sequence[str]] = []
+        for layer, row in times.items():
+            forward, backward = (_format_share(row.get(name, 0.0), total) for name in ("forward", "backward"))
+            rows.append((layer, *forward, *backward))
+        return rows
 
 
-def _format_seconds_and_percent(seconds: float, total: float) -> tuple[str, str]:
-    return f"{seconds:.3f}", _format_percent(seconds, total)
-
-
-def _format_percent(seconds: float, total: float) -> str:
-    return f"{100 * seconds / total:.1f} %" if total else ""
+def _format_share(seconds: float, total: float) -> tuple[str, str]:
+    """Return two cells of a table: the seconds, and their percentage of `total`."""
+    return f"{seconds:.3f}", f"{100 * seconds / total:.1f} %" if total else ""
 
 
 def _format_table_with_header(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
