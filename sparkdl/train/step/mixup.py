@@ -42,16 +42,10 @@ def draw_mixup_coefficients(alpha: float, seed: int, epoch: int, rows: Array) ->
 
     `rows` (N,) holds the rows' indices in the whole dataset, which seed the draws.
     """
-    drawn = [
-        _draw_mixing_weight_and_shuffle_key(alpha, np.random.default_rng((seed, MIXUP, epoch, row)))
-        for row in rows.tolist()
-    ]
+    generators = (np.random.default_rng((seed, MIXUP, epoch, row)) for row in rows.tolist())
+    drawn = [(rng.beta(alpha, alpha), rng.random()) for rng in generators]
     share, sort_key = np.array(drawn, np.float64).reshape(len(rows), 2).T
     order = np.argsort(sort_key, kind="stable")
     partner = np.empty(len(rows), np.intp)
     partner[order] = np.roll(order, 1)
     return MixupCoefficients(share, partner)
-
-
-def _draw_mixing_weight_and_shuffle_key(alpha: float, rng: np.random.Generator) -> tuple[float, float]:
-    return rng.beta(alpha, alpha), rng.random()
