@@ -175,8 +175,7 @@ class Supervisor:
         if not stopping and now - self._since.started <= limit_s:
             return []
         if not stopping and started >= self._size:
-            for rank in sorted({*range(self._size)} - {*self._evidence.hosts}):
-                self._mark_rank_lost(rank, f"it has not connected within {limit_s:g} s of its start")
+            self._give_up_unconnected_ranks(limit_s, "its start")
             return []
         reason = f"Only {started} of {self._size} workers got a task slot within {limit_s:g} s"
         reason = "The fit was stopped before all workers had started" if stopping else reason
@@ -184,23 +183,22 @@ class Supervisor:
         return [AbortRanks(None, reason), CancelJob(reason)]
 
     def _mark_unconnected_ranks_lost(self, now: float) -> None:
-        hosts = self._evidence.hosts
         if self._first_failure is not None or self.is_waiting_for_start:
             return
-        if not hosts:
+        if not self._evidence.hosts:
             if self._since.started is None:
                 self._since.started = now
             if now - self._since.started > 2 * self._connect_timeout_s:
-                for rank in range(self._size):
-                    self._mark_rank_lost(
-                        rank, f"it has not connected within {2 * self._connect_timeout_s:g} s of its start"
-                    )
+                self._give_up_unconnected_ranks(2 * self._connect_timeout_s, "its start")
             return
         if self._since.connected is None:
             self._since.connected = now
         if now - self._since.connected > self._connect_timeout_s:
-            for rank in sorted({*range(self._size)} - {*hosts}):
-                self._mark_rank_lost(rank, f"it has not connected within {self._connect_timeout_s:g} s of the first")
+            self._give_up_unconnected_ranks(self._connect_timeout_s, "the first")
+
+    def _give_up_unconnected_ranks(self, limit_s: float, since: str) -> None:
+        for rank in sorted({*range(self._size)} - {*self._evidence.hosts}):
+            self._mark_rank_lost(rank, f"it has not connected within {limit_s:g} s of {since}")
 
     def _build_ack_or_stop_messages(self, stop_reason: str | None) -> list[Action]:
         """Build the messages for rank 0: an acknowledgement of its state snapshot, or else a new stop request."""
