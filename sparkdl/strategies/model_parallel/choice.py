@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import operator
 import socket
 import sys
+from collections import Counter
 
 import numpy as np
 
@@ -13,8 +15,6 @@ from sparkdl.resources import BASE_BYTES, available_memory
 from sparkdl.simulate import Cluster, ComputeTimeModel, SimulatedStrategy, simulate
 from sparkdl.simulate.cluster import OPERATIONS_PER_S
 from sparkdl.strategies.model_parallel.division import MICROBATCH, READ, TRAINED, Partitioning
-
-_Hosts = dict[str, tuple[int, int]]  # host name -> (free bytes, worker count)
 
 
 def estimate_step_seconds(partitioning: Partitioning, strategy: SimulatedStrategy) -> float:
@@ -34,19 +34,15 @@ def estimate_step_seconds(partitioning: Partitioning, strategy: SimulatedStrateg
 
 def measure_available_memory(backend: Backend, shards: Shards) -> int:
     """Measure how many bytes each worker can use for its model partition."""
-    hosts = backend.tree_aggregate(shards, _probe_host_memory, _merge_host_memory_reports, depth=1)
-    each = min(free // count for free, count in hosts.values())
+    reports = backend.tree_aggregate(shards, _probe_host_memory, operator.add, depth=1)
+    workers = Counter(host for host, _ in reports)
+    each = min(free // workers[host] for host, free in reports)
     return max(each - BASE_BYTES, each // 2)  # several workers may share a process
 
 
-def _probe_host_memory(shard: ShardHandle) -> _Hosts:
+def _probe_host_memory(shard: ShardHandle) -> list[tuple[str, int]]:
     try:
         free = available_memory()
     except OSError:  # the platform does not report free memory
         free = sys.maxsize
-    return {socket.gethostname(): (free, 1)}
-
-
-def _merge_host_memory_reports(a: _Hosts, b: _Hosts) -> _Hosts:
-    both = a.keys() & b.keys()
-    return a | b | {host: (min(a[host][0], b[host][0]), a[host][1] + b[host][1]) for host in both}
+    return [(socket.gethostname(), free)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import accumulate
 from typing import Literal, NamedTuple
 
 
@@ -49,11 +50,8 @@ PIPELINE_SCHEDULES: Mapping[str, Callable[[int, int, int, int], list[PipelinePas
 
 def count_peak_in_flight(order: list[PipelinePass]) -> int:
     """Return the peak number of forward passes that await their backward pass."""
-    held = most = 0
-    for work in order:
-        held += 1 if work.kind == "forward" else -1
-        most = max(most, held)
-    return most
+    changes = (1 if work.kind == "forward" else -1 for work in order)
+    return max(accumulate(changes, initial=0))
 
 
 def bubble_fraction(stages: int, microbatches: int, chunks: int = 1) -> float:
