@@ -6,7 +6,6 @@ import logging
 import threading
 import time
 import uuid
-from collections.abc import Iterable
 from contextlib import suppress
 from weakref import WeakSet
 
@@ -72,9 +71,6 @@ class CallbackDeadlockWatcher:
         return {stage.stageId for stage in active if stage is not None and stage.numActiveTasks} <= workers
 
     def _has_active_callback_jobs(self) -> bool:
-        return bool(self._get_active_stages(self._context._jsc.sc().statusTracker().getJobIdsForTag(self._tag)))
-
-    def _get_active_stages(self, jobs: Iterable[int]) -> set[int]:
-        """Return the stage ids of the given jobs that are still running."""
-        infos = [self._context.statusTracker().getJobInfo(job) for job in jobs]
-        return {stage for job in infos if job is not None and job.status == "RUNNING" for stage in job.stageIds}
+        jobs = self._context._jsc.sc().statusTracker().getJobIdsForTag(self._tag)
+        infos = map(self._context.statusTracker().getJobInfo, jobs)
+        return any(job is not None and job.status == "RUNNING" and len(job.stageIds) for job in infos)
