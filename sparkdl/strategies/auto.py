@@ -33,7 +33,7 @@ class Auto(Strategy):
             log.log(logging.INFO if threads else logging.WARNING, "training by tree aggregation: %s", obstacle)
             return TreeAggregate(), workers
         strategy, workers = AllReduce(on_insufficient_slots="tree_aggregate").plan(workers, slots)
-        log.info("training by allreduce: %s can run at once", _format_workers(workers))
+        log.info("training by allreduce: %s can run at once", format_workers(workers))
         return strategy, workers
 
     def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
@@ -58,11 +58,12 @@ def _find_reason_against_allreduce(workers: int, slots: TaskSlots) -> str | None
         )
     if slots.capacity is not None and slots.capacity < (workers or 1):
         return (
-            f"{_format_workers(workers or 1)} cannot run at once: this cluster has {slots.capacity} task slots. For "
+            f"{format_workers(workers or 1)} cannot run at once: this cluster has {slots.capacity} task slots. For "
             "allreduce, which is faster, lower training.workers, or add executors or cores"
         )
     return None
 
 
-def _format_workers(workers: int) -> str:
+def format_workers(workers: int) -> str:
+    """Return "1 worker" or, for example, "2 workers"."""
     return f"{workers} worker" + "s" * (workers != 1)

@@ -16,12 +16,13 @@ from sparkdl.api.training.recipes.selection import choose_recipe
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.sample import read_first_rows
-from sparkdl.api.training.workers import Cluster, choose_workers, format_workers, warn_of_waste
+from sparkdl.api.training.workers import Cluster, choose_workers, warn_of_waste
 from sparkdl.api.training.workload import Workload, measure_workload
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, Placement
 from sparkdl.nn import OperatorGraph
 from sparkdl.strategies import Strategy
+from sparkdl.strategies.auto import format_workers
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Callback, FitSpec, Training

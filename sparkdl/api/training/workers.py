@@ -15,6 +15,7 @@ from sparkdl.data.rules import get_rules
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, Strategy, build_shard_placement_function
 from sparkdl.strategies.allreduce.strategy import MIN_BATCH_NORM_ROWS
+from sparkdl.strategies.auto import format_workers
 from sparkdl.strategies.traits import get_traits
 from sparkdl.train import FitSpec, Training
 
@@ -264,8 +265,3 @@ def _accepts(strategy: Strategy, task: FitSpec, workers: int) -> bool:
     except ConfigError:
         return False
     return True
-
-
-def format_workers(workers: int) -> str:
-    """Return "1 worker" or, for example, "2 workers"."""
-    return f"{workers} worker" + "s" * (workers != 1)
