@@ -34,7 +34,7 @@ def estimate_step_seconds(partitioning: Partitioning, strategy: SimulatedStrateg
 
 def measure_available_memory(backend: Backend, shards: Shards) -> int:
     """Measure how many bytes each worker can use for its model partition."""
-    reports = backend.tree_aggregate(shards, _probe_host_memory, operator.add, depth=1)
+    reports: list[tuple[str, int]] = backend.tree_aggregate(shards, _probe_host_memory, operator.add, depth=1)
     workers = Counter(host for host, _ in reports)
     each = min(free // workers[host] for host, free in reports)
     return max(each - BASE_BYTES, each // 2)  # several workers may share a process
