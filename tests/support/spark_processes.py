@@ -23,6 +23,7 @@ SMALL_QUERIES = {
     "spark.sql.ui.explainMode": "simple",
 }
 # For sessions that start many Python workers.
+FREE_CONNECT_PORT = {"SPARK_TESTING": "1"}  # otherwise, every local Connect server binds port 15002
 PRELOADED_WORKERS = {"spark.python.daemon.module": "tests.support.worker_daemon"}
 
 

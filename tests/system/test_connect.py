@@ -14,7 +14,7 @@ import pytest
 
 from sparkdl.data import write_local_shards
 from tests.support import connect_client
-from tests.support.spark_processes import PRELOADED_WORKERS, SMALL_QUERIES, environment
+from tests.support.spark_processes import FREE_CONNECT_PORT, PRELOADED_WORKERS, SMALL_QUERIES, environment
 
 pytestmark = pytest.mark.long
 
@@ -32,7 +32,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     env = environment(PATH="/usr/bin:/bin", SPARK_CONF_DIR=str(output), SPARK_LOCAL_DIRS=str(output), USER="client")
     del env["PYSPARK_PYTHON"]
     command = [sys.executable, connect_client.__file__, str(output)]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=800)
+    done = subprocess.run(command, env=env | FREE_CONNECT_PORT, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stderr[-5000:]
     return output
 

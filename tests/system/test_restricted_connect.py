@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 
-from tests.support.spark_processes import environment
+from tests.support.spark_processes import FREE_CONNECT_PORT, environment
 
 pytestmark = pytest.mark.long
 
@@ -22,7 +22,7 @@ def folder(client, tmp_path_factory):
     output = tmp_path_factory.mktemp("restricted")
     command = [sys.executable, "-m", client.__name__, str(output)]
     env = environment(SPARK_LOCAL_DIRS=str(output))
-    done = subprocess.run(command, env=env, cwd=output, capture_output=True, text=True, timeout=800)
+    done = subprocess.run(command, env=env | FREE_CONNECT_PORT, cwd=output, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stderr[-5000:]
     return output
 

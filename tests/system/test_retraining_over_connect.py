@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.spark_processes import ROOT, environment
+from tests.support.spark_processes import FREE_CONNECT_PORT, ROOT, environment
 
 CLIENT = """
 import sys
@@ -42,7 +42,9 @@ spark.stop()
 @pytest.mark.long
 def test_retrain_and_score_over_spark_connect(tmp_path):
     pytest.importorskip("deltalake")
-    env = environment(SPARK_TESTING="1")  # makes the Connect server bind a free port
+    env = environment()
     command = [sys.executable, "-c", CLIENT, str(tmp_path / "a folder")]
-    result = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=800, check=False)
+    result = subprocess.run(
+        command, cwd=ROOT, env=env | FREE_CONNECT_PORT, capture_output=True, text=True, timeout=800, check=False
+    )
     assert result.returncode == 0, result.stderr[-4000:]

@@ -16,7 +16,7 @@ from sparkdl.data import SparseVector, Text
 from sparkdl.lake import retrain
 from sparkdl.ml import NeuralNetworkClassifier
 from tests.support.pretrained import GOLDEN
-from tests.support.spark_processes import ROOT, environment
+from tests.support.spark_processes import FREE_CONNECT_PORT, ROOT, environment
 from tests.support.text_on_spark import PATH, check_spark_matches_threads
 
 pytestmark = pytest.mark.long
@@ -30,7 +30,9 @@ def test_connect_matches_threads(tmp_path):
     pytest.importorskip("grpc")
     command = [sys.executable, "-m", "tests.support.text_on_spark"]
     env = environment(SPARK_LOCAL_DIRS=str(tmp_path), USER="client", PYTHONPATH=str(ROOT))
-    done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=800)
+    done = subprocess.run(
+        command, env=env | FREE_CONNECT_PORT, cwd=tmp_path, capture_output=True, text=True, timeout=800
+    )
     assert done.returncode == 0, done.stderr[-5000:]
 
 
