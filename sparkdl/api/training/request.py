@@ -118,7 +118,7 @@ def resolve_arguments(
 
 
 def _check_effort(settings: FitSettings, strategy: Strategy) -> None:
-    """Raise ConfigError if the network or the strategy cannot follow `training.effort`."""
+    """Raise ConfigError if the network or the strategy does not support `training.effort`."""
     effort = settings.training.effort
     preset = settings.hyperparameter_preset
     if preset is None and effort == "best":

@@ -30,7 +30,7 @@ SAMPLE = 4096  # minimum sample size from which DGC estimates its threshold
 
 
 class _IndexValueCompressor(Compressor):
-    """Base class of compressors whose message holds the values of a `ratio` of the elements, then their indices."""
+    """Base class of compressors that send a fraction `ratio` of the elements, as values followed by indices."""
 
     route: ClassVar[Route] = "gather"
     ratio: float

@@ -335,7 +335,7 @@ def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
 
 
 def pad_lists(lists: pa.Array, least: int, fill: float) -> pa.Array:
-    """Fill up flat lists of numbers to the longest one, and to at least `least` elements. Nulls stay nulls."""
+    """Pad lists of numbers with `fill` to a common length of at least `least`. Null lists stay null."""
     lengths = to_numpy_vector(pc.list_value_length(lists), np.int64)
     length = int(lengths.max(initial=least))
     elements = pa.concat_arrays([lists.flatten().cast(pa.float64(), safe=False), pa.array([fill], pa.float64())])

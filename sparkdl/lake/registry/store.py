@@ -315,7 +315,7 @@ class Registry(RegistryReader):
         return target
 
     def _update_report(self, *, even_without_runs: bool = False) -> None:
-        """Rewrite the HTML report, if retraining has run. A decision or a monitor's alerts stand even if this fails."""
+        """Rewrite the HTML report if retraining has run, or with `even_without_runs`. A failure is only logged."""
         from sparkdl.lake.report.page import write_retraining_report  # servers and scoring jobs never need it
 
         try:

@@ -116,6 +116,6 @@ def _fuse_each(layers: Sequence[Layer], p: Params) -> list[Folded]:
 
 
 def _assemble(container: type[Sequential | Concat], parts: Sequence[Folded]) -> Folded:
-    """Put the layers into a container, and their parameters under the names that it gives them."""
+    """Build a container from the layers, and key their parameters by the container's layer names."""
     layers = [layer for layer, _ in parts]
     return container(layers), {name: p for (name, _), (_, p) in zip(assign_layer_names(layers), parts, strict=True)}
