@@ -190,9 +190,11 @@ def has_architecture_changed(config: Config, parent_version: Version) -> bool:
 
 
 def has_effort_changed(config: Config, parent_version: Version) -> bool:
-    """Return whether `training.effort` differs from that of `parent_version`. Versions of 0.4.0 record none."""
-    before: str = parent_version.about["config"].get("training", {}).get("effort", "default")
-    return before != config.training.settings.effort
+    """Return whether `training.effort` asks for other networks than `parent_version` has. 0.4.0 recorded no effort."""
+    before = parent_version.about["config"].get("training", {}).get("effort", "default")
+    efforts = {before, config.training.settings.effort}
+    is_one_network = "best" not in efforts and "bags" not in config.model.args
+    return len(efforts) > 1 and not is_one_network
 
 
 def delete_checkpoints(registry: Registry) -> None:

@@ -30,6 +30,13 @@ def test_the_adaptive_policy_fits_from_scratch_once(tmp_path):
     assert count_bags(nights.production.model.layout.shapes()) == 12
 
 
+def test_fast_and_default_both_ask_for_one_network(tmp_path, caplog):
+    nights = open_nights(tmp_path, "holdout")
+    nights.run(3)
+    nights.run(4, training={"effort": "default"})
+    assert "training.effort" not in caplog.text
+
+
 def test_the_holdout_policy_warns_that_it_fine_tunes(tmp_path, caplog):
     nights = open_nights(tmp_path, "holdout")
     nights.run(3)
