@@ -16,6 +16,10 @@ Results are merged into the --json file, from which --plot draws the parts `rank
 
 from __future__ import annotations
 
+import os
+
+os.environ["OPENBLAS_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"  # as in a Spark task with one core
+
 import argparse
 import json
 import sys
