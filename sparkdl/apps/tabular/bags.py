@@ -109,13 +109,17 @@ class Bagging(Finisher):
     def _train_networks(
         self, first: TrainedModel, loop: FinishedLoop, rows: Rows, signals: TrainState
     ) -> list[TrainedNetwork]:
-        """Return all networks of the model."""
+        """Return all networks of the model. Copies of the others replace those that diverged."""
         files = _open_network_files(loop) if self.selects else None
+        own = TrainedNetwork(first.params, first.saved_epoch or 0, first.updates)
         with open_trainer(loop, rows, self.jobs, signals, files) as trainer:
             if self.selects:
-                return train_best_networks(loop, trainer, rows, self.variants, self.bags, self.rotates_folds)
-            others = trainer.train([self._plan_job(number, first, loop) for number in range(1, self.bags)])
-        return [TrainedNetwork(first.params, first.saved_epoch or 0, first.updates), *others]
+                networks = train_best_networks(loop, trainer, rows, self.variants, self.bags, self.rotates_folds)
+            else:
+                jobs = [self._plan_job(number, first, loop) for number in range(1, self.bags)]
+                networks = [own, *trainer.train(jobs)]
+        usable = [network for network in networks if not network.has_diverged] or [own]
+        return [usable[i % len(usable)] for i in range(self.bags)]
 
     def _plan_job(self, number: int, first: TrainedModel, loop: FinishedLoop) -> Job:
         """Give a network its own fold, or in every second case all rows and the best epoch of the first network."""

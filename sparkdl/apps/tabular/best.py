@@ -11,7 +11,7 @@ import logging
 import math
 import statistics
 from collections.abc import Callable, Sequence
-from itertools import product
+from itertools import compress, product
 
 import numpy as np
 
@@ -34,11 +34,19 @@ MAX_OUTPUTS = 1 << 18  # of one network on its fold; further rows take no part i
 def train_best_networks(
     loop: FinishedLoop, trainer: NetworkTrainer, rows: Rows, variants: Sequence[Variant], count: int, rotates: bool
 ) -> list[TrainedNetwork]:
-    """Return `count` networks. Unless `rotates`, every fold is the fit's validation rows, and no network sees those."""
+    """Return `count` networks, or none if every variant diverges.
+
+    Unless `rotates`, every fold is the fit's validation rows, and no network sees those.
+    """
     pairs = product(variants, range(FOLDS))
     jobs = [Job(1 + i, variant, fold if rotates else 0) for i, (variant, fold) in enumerate(pairs)]
     trained = trainer.train(jobs)
     candidates = [trained[start : start + FOLDS] for start in range(0, len(jobs), FOLDS)]
+    is_stable = [not any(network.has_diverged for network in networks) for networks in candidates]
+    variants = list(compress(variants, is_stable))
+    candidates = list(compress(candidates, is_stable))
+    if not candidates:
+        return []
     measure = _build_scorer(loop, rows, candidates, rotates)
     picks = select_greedily(measure, len(variants), math.ceil(count / 2))
     for pick in sorted(set(picks)):

@@ -25,6 +25,11 @@ class TrainedNetwork(NamedTuple):
     epoch: int
     updates: int
 
+    @property
+    def has_diverged(self) -> bool:
+        """Whether training failed. The parameters are then NaN."""
+        return bool(np.isnan(self.params).all())
+
 
 @dataclass(frozen=True)
 class NetworkFiles:

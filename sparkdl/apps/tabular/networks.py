@@ -27,11 +27,14 @@ from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import ShardHandle, ShardReader
+from sparkdl.data.shards.reader import Batch, take_rows
+from sparkdl.errors import TrainingError
 from sparkdl.train import (
     BestModel,
     Callback,
     EarlyStopping,
     FitSpec,
+    MetricSet,
     StepResult,
     StepRunner,
     TrainingLoop,
@@ -45,6 +48,7 @@ log = logging.getLogger(__name__)
 
 BAG_SEEDS = 12  # random stream ID in the seed tuple (seed, stream, number)
 MIN_ROUND = 4  # networks per Spark job. An interrupt loses at most one round, and each result stays small.
+SCREENED_ROWS = 512  # on which a trained network is first compared with its initial weights
 
 EpochSelector = EarlyStopping | BestModel
 
@@ -107,6 +111,12 @@ class NetworkTrainer:
                 if self.files is not None:
                     self.files.write(job.number, job, network)
             log.info("trained %d of %d further networks", len(networks), len(jobs))
+        if diverged := sum(network.has_diverged for network in networks.values()):
+            log.warning(
+                "%d of %d further networks diverged, and are left out of the model. Lower optimizer.lr to keep them.",
+                diverged,
+                len(jobs),
+            )
         return [networks[job] for job in jobs]
 
 
@@ -155,11 +165,37 @@ def _train_network(work: _Work, job: Job) -> TrainedNetwork:
     worker = ShardWorker(task, ShardReader.from_batches(task.info, train, valid), RowAssignment(0))
     selectors = [] if job.fold is None else [_stretch(each, job.variant.epochs) for each in work.selectors]
     callbacks = [*selectors, _Stop(work.signals, job.epochs * task.steps_per_epoch)]
+    initial = run.params.copy()
     try:
-        TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
+        with np.errstate(all="ignore"):  # divergence is reported once, by the driver
+            TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
+            has_diverged = _has_diverged(task.model, initial, run.params, train)
+    except TrainingError:  # a gradient is not finite
+        has_diverged = True
     finally:
         worker.close()
-    return TrainedNetwork(nn.unfreeze(task.model, run.params)[1], run.restored_epoch or run.epoch, run.step)
+    params = nn.unfreeze(task.model, run.params)[1]
+    if has_diverged:
+        params = np.full_like(params, np.nan)
+    return TrainedNetwork(params, run.restored_epoch or run.epoch, run.step)
+
+
+def _has_diverged(model: nn.Model, initial: Array, trained: Array, rows: Batch) -> bool:
+    """Return whether training has raised the loss of the training rows by over 1 and by more than its initial size."""
+    metrics = MetricSet(model.loss, (), model.out_shape)
+
+    def compute_loss(params: Array, batch: Batch) -> float:
+        x, y, w = batch
+        sums = metrics.create_accumulator()
+        metrics.update(sums, model.predict_raw(params, x), y, w)
+        return float(metrics.results(sums)["loss"])
+
+    def is_worse(batch: Batch) -> bool:
+        before = compute_loss(initial, batch)
+        return not compute_loss(trained, batch) <= before + max(1.0, abs(before))
+
+    # A sample is cheap, but can mislead if a few large labels dominate the loss.
+    return is_worse(take_rows(rows, np.arange(min(SCREENED_ROWS, len(rows[1]))))) and is_worse(rows)
 
 
 def _adapt_task(task: FitSpec, job: Job, train_rows: int, valid_rows: int) -> FitSpec:
