@@ -140,7 +140,9 @@ def resolve_spec(spec: DataSpec | HistorySpec | Mapping[str, Any]) -> DataSpec:
     """Convert the `spec` argument of `fit`."""
     if isinstance(spec, HistorySpec):
         return describe_histories(spec)
-    resolved: DataSpec = convert_argument_to_config(DataSpec, spec, "spec")
+    resolved: DataSpec | None = convert_argument_to_config(DataSpec, spec, "spec")
+    if resolved is None:
+        raise ConfigError('spec must name the columns; got None. Pass, for example, DataSpec(["a", "b"], "label").')
     return resolved
 
 

@@ -292,3 +292,8 @@ def test_explicit_defaults_in_a_dict_override_the_preset() -> None:
 def test_invalid_argument_is_rejected_before_reading_data(options: dict[str, Any], message: str) -> None:
     with pytest.raises(sparkdl.errors.SparkdlError, match=message):
         fit("missing.parquet", **options)
+
+
+def test_a_spec_of_none_is_refused():
+    with pytest.raises(ConfigError, match="spec must name the columns; got None"):
+        sparkdl.fit(pa.table({"x": [1.0, 2.0], "y": [0, 1]}), "tabular", None)
