@@ -193,7 +193,7 @@ def has_effort_changed(config: Config, parent_version: Version) -> bool:
     """Return whether `training.effort` asks for other networks than `parent_version` has. 0.4.0 recorded no effort."""
     before = parent_version.about["config"].get("training", {}).get("effort", "default")
     efforts = {before, config.training.settings.effort}
-    is_one_network = "best" not in efforts and "bags" not in config.model.args
+    is_one_network = "best" not in efforts and config.model.args.get("bags", 1) == 1
     return len(efforts) > 1 and not is_one_network
 
 

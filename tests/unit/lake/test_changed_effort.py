@@ -10,11 +10,11 @@ pytestmark = pytest.mark.usefixtures("one_core")
 BEST = {"training": {"effort": "best"}}
 
 
-def open_nights(folder, policy):
+def open_nights(folder, policy, bags=None):
     return Nights(
         folder,
         {day: line(day, rows=100) for day in range(1, 6)},
-        model={"bags": None, "hidden": 8},
+        model={"bags": bags, "hidden": 8},
         training={"epochs": 1, "effort": "fast"},
         evaluation={"margin": 100.0},
         window={"policy": policy},
@@ -30,8 +30,9 @@ def test_the_adaptive_policy_fits_from_scratch_once(tmp_path):
     assert count_bags(nights.production.model.layout.shapes()) == 12
 
 
-def test_fast_and_default_both_ask_for_one_network(tmp_path, caplog):
-    nights = open_nights(tmp_path, "holdout")
+@pytest.mark.parametrize("bags", [None, 1])
+def test_fast_and_default_both_ask_for_one_network(bags, tmp_path, caplog):
+    nights = open_nights(tmp_path, "holdout", bags)
     nights.run(3)
     nights.run(4, training={"effort": "default"})
     assert "training.effort" not in caplog.text
