@@ -48,7 +48,7 @@ def choose_hyperparameters(
     if wants_best and not choice.finisher.selects:
         message = (
             f'effort "best" has no effect, because it needs validation rows, at most {MANY_ROWS:,} training rows '
-            "with 33 million input values, and a small network without n-grams or encoders."
+            "and 33 million input values, and a small network without n-grams or encoders."
         )
         departures.append(Departure(logging.WARNING, message))
     training = drop_conflicting_defaults(choice.fit_spec.training, request.settings.training, strategy)

@@ -38,7 +38,7 @@ def run(args: argparse.Namespace) -> int:
     def confirm(plan: Erasure) -> bool:
         print(plan, flush=True)
         if not (args.yes or args.dry_run or _ask("This cannot be undone. Type yes to proceed: ") == "yes"):
-            raise ConfigError("Nothing was deleted, because the erasure was not confirmed. Type yes, or pass --yes.")
+            raise ConfigError("Nothing was deleted, because the erasure was not confirmed. Pass --yes to confirm it.")
         return not args.dry_run
 
     result = erase(config, confirm=confirm, reason=args.reason, as_of=args.as_of, all_versions=args.all, spark=spark)

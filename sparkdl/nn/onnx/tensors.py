@@ -49,7 +49,7 @@ class SymbolicTensor(NamedTuple):
 
 
 def _take_first(array: Array, axis: int) -> Array:
-    """Reduce an axis along which a constant is repeated to length 1."""
+    """Reduce an axis along which a constant is repeated to length 1. Raise ValueError if the constant varies."""
     if (array != array.take([0], axis=axis)).any():
         raise InvalidValueError(f"{INDEPENDENCE_RULE}, but a constant varies along the batch axis.")
     return array if array.shape[axis] == 1 else derive_leaf(array.take([0], axis=axis), "repeated", [array])

@@ -145,7 +145,7 @@ def gate_by_silu_grad(x: Array, values: Array, dy: Array) -> Any:
 
 
 def _run_elementwise(compute: Callable[..., None], x: Array, *others: Any) -> Any:
-    """Call a kernel with x and `others`, arrays flattened, and a new output like x. Return that output."""
+    """Return the output of an elementwise kernel for x and `others`, or NotImplemented if their shapes differ."""
     if any(isinstance(each, np.ndarray) and each.shape != x.shape for each in others):
         return NotImplemented
     y = allocate_aligned(x.shape, x.dtype)
