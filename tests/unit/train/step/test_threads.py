@@ -18,6 +18,7 @@ import pytest
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.nn import CommunicationHooks, Ctx, Model
+from sparkdl.ops.matmul import can_share_products
 from sparkdl.train.step import threads as threads_module
 from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
 from tests.support.case_groups import within
@@ -119,7 +120,11 @@ def test_batch_is_split_only_with_enough_work(threads: MinibatchThreadPool) -> N
     alone = [batch.run(MinibatchThreadPool(1), Ctx(train=True))[0] for batch in (small, wide, large)]
     shared = [batch.run(threads, Ctx(train=True))[0] for batch in (small, wide, large)]
     np.testing.assert_array_equal(shared[0], alone[0])
-    np.testing.assert_array_equal(shared[1], alone[1])
+    if can_share_products():
+        np.testing.assert_array_equal(shared[1], alone[1])
+    else:  # the NumPy kernels cannot share a product, so the threads split the rows
+        np.testing.assert_allclose(shared[1], alone[1], rtol=1e-8, atol=1e-10)
+        assert (shared[1] != alone[1]).any()
     np.testing.assert_allclose(shared[2], alone[2], rtol=1e-8, atol=1e-10)
     assert (shared[2] != alone[2]).any()  # added in another order
 
