@@ -35,6 +35,8 @@ from _scaling_ranks import measure_rank_scaling
 from _scaling_statistics import measure_driver_bytes
 from _throttled_hosts import can_throttle
 
+from sparkdl.data.rules import NEWEST_VERSION
+
 Row = dict[str, Any]
 Rows = list[Row]
 NAMED_ONLY = ("clicks", "hosts")
@@ -58,8 +60,9 @@ def measure_ranks(_: argparse.Namespace) -> Rows:
 
 
 def compare_defaults(problem: Problem) -> Rows:
-    """Train with the small-batch and the large-batch defaults."""
-    return [{"defaults_version": version} | measure_accuracy(problem, version) for version in (2, 4)]
+    """Train with the small-batch defaults and the current ones."""
+    versions = (2, NEWEST_VERSION)
+    return [{"defaults_version": version} | measure_accuracy(problem, version) for version in versions]
 
 
 def simulate_cluster(args: argparse.Namespace) -> Iterator[Row]:
