@@ -109,7 +109,7 @@ class Bagging(Finisher):
     def _train_networks(
         self, first: TrainedModel, loop: FinishedLoop, rows: Rows, signals: TrainState
     ) -> list[TrainedNetwork]:
-        """Return all networks of the model. Copies of the others replace those that diverged."""
+        """Train and return the `bags` networks of the model. A diverged network is replaced by a copy of another."""
         files = _open_network_files(loop) if self.selects else None
         own = TrainedNetwork(first.params, first.saved_epoch or 0, first.updates)
         with open_trainer(loop, rows, self.jobs, signals, files) as trainer:

@@ -34,7 +34,7 @@ MAX_OUTPUTS = 1 << 18  # of one network on its fold; further rows take no part i
 def train_best_networks(
     loop: FinishedLoop, trainer: NetworkTrainer, rows: Rows, variants: Sequence[Variant], count: int, rotates: bool
 ) -> list[TrainedNetwork]:
-    """Return `count` networks, or none if every variant diverges.
+    """Cross-validate the variants, and return `count` networks of the best ones, or [] if every variant diverges.
 
     Unless `rotates`, every fold is the fit's validation rows, and no network sees those.
     """

@@ -27,7 +27,7 @@ class TrainedNetwork(NamedTuple):
 
     @property
     def has_diverged(self) -> bool:
-        """Whether training failed. The parameters are then NaN."""
+        """Whether the network diverged in training. Such a network is stored with NaN for all parameters."""
         return bool(np.isnan(self.params).all())
 
 

@@ -181,7 +181,10 @@ def _train_network(work: _Work, job: Job) -> TrainedNetwork:
 
 
 def _has_diverged(model: nn.Model, initial: Array, trained: Array, rows: Batch) -> bool:
-    """Return whether training has raised the loss of the training rows by over 1 and by more than its initial size."""
+    """Return whether the trained weights fit `rows` far worse than the initial weights do.
+
+    That is, the loss has risen by more than its initial magnitude, and by more than 1 in case that is near 0.
+    """
     metrics = MetricSet(model.loss, (), model.out_shape)
 
     def compute_loss(params: Array, batch: Batch) -> float:

@@ -190,7 +190,10 @@ def has_architecture_changed(config: Config, parent_version: Version) -> bool:
 
 
 def has_effort_changed(config: Config, parent_version: Version) -> bool:
-    """Return whether `training.effort` asks for other networks than `parent_version` has. 0.4.0 recorded no effort."""
+    """Return whether `training.effort` differs from that of `parent_version` in a way that changes the model.
+
+    A version without a recorded effort counts as "default".
+    """
     before = parent_version.about["config"].get("training", {}).get("effort", "default")
     efforts = {before, config.training.settings.effort}
     is_one_network = "best" not in efforts and config.model.args.get("bags", 1) == 1
