@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import cycle, islice
 
 import numpy as np
 
@@ -17,7 +18,7 @@ from sparkdl.api.training.verdict import add_verdict, warn_of_seen_validation_ro
 from sparkdl.apps.tabular.best import FOLDS, train_best_networks
 from sparkdl.apps.tabular.folds import Rows, collect_rows
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
-from sparkdl.apps.tabular.networks import Job, StoppedError, copy_epoch_selectors, open_trainer
+from sparkdl.apps.tabular.networks import Job, StoppedError, copy_epoch_selectors, has_first_diverged, open_trainer
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo
@@ -97,29 +98,41 @@ class Bagging(Finisher):
             rows = collect_rows(loop.shards, loop.backend)
             rows = rows._replace(statistics=get_statistics(first.data) if self.rotates_folds else None)
             try:
-                networks = self._train_networks(first, loop, rows, signals)
+                others = self._train_networks(first, loop, rows, signals)
             except StoppedError:
                 return replace(first, stop_reason=INTERRUPTED)
+        has_first = not others or self._keeps_first(first, loop, rows)
+        own = [TrainedNetwork(first.params, first.saved_epoch or 0, first.updates)] if has_first else []
+        networks = list(islice(cycle([*own, *others]), self.bags))  # copies replace the diverged networks
         if rows.statistics is not None:
             statistics = rows.statistics.with_totals(rows.statistics.count([rows.batch]))
             first = replace(first, data=replace_statistics(first.data, statistics))
-        verdict = first.verdict and replace(first.verdict, bags=self.bags, is_selected=self.selects)
+        verdict = first.verdict and replace(first.verdict, bags=self.bags, is_selected=not has_first)
         return _join_networks(replace(first, verdict=verdict), networks)
 
     def _train_networks(
         self, first: TrainedModel, loop: FinishedLoop, rows: Rows, signals: TrainState
     ) -> list[TrainedNetwork]:
-        """Train and return the `bags` networks of the model. A diverged network is replaced by a copy of another."""
+        """Train the further networks, and return those that have not diverged."""
         files = _open_network_files(loop) if self.selects else None
-        own = TrainedNetwork(first.params, first.saved_epoch or 0, first.updates)
         with open_trainer(loop, rows, self.jobs, signals, files) as trainer:
             if self.selects:
                 networks = train_best_networks(loop, trainer, rows, self.variants, self.bags, self.rotates_folds)
             else:
-                jobs = [self._plan_job(number, first, loop) for number in range(1, self.bags)]
-                networks = [own, *trainer.train(jobs)]
-        usable = [network for network in networks if not network.has_diverged] or [own]
-        return [usable[i % len(usable)] for i in range(self.bags)]
+                networks = trainer.train([self._plan_job(number, first, loop) for number in range(1, self.bags)])
+        sound = [network for network in networks if not network.has_diverged]
+        if not sound:
+            log.warning("No further network is left, so the model has only copies of the first network.")
+        return sound
+
+    def _keeps_first(self, first: TrainedModel, loop: FinishedLoop, rows: Rows) -> bool:
+        """Return whether the first network joins the further networks in the model."""
+        if self.selects:
+            return False
+        if has_first_diverged(loop, first.params, rows):
+            log.warning("The first network diverged, and is left out of the model. Lower optimizer.lr to keep it.")
+            return False
+        return True
 
     def _plan_job(self, number: int, first: TrainedModel, loop: FinishedLoop) -> Job:
         """Give a network its own fold, or in every second case all rows and the best epoch of the first network."""

@@ -34,8 +34,9 @@ MAX_OUTPUTS = 1 << 18  # of one network on its fold; further rows take no part i
 def train_best_networks(
     loop: FinishedLoop, trainer: NetworkTrainer, rows: Rows, variants: Sequence[Variant], count: int, rotates: bool
 ) -> list[TrainedNetwork]:
-    """Cross-validate the variants, and return `count` networks of the best ones, or [] if every variant diverges.
+    """Cross-validate the variants, and return `count` networks of the best ones.
 
+    A variant that diverges on any fold cannot be scored. If that holds for all, return the networks of all folds.
     Unless `rotates`, every fold is the fit's validation rows, and no network sees those.
     """
     pairs = product(variants, range(FOLDS))
@@ -46,7 +47,7 @@ def train_best_networks(
     variants = list(compress(variants, is_stable))
     candidates = list(compress(candidates, is_stable))
     if not candidates:
-        return []
+        return trained
     measure = _build_scorer(loop, rows, candidates, rotates)
     picks = select_greedily(measure, len(variants), math.ceil(count / 2))
     for pick in sorted(set(picks)):

@@ -180,10 +180,19 @@ def _train_network(work: _Work, job: Job) -> TrainedNetwork:
     return TrainedNetwork(params, run.restored_epoch or run.epoch, run.step)
 
 
+def has_first_diverged(loop: FinishedLoop, params: Array, rows: Rows) -> bool:
+    """Return whether the network that the fit itself has trained, with the weights `params`, has diverged."""
+    task, untrained, _ = StartingPoint({}).initialize_training_state(loop.planned, LocalBackend(), None, loop.freeze)
+    model, initial = nn.unfreeze(task.model, untrained.params)
+    with np.errstate(all="ignore"):
+        return _has_diverged(model, initial, params, rows.split(0)[0])
+
+
 def _has_diverged(model: nn.Model, initial: Array, trained: Array, rows: Batch) -> bool:
     """Return whether the trained weights fit `rows` far worse than the initial weights do.
 
-    That is, the loss has risen by more than its initial magnitude, and by more than 1 in case that is near 0.
+    That is, the loss has risen by more than its initial magnitude, and by more than 1 in case that is near 0. The loss
+    is that of standardized labels, so the answer does not depend on their units.
     """
     metrics = MetricSet(model.loss, (), model.out_shape)
 
@@ -191,7 +200,7 @@ def _has_diverged(model: nn.Model, initial: Array, trained: Array, rows: Batch) 
         x, y, w = batch
         sums = metrics.create_accumulator()
         metrics.update(sums, model.predict_raw(params, x), y, w)
-        return float(metrics.results(sums)["loss"])
+        return float(metrics.results(sums)["loss"]) / model.loss.unit
 
     def is_worse(batch: Batch) -> bool:
         before = compute_loss(initial, batch)
