@@ -31,6 +31,8 @@ from sparkdl.train.interrupt import stop_on_interrupt
 
 log = logging.getLogger(__name__)
 
+FIRST_DIVERGED = "The first network diverged, and is left out of the model. Lower optimizer.lr to keep it."
+
 
 @dataclass(frozen=True)
 class Bagging(Finisher):
@@ -108,6 +110,8 @@ class Bagging(Finisher):
             statistics = rows.statistics.with_totals(rows.statistics.count([rows.batch]))
             first = replace(first, data=replace_statistics(first.data, statistics))
         verdict = first.verdict and replace(first.verdict, bags=self.bags, is_selected=not has_first)
+        if verdict and not has_first and not self.selects:  # explains the poor metrics to a later reader
+            verdict = replace(verdict, warnings=(*verdict.warnings, FIRST_DIVERGED))
         return _join_networks(replace(first, verdict=verdict), networks)
 
     def _train_networks(
@@ -130,7 +134,7 @@ class Bagging(Finisher):
         if self.selects:
             return False
         if has_first_diverged(loop, first.params, rows):
-            log.warning("The first network diverged, and is left out of the model. Lower optimizer.lr to keep it.")
+            log.warning(FIRST_DIVERGED)
             return False
         return True
 

@@ -60,6 +60,7 @@ def test_bagging_replaces_a_diverged_first_network(caplog):
     assert_is_whole_and_accurate(model)
     assert count_distinct_networks(model) == 3
     assert "The first network diverged" in caplog.text
+    assert "The first network diverged" in model.verdict.warnings[-1]
     assert str(model.verdict).startswith("a trial network")
 
 
