@@ -117,7 +117,7 @@ class Bagging(Finisher):
     def _train_networks(
         self, first: TrainedModel, loop: FinishedLoop, rows: Rows, signals: TrainState
     ) -> list[TrainedNetwork]:
-        """Train the further networks, and return those that have not diverged."""
+        """Train the bagged networks after the first, and return those that have not diverged."""
         files = _open_network_files(loop) if self.selects else None
         with open_trainer(loop, rows, self.jobs, signals, files) as trainer:
             if self.selects:
@@ -130,7 +130,7 @@ class Bagging(Finisher):
         return sound
 
     def _keeps_first(self, first: TrainedModel, loop: FinishedLoop, rows: Rows) -> bool:
-        """Return whether the first network joins the further networks in the model."""
+        """Return whether the ensemble includes the first network: not with effort "best", or if it has diverged."""
         if self.selects:
             return False
         if has_first_diverged(loop, first.params, rows):

@@ -34,7 +34,7 @@ MAX_OUTPUTS = 1 << 18  # of one network on its fold; further rows take no part i
 def train_best_networks(
     loop: FinishedLoop, trainer: NetworkTrainer, rows: Rows, variants: Sequence[Variant], count: int, rotates: bool
 ) -> list[TrainedNetwork]:
-    """Cross-validate the variants, and return `count` networks of the best ones.
+    """Cross-validate the hyperparameter `variants`, and return `count` networks trained with the best of them.
 
     A variant that diverges on any fold cannot be scored. If that holds for all, return the networks of all folds.
     Unless `rotates`, every fold is the fit's validation rows, and no network sees those.

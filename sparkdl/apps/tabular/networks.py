@@ -181,7 +181,7 @@ def _train_network(work: _Work, job: Job) -> TrainedNetwork:
 
 
 def has_first_diverged(loop: FinishedLoop, params: Array, rows: Rows) -> bool:
-    """Return whether the network that the fit itself has trained, with the weights `params`, has diverged."""
+    """Return whether the first bagged network, with weights `params`, has a far higher loss than before training."""
     task, untrained, _ = StartingPoint({}).initialize_training_state(loop.planned, LocalBackend(), None, loop.freeze)
     model, initial = nn.unfreeze(task.model, untrained.params)
     with np.errstate(all="ignore"):
@@ -191,8 +191,8 @@ def has_first_diverged(loop: FinishedLoop, params: Array, rows: Rows) -> bool:
 def _has_diverged(model: nn.Model, initial: Array, trained: Array, rows: Batch) -> bool:
     """Return whether the trained weights fit `rows` far worse than the initial weights do.
 
-    That is, the loss has risen by more than its initial magnitude, and by more than 1 in case that is near 0. The loss
-    is that of standardized labels, so the answer does not depend on their units.
+    The loss must have risen by more than max(1, |initial loss|). It is computed on standardized labels, so that the
+    threshold does not depend on their units.
     """
     metrics = MetricSet(model.loss, (), model.out_shape)
 
