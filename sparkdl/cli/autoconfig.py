@@ -126,10 +126,17 @@ def needs_label(args: argparse.Namespace) -> bool:
     return args.task not in UNLABELED_TASKS
 
 
-def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: DataConfig) -> InferredConfig:
+def infer_config(
+    args: argparse.Namespace,
+    spark: SparkSession | None,
+    data: DataConfig,
+    *,
+    earlier_features: Sequence[str] | None = None,
+) -> InferredConfig:
     """Infer the feature columns and the task, such as classification or regression, from the training data.
 
-    The options `--features`, `--exclude` and `--task` override what is inferred.
+    The options `--features`, `--exclude` and `--task` override what is inferred. `earlier_features` are those of an
+    earlier release's checkpoint, and no column that such a release may have been unable to read is added to them.
 
     Raises:
         DataError: If a named column is missing, or no column can be used as a feature.
@@ -145,6 +152,9 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
     features = {}
     skipped = {}
     images = find_image_columns(sample, names, data.train or "", are_requested=bool(args.features))
+    added = set() if earlier_features is None or args.features else {*names} - {*earlier_features}
+    if spark is None:  # every release has read these, while Spark's reader missed the columns that a first file lacks
+        added -= {f.name for f in sample.schema if is_number(f.type) or is_text(f.type)}
     for name in names:
         column_type = _infer_column_type(name, sample[name], is_only_feature=len(names) == 1)
         kind = "image" if name in images else column_type and column_type["kind"]
@@ -162,6 +172,8 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
             skipped[name] = "it has no header and may be a row index"
         elif not args.features and len(names) > 1 and _is_saved_index(name, sample[name]):
             skipped[name] = "it is a row index that pandas or R has saved"
+        elif name in added:
+            skipped[name] = "the checkpoint was trained without it"
         else:
             features[name] = column_type
     for name, reason in skipped.items():

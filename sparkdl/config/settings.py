@@ -72,6 +72,9 @@ IGNORED_ON_RESUME = {
 EXACT_STRATEGIES = ("auto", "tree_aggregate", "allreduce", "model_parallel")  # equivalent to one worker
 OVERRIDE_SECTIONS = ("optimizer", "schedule")  # without a name these hold only overrides, so an added key is a change
 MAX_DIFFERENCES = 8
+# Increase the revision whenever the same rows and settings give other features or examples. A run keeps its own.
+NEWEST_REVISION = 2
+REVISION = "data.revision"
 
 
 def flatten_settings(**sections: Any) -> Settings:
@@ -86,6 +89,14 @@ def flatten_settings(**sections: Any) -> Settings:
     entries = (entry for name, value in sections.items() for entry in _flatten_to_dotted_keys(name, value))
     ignored = tuple(f"{key}." for key in IGNORED_ON_RESUME)
     return {key: value for key, value in entries if not f"{key}.".startswith(ignored)}
+
+
+def get_revision(saved: Mapping[str, Any] | None) -> int:
+    """Return the revision in the settings of a checkpoint or journal, or the newest one if there are no settings."""
+    if not saved:
+        return NEWEST_REVISION
+    # Releases before 0.6.0 stored none. Revision 2 came with 0.5.0, as did `training.effort`.
+    return int(saved.get(REVISION, 2 if "training.effort" in saved else 1))
 
 
 def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:

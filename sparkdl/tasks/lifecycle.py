@@ -160,6 +160,10 @@ class TaskLifecycle:
         """Restore the task from the result of `to_json`."""
         return self
 
+    def with_revision(self, revision: int) -> Self:
+        """Return the task, fitted or not, that makes the examples of a revision. See `config.settings.REVISION`."""
+        return self
+
     def limit_state(self, saved: Mapping[str, Any]) -> Self:
         """Drop what the release that wrote `saved`, a result of `to_json`, did not learn, so that its fit resumes."""
         return self

@@ -31,7 +31,7 @@ from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
-from sparkdl.config.settings import flatten_settings
+from sparkdl.config.settings import REVISION, flatten_settings, get_revision
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.errors import ConfigError, TrainingError
@@ -259,6 +259,7 @@ def run_search(
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
         saved = read_search_settings(files, folder)
+        start = replace(start, revision=get_revision(saved))
         follows_fit = saved.get(FOLLOWS_FIT, not saved)
         inference = choose_inference(request)
         if saved:  # a journal keeps its columns and its validation split
@@ -361,6 +362,7 @@ def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataIn
         "tune.monitor": trial_factory.monitored_metric,
         "tune.ensemble": trial_factory.tune.ensemble,
         "data.rows": info.checksum,
+        REVISION: trial_factory.start.revision,
         INFERS_KINDS: trial_factory.shard_cache.infers_kinds,
         MARKS_AMBIGUOUS: trial_factory.shard_cache.marks_ambiguous,
         READS_UNITS: trial_factory.shard_cache.reads_units,

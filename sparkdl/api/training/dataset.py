@@ -202,7 +202,7 @@ def open_examples(
         start = replace(start, known=set_encoder_precision(start.known, precision))
     if encoding is not None:
         encoding = set_encoder_precision(encoding, precision)
-    task = choose_task(prepared, None)
+    task = choose_task(prepared, None).with_revision(start.revision)
     rows = stack.enter_context(task.hold_rows(task.open_frame(data)))
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)

@@ -9,7 +9,7 @@ import os
 import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import numpy as np
@@ -22,7 +22,14 @@ from sparkdl.api.training.presets import SAVED_SIZES, find_legacy_target_scale, 
 from sparkdl.api.training.recipes.base import Origin
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.backends import Backend
-from sparkdl.config.settings import Settings, describe_hyperparameter_changes, flatten_settings
+from sparkdl.config.settings import (
+    NEWEST_REVISION,
+    REVISION,
+    Settings,
+    describe_hyperparameter_changes,
+    flatten_settings,
+    get_revision,
+)
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
 from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import restore_encoders
@@ -114,6 +121,7 @@ class StartingPoint:
         checkpoint: Checkpoint to resume. It takes precedence over `weights`.
         same: Whether the checkpoint must have the same hyperparameters and data.
         known: Description of the original training data, whose classes and scaling are kept.
+        revision: The revision of the examples, which a resumed fit or search keeps.
     """
 
     settings: Settings
@@ -122,6 +130,7 @@ class StartingPoint:
     checkpoint: Checkpoint | None = None
     same: bool = True
     known: DataInfo | None = None
+    revision: int = field(default=NEWEST_REVISION, kw_only=True)
 
     @property
     def is_from_scratch(self) -> bool:
@@ -159,7 +168,9 @@ class StartingPoint:
         return get_task(parse_data_info(self.weights.data, self.weights.path)).with_arrays(self.weights.encoders or {})
 
     def match_task_state(self, spec: DataSpec) -> DataSpec:
-        """Return the spec with the task's state as in the checkpoint's run. Raise ConfigError if the rows differ."""
+        """Return the spec with the task's state as in the resumed run. Raise ConfigError if the rows differ."""
+        if isinstance(spec.task, Task):
+            spec = replace(spec, task=spec.task.with_revision(self.revision))
         saved = None if self.checkpoint is None or self.known is None else self.known.spec.task_state
         if saved is None:
             return spec
@@ -284,7 +295,7 @@ class StartingPoint:
         if self.plan is None:
             return task, run, None
         about = {
-            "settings": self.settings,
+            "settings": self.settings | {REVISION: self.revision},
             "net": net,
             "batches": batches,
             "data": info.to_json(),
@@ -365,11 +376,12 @@ def find_starting_point(
     source = checkpoint or saved
     data = checkpoint.dataset_metadata if checkpoint else saved.data if saved else None
     known = None if source is None or not data else parse_data_info(data, source.path)
-    start = StartingPoint(settings, plan, saved, checkpoint, same, known)
+    stored = None if checkpoint is None else checkpoint.get_run_metadata("settings")
+    start = StartingPoint(settings, plan, saved, checkpoint, same, known, revision=get_revision(stored))
     if checkpoint is not None:
         start.check_checkpoint_compatibility(
             [
-                *describe_hyperparameter_changes(checkpoint.get_run_metadata("settings"), settings),
+                *describe_hyperparameter_changes(stored, settings),
                 *_describe_epoch_count_conflict(checkpoint, epochs),
             ]
         )

@@ -157,6 +157,11 @@ class Forecasting(HistoryTask[TimeSeries]):
         log.info("%(series)d series, season %(season)d, window %(window)d, frequency " + str(frequency), task.state)
         return task
 
+    def with_revision(self, revision: int) -> Self:
+        if revision > 1:
+            return self
+        return type(self)(self.source, self.state | {"normalizes_keys": False, "expects_walks": False})
+
     def describe_examples(self) -> DataSpec:
         return DataSpec(("window",), "targets", valid_column="is_valid", standardize_target=False)
 

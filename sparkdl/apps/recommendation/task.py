@@ -24,7 +24,7 @@ from sparkdl.apps.recommendation.spec import Interactions, check_count
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import is_text
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.limits import MIN_CHECKED_BYTES, check_memory
+from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.tasks.groups import (
     Frame,
     GroupFunction,
@@ -132,6 +132,12 @@ class Recommendation(HistoryTask[Interactions]):
         if spec.time_format != self.source.time_format:
             state["time_format"] = spec.time_format
         return type(self)(self.source, state, catalog.to_arrays())
+
+    def with_revision(self, revision: int) -> Self:
+        if revision > 1 or self.source.window > MAX_LIST_LENGTH:
+            return self
+        uncapped = {name: value for name, value in self.state.items() if name != "window"}
+        return type(self)(self.source, uncapped, self.arrays)
 
     @property
     def _effective_spec(self) -> Interactions:

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, get_args
 
+from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
@@ -29,10 +30,12 @@ from sparkdl.cli.autoconfig import add_data_options, infer_config, needs_label
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.compiled.background import compile_in_background
-from sparkdl.config import Config, load
+from sparkdl.config import CheckpointConfig, Config, load
+from sparkdl.config.settings import NEWEST_REVISION, get_revision
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import INTERRUPTED
+from sparkdl.train.checkpoint.reader import read_latest_settings
 from sparkdl.train.config import Effort
 
 if TYPE_CHECKING:
@@ -106,16 +109,25 @@ def _start_spark_if_needed(config: Config, master: str | None) -> tuple[Config, 
     return prepare_to_run_without_spark(config, "sparkdl train"), None
 
 
+def _read_earlier_features(checkpoint: CheckpointConfig) -> list[str] | None:
+    """Return the features of the run to resume, if it began with a release that inferred others."""
+    if checkpoint.folder is None or checkpoint.resume == "never":
+        return None
+    folder = checkpoint.folder if checkpoint.resume == "auto" else checkpoint.resume
+    saved = read_latest_settings(resolve_filesystem(folder), folder)
+    return saved.get("data.features") if get_revision(saved) < NEWEST_REVISION else None
+
+
 def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:
     """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     # The features are not known yet, so overrides that refer to them must wait.
     data_keys = ("train", "label", "format", "options", "weight", "valid_column")
-    prefixes = ("training.", "output.", *(f"data.{key}" for key in data_keys))
+    prefixes = ("training.", "output.", "checkpoint.", *(f"data.{key}" for key in data_keys))
     overrides = [override for override in args.set if override.startswith(prefixes)]
     draft = load(None, overrides, defaults={"data": {"features": [""], **({"task": args.task} if args.task else {})}})
     draft, spark = _start_spark_if_needed(draft, args.master)
     check_output_paths(draft.output)
-    inferred = infer_config(args, spark, draft.data)
+    inferred = infer_config(args, spark, draft.data, earlier_features=_read_earlier_features(draft.checkpoint))
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
     keys = {override.partition("=")[0].strip() for override in args.set}
     images = [name for name, column in inferred.features.items() if column["kind"] == "image"]

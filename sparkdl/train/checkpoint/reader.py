@@ -6,6 +6,7 @@ import logging
 import posixpath
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from sparkdl._compat import check_format_version
@@ -64,6 +65,16 @@ def read_latest_checkpoint(files: Files, folder: str) -> Checkpoint | None:
         except DAMAGED as e:
             log.warning("checkpoint %s is damaged (%s); trying the one before it", path, e)
     return None
+
+
+def read_latest_settings(files: Files, folder: str) -> dict[str, Any]:
+    """Read the flattened settings of the run in a checkpoint folder, without its tensors. Return {} if it has none."""
+    for name in list_checkpoint_names(files, folder):
+        with suppress(*DAMAGED):
+            location = find_complete_folder(files, posixpath.join(folder, name), (STATE, TENSORS))
+            state = read_checksummed_json(files, posixpath.join(location, STATE))
+            return dict(state.get("about", {}).get("settings", {}))
+    return {}
 
 
 def list_checkpoint_names(files: Files, folder: str, *, entries: list[str] | None = None) -> list[str]:
