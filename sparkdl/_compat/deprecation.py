@@ -247,9 +247,25 @@ def _redirect_deprecated_method_overrides(cls: Any, old: str, new: str, warn: Ca
             return
         warn()
         override = vars(owner)[old]
+        if old.startswith("_") and not _can_override(override, getattr(cls, new, None)):
+            return  # the class's own helper
         setattr(subclass, old, override)
         if isinstance(vars(cls).get(new), property):  # the override may be a field, whose value varies by instance
             override = property(operator.attrgetter(old))
         setattr(subclass, new, override)
 
     cls.__init_subclass__ = classmethod(copy_override_to_new_name)
+
+
+def _can_override(member: Any, inherited: Any) -> bool:
+    """Return False if `member` is a method that does not take the required arguments of `inherited`."""
+    if not inspect.isfunction(member):
+        return True
+    try:
+        parameters = inspect.signature(inherited).parameters.values()
+        inspect.signature(member).bind_partial(
+            *(p for p in parameters if p.default is p.empty and p.kind < p.VAR_POSITIONAL)
+        )
+    except TypeError:
+        return False
+    return True

@@ -24,6 +24,7 @@ from sparkdl._compat import aliases, check_format_version, translate_deprecated_
 from sparkdl._compat.deprecation import alias_arguments, alias_member
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.optim import Adam
+from sparkdl.strategies.traits import StrategyTraits, get_traits
 from tests.support import api_snapshot, releases
 
 ignore_deprecations = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
@@ -200,6 +201,39 @@ def test_override_of_an_old_method_name_is_still_called():
     assert (Base().scaled(by=3), Custom.created().scale(3)) == (6, 31)
     with pytest.raises(TypeError, match="got both factor and its old name by"):
         Base().scale(by=1, factor=1)
+
+
+@pytest.mark.parametrize(
+    ("path", "name"),
+    [
+        ("nn:Dense", "sample_rows"),
+        ("tasks:Task", "encode_targets"),
+        ("data:Number", "resolve_column"),
+        ("data.tabular.kinds.base:Feature", "list_frequent_values"),
+    ],
+)
+def test_override_of_a_formerly_private_hook_is_called(path, name):
+    with pytest.warns(DeprecationWarning, match=f"_{name} is deprecated"):
+        custom = type("Custom", (pkgutil.resolve_name(f"sparkdl.{path}"),), {f"_{name}": lambda *args: "own"})
+    assert getattr(custom, name)() == "own"
+
+
+@ignore_deprecations
+@pytest.mark.parametrize("name", ["Strategy", "Auto", "TreeAggregate", "AllReduce", "Gossip"])
+def test_a_strategy_declares_its_traits_under_their_old_name(name):
+    class Custom(getattr(sparkdl.strategies, name)):
+        @property
+        def _traits(self):
+            return getattr(super(), "_traits", StrategyTraits())._replace(microbatches=7)
+
+    assert get_traits(Custom()).microbatches == 7
+
+
+def test_a_private_helper_that_only_shares_an_old_name_overrides_nothing():
+    helpers = dict.fromkeys(["_sample_rows", "_sampled_table"], lambda self: "own")
+    with pytest.warns(DeprecationWarning, match="is deprecated"):
+        layer = type("Custom", (nn.Dense,), helpers)(2)
+    assert (layer._sample_rows(), layer.sampled_table, type(layer).sample_rows) == ("own", None, nn.Layer.sample_rows)
 
 
 @ignore_deprecations
