@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import platform
 import posixpath
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,9 +19,9 @@ from sparkdl._stopping import get_stop_request
 from sparkdl.api import TrainedModel
 from sparkdl.config import Config, RegistryConfig, to_dict
 from sparkdl.credentials import redact, redact_text
-from sparkdl.errors import Cancelled, DataError, TrainingError
+from sparkdl.errors import Cancelled, ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.lake.adaptive.trainer import AdaptedModel, AdaptiveTrainer
-from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import parse_partition_value
 from sparkdl.lake.promotion.baseline import describe_baseline
 from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, evaluate_candidate
@@ -218,6 +218,8 @@ class RetrainRun:
             tuple(about.get("lasting", ())),
             self._list_repeated_withdrawn_versions(),
             self._oldest,
+            # Without a sketch, the deletion before an erasure would pass for a repair.
+            unsampled=tuple(self._iter_unsampled_holds()) if self._oldest is None else (),
         )
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
         listing = self.lake.list_partitions(self.as_of)
@@ -229,6 +231,16 @@ class RetrainRun:
         """Return the run record's entry for the versions that hold rows which the lake has lost, if any does."""
         retained = find_retained_rows(self.registry, self.lake, listing, list_parents(self.registry))
         return {"retained": retained._asdict()} if retained.versions else {}
+
+    def _iter_unsampled_holds(self) -> Iterator[Partition]:
+        """Yield the held partitions that a release up to 0.4.0, which stored no sketch, has learned."""
+        for entry in self._status.quarantine:
+            if entry.version and not entry.sketch:
+                try:
+                    learned = self.registry.read_manifest(self.registry.version(entry.version)).partitions
+                except (ConfigError, ModelFormatError):  # the version is pruned or damaged
+                    learned = (Partition(entry.partition, entry.digest),)
+                yield from (p for p in learned if p.value == entry.partition)
 
     def _list_repeated_withdrawn_versions(self) -> tuple[str, ...]:
         """List the withdrawn versions that earlier runs for this partition have published, if `force` repeats them."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
 from sparkdl.errors import DataError
-from sparkdl.lake.partitions.manifest import Manifest
+from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.window import TrainingWindow, plan_adaptive_window, plan_training_window
 from sparkdl.lake.registry.run_records import RunRecord
 from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
@@ -130,6 +130,7 @@ class Ancestry:
         lasting: The partitions of a lasting change that the previous run has learned.
         repeated: The withdrawn versions whose run is repeated with `force`.
         oldest: For a version that replaces another, the first partition to learn, instead of `window.first`.
+        unsampled: The held partitions without a sketch that the run may release, as they were learned.
     """
 
     manifest: Manifest | None
@@ -140,6 +141,7 @@ class Ancestry:
     lasting: tuple[str, ...]
     repeated: tuple[str, ...]
     oldest: str | None
+    unsampled: tuple[Partition, ...] = field(default=(), kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -170,7 +172,9 @@ class DataSelector:
         before = ancestry.manifest
         known = None if before is None else self.lake.reconcile_compacted_partitions(listing, before)
         checks = self.config.checks
-        quarantine = Quarantine(checks, listing, status.quarantine, ancestry.lasting, accepted=status.accepted)
+        quarantine = Quarantine(
+            checks, listing, status.quarantine, ancestry.lasting, accepted=status.accepted, unsampled=ancestry.unsampled
+        )
         quarantine.reopen(known or ancestry.production_manifest, ancestry.repeated, can_test=ancestry.info is not None)
         passed: tuple[str, ...] = ()
         try:

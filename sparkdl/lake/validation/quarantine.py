@@ -9,7 +9,7 @@ from typing import Any
 
 from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.partitions.manifest import Manifest, format_partition_values
+from sparkdl.lake.partitions.manifest import Manifest, Partition, format_partition_values
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.status import QuarantineEntry
 
@@ -26,6 +26,7 @@ class Quarantine:
             a person accepts the partition, or a run finds that its rows were replaced.
         changing: The value of `lasting` in the run of the parent version. A surprise that continues it is no fault.
         accepted: The digest of each partition that the registry has on record as accepted.
+        unsampled: The held partitions without a sketch, as they were learned. The run releases or samples them.
 
     Attributes:
         found: The reason for each partition that this run has quarantined.
@@ -40,7 +41,9 @@ class Quarantine:
         changing: Iterable[str] = (),
         *,
         accepted: Mapping[str, str] | None = None,
+        unsampled: Iterable[Partition] = (),
     ) -> None:
+        self._unsampled = {p.value: p for p in unsampled}
         self._is_enabled = config.quarantine
         self._listing = listing
         self._digests = {p.value: p.digest for p in listing.partitions}
@@ -98,7 +101,7 @@ class Quarantine:
                 del self._earlier[value]
             elif learned.get(value) == digest:  # the earlier rows were restored
                 del self._earlier[value]
-            elif digest != entry.digest:
+            elif digest != entry.digest or value in self._unsampled:
                 self._reopened.add(value)
 
     def add_sought_rows(self, listing: Manifest) -> Manifest:
@@ -116,10 +119,12 @@ class Quarantine:
                 continue
             self._reopened.remove(p.value)
             has_same_columns = p.fingerprint.partition(":")[0] == entry.fingerprint.partition(":")[0]
-            if has_same_columns and p.sketch and entry.sketch and {*p.sketch.split()}.isdisjoint(entry.sketch.split()):
+            if has_same_columns and p.sketch and self._has_replaced_rows(p, entry):
                 self._notes.append(f"partition {p.value} has new rows since the rollback, and is examined again.")
                 del self._earlier[p.value]
             else:
+                if not entry.sketch:  # the present rows stand for the withdrawn ones
+                    entry = entry._replace(sketch=p.sketch, fingerprint=(entry if has_same_columns else p).fingerprint)
                 self._earlier[p.value] = entry._replace(digest=p.digest)
                 is_renewed = True
         return is_renewed
@@ -161,6 +166,14 @@ class Quarantine:
             earlier = entries.get(value)
             entries[value] = earlier or QuarantineEntry(value, self._digests[value], reason)
         return [entries[value] for value in sorted(entries, key=self._listing.to_sort_key)]
+
+    def _has_replaced_rows(self, partition: Partition, entry: QuarantineEntry) -> bool:
+        if entry.sketch:
+            return {*partition.sketch.split()}.isdisjoint(entry.sketch.split())
+        learned = self._unsampled.get(partition.value)
+        if learned is None or partition.fingerprint in (entry.fingerprint, learned.fingerprint):
+            return False
+        return not (self._listing.has_all_files and self._listing.has_all_files(learned))
 
     def _is_undecided(self, entry: QuarantineEntry) -> bool:
         if entry.version:

@@ -1,6 +1,7 @@
 """A rollback holds until a person accepts the data, and pins and forced promotions are on record."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,46 @@ def test_a_held_partition_is_learned_only_if_its_rows_are_replaced(job, change, 
     getattr(job.lake, change)(3)
     job.run(4)
     assert (3 in job.list_learned(), job.list_quarantined()) == (is_learned, [] if is_learned else [3])
+
+
+def roll_back_without_a_sketch(job, **fields):
+    job.registry.rollback()
+    (entry,) = job.registry.read_status().quarantine
+    job.registry.update_quarantine([entry], [entry._replace(sketch="", **fields)])
+
+
+@pytest.mark.parametrize("was_seen", [False, True])
+def test_a_repaired_partition_is_learned_although_its_hold_has_no_sketch(job, was_seen):
+    job.lake.write(3)
+    seen = {"digest": job.lake.list_partitions("3").partitions[-1].digest}  # as after a run of 0.5.0
+    roll_back_without_a_sketch(job, **(seen if was_seen else {}))
+    job.run(4)
+    assert (job.list_learned(), job.list_quarantined()) == ([1, 2, 3, 4], [])
+
+
+@pytest.mark.parametrize("change", [None, "compact", "append"])
+def test_a_hold_without_a_sketch_gets_one_while_the_rows_remain(job, change):
+    roll_back_without_a_sketch(job)
+    if change:
+        getattr(job.lake, change)(3)
+    list_partitions = job.lake.list_partitions
+    job.lake.list_partitions = lambda day: replace(list_partitions(day), has_all_files=lambda _: change == "append")
+    job.run(4)
+    job.lake.delete_person(3)
+    job.run(5)
+    assert job.list_quarantined() == [3]
+    job.lake.write(3)
+    job.run(6)
+    assert 3 in job.list_learned()
+
+
+def test_an_erasure_releases_no_hold_without_a_sketch(job):
+    roll_back_without_a_sketch(job)
+    for day in (2, 3):
+        job.lake.delete_person(day)
+    job.erase(as_of="4")
+    job.run(5)
+    assert (job.list_learned(), job.list_quarantined()) == ([1, 2, 4, 5], [3])
 
 
 def test_a_hold_outlasts_the_deletion_of_its_partition(job):
