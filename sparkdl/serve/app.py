@@ -167,7 +167,10 @@ class ScoringApp:
             self._request_log.add(model, query.rows, outputs, len(body))
         reply = encode_reply(predictions, model.version)
         self._models.remember(model, query)
-        self._board.own["rows"] += len(query.rows)
+        own = self._board.own
+        own["rows"] += len(query.rows)
+        own["omitted_values"] += model.count_omitted_values(query.rows)
+        own["unscored_rows"] += model.count_unscored_rows(predictions)
         return Response(reply, media_type=JSON, headers={VERSION_HEADER: model.version})
 
     def _build_error(self, status: HTTPStatus, message: str) -> Response:

@@ -16,6 +16,8 @@ RECORD = np.dtype(
         ("durations", "i8", len(SECONDS) + 1),  # by the first bound that they do not exceed
         ("seconds", "f8"),
         ("rows", "i8"),
+        ("omitted_values", "i8"),
+        ("unscored_rows", "i8"),
         ("pending", "i8"),
         ("answered", "i8"),
         ("answered_at", "f8"),  # the monotonic clock, which all processes of a machine share

@@ -40,7 +40,7 @@ class ModelFollower:
         read_standing: Looks up the current version in the registry.
         board: The records of the server's workers.
         hold_s: How long a request counts as recent. With 0, no version is held back.
-        allows_omitted: Whether a column that a row omits has a missing value.
+        allows_omitted: Whether a column that every row of a request omits has a missing value.
 
     Attributes:
         current: The version that answers requests.

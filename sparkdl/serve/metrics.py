@@ -13,6 +13,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from sparkdl.serve.board import SECONDS, Board
 
+COUNTERS = {
+    "rows": "Rows of successful requests",
+    "omitted_values": "Values that the rows of successful requests omitted",
+    "unscored_rows": "Invalid rows that got null instead of a prediction",
+}
 GAUGES = {
     "pending": ("sparkdl_pending_requests", "Requests that wait or are being scored"),
     "load_failures": ("sparkdl_load_failures", "Failed attempts to load a version"),
@@ -49,7 +54,8 @@ class ServerMetrics:
             if count:
                 requests.add_metric([str(status)], count)
         yield requests
-        yield CounterMetricFamily("sparkdl_rows", "Rows of successful requests", board.sum("rows"))
+        for field, meaning in COUNTERS.items():
+            yield CounterMetricFamily(f"sparkdl_{field}", meaning, board.sum(field))
         buckets = list(zip([*map(str, SECONDS), "+Inf"], accumulate(board.sum("durations")), strict=True))
         yield HistogramMetricFamily("sparkdl_request_seconds", "Time to reply", buckets, board.sum("seconds"))
         for field, (name, meaning) in GAUGES.items():

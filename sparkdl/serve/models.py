@@ -22,7 +22,7 @@ from sparkdl.data.names import match_row
 from sparkdl.errors import DataError, MissingDependencyError, SparkdlError
 from sparkdl.inputs import concatenate_padded
 from sparkdl.serve.protocol import Query, Row
-from sparkdl.serve.rows import require_fields, score_readable_rows, to_text, unify_types
+from sparkdl.serve.rows import add_rows_with_other_fields, require_fields, score_readable_rows, to_text, unify_types
 from sparkdl.tasks.classification import expand_binary_probabilities
 from sparkdl.tasks.decoders import to_list_column
 from sparkdl.tasks.history import HistoryTask
@@ -43,7 +43,7 @@ def load_version(version: str, model: TrainedModel, *, allows_omitted: bool = Fa
 class LoadedModel:
     """One version of a model of single rows, which predicts what its MLflow model would.
 
-    With `allows_omitted`, a column that a row omits has a missing value. Otherwise the row is invalid.
+    A column that a row omits has a missing value. Unless `allows_omitted` is set, some row must have it.
     """
 
     def __init__(self, version: str, model: TrainedModel, *, allows_omitted: bool = False) -> None:
@@ -99,7 +99,20 @@ class LoadedModel:
 
     def excerpt(self, query: Query) -> Query:
         """Reduce a query to a few rows from all over it."""
-        return query._replace(rows=query.rows[:: math.ceil(len(query.rows) / EXCERPT_ROWS) or 1])
+        sample = query.rows[:: math.ceil(len(query.rows) / EXCERPT_ROWS) or 1]
+        return query._replace(rows=add_rows_with_other_fields(sample, query.rows))
+
+    def count_omitted_values(self, rows: list[Row]) -> int:
+        """Count the model's columns that each row omits."""
+        needed = set(self.columns)
+        incomplete = [row for row in rows if not needed <= row.keys()]
+        return sum(len(needed - row.keys()) for row in self._match_names(incomplete))
+
+    def count_unscored_rows(self, predictions: Any) -> int:
+        """Count the rows that have null in a result of `predict`."""
+        if not self._skips_invalid or not len(predictions):
+            return 0
+        return int(np.asarray(pd.isna(predictions)).reshape(len(predictions), -1).all(axis=1).sum())
 
     def count_refused_rows(self, query: Query) -> tuple[int, str]:
         """Return the number of rows that would get an error or null instead of a prediction, and the reason."""
@@ -111,22 +124,22 @@ class LoadedModel:
             _, values = self.predict_for_log(query)
         except Exception as e:  # a status of 500 fails the client too
             return len(query.rows), str(e)
-        if not self._skips_invalid:
+        if not (refused := self.count_unscored_rows(values)):
             return 0, ""
-        refused = int(pd.isna(values).reshape(len(values), -1).all(axis=1).sum())
         rows = self._match_names(query.rows)
         omitted = [name for name in self.columns if any(name not in row for row in rows)]
         return refused, f"Rows without {', '.join(omitted)} get null." if omitted else "Invalid rows get null."
 
     def _score(self, rows: list[Row], params: Mapping[str, Any]) -> Any:
-        rows = self._fill_omitted(self._match_names(rows), self.columns)
-        if self._skips_invalid:
-            return self._score_or_skip(rows, params)
-        require_fields(rows, self.columns)
-        return self._score_batch(rows, params)
+        score = self._score_or_skip if self._skips_invalid else self._score_batch
+        return score(self._fill_omitted(rows), params)
 
-    def _fill_omitted(self, rows: list[Row], columns: Sequence[str]) -> list[Row]:
-        return [dict.fromkeys(columns) | row for row in rows] if self._allows_omitted else rows
+    def _fill_omitted(self, rows: list[Row]) -> list[Row]:
+        rows = self._match_names(rows)
+        if not self._allows_omitted:
+            require_fields(rows, self.columns)
+        nulls = dict.fromkeys(self.columns)
+        return [nulls | row for row in rows]
 
     def _match_names(self, rows: list[Row]) -> list[Row]:
         return [match_row(row, self.columns) for row in rows]
@@ -195,12 +208,7 @@ class _LoadedHistoryModel(LoadedModel):
 
     def predict_for_log(self, query: Query) -> tuple[Any, Any]:
         self._check_params(query.params)
-        # The task knows which columns it can do without.
-        rows = self._match_names(query.rows)
-        columns = [name for name in self.columns if any(name in row for row in rows)]
-        rows = self._fill_omitted(rows, columns)
-        require_fields(rows, columns)
-        frame = self._score_frame(unify_types(rows, self.columns), query.params)
+        frame = self._score_frame(unify_types(self._fill_omitted(query.rows), self.columns), query.params)
         return frame, frame
 
     def select_logged(self, rows: list[Row], values: Any, extra: Sequence[str]) -> tuple[Sequence[str], list[Row], Any]:
@@ -213,4 +221,4 @@ class _LoadedHistoryModel(LoadedModel):
 
     def excerpt(self, query: Query) -> Query:
         """Reduce a query to the start of its histories."""
-        return query._replace(rows=query.rows[:EXCERPT_HISTORY_ROWS])
+        return query._replace(rows=add_rows_with_other_fields(query.rows[:EXCERPT_HISTORY_ROWS], query.rows))

@@ -1,4 +1,4 @@
-"""Validation of each row of a request, independently of the other rows."""
+"""The fields and types of the rows of a request, and the isolation of invalid rows."""
 
 from __future__ import annotations
 
@@ -14,32 +14,47 @@ from sparkdl.errors import DataError
 from sparkdl.serve.protocol import Row
 
 MAX_SPLITS = 256  # of rows with equal types, which are almost always invalid for the same reason
+MAX_ADDED_ROWS = 256
 SURROGATE = re.compile("[\ud800-\udfff]")
 
 T = TypeVar("T")
 
 
 def require_fields(rows: Sequence[Row], columns: Sequence[str]) -> None:
-    """Raise DataError if a row omits a column. pandas would take it as missing, but only if another row has it."""
-    needed = set(columns)
-    for number, row in enumerate(rows):
-        if not needed <= row.keys():
-            try:
-                require_columns_exactly_once(columns, list(row))
-            except DataError as e:
-                raise DataError(
-                    f"Row {number}: {e} Send null for a missing value, or serve with --allow-omitted."
-                ) from None
+    """Raise DataError if every row omits a column, whose name may then be misspelled."""
+    if absent := [name for name in columns if not any(name in row for row in rows)]:
+        try:
+            require_columns_exactly_once(absent, list(max(rows, key=len)))
+        except DataError as e:
+            raise DataError(f"{e} Send null for a missing value, or serve with --allow-omitted.") from None
+
+
+def add_rows_with_other_fields(sample: list[Row], rows: list[Row]) -> list[Row]:
+    """Extend a sample of `rows`, so that it lacks a column of any model only if they all do."""
+    if len(sample) == len(rows):
+        return sample
+    seen = {field for row in sample for field in _list_fields(row)}
+    added = []
+    for row in rows:
+        if not seen.issuperset(fields := _list_fields(row)):
+            seen.update(fields)
+            added.append(row)
+    return sample + added[:MAX_ADDED_ROWS]
+
+
+def _list_fields(row: Row, depth: int = 4) -> list[str]:
+    structs = [name for name, value in row.items() if isinstance(value, dict) and depth]
+    return [*row, *(f"{name}.{field}" for name in structs for field in _list_fields(row[name], depth - 1))]
 
 
 def unify_types(rows: list[Row], columns: Sequence[str]) -> list[Row]:
     """Give the scalars of each column one type: text if any row has text, as in CSV, and else numbers."""
     for name in columns if len(rows) > 1 else ():
-        types = {type(row.get(name)) for row in rows}
+        types = {type(row[name]) for row in rows}
         if str in types and types & {bool, int, float}:
-            rows = [row | {name: _write_number(row[name])} if name in row else row for row in rows]
+            rows = [row | {name: _write_number(row[name])} for row in rows]
         elif bool in types and types & {int, float}:
-            rows = [row | {name: int(row[name])} if isinstance(row.get(name), bool) else row for row in rows]
+            rows = [row | {name: int(row[name])} if isinstance(row[name], bool) else row for row in rows]
     return rows
 
 
@@ -52,20 +67,18 @@ def _write_number(value: Any) -> Any:
 def score_readable_rows(
     score: Callable[[list[Row]], T], rows: list[Row], columns: Sequence[str]
 ) -> list[tuple[list[int], T]]:
-    """Apply `score` to parts of `rows`, and leave out the rows that omit a column or make it raise DataError.
+    """Apply `score` to parts of `rows`, and leave out the rows that make it raise DataError.
 
     A value of the wrong type fails its whole batch, so a batch that fails is bisected, at first between types.
 
     Returns:
         The indices of each part's rows, and its result.
     """
-    needed = set(columns)
-    pending = deque([[i for i, row in enumerate(rows) if needed <= row.keys()]])
+    pending = deque([list(range(len(rows)))])
     results = []
     splits = 0
     while pending:
-        if not (part := pending.popleft()):
-            continue
+        part = pending.popleft()
         try:
             results.append((part, score([rows[i] for i in part])))
             continue

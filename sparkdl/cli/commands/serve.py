@@ -80,7 +80,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument("--log-keep-days", type=float, metavar="N", help="delete older log files (default: keep all)")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
-    parser.add_argument("--allow-omitted", action="store_true", help="read a column that a row omits as missing")
+    parser.add_argument("--allow-omitted", action="store_true", help="read a column that all rows omit as missing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
     add_allow_code_option(parser)
     args = parser.parse_args(argv)

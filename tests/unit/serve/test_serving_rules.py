@@ -8,19 +8,23 @@ import tracemalloc
 from functools import partial
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
 from sparkdl.errors import DataError
+from sparkdl.serve.app import Limits, ScoringApp
 from sparkdl.serve.board import Board
 from sparkdl.serve.follower import ModelFollower
-from sparkdl.serve.models import LoadedModel
+from sparkdl.serve.metrics import ServerMetrics
+from sparkdl.serve.models import LoadedModel, load_version
 from sparkdl.serve.protocol import CSV, JSON, Query, parse_query
 from sparkdl.serve.recent import MAX_BYTES, MIN_LATER_REQUESTS, RecentRequests
 from sparkdl.serve.request_log import LogLayout, RequestLog
 from sparkdl.storage.files import LocalFiles
+from tests.support.task_cases import CASES
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -57,19 +61,46 @@ def predict(model, body, media_type=JSON):
         {"inputs": {"x": 1}},
         {"inputs": {"x": [1, 2]}},
         {"instances": [{"x": 1}]},
-        {"instances": [OLD, {"x": 1}]},
-        {"dataframe_records": [OLD, OLD, {"x": 1}]},
+        {"dataframe_records": [{"x": 1, "shoq": "a"}, {"x": 1}]},
         {"dataframe_split": {"columns": ["x"], "data": [[1], [2]]}},
         "x\n1\n2\n",
     ],
 )
-def test_an_omitted_field_is_invalid_in_every_form(old, body):
-    media_type = CSV if isinstance(body, str) else JSON
-    with pytest.raises(DataError, match="'shop'"):
-        predict(old, body, media_type)
-    skipped = np.isnan(predict(old.with_invalid_rows_allowed(), body, media_type))
-    assert skipped[-1]
-    assert (~skipped).sum() == json.dumps(body).count("shop")
+def test_a_column_that_every_row_omits_is_refused_in_every_form(old, body):
+    for model in (old, old.with_invalid_rows_allowed()):
+        with pytest.raises(DataError, match=r"'shop'.*--allow-omitted"):
+            predict(model, body, CSV if isinstance(body, str) else JSON)
+
+
+@pytest.mark.parametrize("layout", ["dataframe_records", "instances", "inputs"])
+def test_a_field_that_some_rows_omit_is_null(old, layout):
+    rows = [{"x": 1}, {}, {"shop": "b"}]
+    expected = old.predict([dict.fromkeys(OLD) | row for row in rows]).ravel()
+    for model in (old, old.with_invalid_rows_allowed()):
+        np.testing.assert_allclose(predict(model, {layout: rows}), expected, atol=1e-5, equal_nan=False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("task", ["forecasting", "recommendation"])
+def test_a_history_may_omit_a_null(task):
+    case = CASES[task]
+    table = case.make_rows(240, 0)
+    loaded = load_version("1", case.fit(table, training={"epochs": 1}))
+    first, *rows = table.to_pylist()
+    name = "y" if "y" in first else "item"
+    del first[name]
+    expected = loaded.predict(Query([first | {name: None}, *rows], {}))
+    pd.testing.assert_frame_equal(loaded.predict(Query([first, *rows], {})), expected)
+
+
+@pytest.mark.parametrize("params", [{}, {"named": True}], ids=str)
+def test_metrics_count_omitted_values_and_unscored_rows(old, params):
+    board = Board()
+    app = ScoringApp(Server(old.with_invalid_rows_allowed()).models, None, Limits(1000, 1, 1), None, None, board)
+    for rows in ([{"X": 1, "shop": None}, {}, {"x": "many"}], []):
+        app._score(json.dumps({"inputs": rows, "params": params}).encode(), JSON)
+    lines = ServerMetrics(board).encode().decode().splitlines()
+    assert {"sparkdl_omitted_values_total 3.0", "sparkdl_unscored_rows_total 1.0"} <= {*lines}
 
 
 def test_an_omitted_field_can_be_read_as_missing(old):
@@ -125,6 +156,14 @@ def test_a_rare_client_holds_back_a_version(old, new, skips_invalid):
     assert server.promote(new) == ("1", "refuses_requests")
     assert "z" in server.models.state.reason
     assert [server.post(row) for row in (OLD, OLD | NEW, NEW)] == ["1", "1", "2"]
+
+
+def test_a_field_that_few_rows_have_holds_back_no_version(old, new):
+    server = Server(old)
+    server.post(OLD, OLD | NEW, *[OLD] * 100)
+    assert server.promote(new) == ("2", "")
+    rows = [{"a": {}}, {"a": {"b": 1}}, *[{"a": {}}] * 100]
+    assert rows[1] in server.models.current.excerpt(Query(rows, {})).rows
 
 
 def test_a_version_takes_over_once_the_clients_have_changed(old, new):
