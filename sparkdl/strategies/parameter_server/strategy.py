@@ -83,7 +83,9 @@ class ParameterServer(PeerStrategy):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.dedicated and not self.servers:
-            raise ConfigError("Dedicated servers need an explicit count; got 0. Set strategy.servers to 1 or more.")
+            raise ConfigError(
+                "strategy.dedicated needs an explicit count of servers; got 0. Set strategy.servers to 1 or more."
+            )
         check_compatibility(self)
 
     def max_workers_for_slots(self, slots: int) -> int:
