@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
-import os
+import random
 from collections.abc import Iterable
 from typing import Any
 
 import pytest
+
+from tests.support.draws import GRID
 
 __all__ = ["in_rotation"]
 
@@ -16,16 +18,18 @@ def in_rotation(rounds: int = 1, **axes: Iterable[Any]) -> pytest.MarkDecorator:
     """Parametrize a test with each value of the first axis, while the other axes cycle through their values.
 
     Each further round repeats the first axis with other partners. A value may be a `pytest.param` with an id,
-    and keeps its marks. SPARKDL_GRID=all runs the full product.
+    and keeps its marks. The partners vary with the commit, and SPARKDL_GRID=all runs the full product.
     """
     leading, *others = ([as_param(value) for value in values] for values in axes.values())
     assert all(rounds <= len(other) <= len(leading) for other in others), "a value would be omitted or repeated"
+    rng = random.Random(GRID)
+    others = [rng.sample(other, len(other)) for other in others]
     combinations = [
         (first, *(other[(i + turn * len(other) // rounds) % len(other)] for other in others))
         for i, first in enumerate(leading)
         for turn in range(rounds)
     ]
-    if os.environ.get("SPARKDL_GRID") == "all":
+    if GRID == "all":
         combinations = list(itertools.product(leading, *others))
     cases = []
     for params in combinations:

@@ -1,14 +1,14 @@
 """Every strategy with every option: the option takes effect unless the compatibility table rejects the pair.
 
-A seeded sample of the supported pairs is trained; SPARKDL_GRID=all trains all of them.
+Each commit trains another sample of the supported pairs; SPARKDL_GRID=all trains all of them.
 """
 
 from __future__ import annotations
 
 import functools
-import os
 import tempfile
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from sparkdl.strategies import ModelAveraging, TreeAggregate
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import EarlyStopping, Training
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
-from tests.conftest import DRAW
+from tests.support.draws import draw_cases
 from tests.support.reference import blobs, mlp
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -131,8 +131,6 @@ def conflicts(mode, option):
 
 UNSUPPORTED = [(mode, option) for mode in MODES for option in OPTIONS if conflicts(mode, option)]
 PAIRS = [(mode, option) for mode in MODES for option in OPTIONS if not conflicts(mode, option)]
-if os.environ.get("SPARKDL_GRID") != "all":
-    PAIRS = [PAIRS[i] for i in sorted(np.random.default_rng(DRAW).choice(len(PAIRS), SAMPLED, replace=False))]
 
 
 def fit(mode: StrategyCase, folder: Path, **changes: Any) -> tuple[sparkdl.TrainedModel, pa.Table]:
@@ -161,7 +159,22 @@ def changes_the_weights(mode, option):
     return changed.shape != plain.shape or not np.allclose(changed, plain, rtol=0, atol=ROUNDING)
 
 
-def equals_one_worker(mode, option):
+class SynchronousOnSpreadRows(TreeAggregate):
+    """Synchronous SGD on the shards of a strategy with local updates."""
+
+    def placement(self, workers):
+        return replace(super().placement(workers), spreads_copies=True)
+
+
+def train_synchronously(mode, option, folder):
+    """Return the weights of synchronous SGD on the minibatches of `mode`."""
+    if option == "keys" and isinstance(mode.strategy, ModelAveraging):
+        # Spreading the rows of a key over several workers gives them new hashes, and so other minibatches.
+        return fit(StrategyCase("spread", SynchronousOnSpreadRows()), folder, **OPTIONS[option])[0].params
+    return train_with_one_worker(ONE_WORKER, option)
+
+
+def is_synchronous(mode, option):
     averages_models = isinstance(mode.strategy, ModelAveraging) and not mode.strategy.start_step
     return mode in STRATEGIES and option not in PER_WORKER and not (averages_models and option in NONLINEAR)
 
@@ -171,7 +184,9 @@ def test_option_takes_effect_on_one_worker(option):
     assert changes_the_weights(ONE_WORKER, option) is (option not in NEUTRAL)
 
 
-@pytest.mark.parametrize(("mode", "option"), [pytest.param(m, o, id=f"{DRAW}-{m.id}-{o}") for m, o in PAIRS])
+@pytest.mark.parametrize(
+    ("mode", "option"), [pytest.param(m, o, id=f"{m.id}-{o}") for m, o in draw_cases(PAIRS, SAMPLED)]
+)
 def test_supported_pair_trains(mode: StrategyCase, option: str, tmp_path: Path) -> None:
     model, table = fit(mode, tmp_path, **OPTIONS[option])
     assert model.updates > 0
@@ -179,11 +194,16 @@ def test_supported_pair_trains(mode: StrategyCase, option: str, tmp_path: Path) 
     assert np.isfinite([*model.params, *model.history["loss"], model.evaluate(table)["loss"]]).all()
     if option == "checkpoints":
         assert any(path.name.startswith("step-") for path in tmp_path.iterdir())
-    if equals_one_worker(mode, option):
-        expected = train_with_one_worker(ONE_WORKER, option)
+    if is_synchronous(mode, option):
+        expected = train_synchronously(mode, option, tmp_path)
         np.testing.assert_allclose(model.params, expected, rtol=0, atol=ROUNDING)
     elif option not in NEUTRAL and mode not in FULL_BATCH:  # L-BFGS uses neither minibatches nor an optimizer
         assert changes_the_weights(mode, option)
+
+
+def test_averaging_spreads_the_rows_of_a_key(tmp_path):
+    mode = next(mode for mode in STRATEGIES if mode.id == "model_averaging")
+    test_supported_pair_trains(mode, "keys", tmp_path)
 
 
 def test_averaging_keeps_the_optimizer_state_through_weightless_rounds(tmp_path):

@@ -1,6 +1,6 @@
 """Randomly corrupted configurations and models either load or raise an error that locates the fault.
 
-Set SPARKDL_DRAW=7 to try other mutations.
+Each commit tries another sample of the mutations; SPARKDL_GRID=all tries all of them.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, ModelFormatError, SparkdlError
 from sparkdl.train import Training
 from sparkdl.versions import tomllib
-from tests.conftest import DRAW
+from tests.support.draws import draw_cases
 from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
 
 CONFIGURATIONS = sorted((Path(__file__).parents[2] / "conf").glob("*.toml"))
-CHANGES = 70
+REPLACEMENTS = 56
+DELETIONS = 14
 DELETED = "(deleted)"
+MASKED = {("data", "options"), ("lake", "options")}  # their strings may be passwords
 PLAIN_VALUES = (True, -1, 0, 3, 0.5, "", "x", "../x")  # messages quote these literally
 VALUES = (*PLAIN_VALUES, None, 2**70, 1e300, [], [1], ["a", "a"], {}, {"kind": "x"}, [[[]]])
 
@@ -51,40 +53,38 @@ class Mutation(NamedTuple):
         assert any(re.search(rf"\b{re.escape(key)}\b", message) for key in keys[-2:]), (self, message)
         if self.value in PLAIN_VALUES and "; got " in message:
             assert keys[-1] in message, (self, message)
-        may_hold_secret = self.path == ("lake", "sql")
-        if (
-            self.value in PLAIN_VALUES
-            and not may_hold_secret
-            and re.search(rf"\b{re.escape(keys[-1])}\S* must ", message)
-        ):
+        if self.value not in PLAIN_VALUES or not re.search(rf"\b{re.escape(keys[-1])}\S* must ", message):
+            return
+        if self.path in MASKED and isinstance(self.value, str):
+            assert '; got "***"' in message, (self, message)
+        elif self.path != ("lake", "sql"):  # a query may hold a secret too
             assert json.dumps(self.value) in message or repr(self.value) in message, (self, message)
 
 
-def changed(value: Any, rng: np.random.Generator) -> tuple[Any, Mutation]:
-    """Replace or delete one random entry in a copy. Return the copy and the change."""
-    value, entry_paths = copy.deepcopy(value), list(places(value))
-    path, new = entry_paths[rng.integers(len(entry_paths))], VALUES[rng.integers(len(VALUES))]
-    parent = value
-    for key in path[:-1]:
-        parent = parent[key]
-    if rng.random() < 0.2:
-        del parent[path[-1]]
-        return value, Mutation(path, DELETED)
-    parent[path[-1]] = new
-    return value, Mutation(path, new)
+def draw_mutations(original: Any) -> Iterator[tuple[Any, Mutation]]:
+    """Yield copies in which one entry is replaced or deleted, each with its change."""
+    replacements = [Mutation(path, value) for path in places(original) for value in VALUES]
+    deletions = [Mutation(path, DELETED) for path in places(original)]
+    for mutation in draw_cases(replacements, REPLACEMENTS) + draw_cases(deletions, DELETIONS):
+        mutated = parent = copy.deepcopy(original)
+        for key in mutation.path[:-1]:
+            parent = parent[key]
+        if mutation.value is DELETED:
+            del parent[mutation.path[-1]]
+        else:
+            parent[mutation.path[-1]] = copy.deepcopy(mutation.value)
+        yield mutated, mutation
 
 
 @pytest.mark.parametrize("path", CONFIGURATIONS, ids=lambda path: path.stem)
 def test_mutated_config_loads_or_raises_config_error(path: Path) -> None:
-    table, rng = tomllib.loads(path.read_text()), np.random.default_rng(DRAW)
-    for _ in range(CHANGES):
-        other, what = changed(table, rng)
+    for other, what in draw_mutations(tomllib.loads(path.read_text())):
         try:
             from_dict(other, "c.toml", folder=str(path.parent))
         except ConfigError as e:
             what.check_message(str(e))
         except Exception as e:
-            pytest.fail(f"{what} (SPARKDL_DRAW={DRAW}): {type(e).__name__}: {e}")
+            pytest.fail(f"{what}: {type(e).__name__}: {e}")
 
 
 def test_mutated_model_loads_or_raises_sparkdl_error(tmp_path: Path) -> None:
@@ -106,11 +106,10 @@ def test_mutated_tabular_model_loads_or_raises_sparkdl_error(tmp_path: Path) -> 
 
 
 def check_models(folder: Path, rows: pa.Table) -> None:
-    path, rng = folder / "model.json", np.random.default_rng(DRAW)
+    path = folder / "model.json"
     description = json.loads(path.read_text())
     del description["crc32"]
-    for _ in range(CHANGES):
-        other, what = changed(description, rng)
+    for other, what in draw_mutations(description):
         path.write_text(json.dumps(other))
         try:
             with np.errstate(all="ignore"):
@@ -120,4 +119,4 @@ def check_models(folder: Path, rows: pa.Table) -> None:
         except SparkdlError as e:  # the model is consistent, but does not fit the rows
             assert re.search(r"column|data\.\w+", str(e)), (what, e)  # noqa: PT017
         except Exception as e:
-            pytest.fail(f"{what} (SPARKDL_DRAW={DRAW}): {type(e).__name__}: {e}")
+            pytest.fail(f"{what}: {type(e).__name__}: {e}")
