@@ -10,7 +10,6 @@ LONG   ?= -m "not long" -p tests.support.without_heavy_packages
 # Only the command line sets these, because an environment may use the names for something else.
 CPU     :=
 PACKAGE :=
-SHARE   :=
 
 # The tests must pass with the rounding of other processors: CPU=avx2 keeps every library from using AVX-512, and
 # CPU=numpy switches the compiled kernels off.
@@ -56,7 +55,6 @@ QUICK_TESTS := $(PYTEST) $(TIMED) $(LONG)
 # sessions fill the 48 MB code cache that a JVM has without C2. With C2, they would take more time in total.
 LONG_TESTS  := env SPARK_SUBMIT_OPTS=-XX:ReservedCodeCacheSize=240m $(PYTEST) $(TIMED) -n 3 -m long
 SELECT      := $(BIN)/python -m tests.support.selection
-SELECTION   := $(if $(SHARE),--share $(SHARE)) $(if $(PACKAGE),--package $(PACKAGE))
 
 # Spark loads an incubator module, and the JVM's warning about it cannot be disabled.
 DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incubator modules' || true)
@@ -64,7 +62,7 @@ DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incuba
 # Many containers set this variable, which adds seconds of bytecode compilation to every worker's startup.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help env test-env run test test-long durations test-rounding test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
+.PHONY: help env test-env run test test-long test-affected durations test-rounding test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/\1\t\2/' | expand -t 16
@@ -86,8 +84,11 @@ run: ## run a job with spark-submit: JOB=train, CONF=conf/digits.toml, MASTER=lo
 test: test-env ## run the quick tests: ARGS="-k name" selects some, ARGS="-n 0" uses one process
 	@$(QUICK_TESTS) $(ARGS)
 
-test-long: test-env ## run the long tests: PACKAGE=lake selects a package's, SHARE=1 to 4 those of a run of .ci/run
-	@set -f; tests=$$($(if $(strip $(SELECTION)),$(SELECT) $(SELECTION))) && $(LONG_TESTS) $$tests $(ARGS)
+test-long: test-env ## run the long tests: PACKAGE=lake selects a package's
+	@set -f; tests=$$($(if $(PACKAGE),$(SELECT) --package $(PACKAGE))) && $(LONG_TESTS) $$tests $(ARGS)
+
+test-affected: test-env ## run the long tests that .ci/run selects for the changes since the last full run
+	@set -f; tests=$$($(SELECT) --affected) && $(LONG_TESTS) $$tests $(ARGS)
 
 # pytest exits with 5 if the files have no tests of the tier.
 durations: test-env ## measure new and changed test files, and update .ci/durations; ARGS names other files or folders

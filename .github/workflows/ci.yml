@@ -1,4 +1,4 @@
-# A change runs a share of the long tests and the tiers that it affects. Every week, everything runs, which also notices
+# A change runs the long tests and the tiers that it affects. Every week, everything runs, which also notices
 # new releases of dependencies.
 name: CI
 
@@ -25,6 +25,8 @@ jobs:
     timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the long tests are selected by the changes since the last full run
       - run: git config --global --add safe.directory "$PWD" # the checkout belongs to another user than the container's
       - uses: actions/setup-node@v4
         with:
@@ -34,7 +36,5 @@ jobs:
           init-shell: none
       - if: github.event_name != 'schedule'
         run: bash .ci/run
-        env:
-          RUN_NUMBER: ${{ github.run_number }}
       - if: github.event_name == 'schedule'
         run: bash .ci/run --all

@@ -1,22 +1,24 @@
 """A pytest plugin that compares each test file's duration with `.ci/durations`, and with --record-durations updates it.
 
 The quick and the long tests have one record each. A duration never fails a test, because the machine may be busy.
+The plugin also records the commit at which all long tests have passed.
 """
 
 from __future__ import annotations
 
-import hashlib
 import statistics
 import time
 from collections import Counter
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
+from tests.support.history import find_head
+
 TIERS = {"not long": "quick", "long": "long"}  # by marker expression
-SHARES = range(1, 5)
-HEADER = "# Written by `make durations`. Columns: file, seconds, share, hash of the file.\n"
+FOLDERS = ("tests/system", "tests/contract", "tests/unit")
+FULL_RUN = ".ci/tiers/long.passed"
+HEADER = "# Written by `make durations`. Columns: file, seconds (0 without tests in this tier).\n"
 # A file is reported if it takes this many times its recorded duration, and this many seconds more.
 SLOWER_FACTOR = 1.5
 SLOWER_S = {"quick": 5.0, "long": 30.0}  # the first long file of a process also warms up Spark and imports PyTorch
@@ -26,25 +28,14 @@ MIN_REFERENCE_S = 2.0
 FINISHED = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
-class Entry(NamedTuple):
-    """A file's duration in one tier, the share of the rotation that runs the file, and the content that was measured.
-
-    The share is 0 if the file has no tests in the tier.
-    """
-
-    seconds: float
-    share: int
-    digest: str
-
-
-def hash_file(path):
-    return hashlib.sha256(path.read_bytes()).hexdigest()[:10]
-
-
 def list_test_files(root, paths):
     """List the test files in these files and folders, relative to the root."""
     files = [file for path in paths for file in (path.rglob("test_*.py") if path.is_dir() else [path])]
     return sorted({file.resolve().relative_to(root.resolve()).as_posix() for file in files})
+
+
+def list_all_files(root):
+    return list_test_files(root, [root / folder for folder in FOLDERS if (root / folder).exists()])
 
 
 def locate_record(root, tier):
@@ -52,45 +43,23 @@ def locate_record(root, tier):
 
 
 def read_record(root, tier):
-    """Return the entry of each file that still exists."""
+    """Return the seconds of each file that still exists."""
     path = locate_record(root, tier)
     lines = path.read_text().splitlines() if path.exists() else []
     rows = [line.split("\t") for line in lines if not line.startswith("#")]
-    record = {file: Entry(float(seconds), int(share), digest) for file, seconds, share, digest in rows}
-    return {file: entry for file, entry in record.items() if (root / file).exists()}
+    return {file: float(seconds) for file, seconds in rows if (root / file).exists()}
 
 
 def write_record(root, tier, record):
     path = locate_record(root, tier)
     path.parent.mkdir(parents=True, exist_ok=True)
-    rows = (f"{file}\t{entry.seconds:.1f}\t{entry.share}\t{entry.digest}\n" for file, entry in sorted(record.items()))
+    rows = (f"{file}\t{seconds:.1f}\n" for file, seconds in sorted(record.items()))
     path.write_text(HEADER + "".join(rows))
-
-
-def update_record(record, digests, seconds):
-    """Return the record with new entries for the files in `digests`.
-
-    A file keeps its share, because moving it could make it miss its turn. A new file joins the shortest share. If every
-    file has been measured, every file has just had its turn, and the shares are balanced again.
-    """
-    updated = {file: entry for file, entry in record.items() if file not in digests}
-    kept_shares = {file: entry.share for file, entry in record.items()} if updated else {}
-    loads = Counter(dict.fromkeys(SHARES, 0.0))
-    for entry in updated.values():
-        loads[entry.share] += entry.seconds
-    for file in sorted(digests, key=lambda file: (not kept_shares.get(file), -seconds.get(file, 0))):
-        if file not in seconds:
-            updated[file] = Entry(0.0, 0, digests[file])
-            continue
-        share = kept_shares.get(file) or min(SHARES, key=loads.get)
-        loads[share] += seconds[file]
-        updated[file] = Entry(seconds[file], share, digests[file])
-    return updated
 
 
 def find_slower_files(record, seconds, margin_s):
     """Return the expected duration on this machine of each file that took much longer. A new file is expected at 0."""
-    recorded = {file: record[file].seconds if file in record else 0.0 for file in seconds}
+    recorded = {file: record.get(file, 0.0) for file in seconds}
     ratios = [seconds[file] / before for file, before in recorded.items() if before >= MIN_REFERENCE_S]
     slowdown = statistics.median(ratios) if len(ratios) >= MIN_REFERENCE_FILES else 1.0
     expected = {file: slowdown * before for file, before in recorded.items()}
@@ -133,9 +102,11 @@ class DurationRecorder:
         paths = [Path(config.invocation_params.dir, argument) for argument in config.args if "::" not in argument]
         if missing := [path for path in paths if not path.exists()]:
             raise pytest.UsageError(f"Test files and folders must exist; got {missing[0]}. Check the spelling.")
-        files = list_test_files(self.root, paths)
-        # Hashed before the run, so that a file that is edited meanwhile counts as changed.
-        self.digests = {file: hash_file(self.root / file) for file in files}
+        self.files = set(list_test_files(self.root, paths))
+        is_checked = self.is_recording or config.getoption("--strict-skips", False)
+        is_full = tier == "long" and is_checked and self.files.issuperset(list_all_files(self.root))
+        # Read before the run, so that a commit that is made meanwhile counts as a change.
+        self.full_run_commit = find_head(self.root) if is_full else ""
         self.seconds = Counter()
         self.failed = set()
         self.failed_to_collect = set()
@@ -152,8 +123,8 @@ class DurationRecorder:
 
     def pytest_terminal_summary(self, terminalreporter, exitstatus):
         failed = self.failed | self.failed_to_collect
-        passed = {file: digest for file, digest in self.digests.items() if file not in failed}
-        seconds = {file: self.seconds[file] for file in passed if file in self.seconds}
+        passed = self.files - failed
+        seconds = {file: max(self.seconds[file], 0.1) for file in passed if file in self.seconds}
         slower = find_slower_files(self.record, seconds, SLOWER_S[self.tier])
         path = locate_record(Path(), self.tier)
         if slower:
@@ -161,10 +132,13 @@ class DurationRecorder:
         for file, usual in sorted(slower.items()):
             terminalreporter.line(f"{file}: {seconds[file]:.0f} s instead of {usual:.0f} s")
         # A failure outside the files, such as processes that collect different tests, means that they did not run.
-        has_finished = exitstatus in FINISHED and self.failed_to_collect <= self.digests.keys()
+        has_finished = exitstatus in FINISHED and self.failed_to_collect <= self.files
         if self.is_recording and has_finished:
-            write_record(self.root, self.tier, update_record(self.record, passed, seconds))
+            write_record(self.root, self.tier, self.record | dict.fromkeys(passed, 0.0) | seconds)
             terminalreporter.line(f"Recorded {len(passed)} files that passed in {path}.")
+        if self.full_run_commit and exitstatus == pytest.ExitCode.OK and not failed:
+            (self.root / FULL_RUN).write_text(f"{self.full_run_commit}\n")
+            terminalreporter.line(f"All long tests passed; commit {FULL_RUN}.")
 
 
 def pytest_addoption(parser):

@@ -3,74 +3,110 @@
 from __future__ import annotations
 
 import argparse
-import ast
+import math
+import random
+import re
 import sys
 from pathlib import Path
 
-from tests.support.durations import SHARES, TIERS, hash_file, list_test_files, read_record
+from tests.support.draws import GRID
+from tests.support.durations import FULL_RUN, TIERS, list_all_files, locate_record, read_record
+from tests.support.history import list_changed_files, run_git
+from tests.support.relevance import Relevance, list_used_modules, read_text
 
-FOLDERS = ("tests/system", "tests/contract", "tests/unit")
 CORE_TESTS = ".ci/core_tests"
+BUDGET_S = 2500  # of recorded durations, which three processes run in 13 minutes
+UNMEASURED_S = 20  # assumed for a new file, and for a single core test
+OVERHEAD_S = 10  # keeps the shortest files from outranking more relevant ones
+OWN_WEIGHT = 4  # a changed test file is surely affected, while every other match is a guess
+RECENT_FILES = 30  # about this many of the latest changed files have priority
 
 
-def list_all_files(root):
-    return list_test_files(root, [root / folder for folder in FOLDERS if (root / folder).exists()])
-
-
-def list_changed_files(root, record):
-    """List the files that are new, or have changed since their duration was recorded."""
-    return [
-        file for file in list_all_files(root) if file not in record or record[file].digest != hash_file(root / file)
-    ]
+def list_unmeasured_files(root, tier):
+    """List the test files that have no duration, or have changed since the durations were committed."""
+    record = read_record(root, tier)
+    commit = run_git(root, "rev-list", "-1", "HEAD", "--", locate_record(root, tier))
+    changed = list_changed_files(root, commit or "HEAD")
+    return [file for file in list_all_files(root) if file not in record or file in changed]
 
 
 def read_core_tests(root):
-    lines = (root / CORE_TESTS).read_text().splitlines()
-    return [line for line in lines if line and not line.startswith("#")]
+    lines = [line for line in (root / CORE_TESTS).read_text().splitlines() if line and not line.startswith("#")]
+    matches = [path.relative_to(root).as_posix() for line in lines if "*" in line for path in sorted(root.glob(line))]
+    return [line for line in lines if "*" not in line] + matches
 
 
 def sort_longest_first(files, record):
     """Start the long files first, so that the test processes finish together. New files count as the longest."""
-    return sorted(files, key=lambda file: (file in record, -record[file].seconds if file in record else 0, file))
+    return sorted(files, key=lambda file: (-record.get(file, math.inf), file))
 
 
-def choose_share(entry):
-    """A file without long tests has a turn too, because a change in a fixture or a helper can give it some."""
-    return entry.share or SHARES[int(entry.digest, 16) % len(SHARES)]
+def weigh_changes(root, base):
+    """Return a weight for each file that changed since `base`, or for all source if that commit is unknown.
+
+    The latest changes weigh most, because earlier runs have tested the others.
+    """
+    log = run_git(root, "log", "--format=%x00", "--name-only", "--no-renames", f"{base}..HEAD" if base else "-20", "--")
+    steps = [list_changed_files(root, "HEAD"), *(commit.strip().splitlines() for commit in log.split("\0"))]
+    source = (path.relative_to(root).as_posix() for path in root.glob("sparkdl/**/*.py"))
+    changed = set(list_changed_files(root, base)) if base else set(source).union(*steps)
+    weights = {}
+    for files in [*steps, changed]:
+        new = changed.intersection(files) - weights.keys()
+        weights |= {file: 1 + RECENT_FILES / (len(weights) + len(new)) for file in new}
+    return weights
 
 
-def select_share(root, share):
-    """Return the core tests, the changed files and one share of the other long tests, and an explanation."""
+def find_affected_tests(root, base, seconds):
+    """Return the tests that belong to the changes, in order of priority, each with the changed file that ranks it.
+
+    A test comes early if it is among the best matches of some change, if that change is recent, and if it is short.
+    """
+    relevance = Relevance(root, [file for file in seconds if seconds[file]])
+    candidates = []
+    for file, weight in weigh_changes(root, base).items():
+        diff = run_git(root, "diff", "--no-color", "--no-ext-diff", "-U0", base, "--", file) if base else ""
+        lines = "\n".join(re.findall(r"^[-+](?![-+]).*", diff, re.MULTILINE))
+        for rank, test in enumerate(relevance.rank_tests(file, lines), 1):
+            priority = weight * (OWN_WEIGHT if test == file else 1 / rank) / math.sqrt(seconds[test] + OVERHEAD_S)
+            candidates.append((-priority, test, file))
+    causes = {}
+    for _, test, file in sorted(candidates):
+        causes.setdefault(test, file)
+    return causes
+
+
+def select_affected(root, draw=GRID, budget_s=BUDGET_S):
+    """Return the core tests, those of the changes, and drawn ones, as far as the budget lasts; and an explanation."""
     record = read_record(root, "long")
-    changed = list_changed_files(root, record)
+    seconds = {file: record.get(file, UNMEASURED_S) for file in list_all_files(root)}
+    base = run_git(root, "rev-parse", "--verify", read_text(root / FULL_RUN).strip() + "^{commit}")
+    causes = find_affected_tests(root, base, seconds)
+    others = [file for file in seconds if file not in causes]
+    random.Random(draw).shuffle(others)
     core = read_core_tests(root)
-    files = {*changed, *(test for test in core if "::" not in test)}
-    files |= {file for file, entry in record.items() if choose_share(entry) == share}
+    # Files without long tests cost nothing, and a change may have given them some.
+    files = {file for file in seconds if file in core or not record.get(file)}
+    total_s = sum(seconds.get(test, UNMEASURED_S) for test in sorted({*files, *core}))
+    for file in [*causes, *others]:
+        if file not in files and total_s + seconds[file] <= budget_s:
+            files.add(file)
+            total_s += seconds[file]
+
+    unknown = f"This checkout lacks the commit in {FULL_RUN}, so all source counts as changed."
+    lines = [f"The last full run of the long tests was at {base[:8]}." if base else unknown]
+    sections = {
+        "Running for the changes, by priority": [file for file in causes if file in files],
+        "Running as core tests, or in the spare time": [file for file in others if file in files and seconds[file]],
+        "Affected, but did not fit": [file for file in causes if file not in files],
+    }
+    for title, listed in sections.items():
+        lines.append(f"{title}: {len(listed)} files, {sum(map(seconds.get, listed)):.0f} s")
+        lines += [f"  {seconds[file]:4.0f} s  {file:<60} {causes.get(file, '')}".rstrip() for file in listed]
+    lines.append(f"{len({*others} - files)} unaffected files do not run. `make test-long` runs all long tests.")
+    lines.append(f"Repeat this selection with `SPARKDL_GRID={draw} make test-affected`.")
     single_tests = [test for test in core if test.partition("::")[0] not in files]
-    lines = [
-        f"Running the tests of {CORE_TESTS}, share {share} of {len(SHARES)}, and {len(changed)} new or changed files."
-    ]
-    lines += [f"  {file}" for file in changed]
-    for other in SHARES:
-        left_out = [file for file, entry in record.items() if entry.share == other and file not in files]
-        if left_out:
-            lines.append(f"Left out, from share {other}:")
-            lines += [f"  {file}" for file in left_out]
-    lines.append(f"Repeat this selection with `make test-long SHARE={share}`. `make test-long` runs all long tests.")
     return [*sort_longest_first(files, record), *single_tests], "\n".join(lines)
-
-
-def list_used_modules(path):
-    """List the dotted names that a file imports, or reads as attributes of `sparkdl`."""
-    names = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-        if isinstance(node, ast.Import):
-            names |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            names |= {f"{node.module}.{alias.name}" for alias in node.names}
-        elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "sparkdl":
-            names.add(f"sparkdl.{node.attr}")
-    return names
 
 
 def select_package(root, package):
@@ -92,18 +128,18 @@ def select_package(root, package):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     choice = parser.add_mutually_exclusive_group(required=True)
-    choice.add_argument("--share", type=int, choices=SHARES, help="the long tests of one run of .ci/run")
+    choice.add_argument("--affected", action="store_true", help="the long tests of one run of .ci/run")
     choice.add_argument("--package", help="the tests that use this package of sparkdl")
     choice.add_argument("--changed", choices=TIERS.values(), help="the files without a current duration in this tier")
     arguments = parser.parse_args()
     root = Path.cwd()
-    if arguments.share:
-        tests, explanation = select_share(root, arguments.share)
+    if arguments.affected:
+        tests, explanation = select_affected(root)
         print(explanation, file=sys.stderr)
     elif arguments.package is not None:
         tests = select_package(root, arguments.package)
     else:
-        tests = list_changed_files(root, read_record(root, arguments.changed))
+        tests = list_unmeasured_files(root, arguments.changed)
     print(*tests, sep="\n")
 
 

@@ -1,4 +1,4 @@
-"""The script .ci/run rotates the long tests, and repeats another tier if its inputs have changed since it passed."""
+"""The script .ci/run runs the affected long tests, and another tier if its inputs have changed since it passed."""
 
 import os
 import shutil
@@ -6,16 +6,15 @@ import subprocess
 
 import pytest
 
-from tests.support.durations import SHARES
 from tests.support.spark_processes import ROOT
 
-ALWAYS = ["run", "test", "check", "test-long"]
+ALWAYS = ["run", "test", "check", "test-affected"]
 CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms", "test-arm"]
 # The real targets include this test.
 MAKEFILE = f"""
-{" ".join([*ALWAYS, *CONDITIONAL, "test-rounding"])}:
+{" ".join([*ALWAYS, *CONDITIONAL, "test-long", "test-rounding"])}:
 \t@echo $@ >>targets
-\t@echo $(SHARE) >>shares
+\t@echo $${{SPARKDL_GRID:-drawn}} >>grids
 \t@[ "$@" != "$$FAILING" ]
 env docs:
 """
@@ -55,7 +54,7 @@ def test_tier_runs_again_after_an_input_is_changed_added_or_deleted(project):
         path = project / "notebooks" / name
         path.unlink() if text is None else path.write_text(text)
         assert run(project) == (0, [*ALWAYS, "test-notebooks"])
-    assert run(project, "--all") == (0, [*ALWAYS, *CONDITIONAL, "test-rounding"])
+    assert run(project, "--all") == (0, [*ALWAYS[:-1], "test-long", *CONDITIONAL, "test-rounding"])
     assert run(project, "versions") == (0, ["test-versions"])
     assert run(project, "version") == (2, [])
 
@@ -67,33 +66,10 @@ def test_failure_ends_the_run_and_is_not_recorded(project, failing):
     assert "test-versions" in run(project)[1]
 
 
-def read_shares(project):
-    return [int(share) for share in (project / "shares").read_text().split()]
-
-
-def test_passing_runs_take_the_shares_in_turn(project):
-    run(project)
-    run(project, "share", failing="test-long")
-    for _ in SHARES:
-        run(project, "share")
-    assert read_shares(project) == [1, 2, *SHARES[1:], 1]
-
-
-@pytest.mark.parametrize("argument", ["--all", "long"])
-def test_named_tiers_run_whole(project, argument):
+@pytest.mark.parametrize(("argument", "grid"), [("--all", "all"), ("long", "drawn")])
+def test_named_tiers_run_whole_and_all_runs_every_combination(project, argument, grid):
     assert "test-long" in run(project, argument)[1]
-    assert read_shares(project) == []
-
-
-def test_machines_that_keep_no_record_rotate_by_commit_or_by_run_number(project):
-    run(project, "share")
-    git(project, "add .ci")
-    for _ in SHARES:
-        git(project, "commit -q --allow-empty -m change")
-        run(project, "share", CI="true")
-        git(project, "checkout -q .ci")
-    run(project, "share", CI="true", RUN_NUMBER="102")
-    assert read_shares(project) == [1, 2, 3, 4, 1, 3]
+    assert set((project / "grids").read_text().split()) == {grid}
 
 
 def test_everything_runs_without_git(project):

@@ -1,25 +1,30 @@
 """The record of durations, and the long tests that are selected with it."""
 
 import re
+import shutil
 import subprocess
 import sys
 
 import pytest
 
-from tests.support.durations import (
-    SHARES,
-    Entry,
-    find_slower_files,
-    hash_file,
-    read_record,
-    update_record,
-    write_record,
+from tests.contract import rotation
+from tests.support import draws
+from tests.support.durations import FULL_RUN, find_slower_files, read_record, write_record
+from tests.support.history import find_head, run_git
+from tests.support.relevance import Relevance
+from tests.support.selection import (
+    UNMEASURED_S,
+    list_unmeasured_files,
+    read_core_tests,
+    select_affected,
+    select_package,
 )
-from tests.support.selection import list_all_files, list_changed_files, read_core_tests, select_package, select_share
 from tests.support.spark_processes import ROOT, environment
 
 LONG_TEST = "import pytest\n@pytest.mark.long\ndef test_it(): assert {}\n"
 FILES = [f"tests/unit/test_{letter}.py" for letter in "abcdefgh"]
+SOURCES = [f"sparkdl/{letter}.py" for letter in "abcdefgh"]
+CORE = [FILES[-1], f"{FILES[0]}::test_it"]
 
 
 def write(root, name, text=""):
@@ -27,15 +32,34 @@ def write(root, name, text=""):
     (root / name).write_text(text)
 
 
+def commit(root):
+    run_git(root, "add", ".")
+    settings = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+    assert run_git(root, *settings, "commit", "-m", "change")
+
+
 @pytest.fixture
 def project(tmp_path):
-    """Eight recorded files that take 8 to 1 seconds. The core is the last file and one test of the first."""
-    for file in FILES:
-        write(tmp_path, file, LONG_TEST.format(True))
-    write(tmp_path, ".ci/core_tests", f"# a comment\n\n{FILES[0]}::test_it\n{FILES[-1]}\n")
-    digests = {file: hash_file(tmp_path / file) for file in FILES}
-    write_record(tmp_path, "long", update_record({}, digests, dict(zip(FILES, range(8, 0, -1), strict=True))))
+    """Eight files of 100 seconds, each with a source. The core is the last file and one test of the first."""
+    for letter, file, source in zip("abcdefgh", FILES, SOURCES, strict=True):
+        write(tmp_path, file, f"{LONG_TEST.format(True)}def use():\n    import sparkdl.{letter}\n")
+        write(tmp_path, source)
+    write(tmp_path, ".ci/core_tests", f"# a comment\n\n{FILES[0]}::test_it\ntests/unit/*_h.py\n")
+    write_record(tmp_path, "long", dict.fromkeys(FILES, 100.0))
+    (tmp_path / ".git").mkdir()
+    run_git(tmp_path, "init")
+    commit(tmp_path)
+    write(tmp_path, FULL_RUN, find_head(tmp_path))
+    commit(tmp_path)
     return tmp_path
+
+
+def select(root, count, draw="0"):
+    """Return the files that run beside the core tests if there is time for `count`, and the explanation."""
+    tests, explanation = select_affected(root, draw, budget_s=100 * (count + 1) + UNMEASURED_S)
+    assert CORE[0] in tests
+    assert (CORE[1] in tests) != (FILES[0] in tests)
+    return sorted({*tests} - {*CORE}), explanation
 
 
 def run_pytest(root, *arguments):
@@ -44,56 +68,120 @@ def run_pytest(root, *arguments):
     return subprocess.run([*command, f"--rootdir={root}"], cwd=root, env=env, capture_output=True, timeout=300)
 
 
-def test_shares_are_balanced_and_together_run_every_file(project):
-    a, b, c, d, e, f, g, h = FILES
-    selections = [select_share(project, share)[0] for share in SHARES]
-    assert selections == [[a, h], *([*pair, h, f"{a}::test_it"] for pair in ((b, g), (c, f), (d, e)))]
+def test_committed_and_uncommitted_changes_select_their_tests_in_every_draw(project):
+    write(project, SOURCES[2], "# changed")
+    commit(project)
+    write(project, SOURCES[4], "# changed")
+    write(project, FILES[5], "# changed")
+    for draw in "123":
+        assert select(project, 3, draw)[0] == [FILES[2], FILES[4], FILES[5]]
 
 
-def test_new_and_changed_files_run_in_every_share_and_the_rest_is_listed(project):
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_latest_change_comes_first_and_the_rest_is_listed(project, is_committed):
+    for source in SOURCES:
+        write(project, source, "# broad")
+    commit(project)
+    write(project, SOURCES[6], "# narrow")
+    if is_committed:
+        commit(project)
+    tests, explanation = select(project, 1)
+    assert tests == [FILES[6]]
+    assert re.findall(r"tests/\S+", explanation.partition("did not fit")[2]) == FILES[:6]
+
+
+def test_source_is_reached_through_a_reexport_and_another_module(project):
+    write(project, "sparkdl/inner/deep.py", "class Q: pass")
+    write(project, SOURCES[3], "from sparkdl import inner\ninner.Q()")
+    assert Relevance(project, FILES).rank_tests("sparkdl/inner/deep.py", "") == [FILES[3]]
+
+
+def test_words_and_file_names_find_tests_without_an_import(project):
+    write(project, FILES[1], "fit(nesterov=True)")
+    write(project, FILES[2], 'read("wine.toml")')
+    relevance = Relevance(project, FILES)
+    assert relevance.rank_tests("sparkdl/z.py", "- use_nesterov = 1") == [FILES[1]]
+    assert relevance.rank_tests("conf/wine.toml", "- nesterov = true") == [FILES[2]]
+
+
+def test_spare_time_is_drawn_repeatably(project):
+    selections = [select(project, 4, draw)[0] for draw in "1123456"]
+    assert selections[0] == selections[1]
+    assert {len(tests) for tests in selections} == {4}
+    assert set().union(*selections) == {*FILES[:-1]}
+
+
+def test_files_without_a_duration_always_run(project):
+    write_record(project, "long", read_record(project, "long") | {FILES[1]: 0.0})
+    write(project, "tests/system/test_new.py")
+    assert select(project, 0)[0] == ["tests/system/test_new.py", FILES[1]]
+
+
+@pytest.mark.parametrize("state", ["unknown", "unrecorded", "shallow", "exported"])
+def test_all_source_counts_as_changed_without_the_recorded_commit(project, state):
+    write(project, SOURCES[5], "# changed")
+    commit(project)
+    if state == "unknown":
+        write(project, FULL_RUN, "1" * 40)
+    elif state == "unrecorded":
+        (project / FULL_RUN).unlink()
+    elif state == "shallow":
+        run_git(project, "clone", "--depth=2", project.as_uri(), "clone")
+        project /= "clone"
+    else:
+        shutil.rmtree(project / ".git")
+    tests, explanation = select(project, 1)
+    assert tests == [FILES[0 if state == "exported" else 5]]
+    assert "all source counts as changed" in explanation
+    assert "did not fit: 6 files" in explanation
+
+
+def test_new_and_changed_files_need_measuring(project):
     write(project, FILES[1], "# changed")
+    commit(project)
     write(project, "tests/system/test_new.py")
     (project / FILES[2]).unlink()
-    for share in SHARES:
-        tests, explanation = select_share(project, share)
-        assert {FILES[1], "tests/system/test_new.py"} <= {*tests}
-        assert FILES[2] not in tests
-        left_out = re.findall(r"tests/\S+", explanation.partition("Left out")[2])
-        assert sorted(left_out) == [file for file in list_all_files(project) if file not in tests]
-        assert f"make test-long SHARE={share}" in explanation
+    assert list_unmeasured_files(project, "long") == ["tests/system/test_new.py", FILES[1]]
 
 
-def test_a_file_without_long_tests_is_collected_in_one_share(project):
-    digests = {FILES[1]: hash_file(project / FILES[1])}
-    write_record(project, "long", update_record(read_record(project, "long"), digests, {}))
-    assert [FILES[1] in select_share(project, share)[0] for share in SHARES].count(True) == 1
+@pytest.mark.parametrize(("files", "passes"), [(FILES, True), (FILES, False), (FILES[1:], True)])
+def test_only_a_whole_passing_run_is_a_full_run(project, files, passes):
+    write(project, FILES[1], LONG_TEST.format(passes))
+    run_pytest(project, "-m", "long", "--record-durations", *files)
+    assert ((project / FULL_RUN).read_text().strip() == find_head(project)) == (files == FILES and passes)
 
 
-def test_measuring_some_files_moves_no_file_to_another_share(project):
-    before = read_record(project, "long")
-    after = update_record(before, {FILES[0]: "0", "new": "1", "quick": "2"}, {FILES[0]: 0.5, "new": 100.0})
-    assert after == before | {FILES[0]: Entry(0.5, 1, "0"), "new": Entry(100.0, 1, "1"), "quick": Entry(0.0, 0, "2")}
+def test_combinations_follow_the_draw(monkeypatch):
+    def draw(grid):
+        monkeypatch.setattr(draws, "GRID", grid)
+        monkeypatch.setattr(rotation, "GRID", grid)
+        pairs = [case.values for case in rotation.in_rotation(x=range(6), y=range(5)).args[1]]
+        assert {y for _, y in pairs} == {*range(5)}
+        return draws.draw_cases(range(30), 6), pairs
+
+    for first, again, other, whole in zip(*map(draw, ["1", "1", "2", "all"]), strict=True):
+        assert first == again != other
+        assert (len({*first}), len({*whole})) == (6, 30)
 
 
 def test_slower_files_are_found_on_a_slower_machine():
-    record = {file: Entry(20.0, 1, "") for file in FILES} | {"tiny": Entry(0.1, 1, "")}
+    record = dict.fromkeys(FILES, 20.0) | {"tiny": 0.1}
     seconds = dict.fromkeys(FILES, 60.0) | {FILES[0]: 150.0, FILES[1]: 80.0, "tiny": 4.0, "new": 45.0}
     assert find_slower_files(record, seconds, margin_s=30) == {FILES[0]: 60.0, "new": 0.0}
 
 
 @pytest.mark.parametrize("processes", ["0", pytest.param("2", marks=pytest.mark.long)])
 def test_only_whole_files_that_pass_are_recorded(project, processes):
-    passing, failing, quick, partial, absent, skipped = FILES[:6]
-    for file in (passing, partial, absent):
-        write(project, file, LONG_TEST.format(1))
+    passing, failing, quick, partial, skipped = FILES[:5]
+    write_record(project, "long", {})
     write(project, failing, LONG_TEST.format(False))
     write(project, quick, "def test_quick(): pass\n")
     write(project, skipped, "import pytest\npytest.importorskip('absent_package')\n")
     options = ["-n", processes, "-m", "long", "--record-durations"]
     run_pytest(project, *options, passing, failing, quick, skipped, f"{partial}::test_it")
     record = read_record(project, "long")
-    assert list_changed_files(project, record) == [failing, partial, absent, skipped]
-    assert (record[passing].share, record[quick].share) == (1, 0)
+    assert record.keys() == {passing, quick}
+    assert record[passing] > record[quick] == 0
 
 
 @pytest.mark.parametrize(("argument", "message"), [("-kit", b"whole files"), ("tests/typo", b"must exist")])
