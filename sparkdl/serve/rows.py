@@ -23,8 +23,9 @@ T = TypeVar("T")
 def require_fields(rows: Sequence[Row], columns: Sequence[str]) -> None:
     """Raise DataError if every row omits a column, whose name may then be misspelled."""
     if absent := [name for name in columns if not any(name in row for row in rows)]:
+        fullest = max(rows, key=len)
         try:
-            require_columns_exactly_once(absent, list(max(rows, key=len)))
+            require_columns_exactly_once(absent, list(fullest))
         except DataError as e:
             raise DataError(f"{e} Send null for a missing value, or serve with --allow-omitted.") from None
 
