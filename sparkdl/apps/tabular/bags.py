@@ -20,7 +20,7 @@ from sparkdl.apps.tabular.folds import Rows, collect_rows
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
 from sparkdl.apps.tabular.networks import Job, StoppedError, copy_epoch_selectors, has_first_diverged, open_trainer
 from sparkdl.apps.tabular.variants import Variant
-from sparkdl.config.settings import flatten_settings
+from sparkdl.config.settings import REVISION, flatten_settings
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.data.rules import get_rules
@@ -155,6 +155,7 @@ def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
     settings = flatten_settings(model=task.model.net, optimizer=task.optimizer, schedule=task.schedule)
     selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
     given = {key: value for key, value in loop.checkpoints.about["settings"].items() if not key.startswith("strategy.")}
+    given.pop(REVISION, None)  # the digests of 0.5.0 lack it, and the checksum of the rows covers its effect
     run = [given, settings, int(task.training.epochs), selectors, task.info.checksum]
     return NetworkFiles(loop.checkpoints, run, loop.is_resumed)
 
