@@ -10,6 +10,7 @@ import re
 import pytest
 
 from sparkdl._compat import translate_deprecated_key
+from sparkdl.cli.commands import COMMANDS
 from tests.support import api_snapshot
 from tests.support.releases import GOLDEN, RELEASES
 
@@ -84,10 +85,35 @@ def test_configuration_keys_are_still_accepted(release):
     assert [key for key in read_snapshot(release)["keys"] if normalize(key) not in current] == []
 
 
+@pytest.fixture(scope="module")
+def flags():
+    return api_snapshot.describe_flags()
+
+
 @pytest.mark.parametrize("release", RELEASES)
-def test_command_line_flags_are_still_offered(release):
-    for command, flags in read_snapshot(release)["flags"].items():
-        assert set(flags) <= set(re.findall(r"--[\w-]+", api_snapshot.read_help(command))), command
+def test_command_line_flags_are_still_offered(release, flags):
+    released = read_snapshot(release)["flags"]
+    assert f"{api_snapshot.PROGRAM} simulate" in released, "The snapshot must include the subcommands."
+    lost = [(command, flag) for command, own in released.items() for flag in own if flag not in flags.get(command, ())]
+    assert lost == []
+
+
+def test_snapshot_finds_every_subcommand(flags):
+    assert flags.keys() >= {f"{api_snapshot.PROGRAM} {name}" for name in COMMANDS}
+    assert "--max-queue" in flags[f"{api_snapshot.PROGRAM} serve"]
+    assert "--to" in flags[f"{api_snapshot.PROGRAM} registry rollback"]
+
+
+@pytest.mark.long
+def test_snapshot_leaves_out_what_is_internal():
+    exports = api_snapshot.describe_exports()
+    members = {path.partition(":")[2].partition(".")[2] for path in exports}
+    members |= {parameter.lstrip(":").partition("=")[0] for parameter in exports["sparkdl.nn:Ctx"]}
+    internal = api_snapshot.read_internal_members()
+    assert "predict" in members
+    assert internal
+    assert members & internal == set()
+    assert "sparkdl.serve.board" not in api_snapshot.list_module_names()
 
 
 @pytest.mark.parametrize(
