@@ -1,20 +1,13 @@
-"""Small programs with default settings, one for each task and for each way of typing a column.
-
-To record the errors and output shapes of a release, run this from the root of its checkout, with CURRENT as the path
-of this checkout:
-
-    PYTHONPATH=. python CURRENT/tests/support/quality.py CURRENT/tests/golden/releases/COMMIT [PROGRAM ...]
+"""Small programs with default settings: each task, each way of typing a column, a large table, local steps and a CNN.
 
 The rows are always the same, and a seed draws only the training's random numbers, so errors differ little between
-seeds. They are computed here, from predictions for new rows. After changing a program, record it again with every
-release. Records are never made with later code.
+seeds. They are computed here, from predictions for new rows. After changing a program, delete its line from each
+quality.json, and run record_release.py for each release. Records are never made with later code.
 """
 
 from __future__ import annotations
 
 import json
-import logging
-import sys
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,6 +21,8 @@ from sparkdl import nn
 SEEDS = range(3)
 DATA_SEED = 1
 TRAIN_ROWS, TEST_ROWS = 1500, 4000
+LARGE_ROWS = 120_000  # over 100,000 remain for training
+REPLICAS = 4
 CODES = 60
 STORES = 48
 USERS = 1500
@@ -45,20 +40,21 @@ class Outcome(NamedTuple):
     table: pd.DataFrame | None = None
 
 
-def fit(rows, spec, seed, net="tabular", **options):
-    return sparkdl.fit(rows, net, spec, training={"seed": seed, "dashboard": False}, workers=1, **options)
+def fit(rows, spec, seed, net="tabular", workers=1, training=(), **options):
+    training = dict(training, seed=seed, dashboard=False)
+    return sparkdl.fit(rows, net, spec, training=training, workers=workers, **options)
 
 
 def compute_mse(predicted, expected):
     return float(np.mean((np.reshape(predicted, np.shape(expected)) - np.asarray(expected)) ** 2))
 
 
-def regress(columns, signal, seed, net="tabular"):
+def regress(columns, signal, seed, net="tabular", **options):
     """Learn a noisy signal from the columns. The last rows are the test set."""
     noise = np.random.default_rng((DATA_SEED, 1)).normal(0, NOISE, len(signal))
     rows = pd.DataFrame({**columns, "y": signal + noise})
-    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(list(columns), "y"), seed, net, loss=nn.MSE())
-    test = rows[TRAIN_ROWS:]
+    model = fit(rows[:-TEST_ROWS], sparkdl.DataSpec(list(columns), "y"), seed, net, loss=nn.MSE(), **options)
+    test = rows[-TEST_ROWS:]
     return Outcome(compute_mse(model.predict(test), test["y"]), model, test)
 
 
@@ -103,6 +99,38 @@ def make_typed_rows():
 def regress_typed_columns(seed):
     rows, first, second = make_typed_rows()
     return regress(dict(rows.items()), first + second, seed)
+
+
+def regress_large_table(seed):
+    """Each pair of a shop and a product has its own effect, which takes target statistics to learn."""
+    rng = np.random.default_rng(DATA_SEED)
+    shop, product = rng.integers(0, 80, (2, LARGE_ROWS + TEST_ROWS))
+    x, z = rng.normal(size=(2, len(shop)))
+    columns = {"x": x, "z": z, "shop": [f"shop {i}" for i in shop], "product": [f"product {i}" for i in product]}
+    return regress(columns, np.sin(3 * x * z) + rng.normal(0, 0.5, (80, 80))[shop, product], seed)
+
+
+def regress_with_local_steps(strategy, seed):
+    """A budget of epochs gives one network. Further ones would train without the strategy, and hide its error."""
+    codes = np.random.default_rng(DATA_SEED).integers(0, CODES, (len(EFFECTS), REPLICAS * TRAIN_ROWS + TEST_ROWS))
+    columns = {name: [f"code {i}" for i in own] for name, own in zip("abcd", codes, strict=True)}
+    signal = np.take_along_axis(EFFECTS, codes, axis=1).sum(axis=0)
+    options = {"strategy": strategy, "workers": REPLICAS, "backend": "threads", "training": {"epochs": 12}}
+    return regress(columns, signal, seed, {"name": "tabular", "hidden": 32}, **options)
+
+
+def classify_images(seed):
+    """Each image of 8 x 8 pixels shows stripes, whose angle gives the probabilities of the classes."""
+    rng = np.random.default_rng(DATA_SEED)
+    angle, phase = rng.uniform(0, 2 * np.pi, (2, TRAIN_ROWS + TEST_ROWS, 1))
+    y, x = np.divmod(np.arange(64), 8)
+    pixels = np.sin(y * np.sin(angle) + x * np.cos(angle) + phase)
+    scores = 1.5 * np.cos(4 * angle + np.arange(3) * 2 * np.pi / 3)
+    classes = (scores + rng.gumbel(size=scores.shape)).argmax(axis=1)
+    rows = pd.DataFrame({"pixels": pixels.tolist(), "y": classes})
+    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(["pixels"], "y", shape=(8, 8, 1)), seed, "cnn")
+    test = rows[TRAIN_ROWS:]
+    return Outcome(compute_mse(model.predict(test), np.eye(3)[classes[TRAIN_ROWS:]]), model, test)
 
 
 def classify(seed):
@@ -244,6 +272,10 @@ PROGRAMS = {
     "ordered_ids": partial(learn_quantities, {"order_id": lambda x: float(round(1e6 * x))}),
     "dates_as_text": partial(learn_days, is_test_later=False),
     "later_dates_as_text": partial(learn_days, is_test_later=True),
+    "large_table": regress_large_table,
+    "model_averaging": partial(regress_with_local_steps, "model_averaging"),
+    "gossip": partial(regress_with_local_steps, "gossip"),
+    "cnn": classify_images,
 }
 
 
@@ -261,25 +293,18 @@ def describe_outputs(outcome, spark):
     }
 
 
-def record(folder, names):
-    """Add the running release's results for the named programs, or for all that it supports, to quality.json."""
+def record(folder):
+    """Add the running release's results for the programs that it supports and that quality.json lacks."""
     from pyspark.sql import SparkSession
 
-    spark = SparkSession.builder.master("local[1]").config("spark.ui.enabled", "false").getOrCreate()
     path = folder / "quality.json"
-    folder.mkdir(exist_ok=True)
     results = json.loads(path.read_text())["programs"] if path.exists() else {}
-    for name in names or PROGRAMS:
-        if name in NEWER_PROGRAMS and sparkdl.__version__ == "0.2.0":
+    for name in PROGRAMS:
+        if name in results or (name in NEWER_PROGRAMS and sparkdl.__version__ == "0.2.0"):
             continue
+        spark = SparkSession.builder.master("local[1]").config("spark.ui.enabled", "false").getOrCreate()
         outcomes = [PROGRAMS[name](seed) for seed in SEEDS]
         errors = [float(f"{outcome.error:.4g}") for outcome in outcomes]
         results[name] = {"errors": errors, "outputs": describe_outputs(outcomes[0], spark)}
         lines = ",\n".join(f"  {json.dumps(key)}: {json.dumps(results[key])}" for key in PROGRAMS if key in results)
         path.write_text(f'{{"version": "{sparkdl.__version__}", "programs": {{\n{lines}\n}}}}\n')
-    spark.stop()
-
-
-if __name__ == "__main__":
-    logging.getLogger("sparkdl").setLevel(logging.ERROR)
-    record(Path(sys.argv[1]), sys.argv[2:])

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import math
 import statistics
+from functools import partial
 
 import pytest
 
 import sparkdl
+from sparkdl.optim import Adam
 from sparkdl.tasks.registry import BUILT_IN
 from tests.support import quality
 from tests.support.releases import GOLDEN
@@ -74,6 +76,22 @@ def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch)
     error, _ = run_program(name)
     assert FILES[-1]["version"] in list_better_releases(name, error)
     assert error < 1.25 * statistics.fmean(LATEST[name]["errors"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "default", "value"),
+    [
+        ("large_table", "sparkdl.api.training.defaults.large_batch.TABLE_LR", 0.004),
+        # The replicas' rates are halved instead of doubled.
+        ("model_averaging", "sparkdl.strategies._local_steps.MANY_REPLICAS", 0.25),
+        ("gossip", "sparkdl.strategies._local_steps.derive_period", lambda *_: 1000),
+        ("cnn", "sparkdl.api.training.defaults.components.Adam", partial(Adam, 2e-5)),
+    ],
+)
+def test_a_wrong_rate_or_period_is_detected(name, default, value, monkeypatch):
+    monkeypatch.setattr(default, value)
+    assert FILES[-1]["version"] in list_better_releases(name, quality.PROGRAMS[name](seed=0).error)
 
 
 def test_every_task_has_a_program_and_every_program_its_records():
