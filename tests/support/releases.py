@@ -1,10 +1,6 @@
 """Scenarios that every release runs in the same way, to write golden files and to check them later.
 
-To record a release, run this from the root of its checkout, with CURRENT as the path of this checkout:
-
-    PYTHONPATH=CURRENT python -m tests.support.releases CURRENT/tests/golden/releases/COMMIT
-
-If that checkout has its own copy of this file, replace it first. Golden files are never regenerated with later code.
+record_release.py runs them with a release's own code. Golden files are never regenerated with later code.
 """
 
 from __future__ import annotations
@@ -13,8 +9,6 @@ import importlib
 import json
 import os
 import shutil
-import sys
-import tempfile
 import warnings
 from dataclasses import dataclass
 from datetime import datetime
@@ -32,6 +26,7 @@ from sparkdl.train import Callback
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "releases"
 RELEASES = sorted(path.name for path in GOLDEN.glob("*"))
 EPOCHS, STOP_STEP = 4, 7  # an epoch has 3 steps, so training stops in the middle of the third
+VERSION = tuple(map(int, sparkdl.__version__.split(".")[:2]))  # of the running code
 DAYS = [f"2024-01-0{day}" for day in range(1, 5)]
 
 
@@ -210,10 +205,19 @@ def record_later_models(folder, scratch):
         model = fit_later_model(case, scratch)
         model.save(str(folder / "models" / case))
         expected[f"models/{case}"] = score_later_model(case, model)
+    return expected
+
+
+def record_module(folder):
+    """Add a PyTorch module's checkpoint, model and predictions to the files of `record`."""
+    path = folder / "predictions.json"
+    expected = json.loads(path.read_text())
+    if "module" in expected:
+        return
     train_module(folder / "module" / "unfinished", 0, callbacks=[StopMidEpoch()])
-    model = train_module(scratch / "module", 0)
+    model = train_module("module", 0)
     model.save(str(folder / "module" / "saved"))
-    return expected | {"module": predict(model)}
+    path.write_text(json.dumps(expected | {"module": predict(model)}) + "\n")
 
 
 def search(folder, on_trial=None):
@@ -358,9 +362,11 @@ def record_production(folder, scratch):
     }
 
 
-def record(folder, scratch):
-    """Write the running release's models, checkpoints, predictions and job scripts to a new folder."""
-    folder.mkdir(parents=True)
+def record(folder):
+    """Write the running release's models, checkpoints, predictions and job scripts, unless the folder has them."""
+    if (folder / "predictions.json").exists():
+        return
+    scratch = Path()  # relative, because models and registries store the paths that they were given
     first_release = not Path(sparkdl.__file__).with_name("tuning").exists()
     expected = {}
     for case in ("classification", "regression", "custom", *(() if first_release else ("tabular",))):
@@ -370,18 +376,25 @@ def record(folder, scratch):
         expected[case] = predict(model)
     if not first_release:
         expected |= record_search(folder, scratch) | record_spark(folder, scratch)
-    if not sparkdl.__version__.startswith("0.1."):
+    if VERSION >= (0, 2):
         expected |= record_tasks(folder, scratch)
-    if not sparkdl.__version__.startswith(("0.1.", "0.2.")):
+    if VERSION >= (0, 3):
         expected |= record_later_models(folder, scratch)
-    if not sparkdl.__version__.startswith(("0.1.", "0.2.", "0.3.")):
+    if VERSION >= (0, 4):
         expected |= record_production(folder / "production", scratch / "production")
     shutil.copytree(Path(sparkdl.__file__).parents[1] / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__*"))
     (folder / "predictions.json").write_text(json.dumps(expected) + "\n")
 
 
-if __name__ == "__main__":
-    from tests.support import releases  # so that custom classes are not stored as members of __main__
+def add_records(path, names, make_record):
+    """Add `make_record(name)` for each name that a JSON file lacks. Each record takes one line."""
+    records = json.loads(path.read_text()) if path.exists() else {}
+    records |= {name: make_record(name) for name in names if name not in records}
+    lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(record)}" for name, record in records.items())
+    path.write_text(f"{{\n{lines}\n}}\n")
 
-    with tempfile.TemporaryDirectory() as temporary:
-        releases.record(Path(sys.argv[1]), Path(temporary))
+
+def read_records(file_name):
+    """Map (release, name) to each record that `add_records` has written to files of this name."""
+    files = {path.parent.name: json.loads(path.read_text()) for path in sorted(GOLDEN.glob(f"*/{file_name}"))}
+    return {(release, name): record for release, records in files.items() for name, record in records.items()}

@@ -8,6 +8,7 @@ import shutil
 from datetime import datetime
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
@@ -132,6 +133,18 @@ def test_adaptive_retraining_continues_from_the_stored_state(release, production
     versions = sparkdl.lake.Registry.at(str(production / "registry"), "golden").versions()
     predictions = [predict(sparkdl.load(version.model_path)) for version in versions]
     np.testing.assert_allclose(predictions, read_expected(release, "production/registry"), atol=1e-4)
+
+
+@pytest.mark.parametrize("release", ["50bbc7ed"])
+def test_row_samples_of_a_manifest_tell_a_deletion_from_a_repair(release, production, spark):
+    registry = sparkdl.lake.Registry.at(str(production / "registry"), "golden")
+    registry.rollback()
+    (entry,) = registry.read_status().quarantine
+    assert entry.sketch
+    path = production / f"lake/day={entry.partition}/rows.parquet"
+    pq.write_table(pq.ParquetFile(path).read().slice(1), path)
+    sparkdl.lake.retrain(releases.configure_production(production), releases.DAYS[3], spark=spark)
+    assert [each.partition for each in registry.read_status().quarantine] == [entry.partition]
 
 
 @releases_with("production")

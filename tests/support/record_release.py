@@ -1,0 +1,93 @@
+"""Record a release in tests/golden/releases/COMMIT, by running today's scenarios with that commit's package.
+
+    .venv/bin/python -m tests.support.record_release COMMIT [PART ...]
+
+Only missing records are written, so the same command adds a new scenario to an earlier release.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import pkgutil
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support.releases import GOLDEN, VERSION
+from tests.support.spark_processes import ROOT, environment
+
+# Each part's function, and the first version that can run it. Later parts read what "files" has written.
+PARTS = {
+    "api": ("api_snapshot:record", (0, 1)),
+    "files": ("releases:record", (0, 1)),
+    "requests": ("released_requests:record", (0, 4)),
+    "exit_codes": ("released_commands:record", (0, 4)),
+    "runs": ("released_runs:record", (0, 4)),
+    "quality": ("quality:record", (0, 2)),
+    "module": ("releases:record_module", (0, 3)),  # needs PyTorch
+}
+OUTPUT = "records"
+
+
+def extract_release(commit, checkout):
+    """Write the commit's files to a new folder, with today's scenarios in place of its tests."""
+    checkout.mkdir()
+    archive = subprocess.check_output(["git", "archive", commit, "--", ".", ":!tests"], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", checkout], input=archive, check=True)
+    for name in ("tests/support", "tests/golden/pretrained"):
+        shutil.copytree(ROOT / name, checkout / name)
+    (checkout / "tests/__init__.py").touch()
+
+
+def run_part(part):
+    """Record one part. This runs in a process that imports the release, with a scratch working directory."""
+    function, since = PARTS[part]
+    if since > VERSION:
+        return
+    logging.getLogger("sparkdl").setLevel(logging.ERROR)
+    pkgutil.resolve_name(f"tests.support.{function}")(Path(OUTPUT))
+    # An editable installation would supply the modules that the release lacks.
+    files = [vars(module).get("__file__") for name, module in sys.modules.items() if name.startswith("sparkdl")]
+    foreign = [file for file in files if file and not Path(file).resolve().is_relative_to(ROOT)]
+    assert not foreign, f"A release must be recorded with its own code; got {foreign}."
+
+
+def record_part(part, checkout, folder):
+    """Add a part's records to `folder`. A part that fails adds nothing."""
+    scratch = checkout.with_name(part)
+    output = scratch / OUTPUT
+    output.mkdir(parents=True)
+    if folder.exists():
+        shutil.copytree(folder, output, dirs_exist_ok=True)
+    before = {path: path.stat().st_mtime_ns for path in output.rglob("*")}
+    program = f"from tests.support.record_release import run_part; run_part({part!r})"
+    variables = environment(PYTHONPATH=str(checkout), OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
+    if subprocess.run([sys.executable, "-c", program], cwd=scratch, env=variables, check=False).returncode:
+        sys.exit(f"The part {part} failed. Repeat the command to continue with it.")
+    for path in output.rglob("*"):
+        if path.is_file() and path.stat().st_mtime_ns != before.get(path):
+            target = folder / path.relative_to(output)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(path, target)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("commit", help="abbreviated hash of the release, which names its folder")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)} (default: all)")
+    args = parser.parse_args()
+    if unknown := set(args.parts) - PARTS.keys():
+        parser.error(f"a part must be one of {', '.join(PARTS)}; got {', '.join(sorted(unknown))}")
+    with tempfile.TemporaryDirectory() as temporary:
+        checkout = Path(temporary, "release")
+        extract_release(args.commit, checkout)
+        for part in args.parts or PARTS:
+            print(f"recording {part}", flush=True)
+            record_part(part, checkout, GOLDEN / args.commit)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,60 @@
+"""A fit or a search of any task that a release began continues today, and ends as it would have in that release."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from sparkdl.apps.tabular import networks
+from sparkdl.tasks.registry import BUILT_IN
+from tests.support import released_runs
+from tests.support.releases import GOLDEN, read_records
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+CHECKPOINTS = read_records("checkpoints.json")
+JOURNALS = read_records("journals.json")
+TOLERANCE = {"rtol": 1e-4, "atol": 1e-5}  # the weights are in float64, but some inputs are in float32
+
+
+@pytest.fixture
+def restore(release, name, tmp_path, monkeypatch):
+    """Return a function that copies the case's checkpoints or journal to the relative path that they had."""
+    monkeypatch.chdir(tmp_path)
+    released_runs.copy_encoder()
+    return lambda kind: shutil.copytree(GOLDEN / release / kind / name, Path(kind, name))
+
+
+def test_every_task_has_a_case_and_every_case_its_records():
+    assert released_runs.TASKS.keys() >= BUILT_IN
+    assert {name for _, name in JOURNALS} == released_runs.TASKS.keys()
+    assert {name for _, name in CHECKPOINTS} == {*released_runs.FITS, released_runs.COMMAND}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("release", "name"), CHECKPOINTS)
+def test_fit_continues_from_the_checkpoint(release, name, restore):
+    folder = restore("checkpoints")
+    (start,) = folder.glob("step-*")
+    finished = {int(path.stem) for path in folder.glob("networks/*")}
+    with mock.patch.object(networks, "_train_network", wraps=networks._train_network) as train_network:
+        model = released_runs.train(name, folder)
+    assert min(folder.glob("step-*")) == start, "A fit from scratch writes earlier checkpoints."
+    assert finished.isdisjoint(call.args[1].number for call in train_network.call_args_list)
+    np.testing.assert_allclose(released_runs.score(name, model), CHECKPOINTS[release, name], **TOLERANCE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("release", "name"), JOURNALS)
+def test_search_runs_only_the_remaining_trial(release, name, restore):
+    trials = []
+    model = released_runs.search(name, restore("journals"), trials.append).model
+    assert model._task.name == name
+    assert [(record.trial.number, record.error) for record in trials] == [(1, None)]
+    expected = JOURNALS[release, name]
+    np.testing.assert_allclose(trials[0].score, expected["scores"][1], **TOLERANCE)
+    np.testing.assert_allclose(released_runs.score(name, model), expected["predictions"], **TOLERANCE)
