@@ -35,7 +35,7 @@ from _scaling_ranks import measure_rank_scaling
 from _scaling_statistics import measure_driver_bytes
 from _throttled_hosts import can_throttle
 
-from sparkdl.data.rules import NEWEST_VERSION
+from sparkdl.defaults.versions import NEWEST_VERSION
 
 Row = dict[str, Any]
 Rows = list[Row]

@@ -7,66 +7,30 @@ Literal["min", "max"]`, then call `check_fields(self)` in `__post_init__`.
 from __future__ import annotations
 
 import functools
-import inspect
 import math
 import sys
 import types
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, fields
 from numbers import Integral, Real
-from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from sparkdl.errors import InvalidValueError
-
-_T = TypeVar("_T")
 
 PATH = "path"  # marks a string as a file or directory path: `Annotated[str, PATH]`
 
 
+# The marks of omitted settings, which `defaults.omissions` reads. Pickled models name them by this module.
 class OverridableDefaultInt(int):
-    """Marks an integer as a default value rather than one that the user set.
-
-    A model's recommended settings (its preset) may replace such defaults.
-    """
+    """An integer that is a default, and not a value that the user has set."""
 
 
 class OverridableDefaultFloat(float):
-    """Marks a float as a default value rather than one that the user set.
-
-    A model's recommended settings (its preset) may replace such defaults.
-    """
+    """A float that is a default, and not a value that the user has set."""
 
 
 class OverridableDefaultStr(str):
-    """Marks a string as a default value rather than one that the user set."""
-
-
-def is_omitted(value: object) -> bool:
-    """Return whether a value is the default of a field that the user left unset.
-
-    The mark is on the value, because only then does it survive `dataclasses.replace`.
-    """
-    return isinstance(value, OverridableDefaultInt | OverridableDefaultFloat | OverridableDefaultStr)
-
-
-def derive_if_omitted(*names: str) -> Callable[[type[_T]], type[_T]]:
-    """Return a decorator that marks the defaults of a dataclass's positional fields, for a fit to replace.
-
-    The signature keeps its plain, released defaults. A dumped configuration leaves out the marked values, which would
-    otherwise count as set when it is read again.
-    """
-    marks = {int: OverridableDefaultInt, float: OverridableDefaultFloat, str: OverridableDefaultStr}
-
-    def mark_defaults(cls: Any) -> Any:
-        initialize = cls.__init__
-        initialize.__signature__ = signature = inspect.signature(initialize)
-        optional = [p for p in signature.parameters.values() if p.default is not p.empty and p.kind != p.KEYWORD_ONLY]
-        defaults = (marks[type(p.default)](p.default) if p.name in names else p.default for p in optional)
-        initialize.__defaults__ = tuple(defaults)
-        cls._derived_fields = names
-        return cls
-
-    return mark_defaults
+    """A string that is a default, and not a value that the user has set."""
 
 
 @dataclass(frozen=True)
@@ -170,9 +134,11 @@ def check_fields(obj: Any) -> None:
         if within is None or (value is None and f.default is None):
             continue
         word = f.metadata.get("word")
-        if is_omitted(value) or (word is not None and value == word):
+        if word is not None and value == word:
             continue
         if value not in within:
             other = "" if word is None else f', or "{word}"'
             raise InvalidValueError(f"{type(obj).__name__}({f.name}={value!r}): {f.name} must be {within}{other}.")
-        object.__setattr__(obj, f.name, int(value) if within.integer else float(value))
+        kind = int if within.integer else float
+        if hasattr(value, "dtype") or not isinstance(value, kind):  # a subclass keeps its type
+            object.__setattr__(obj, f.name, kind(value))

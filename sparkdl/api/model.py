@@ -28,6 +28,7 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders, set_encoder_precision
+from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_from_json, settings_to_json
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
@@ -79,6 +80,8 @@ class TrainedModel:
             unknown, or if training stopped within an epoch.
         verdict: The model's validation metrics beside a trivial baseline. None after an interrupt, `quantized` or
             `ensemble`.
+        settings: Each setting of the fit with its source, and the arguments that repeat the fit. None after `ensemble`,
+            and for a model that a release before 0.6.0 has saved.
 
     Example:
         >>> import pandas as pd
@@ -101,6 +104,7 @@ class TrainedModel:
     record: Mapping[str, Any] | None = None
     saved_epoch: int | None = field(default=None, kw_only=True)
     verdict: Verdict | None = field(default=None, kw_only=True)
+    settings: ResolvedSettings | None = field(default=None, kw_only=True)
     _module: Any = field(default=None, kw_only=True)  # the untrained PyTorch module, which is never saved or pickled
 
     def __post_init__(self) -> None:
@@ -231,10 +235,11 @@ class TrainedModel:
         return "\n".join(lines if self.verdict is None else [*lines, str(self.verdict)])
 
     def _describe_outcome(self) -> dict[str, Any]:
-        """Return the saved epoch and the verdict as entries of the dashboard data."""
+        """Return the saved epoch, the verdict and the settings as entries of the dashboard data."""
         verdict = self.verdict and self.verdict._to_json() | {"summary": self.verdict._summary}
         saved = {name: value for name, value in self.saved_record.items() if isinstance(value, int | float)}
-        return {"saved_epoch": self.saved_epoch, "saved": stringify_non_finite(saved), "verdict": verdict}
+        outcome = {"saved_epoch": self.saved_epoch, "saved": stringify_non_finite(saved), "verdict": verdict}
+        return outcome if self.settings is None else outcome | {"resolved": format_rows(self.settings, max_chars=200)}
 
     @property
     def classes(self) -> tuple[Label, ...]:
@@ -720,7 +725,8 @@ class TrainedModel:
         metrics = self._task.select_stored_metrics(self.metrics)
         state = ModelState(self.model, self.params, data, metrics, self.history, encoders=encoders)
         verdict = None if self.verdict is None else self.verdict._to_json()
-        return replace(state, saved_epoch=self.saved_epoch, verdict=verdict)
+        settings = None if self.settings is None else settings_to_json(self.settings)
+        return replace(state, saved_epoch=self.saved_epoch, verdict=verdict, settings=settings)
 
     def save_onnx(
         self, path: str | os.PathLike[str], *, input_dtype: Literal["auto", "float32", "float64"] = "auto"
@@ -883,10 +889,20 @@ def load(
         raise ModelFormatError(f"The model in {path} does not match its stored data description: {e}") from e
     try:
         verdict = None if state.verdict is None else Verdict._from_json(state.verdict)
+        settings = None if state.settings is None else settings_from_json(state.settings)
     except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as e:
-        raise ModelFormatError(f"The verdict stored in {path} cannot be read: {type(e).__name__}: {e}") from e
+        raise ModelFormatError(
+            f"The settings or the verdict stored in {path} cannot be read: {type(e).__name__}: {e}"
+        ) from e
     return TrainedModel(
-        model, state.params, info, metrics, state.history, saved_epoch=state.saved_epoch, verdict=verdict
+        model,
+        state.params,
+        info,
+        metrics,
+        state.history,
+        saved_epoch=state.saved_epoch,
+        verdict=verdict,
+        settings=settings,
     )
 
 

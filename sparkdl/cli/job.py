@@ -13,7 +13,7 @@ from sparkdl._stopping import get_stop_request, use_stop_request
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
-from sparkdl.api.training.hints import NO_HINTS, ColumnHints, HintedRows
+from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli.saving import (
     METRICS,
     check_model_can_be_saved,
@@ -133,7 +133,8 @@ def train(
 
     model = fit_from_config(
         config,
-        HintedRows(rows, hints),
+        rows,
+        hints=hints,
         valid=valid,
         weights=config.model.weights,
         checkpoints=None if checkpoints is None else build_checkpoint_config(config, checkpoints),

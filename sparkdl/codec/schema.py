@@ -30,8 +30,9 @@ from sparkdl.codec.annotations import (
     split_union,
 )
 from sparkdl.codec.location import ConfigLocation, format_choices, format_value, resolve_path
+from sparkdl.defaults.omissions import list_omitted
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import PATH, Interval, is_omitted
+from sparkdl.fields import PATH, Interval
 
 T = TypeVar("T")
 
@@ -288,11 +289,15 @@ class Schema:
     def _dataclass_to_dict(self, obj: Any) -> dict[str, Any]:
         table: dict[str, Any] = {}
         defaults = {f.name: get_field_default(f) for f in fields(obj)} if self.omit_defaults else {}
+        for name in getattr(obj, "_omittable_fields", ()):
+            defaults.pop(name, None)  # an explicit value differs from an omission, even if it is the default
+        # Read again, a dumped value would count as set. The full form of [data] and [training] lists such keys itself.
+        omitted = list_omitted(obj) if self.omit_defaults or not hasattr(obj, "_omitted") else ()
         for name, key in self._list_dataclass_keys(type(obj)).items():
             value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
             if value is None and not self.tagged:  # TOML has no null
                 continue
-            if is_omitted(value) and name in getattr(obj, "_derived_fields", ()):
+            if name in omitted:
                 continue
             try:
                 data = self.dump(value, key.kind)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from sparkdl.codec import ConfigLocation
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config
-from sparkdl.fields import is_omitted
+from sparkdl.defaults.omissions import is_omitted, list_omitted
 
 OMITTED = "omitted"
 COMPONENTS = ("loss", "optimizer", "schedule")  # a recipe chooses them unless they are set
@@ -31,6 +32,20 @@ def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dic
         unset = {key: value for key, value in table[name].items() if f"{name}.{key}" not in config.given}
         omitted[name] = {key: value for key, value in unset.items() if value == defaults.get(key)}
     return {name: copy.deepcopy(keys) for name, keys in omitted.items() if keys}
+
+
+def flatten_omissions(key: str, settings: Any) -> dict[str, list[str]]:
+    """Return the entry with which a checkpoint tells a strategy's omitted options from their plain defaults."""
+    is_option = hasattr(settings, "_omittable_fields") and not hasattr(settings, "_omitted")
+    return {f"{key}.{OMITTED}": list_omitted(settings)} if is_option else {}
+
+
+def convert_copy(cls: Any, table: Mapping[str, Any], name: str) -> Any:
+    """Convert a dict to a dataclass. If `dataclasses.asdict` made the dict, keep its list of the omitted fields."""
+    if "_omitted" not in table or not hasattr(cls, "_omitted"):
+        return SCHEMA.convert_argument(cls, table, name)
+    public = {key: value for key, value in table.items() if not key.startswith("_")}
+    return replace(SCHEMA.convert_argument(cls, public, name), _omitted=table["_omitted"])
 
 
 def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:

@@ -311,3 +311,4 @@ SCHEMA = Schema(
         Topology: ClassRegistry(TOPOLOGIES),
     }
 )
+BRIEF_SCHEMA = Schema(SCHEMA.choices, omit_defaults=True)  # dumps only what is set

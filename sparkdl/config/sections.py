@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from sparkdl.codec import FlattenKeysMarker, format_value
@@ -331,6 +331,18 @@ class Config:
             )
         check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
 
+    def __eq__(self, other: object) -> bool:
+        return self._list_sections() == other._list_sections() if isinstance(other, Config) else NotImplemented
+
+    def __repr__(self) -> str:
+        return f"Config({', '.join(f'{name}={value!r}' for name, value in self._list_sections().items())})"
+
+    def _list_sections(self) -> dict[str, Any]:
+        """Return the sections as a fit receives them. An unset optimizer, for example, differs from Adam."""
+        sections = {section.name: getattr(self, section.name) for section in fields(self)}
+        sections |= {name: self.get_user_specified_section(name) for name in CHANGEABLE}
+        return {name: value for name, value in sections.items() if value is not None}
+
     def resolve_spec(self) -> DataSpec:
         """Return the columns as `fit` takes them: those of a section such as [timeseries], or else those of [data].
 
@@ -338,7 +350,7 @@ class Config:
         """
         sources = filter(None, (getattr(self, section) for section in HISTORY_TASKS))
         specs = (describe_histories(source.with_skipped_partitions(self.checks.exclude)) for source in sources)
-        return next(specs, self.data.spec)
+        return next((spec.with_version_of(self.data.spec) for spec in specs), self.data.spec)
 
     def resolve_task(self) -> Task:
         """Return the task that the configuration trains.

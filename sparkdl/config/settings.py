@@ -14,9 +14,9 @@ import numpy as np
 from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import ClassRegistry, format_value, list_config_keys
 from sparkdl.comm.compress import Uncompressed
+from sparkdl.config._omitted import flatten_omissions
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
-from sparkdl.fields import is_omitted
 from sparkdl.nn import Layer, encode
 from sparkdl.nn.layer import config_name_of
 from sparkdl.optim import SCHEDULES
@@ -159,8 +159,7 @@ def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
             return
         tag, name = NAMES.get(type(value), ("kind", config_name_of(type(value))))
         yield f"{key}.{tag}", name
-        if derivable := getattr(value, "_derived_fields", ()):  # an omitted option looks like its plain default
-            yield f"{key}.omitted", [name for name in derivable if is_omitted(getattr(value, name))]
+        yield from flatten_omissions(key, value).items()
         for f in fields(value):
             if f.init and not f.metadata.get("is_derived"):
                 yield from _flatten_to_dotted_keys(f"{key}.{f.name}", getattr(value, f.name))

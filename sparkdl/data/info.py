@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,9 +15,9 @@ from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
-from sparkdl.data.spec import DataSpec
+from sparkdl.data.spec import DataSpec, spec_from_json, spec_to_json
 from sparkdl.data.stats.label_stats import LabelSummary
-from sparkdl.data.tabular.column_types import Kind, kind_from_json, kind_to_json
+from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.target_statistics import TargetStatistics
@@ -168,7 +168,7 @@ class DataInfo:
     def to_json(self) -> dict[str, Any]:
         """Return the dataset description as a JSON-serializable dict, to save with a model."""
         return {
-            "spec": _spec_to_json(self.spec),
+            **spec_to_json(self.spec),
             "shape": list(self.shape),
             "target_shape": list(self.target_shape),
             "train_counts": list(self.train_counts),
@@ -196,15 +196,10 @@ class DataInfo:
         Returns:
             The restored data description.
         """
-        spec: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in data["spec"].items()}
-        spec["columns"] = {name: kind_from_json(kind) for name, kind in spec.get("columns", {}).items()}
-        spec["entries"] = {name: tuple(entries) for name, entries in spec.get("entries", {}).items()}
-        spec["numbers"] = kind_from_json(spec["numbers"]) if spec.get("numbers") else None
-        spec.setdefault("defaults_version", 1)
         fitted = data["preprocess"]
         preprocess = TableEncoder.from_json(fitted) if "table" in fitted else Preprocess.from_json(fitted)
         return cls(
-            DataSpec(**spec),
+            spec_from_json(data),
             preprocess.shape if isinstance(preprocess, TableEncoder) else tuple(data["shape"]),
             tuple(data["target_shape"]),
             tuple(data["train_counts"]),
@@ -252,18 +247,3 @@ def _parse_target_mean_and_std(stored: Any) -> TargetScale | None:
     Older models saved a flat list that was never applied to the outputs, so that format is ignored.
     """
     return (tuple(stored[0]), tuple(stored[1])) if stored and isinstance(stored[0], list) else None
-
-
-def _spec_to_json(spec: DataSpec) -> dict[str, Any]:
-    columns = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
-    numbers = None if spec.numbers is None else kind_to_json(spec.numbers)
-    fields = asdict(replace(spec, columns={}, numbers=None, _loss=None))
-    del fields["_loss"], fields["_label_length"]
-    fields["task"] = spec.task_name
-    for name in ("task", "target_center", "target_width", "ambiguous", "arguments"):
-        if not fields[name]:
-            del fields[name]  # which keeps the model readable by releases without these keys
-    for name in ("target_statistics", "period_statistics", "statistics_budget_mb"):
-        if fields[name] == getattr(DataSpec, name):
-            del fields[name]
-    return fields | {"columns": columns, "numbers": numbers}

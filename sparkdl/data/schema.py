@@ -28,7 +28,6 @@ from sparkdl.data.io.arrow import (
 )
 from sparkdl.data.io.periods import get_period
 from sparkdl.data.io.quantities import is_time_span
-from sparkdl.data.rules import get_rules
 from sparkdl.data.shards.records import format_column_dtypes, parse_record_layout
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.columns import align_column_types, build_record_dtype, resolve_column_encoding
@@ -270,7 +269,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     if spec.image != "none":
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
         field = StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
-        return replace(field, _is_legacy=not get_rules(spec).normalizes_images)
+        return replace(field, _is_legacy=not spec.reading.normalizes_images)
     if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
     field = _choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import reprlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Literal, Protocol, TypeVar
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, ClassVar, Literal, NamedTuple, Protocol
 
 import numpy as np
 import pyarrow as pa
 
 from sparkdl._compat import accept_deprecated_arguments, warn_deprecated
 from sparkdl._typing import Array
-from sparkdl.codec import Schema
-from sparkdl.data.tabular.column_types import Kind, Number, parse_column_kind
+from sparkdl.codec import ClassRegistry, Schema
+from sparkdl.data.tabular.column_types import KINDS, Kind, Number, kind_from_json, kind_to_json, parse_column_kind
+from sparkdl.defaults.omissions import (
+    NO_NAMES,
+    allow_omitting,
+    list_omitted,
+)
+from sparkdl.defaults.reading import READING, ReadingOptions
+from sparkdl.defaults.versions import VERSIONS
 from sparkdl.errors import ConfigError
 from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
 from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 TARGETS = {"classification": "classes", "regression": "values"}
 REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
-_T = TypeVar("_T")
+OMITTABLE = ("valid_fraction", "min_category_count", "category_dropout", "statistics_budget_mb", "defaults_version")
+_SCHEMA = Schema({Kind: ClassRegistry(KINDS, tag="kind")}, omit_defaults=True)
 
 
 class _NamedTask(Protocol):
@@ -59,12 +66,11 @@ class _InferredTaskName(str):
     """
 
 
-def _mark_omitted_version(cls: type[_T]) -> type[_T]:
-    """Let a fit tell an omitted `defaults_version` from an explicit 2, the default of the released signature."""
-    initialize: Any = cls.__init__
-    initialize.__signature__ = inspect.signature(initialize)
-    initialize.__kwdefaults__["defaults_version"] = OverridableDefaultInt(2)
-    return cls
+class _StoredOptions(NamedTuple):
+    """The reading options of a stored model, which apply as long as the spec keeps that model's version."""
+
+    version: int
+    options: ReadingOptions
 
 
 def _drop_hints(args: list[Any], keywords: dict[str, Any]) -> None:
@@ -75,12 +81,14 @@ def _drop_hints(args: list[Any], keywords: dict[str, Any]) -> None:
 
 
 @accept_deprecated_arguments(dict.fromkeys(REMOVED_KEYWORDS), _drop_hints)
-@_mark_omitted_version
+@allow_omitting(*OMITTABLE, also_shown={"task": "task_name"})
 @dataclass(frozen=True)
 class DataSpec:
     """Names the feature, label and weight columns, and describes how rows become arrays.
 
-    Wherever several values are expected, any iterable or a single value is accepted.
+    Wherever several values are expected, any iterable or a single value is accepted. A fit may choose
+    `valid_fraction`, `min_category_count`, `category_dropout`, `statistics_budget_mb` and `defaults_version` if they
+    are omitted, so an omitted argument equals no explicit value and is not printed.
 
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
@@ -143,12 +151,8 @@ class DataSpec:
             which help only rows from the training period. By default they may, except in retraining.
         statistics_budget_mb: Size of the target statistics, in megabytes. Each column or combination gets an equal
             share, and loses its rarest values beyond that.
-        defaults_version: The rules for defaults: 1 for those of sparkdl 0.1.0 and 2 for those of 0.2.0. 3 adds checks
-            and encodings for messy columns and labels, 4 adds large batches on large data and bagging on small
-            tables, 5 adds `ambiguous` columns and `target_statistics`, 6 keeps the other defaults when a setting or a
-            strategy is named, adapts them to local steps, and embeds rare codes, and 7 adapts the inputs, the network
-            and the validation share to large tables. If omitted, a new model gets the newest rules that its strategy
-            supports. Resuming and fine-tuning use the version of the stored model.
+        defaults_version: The version of the rules that choose the defaults, from 1 to 8. If omitted, a new model gets
+            the newest version that its strategy supports. Resuming and fine-tuning use the stored model's version.
 
     Raises:
         ConfigError: If an argument is invalid or two arguments conflict.
@@ -205,6 +209,12 @@ class DataSpec:
     _label_length: int | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
+    _stored: _StoredOptions | None = field(
+        default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
+    _omitted: tuple[str, ...] = field(
+        default=NO_NAMES, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
 
     def __post_init__(self) -> None:
         self._normalize_module_arguments()
@@ -216,7 +226,7 @@ class DataSpec:
             ("resize", self.resize, ("none", "stretch", "crop")),
             ("channels", self.channels, (None, 1, 3, 4)),
             ("handle_invalid", self.handle_invalid, ("error", "skip", "keep")),
-            ("defaults_version", self.defaults_version, (1, 2, 3, 4, 5, 6, 7)),
+            ("defaults_version", self.defaults_version, VERSIONS),
             ("target_statistics", self.target_statistics, (None, True, False)),
             ("period_statistics", self.period_statistics, (None, True, False)),
             ("dtype", self.dtype, ("float32", "float64")),
@@ -232,6 +242,49 @@ class DataSpec:
         self._reconcile_task_and_target()
         self._check_value_ranges()
         self._check_option_conflicts()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Convert the spec to plain data, for example to store it as JSON.
+
+        Returns:
+            The arguments that are set. Unlike `dataclasses.asdict`, this keeps omitted arguments omitted.
+
+        Example:
+            >>> DataSpec(["area"], "price", valid_fraction=0.0).to_dict()
+            {'features': ['area'], 'label': 'price', 'valid_fraction': 0.0}
+        """
+        table: dict[str, Any] = _SCHEMA.dump(replace(self, task=self.task_name))
+        if self.task_name is None:
+            del table["task"]  # `target` implies it
+        return table
+
+    @classmethod
+    def from_dict(cls, table: Mapping[str, Any]) -> DataSpec:
+        """Build a spec from plain data.
+
+        Args:
+            table: Arguments by name, as `to_dict` returns them.
+
+        Returns:
+            A spec that equals the original, and trains the same model.
+
+        Raises:
+            ConfigError: If a key is unknown or missing, or a value is invalid.
+        """
+        spec: DataSpec = _SCHEMA.convert_argument(cls, table, "spec")
+        return spec
+
+    @property
+    def reading(self) -> ReadingOptions:
+        """The options of the readers and encoders: a stored model's, or else those of the version."""
+        stored = self._stored
+        if isinstance(stored, _StoredOptions) and stored.version == self.defaults_version:
+            return stored.options
+        return READING.select(self)
+
+    def with_version_of(self, other: DataSpec) -> DataSpec:
+        """Return a copy that follows the same defaults as `other`."""
+        return replace(self, defaults_version=other.defaults_version, _stored=other._stored)
 
     def _reconcile_task_and_target(self) -> None:
         task = self.task
@@ -449,7 +502,36 @@ class DataSpec:
     def for_scoring(self) -> DataSpec:
         """Return a copy that reads only the features, without label, weight, key or validation split."""
         spec = self if self._target_maker is None else replace(self, task=None)
-        return replace(spec, label=None, weight=None, key=(), text=(), valid_fraction=0.0, valid_column=None)
+        unset = DataSpec.valid_fraction
+        return replace(spec, label=None, weight=None, key=(), text=(), valid_fraction=unset, valid_column=None)
+
+
+def spec_to_json(spec: DataSpec) -> dict[str, Any]:
+    """Return the entries that describe the spec in a stored `DataInfo`."""
+    table = asdict(replace(spec, columns={}, numbers=None, _loss=None))
+    table = {name: value for name, value in table.items() if not name.startswith("_")}
+    table["task"] = spec.task_name
+    table["columns"] = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
+    table["numbers"] = None if spec.numbers is None else kind_to_json(spec.numbers)
+    omitted = list_omitted(spec)
+    unset = [name for name in ("task", "target_center", "target_width", "ambiguous", "arguments") if not table[name]]
+    unset += [name for name in ("target_statistics", "period_statistics") if table[name] is None]
+    unset += {"statistics_budget_mb"}.intersection(omitted)
+    for name in unset:
+        del table[name]  # which keeps the model readable by releases without these keys
+    return {"spec": table, "omitted": omitted, "reading": spec.reading._asdict()}
+
+
+def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
+    """Rebuild the spec of a stored `DataInfo`. Files without reading options get those of their version."""
+    table: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in data["spec"].items()}
+    table["columns"] = {name: kind_from_json(kind) for name, kind in table.get("columns", {}).items()}
+    table["entries"] = {name: tuple(entries) for name, entries in table.get("entries", {}).items()}
+    table["numbers"] = kind_from_json(table["numbers"]) if table.get("numbers") else None
+    version = table.setdefault("defaults_version", 1)
+    if "reading" in data:
+        table["_stored"] = _StoredOptions(version, ReadingOptions(**data["reading"]))
+    return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})
 
 
 def _to_tuple(value: Any) -> tuple[Any, ...]:

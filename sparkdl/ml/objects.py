@@ -100,10 +100,8 @@ def _normalize_dict_param(
 ) -> dict[str, Any]:
     """Validate a dict that sets some fields of a dataclass, and convert its values to plain data."""
     if isinstance(value, Training):
-        # Compare types too: an explicit epochs=10 must override a preset, unlike the default OverridableDefaultInt(10).
-        defaults = SCHEMA.dump(TrainingConfig())
-        items = SCHEMA.dump(TrainingConfig(value)).items()
-        value = {k: v for k, v in items if v != defaults.get(k) or type(v) is not type(defaults[k])}
+        value = value.to_dict()
+        value |= {f"clip_{key}": limit for key, limit in value.pop("clip", {}).items()}
     if not isinstance(value, Mapping):
         raise location.build_value_error("a dict", value)
     kinds = {name: key.kind for name, key in list_config_keys(cls).items() if name not in excluded_keys}

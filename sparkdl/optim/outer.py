@@ -14,8 +14,9 @@ from typing import ClassVar
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.defaults.omissions import allow_omitting, apply_defaults
 from sparkdl.errors import InvalidValueError
-from sparkdl.fields import FRACTION, POSITIVE, Interval, check_fields, derive_if_omitted, is_omitted
+from sparkdl.fields import FRACTION, POSITIVE, Interval, check_fields
 from sparkdl.optim.base import State
 
 
@@ -92,7 +93,7 @@ class Average(OuterOptimizer):
         params[...] = mean
 
 
-@derive_if_omitted("beta")
+@allow_omitting("beta")
 @dataclass(frozen=True)
 class SlowMo(OuterOptimizer):
     """SlowMo: momentum on the weight change of each model averaging round (Wang et al. 2020, arXiv:1910.00643).
@@ -124,7 +125,7 @@ class SlowMo(OuterOptimizer):
         return self.beta
 
     def fill_momentum(self, momentum: float) -> OuterOptimizer:
-        return replace(self, beta=momentum) if is_omitted(self.beta) else self
+        return apply_defaults(self, beta=momentum)
 
 
 @dataclass(frozen=True)
@@ -159,7 +160,7 @@ class BMUF(OuterOptimizer):
         return replace(self, momentum=momentum) if self.momentum is None else self
 
 
-@derive_if_omitted("lr", "momentum")
+@allow_omitting("lr", "momentum")
 @dataclass(frozen=True)
 class DiLoCo(OuterOptimizer):
     """Nesterov SGD on each averaging round's weight change (Douillard et al. 2023, arXiv:2311.08105).
@@ -189,9 +190,8 @@ class DiLoCo(OuterOptimizer):
         return self.momentum
 
     def fill_momentum(self, momentum: float) -> OuterOptimizer:
-        if not is_omitted(self.momentum):
-            return self
-        return replace(self, lr=1.0 if is_omitted(self.lr) else self.lr, momentum=momentum)
+        filled = apply_defaults(self, momentum=momentum)
+        return self if filled is self else apply_defaults(filled, lr=1.0)
 
 
 OUTER: dict[str, type[OuterOptimizer]] = {"average": Average, "slowmo": SlowMo, "bmuf": BMUF, "diloco": DiLoCo}

@@ -14,12 +14,13 @@ import pyarrow as pa
 from sparkdl._text import format_table
 from sparkdl.api.frames import ArrowStream, convert_training_frame
 from sparkdl.api.sources import create_backend
-from sparkdl.api.training.hyperparameters import drop_conflicting_defaults
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.workload import estimate_start_s
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config, load
 from sparkdl.data import read_path
+from sparkdl.defaults.constraints import drop_conflicting_defaults
+from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.planner import batches as batch_planning
 from sparkdl.planner.conditions import ClusterProfile, build_cluster_profile_from_config
@@ -62,6 +63,7 @@ class TrainingPlan:
         fit_summary: The line in which `fit` logs its plan for this configuration and cluster. Empty if the compute time
             is configured, or if the cluster cannot run the configuration.
         candidates: Number of networks that effort = "best" trains side by side after the first, or 0.
+        settings: Each setting of that fit with its source. None whenever `fit_summary` is empty.
     """
 
     rows: Mapping[str, Sequence[ScalingEstimate]]
@@ -74,6 +76,7 @@ class TrainingPlan:
     batches: Sequence[batch_planning.BatchSizeEstimate] = ()
     fit_summary: str = field(default="", kw_only=True)
     candidates: int = field(default=0, kw_only=True)
+    settings: ResolvedSettings | None = field(default=None, kw_only=True, repr=False)
 
     def epoch_s(self, mode: str, workers: int) -> float:
         """Look up a predicted epoch time.
@@ -169,6 +172,7 @@ class TrainingPlan:
             "limits": [limit._asdict() for limit in self.limits],
             "batches": [row._asdict() for row in self.batches],
             "fit": self.fit_summary,
+            "settings": {key: setting._asdict() for key, setting in (self.settings or {}).items()},
             "recommendation": {"mode": self.mode, "workers": self.workers, "reason": self.recommendation_reason},
         }
 
@@ -191,6 +195,7 @@ class TrainingPlan:
             [
                 f"{head}\n{format_table(lines, align='>')}",
                 *parts,
+                *([str(self.settings)] if self.settings else []),
                 *([f"As configured, training uses {self.fit_summary}"] if self.fit_summary else []),
                 self.recommended_config_toml,
                 self.recommendation_reason,
@@ -297,6 +302,7 @@ def plan(
         batches,
         fit_summary=summary,
         candidates=candidates,
+        settings=None if planned is None else planned.describe_settings(),
     )
 
 

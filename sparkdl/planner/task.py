@@ -6,16 +6,17 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl.api.sources import is_spark_frame
-from sparkdl.api.training.dataset import choose_defaults_version, prepare_spec, read_data
+from sparkdl.api.training.dataset import apply_version, explain_preparation, prepare_spec, read_data
+from sparkdl.api.training.from_config import build_fit_settings
 from sparkdl.api.training.plan import FitPlan, plan_for_data
-from sparkdl.api.training.request import FitRequest, resolve_arguments
+from sparkdl.api.training.request import FitRequest, list_given_values, resolve_arguments
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.workers import describe_cluster
 from sparkdl.backends.base import TaskSlots
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
+from sparkdl.defaults.sources import USER, Decision
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.strategies import Auto
 from sparkdl.tasks.registry import choose_task
@@ -61,23 +62,13 @@ class _ConfiguredFit(NamedTuple):
 def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _ConfiguredFit:
     """Resolve a configuration's arguments, and read its data unless the settings determine the model."""
     section = config.training
-    loss, optimizer, schedule = map(config.get_user_specified_section, ("loss", "optimizer", "schedule"))
     spec = config.resolve_spec()
     rows = config.data.train if data is None else data
     if valid is None and not is_spark_frame(rows):
         valid = config.data.valid
     if config.data.valid is not None:
         spec = replace(spec, valid_fraction=0.0)
-    settings = FitSettings(
-        config.model,
-        loss,
-        optimizer,
-        schedule,
-        section.settings,
-        section.metrics,
-        section.callbacks,
-        section.scale_lr,
-    )
+    settings = build_fit_settings(config)
     request = resolve_arguments(
         rows,
         spec,
@@ -88,12 +79,15 @@ def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _Confi
         freeze=config.model.freeze,
         workers=section.workers,
     )
-    request = replace(request, strategy=config.strategy)  # the planner advises on a strategy that `fit` would reject
+    # The planner advises on a strategy that `fit` would reject.
+    given = Decision(USER, list_given_values(spec, settings, config.strategy, section.workers))
+    request = replace(request, strategy=config.strategy, decisions=[given, *request.decisions])
     if not request.recipe.chooses_epochs and (request.weights is None or rows is None):
         declared = prepare_spec(replace(request, valid=config.data.valid))
-        declared = replace(declared, defaults_version=choose_defaults_version(request, StartingPoint({})))
-        if (info := _describe_dataset_from_config(config, declared)) is not None:
-            return _ConfiguredFit(request, info)
+        start = StartingPoint({})
+        if (info := _describe_dataset_from_config(config, apply_version(declared, request, start))) is not None:
+            decisions = [*request.decisions, *explain_preparation(request, declared, start)]
+            return _ConfiguredFit(replace(request, decisions=decisions), info)
     return _describe_dataset_from_rows(request)
 
 
@@ -127,10 +121,8 @@ def _describe_dataset_from_rows(request: FitRequest) -> _ConfiguredFit:
     try:
         with read_data(replace(request, strategy=Auto(), workers=0)) as dataset:
             info = dataset.shards.info
-            info = replace(
-                info, spec=replace(info.spec, defaults_version=choose_defaults_version(request, dataset.start))
-            )
-            request = replace(request, settings=replace(request.settings, loss=dataset.loss))
+            info = replace(info, spec=apply_version(info.spec, request, dataset.start))
+            request = dataset.complete_request(request)
             return _ConfiguredFit(request, info, dataset.count_bytes(), dataset.start)
     except DataError as e:
         raise DataError(

@@ -1,20 +1,15 @@
-"""What model averaging and gossip share: their derived settings, and the step of one replica of the model.
-
-The constants were chosen on the validation rows of the data in `bench/local_steps.py`.
-"""
+"""What model averaging and gossip share: the use of their policy, and the step of one replica of the model."""
 
 from __future__ import annotations
 
 import glob
 import logging
-import math
 from collections.abc import Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Any
 
 from sparkdl._typing import Array
-from sparkdl.data.rules import get_rules
 from sparkdl.distributed.context import WorkerContext, WorkerSteps, split_rank_state
 from sparkdl.distributed.reduce.reduction import MEMORY, create_reducer
 from sparkdl.optim import Adam, AdamW, Muon
@@ -29,44 +24,30 @@ log = logging.getLogger(__name__)
 EMBEDDINGS = "*/E"
 SHARED_WEIGHTS = "shared"  # in the strategy state of model averaging: the weights after the last round
 STATE_VECTORS = 3  # the weights and two moments
-MIN_PERIOD = 2
-MAX_PERIOD = 8
-# Replicas drift apart faster the fewer rows each has. With R replicas, a derived period is at most DRIFT / sqrt(R),
-# and leaves at least ROUNDS * sqrt(R) rounds.
-DRIFT = 16
-ROUNDS = 28
 COSTLY_PERIOD = 3  # times the derived one
-FEW_REPLICAS = 4
 MANY_REPLICAS = 16  # the most that the rules were measured with
 
 
 def derive_period(task: FitSpec, replicas: int) -> int:
     """Return the number of local steps between two averages that costs little accuracy."""
-    longest = min(DRIFT, task.total_steps / ROUNDS) / math.sqrt(replicas)
-    return min(max(int(longest), MIN_PERIOD), MAX_PERIOD)
+    return task.local_steps.derive_period(task.total_steps, replicas)
 
 
 def needs_shared_optimizer_state(task: FitSpec, replicas: int) -> bool:
-    """Return whether replicas should average their optimizer state by default, which triples the traffic.
-
-    Muon normalizes its momentum, so the noise in a replica's own momentum would crowd out the signal. Adam needs the
-    other replicas' second moments once each replica sees few rows.
-    """
-    is_needed = isinstance(task.optimizer, Muon) or (task.has_default_optimizer and replicas > FEW_REPLICAS)
-    return is_needed and get_rules(task.info.spec).adapts_local_steps
+    """Return whether replicas should average their optimizer state by default."""
+    return task.local_steps.needs_shared_state(replicas, isinstance(task.optimizer, Muon), task.has_default_optimizer)
 
 
 def adapt_to_replicas(task: FitSpec, replicas: int, members: Ranks | None = None) -> FitSpec:
     """Return the fit as one of several replicas runs it. `members` are the ranks that share the replica.
 
-    Adam scales each replica's update to the same size. Most of that update is noise, so the mean of R updates is
-    sqrt(R) times shorter than a synchronous one. The default optimizer's rates make up for that. Muon's rate is already
-    as high as its dense layers can take, so only its embeddings get a higher one.
+    The default optimizer gets higher rates. Muon's rate is already as high as its dense layers can take, so only its
+    embeddings get a higher one.
     """
     optimizer = task.optimizer
-    if not (task.has_default_optimizer and get_rules(task.info.spec).adapts_local_steps):
+    if not (task.has_default_optimizer and task.local_steps.derives_options):
         return divide_orthogonalization(task, members)
-    factor = math.sqrt(min(replicas, MANY_REPLICAS))
+    factor = task.local_steps.derive_rate_factor(replicas)
     if isinstance(optimizer, Muon):
         tables = [s for s in task.model.layout.trainable_segments if fnmatchcase(s.name, EMBEDDINGS)]
         rates = {glob.escape(s.name): optimizer.get_lr_multiplier(s) * factor for s in tables}
@@ -81,10 +62,10 @@ def adapt_to_replicas(task: FitSpec, replicas: int, members: Ranks | None = None
 
 
 def keep_stored_embedding_updates(task: FitSpec) -> FitSpec:
-    """Return a fit with dense updates if its version of the defaults has them in gossip and through the driver."""
-    if get_rules(task.info.spec).adapts_local_steps or task.training.embedding_updates != "auto":
+    """Return the fit with the embedding updates that its policy has in gossip and through the driver."""
+    if task.training.embedding_updates != "auto":
         return task
-    return replace(task, training=replace(task.training, embedding_updates="dense"))
+    return replace(task, training=replace(task.training, embedding_updates=task.local_steps.embedding_updates))
 
 
 def drop_replicas(run: TrainState) -> None:

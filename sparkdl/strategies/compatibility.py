@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.gossip import OnePeerExponential
 from sparkdl.data import Placement
+from sparkdl.defaults.omissions import apply_default
 from sparkdl.errors import ConfigError
-from sparkdl.fields import is_omitted
 from sparkdl.nn import BatchNorm, Dropout, Layer, OperatorGraph, Sequential
 from sparkdl.optim import Muon, Optimizer
 from sparkdl.optim.groups import ElementwiseOptimizer
@@ -64,11 +64,7 @@ def _make_boolean_option(name: str) -> Option:
 
 
 def _make_choice_option(name: str, value: str) -> Option:
-    def is_chosen(setup: TrainingSetup) -> bool:
-        choice = getattr(setup.strategy, name)
-        return choice == value and not is_omitted(choice)
-
-    return Option(f'{name}="{value}"', is_chosen)
+    return Option(f'{name}="{value}"', lambda s: getattr(s.strategy, name) == value)
 
 
 def _make_count_option(name: str) -> Option:
@@ -147,7 +143,7 @@ CONFLICTS = (
         "ModelAveraging",
         _make_choice_option("through", "driver"),
         (
-            _make_choice_option("optimizer_state", "keep"),
+            Option('optimizer_state="keep"', lambda s: apply_default(s.strategy.optimizer_state, "average") == "keep"),
             _make_choice_option("statistics", "keep"),
             _make_choice_option("replicas", "hosts"),
             _make_boolean_option("elastic"),

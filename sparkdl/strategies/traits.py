@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from sparkdl.backends.base import Backend
 from sparkdl.simulate import SimulatedStrategy
@@ -31,6 +31,7 @@ class StrategyTraits(NamedTuple):
         simulate: Replaces `Strategy.simulated` where the traffic depends on the fit.
         make_elastic: Returns a variant that continues with fewer workers after losing executors.
         synchronize_batch_norm: Returns a variant whose workers share batch normalization statistics.
+        derive_options: Returns the options that follow from a fit and its number of replicas, by name.
     """
 
     is_automatic: bool = False
@@ -47,6 +48,7 @@ class StrategyTraits(NamedTuple):
     simulate: Callable[[FitSpec, int], SimulatedStrategy] | None = None
     make_elastic: Callable[[], Strategy] | None = None
     synchronize_batch_norm: Callable[[], Strategy] | None = None
+    derive_options: Callable[[FitSpec, int], dict[str, Any]] | None = None
 
 
 def get_traits(strategy: Strategy | None) -> StrategyTraits:

@@ -9,7 +9,6 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo
-from sparkdl.data.rules import get_rules
 from sparkdl.nn import MAE, AsinhScaled, Loss, MemberMean, Quantile, adapt_to_target_scale, unwrap_loss
 
 log = logging.getLogger(__name__)
@@ -29,7 +28,7 @@ def scale_targets(loss: Loss, data: DataInfo) -> tuple[Loss, DataInfo]:
     assert data.target_scale is not None
     spec = data.spec
     sample = data._target_sample  # None if the mean and the standard deviation are given
-    if sample is not None and spec.target_center is None and get_rules(spec).transforms_targets:
+    if sample is not None and spec.target_center is None and spec.reading.transforms_targets:
         std = np.array(data.target_scale[1])
         center, width = np.array([_find_densest_interval(column) for column in sample.T]).T
         if not isinstance(unwrap_loss(loss), MAE | Quantile):  # only quantiles survive a monotonic transform

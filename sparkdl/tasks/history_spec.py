@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
-from typing import ClassVar
+from collections.abc import Iterable, Mapping
+from dataclasses import fields
+from typing import Any, ClassVar
 
 from typing_extensions import Self
 
+from sparkdl.codec import Schema
 from sparkdl.data.io.values import TIME_FORMATS
 
 
@@ -59,3 +61,30 @@ class HistorySpec(ABC):
     def with_skipped_partitions(self, values: Iterable[object]) -> Self:
         """Describe the same table without these partitions of its lake."""
         return self
+
+    def to_dict(self) -> dict[str, Any]:
+        """Convert the description to plain data, for example to store it as JSON.
+
+        Returns:
+            The arguments that differ from their defaults.
+        """
+        table: dict[str, Any] = Schema(omit_defaults=True).dump(self)
+        # A configuration has no null, so the schema leaves out an argument that is None.
+        unset = [f.name for f in fields(self) if getattr(self, f.name) is None and f.default is not None]  # type: ignore[arg-type]
+        return table | dict.fromkeys(unset)
+
+    @classmethod
+    def from_dict(cls, table: Mapping[str, Any]) -> Self:
+        """Build a description from plain data.
+
+        Args:
+            table: Arguments by name, as `to_dict` returns them.
+
+        Returns:
+            A description that equals the original.
+
+        Raises:
+            ConfigError: If a key is unknown or missing, or a value is invalid.
+        """
+        spec: Self = Schema().convert_argument(cls, table, "spec")
+        return spec

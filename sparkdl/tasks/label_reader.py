@@ -14,7 +14,7 @@ from sparkdl.data.shards.pack import labeled_batch_to_arrays
 from sparkdl.tasks.base import Task
 
 FEATURE = "__sparkdl_feature"  # a placeholder, because the converter of labeled rows needs one
-LABEL_SETTINGS = ("label", "tags", "missing", "weight", "target", "dtype", "unlabelled", "task", "defaults_version")
+LABEL_SETTINGS = ("label", "tags", "missing", "weight", "target", "dtype", "unlabelled", "task")
 
 
 class Targets(NamedTuple):
@@ -38,6 +38,7 @@ class LabelReader:
         """Keep only what concerns the labels, so that the reader is small enough to send to the executors."""
         settings = {name: getattr(data.spec, name) for name in LABEL_SETTINGS}
         spec = DataSpec((FEATURE,), text=data.evaluation_spec.text, handle_invalid="skip", **settings)
+        spec = spec.with_version_of(data.spec)
         return cls(task, replace(data, spec=spec, shape=(1,), preprocess=Preprocess(spec.dtype)))
 
     @classmethod

@@ -9,7 +9,6 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo
-from sparkdl.data.rules import get_rules
 from sparkdl.errors import ConfigError
 from sparkdl.nn import BinaryCrossEntropy, Layer, Loss
 from sparkdl.tasks.base import Task
@@ -46,11 +45,11 @@ class MultiLabel(Task):
         return True
 
     def count_classes(self, data: DataInfo) -> int:
-        return len(data.spec.tags) if get_rules(data.spec).summarizes_labels else 0
+        return len(data.spec.tags) if data.spec.reading.summarizes_labels else 0
 
     def choose_metrics_for_data(self, data: DataInfo) -> tuple[Metric, ...]:
         # Most tags are absent from most rows, so predicting none has a high accuracy. Programs may still read it.
-        return (F1("binary"), Accuracy()) if data.spec.tags and get_rules(data.spec).summarizes_labels else ()
+        return (F1("binary"), Accuracy()) if data.spec.tags and data.spec.reading.summarizes_labels else ()
 
     def compute_initial_bias(self, data: DataInfo) -> Array | None:
         # Starting from each tag's log-odds keeps the first updates from only pushing all outputs down.

@@ -10,6 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults.sources import Source
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.tasks.base import Task
@@ -57,6 +58,10 @@ class NetworkTask(Task):
     @abstractmethod
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         """Choose the hyperparameters for the examples that `info` describes. `given` holds the user's options."""
+
+    def name_rule(self) -> Source:
+        """Return the source that a model reports for the values of `choose_defaults`."""
+        return Source(f'the network "{self.network}", by examples', type(self).__module__)
 
     def match_saved_model(self, net: Layer, loss: Loss, saved: Mapping[str, Any]) -> tuple[Layer, Loss]:
         """Adapt the result of `build_model` to the flattened settings of a network that is resumed or fine-tuned."""

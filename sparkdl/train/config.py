@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Literal
+from typing import Any, Literal, cast
 
+from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.compiled.precision import Precision
-from sparkdl.data import Augmentation, BatchPlan, DataInfo
+from sparkdl.data import AUGMENTATIONS, Augmentation, BatchPlan, DataInfo
+from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
+from sparkdl.defaults.omissions import NO_NAMES, allow_omitting
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import COUNT, FRACTION, POSITIVE, Interval, OverridableDefaultInt, check_fields
+from sparkdl.fields import (
+    COUNT,
+    FRACTION,
+    POSITIVE,
+    Interval,
+    OverridableDefaultInt,
+    check_fields,
+)
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
@@ -25,6 +36,7 @@ Effort = Literal["fast", "default", "best"]
 
 LOOPBACK = "127.0.0.1"
 MAX_PORT = 65535
+_SCHEMA = Schema({Augmentation: ClassRegistry(AUGMENTATIONS)}, omit_defaults=True)
 
 
 def parse_listen_address(setting: bool | int | str) -> tuple[str, int] | None:
@@ -39,9 +51,13 @@ def parse_listen_address(setting: bool | int | str) -> tuple[str, int] | None:
     return host.strip("[]") or LOOPBACK, int(port)
 
 
+@allow_omitting("epochs", "batch_size")
 @dataclass(frozen=True)
 class Training:
     """Training hyperparameters that apply to every strategy.
+
+    A fit may choose `epochs` and `batch_size` if they are omitted, so an omitted argument equals no explicit value and
+    is not printed.
 
     Args:
         epochs: Number of passes over the training data. Chosen automatically by default for the "tabular" model.
@@ -106,14 +122,53 @@ class Training:
     verify_import: bool = field(default=True, kw_only=True)
     precision: Precision = field(default="float32", kw_only=True)
     effort: Effort = field(default="default", kw_only=True)
+    _omitted: tuple[str, ...] = field(
+        default=NO_NAMES, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
 
     def __post_init__(self) -> None:
         check_fields(self)
+        if isinstance(cast(object, self.clip), Mapping):  # as `asdict` leaves it
+            object.__setattr__(self, "clip", _SCHEMA.convert_argument(Clip, self.clip, "clip"))
+        if isinstance(cast(object, self.augment), list):
+            object.__setattr__(self, "augment", tuple(self.augment))
         if self.precision == "bfloat16" and self.dtype != "float32":
             raise InvalidValueError(f'precision "bfloat16" needs the dtype "float32"; got {self.dtype!r}. Remove one.')
         check_limit("training.batch_size", self.batch_size, MAX_INTEGER)
         check_limit("training.virtual_workers", self.virtual_workers or 0, MAX_VIRTUAL_WORKERS)
         parse_listen_address(self.dashboard)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Convert the options to plain data, for example to store them as JSON.
+
+        Returns:
+            The arguments that are set. Unlike `dataclasses.asdict`, this keeps omitted arguments omitted.
+
+        Raises:
+            ValueError: If an augmentation is a custom class.
+
+        Example:
+            >>> Training(epochs=10).to_dict()
+            {'epochs': 10}
+        """
+        table: dict[str, Any] = _SCHEMA.dump(self)
+        return table
+
+    @classmethod
+    def from_dict(cls, table: Mapping[str, Any]) -> Training:
+        """Build the options from plain data.
+
+        Args:
+            table: Arguments by name, as `to_dict` returns them.
+
+        Returns:
+            Options that equal the original, and train the same model.
+
+        Raises:
+            ConfigError: If a key is unknown or a value is invalid.
+        """
+        training: Training = _SCHEMA.convert_argument(cls, table, "training")
+        return training
 
 
 @dataclass(frozen=True)
@@ -147,6 +202,7 @@ class FitSpec:
     teacher: Teacher | None = None
     has_default_optimizer: bool = field(default=False, kw_only=True)
     is_divisible: bool = field(default=True, kw_only=True)
+    _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         if self.model.precision != self.training.precision:
@@ -174,6 +230,11 @@ class FitSpec:
                 f"batch_size={self.training.batch_size} and accumulate={self.training.accumulate}; got {steps}. "
                 "Omit it to use all rows."
             )
+
+    @property
+    def local_steps(self) -> LocalStepPolicy:
+        """The policy of model averaging and gossip: the one that the fit has resolved, or else the data's."""
+        return self._local_steps or choose_policy(self.info.spec)
 
     @cached_property
     def sparse_embeddings(self) -> SparseEmbeddings | None:

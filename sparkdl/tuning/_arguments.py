@@ -9,10 +9,12 @@ from dataclasses import replace
 from typing import Any, cast
 
 from sparkdl._typing import Label
-from sparkdl.api.training.dataset import adapt_to_columns, limit_defaults_version
+from sparkdl.api.training.dataset import adapt_to_columns, apply_version
 from sparkdl.api.training.request import FitRequest, resolve_arguments
+from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import LocalBackend
 from sparkdl.config import ModelConfig, TuneConfig
+from sparkdl.defaults.version_choice import apply_search_version
 from sparkdl.errors import ConfigError
 from sparkdl.samplers import Evolution
 from sparkdl.strategies import Auto, Strategy
@@ -109,14 +111,14 @@ def _add_ranking_metric(settings: TrialSettings, request: FitRequest, tune: Tune
     return replace(settings, training=replace(settings.training, metrics=(*metrics, metric)))
 
 
-def pin_defaults_version(
-    settings: TrialSettings, tune: TuneConfig, version: int, saved_settings: Mapping[str, Any]
+def share_version(
+    settings: TrialSettings, tune: TuneConfig, request: FitRequest, start: StartingPoint, journal: Mapping[str, Any]
 ) -> TrialSettings:
-    """Give all trials one version of the defaults: that of the journal, or else `version`, which a fit would choose."""
+    """Give all trials one version of the defaults: that of the journal, or else the one that a fit would choose."""
+    strategies = []
     for key in {"strategy", "strategy.name"} & {*tune.space.distributions}:
         for choice in getattr(tune.space.distributions[key], "values", ()):
             with suppress(ConfigError):  # an invalid choice fails as a trial
-                version = limit_defaults_version(version, settings.with_overrides({key: choice}).strategy or Auto())
-    if saved_settings:
-        version = saved_settings.get("data.defaults_version", 1)
-    return replace(settings, data=replace(settings.data, defaults_version=version))
+                strategies.append(settings.with_overrides({key: choice}).strategy or Auto())
+    spec = apply_version(settings.data, request, start)
+    return replace(settings, data=apply_search_version(spec, strategies, journal))

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
+from sparkdl.codec.toml import format_toml_value, to_toml
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.tuning.journal import TrialRecord
 
@@ -115,31 +115,6 @@ def format_trial_line(record: TrialRecord) -> str:
     )
 
 
-def to_toml(tables: Mapping[str, Any]) -> str:
-    """Format a dict of sections as TOML."""
-    parts = []
-    for section, table in tables.items():
-        lines = [f"{_format_toml_key(key)} = {_format_toml_value(value)}" for key, value in table.items()]
-        parts.append("\n".join([f"[{section}]", *lines]))
-    return "\n\n".join(parts)
-
-
 def _format_table_cell(value: Any) -> str:
-    text = _format_toml_value(value)
+    text = format_toml_value(value)
     return text if len(text) <= MAX_CELL_CHARS else f"{text[: MAX_CELL_CHARS - 3]}..."
-
-
-def _format_toml_key(key: str) -> str:
-    return key if key.isidentifier() and key.isascii() else json.dumps(key, ensure_ascii=False)
-
-
-def _format_toml_value(value: Any) -> str:
-    if isinstance(value, Mapping):
-        return (
-            "{ "
-            + ", ".join(f"{_format_toml_key(key)} = {_format_toml_value(item)}" for key, item in value.items())
-            + " }"
-        )
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_format_toml_value, value)) + "]"
-    return str(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)

@@ -22,7 +22,7 @@ from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, supervise
 from sparkdl.api.torch.optimizers import convert_torch_optimization
-from sparkdl.api.training.dataset import choose_defaults_version, choose_inference
+from sparkdl.api.training.dataset import choose_inference
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.resume import find_starting_point
@@ -34,6 +34,7 @@ from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
 from sparkdl.config.settings import REVISION, flatten_settings, get_revision
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.warnings import warn_once
+from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
@@ -51,7 +52,7 @@ from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.train.interrupt import propagate_stop, stop_on_interrupt
-from sparkdl.tuning._arguments import pin_defaults_version, resolve_search
+from sparkdl.tuning._arguments import resolve_search, share_version
 from sparkdl.tuning._limits import OVER_LIMIT, SizeLimits
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.journal import TrialJournal, TrialRecord, read_search_settings
@@ -250,6 +251,7 @@ def run_search(
     data = convert_training_frame(data, settings.data)
     valid = convert_training_frame(valid, settings.data)
     with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
+        warn_of_lost_omissions(settings.data, settings.training.settings)
         settings, request = resolve_search(settings, tune, data, valid, classes)
         backend = create_backend(data, tune.workers, master)
         start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
@@ -269,7 +271,7 @@ def run_search(
                 reads_units=saved.get(READS_UNITS, False),
                 adds_statistics=saved.get(ADDS_STATISTICS, False),
             )
-        settings = pin_defaults_version(settings, tune, choose_defaults_version(request, start), saved)
+        settings = share_version(settings, tune, request, start, saved)
         varies_model = bool({"model", "model.name"} & {*tune.space.distributions})
         shard_cache = ShardCache(
             data,

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sparkdl.api.sources import Master, create_backend
 from sparkdl.api.training.copies import drop_needless_spreading
-from sparkdl.api.training.dataset import Inference, open_examples
+from sparkdl.api.training.dataset import open_examples
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.target_statistics import add_target_statistics
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import DataSpec, Placement
+from sparkdl.defaults.columns import Inference
 from sparkdl.tasks.registry import choose_task
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import numpy as np
 
 from sparkdl._stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.dataset import Dataset, choose_defaults_version, prepare_spec
+from sparkdl.api.training.dataset import Dataset, apply_version, explain_preparation, prepare_spec
 from sparkdl.api.training.execution import Outcome, finish
 from sparkdl.api.training.networks import drop_input_layer
 from sparkdl.api.training.patterns import warn_of_unmatched_patterns
@@ -28,9 +28,11 @@ from sparkdl.backends import LocalBackend, TaskSlots
 from sparkdl.codec import NotSerializableError
 from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
 from sparkdl.config.changes import SECTIONS
+from sparkdl.config.choices import BRIEF_SCHEMA
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.info import get_statistics
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights
+from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Loss, Sequential, SoftmaxCrossEntropy
@@ -46,6 +48,7 @@ from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import StateFiles, TrialJob, _find_best_epoch
 
+SEARCH = Source("the search and its settings")
 HISTORY = "history.json"
 # A fit with a list of layers would not choose these as the search did.
 ENCODING_KEYS = (
@@ -179,13 +182,14 @@ class TrialFactory:
             freeze=self.frozen,
             workers=self.tune.workers,
             importer=settings._substitute_module,
+            source=SEARCH,
         )
         separates_networks = self.follows_fit and self.tune.ensemble == 1
         has_size_limit = any(getattr(self.tune, name) is not None for name in UNITS)
         return replace(request, separates_networks=separates_networks, has_size_limit=has_size_limit)
 
     def _prepare_spec(self, request: FitRequest) -> DataSpec:
-        return replace(prepare_spec(request), defaults_version=choose_defaults_version(request, self.start))
+        return apply_version(prepare_spec(request), request, self.start)
 
     def _read(self, request: FitRequest) -> Dataset:
         """Return a trial's dataset from the shard cache. A trial with one worker is planned as a single thread."""
@@ -196,7 +200,8 @@ class TrialFactory:
         cluster = describe_cluster(request, strategy, workers, slots._replace(tasks=workers, dynamic=False))
         backend, shards = self.shard_cache.get_or_materialize(self._prepare_spec(request), cluster.place)
         loss = cast("Loss | None", request.settings.loss)
-        return Dataset(shards, cluster.place(workers), loss, self.start, cluster, backend)
+        decisions = explain_preparation(request, prepare_spec(request), self.start)
+        return Dataset(shards, cluster.place(workers), loss, self.start, cluster, backend, decisions=decisions)
 
     def _plan(self, values: Values) -> tuple[FitPlan, Dataset]:
         request = self._resolve(self.settings.with_overrides(values))
@@ -292,7 +297,8 @@ def _serialize_non_default_options(section: str, value: Any, searched_keys: Coll
     defaults = ((f, f.default if f.default_factory is MISSING else f.default_factory()) for f in fields(value))
     at_default = {f.name for f, default in defaults if getattr(value, f.name) == default}
     at_default -= {key.partition(".")[0] for key in searched_keys}
-    at_default -= set(getattr(value, "_derived_fields", ()))  # these are dumped only if the user has set them
+    if section == "strategy":  # an option that is set to its plain default is no longer derived
+        at_default -= set(BRIEF_SCHEMA.dump(value, SECTIONS[section]))
     return {key: item for key, item in SCHEMA.dump(value, SECTIONS[section]).items() if key not in at_default}
 
 

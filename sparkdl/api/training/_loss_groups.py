@@ -10,14 +10,16 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
+from sparkdl.defaults.omissions import apply_default
+from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
-from sparkdl.fields import is_omitted
 from sparkdl.nn import Loss
 from sparkdl.strategies import Strategy, check_compatibility
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.strategies.traits import get_traits
 from sparkdl.train import FitSpec, History, Training
 
+GROUPS = Source("groups of a loss that compares rows", __name__)
 DEFAULT_GROUPS = 4  # per minibatch, and thus the most workers that the default batch size can use
 SLACK = 1.25  # a worker's share of a minibatch varies, and a few extra rows should not halve its groups
 MIN_GROUP_ROWS = 4  # with fewer, chance alone picks a third of the positives
@@ -27,9 +29,7 @@ def fill_groups(training: Training, loss: Loss, strategy: Strategy) -> Training:
     """Fill in the batch size and the groups that the loss needs. Raise ConfigError if the strategy cannot form them."""
     if (rows := loss.compared_rows) is None:
         return training
-    batch_size = training.batch_size
-    if is_omitted(batch_size):
-        batch_size = rows * (training.virtual_workers or DEFAULT_GROUPS)
+    batch_size = apply_default(training.batch_size, rows * (training.virtual_workers or DEFAULT_GROUPS))
     count = training.virtual_workers or math.ceil(batch_size / rows)
     grouped = replace(training, batch_size=batch_size, virtual_workers=count)
     check_groups(grouped, loss)

@@ -11,12 +11,10 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.api.training.presets import fill_unset_spec_fields
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.data import Category, DataSpec, Number, Time
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.periods import find_period_starts, get_period
-from sparkdl.data.rules import get_rules
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
@@ -30,15 +28,15 @@ from sparkdl.data.tabular.string_columns import (
     list_number_warnings,
     may_hold_numbers_or_times,
 )
-from sparkdl.fields import OverridableDefaultInt
+from sparkdl.defaults.columns import fill_identifier_defaults, may_detect_text
+from sparkdl.defaults.sources import Source as RuleSource
 
 if TYPE_CHECKING:
     from sparkdl.api.sources import Detect, Source
 
 log = logging.getLogger(__name__)
 
-# Values that occur once would be memorized, and would leave the embedding of unseen values untrained.
-IDENTIFIER_DEFAULTS = {"min_category_count": OverridableDefaultInt(2)}
+INFERRED = RuleSource("inferred from the rows", __name__)
 
 
 def infer_column_kinds(
@@ -52,7 +50,7 @@ def infer_column_kinds(
     """Return the spec of a new network for tables, with kinds for the columns that their type would misrepresent.
 
     With `marks_ambiguous`, each column whose kind is a guess is added to `DataSpec.ambiguous`, as are
-    `possible_codes`. See `Rules` for `reads_units`.
+    `possible_codes`. See `Inference` for `reads_units`.
     """
     if spec.shape or spec.mean or spec.scale != 1.0 or spec.image != "none":
         return spec
@@ -73,7 +71,7 @@ def infer_column_kinds(
         guessed.update(f.name for f in fields if f.name in possible_codes)
     if is_numeric and spec.numbers is None and (guessed or any(map(holds_integer_categories, fields))):
         # `numbers` makes the features a table instead of an array, and standardizes the other columns.
-        spec = fill_unset_spec_fields(replace(spec, numbers=Number(), standardize=False), IDENTIFIER_DEFAULTS)
+        spec = fill_identifier_defaults(replace(spec, numbers=Number(), standardize=False))
         guessed.update(f.name for f in fields if holds_integer_categories(f))
     if marks_ambiguous:
         guessed.update(name for name in strings if holds_padded_integers(name, sample[name], spec.missing))
@@ -151,7 +149,7 @@ def adapt_spec_to_text_columns(
     undeclared = [name for name in spec.features if name not in spec.columns]
     if (
         should_detect
-        and get_rules(spec).detects_text
+        and may_detect_text(spec)
         and not is_array
         and (kinds := detect_column_types(undeclared, spec.missing))
     ):

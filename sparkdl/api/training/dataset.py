@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 from sparkdl._typing import Label
 from sparkdl.api.sources import Source, _open_source, create_backend
-from sparkdl.api.training.column_kinds import adapt_spec_to_text_columns, infer_column_kinds
-from sparkdl.api.training.defaults.holdout import can_cap_validation, cap_validation
+from sparkdl.api.training.column_kinds import INFERRED, adapt_spec_to_text_columns, infer_column_kinds
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
+from sparkdl.api.training.recipes.inputs import choose_input_recipe
+from sparkdl.api.training.recipes.selection import flatten_network
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
 from sparkdl.api.training.target_statistics import add_target_statistics
@@ -22,13 +23,14 @@ from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.io.warnings import warn_once
-from sparkdl.data.rules import NEWEST_VERSION, SMALL_BATCH_VERSION, Rules
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
-from sparkdl.fields import is_omitted
+from sparkdl.defaults import holdout, version_choice
+from sparkdl.defaults.columns import Inference, limit_inference
+from sparkdl.defaults.resuming import describe_given
+from sparkdl.defaults.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
-from sparkdl.strategies import Strategy
-from sparkdl.strategies.traits import get_traits, is_built_in
+from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task
 
 
@@ -44,6 +46,7 @@ class Dataset:
         cluster: The strategy and the worker counts that the backend can run.
         backend: Runs the workers.
         lock: The lock of the checkpoint folder, if there is one.
+        decisions: The steps from the user's `DataSpec` to the final one.
     """
 
     shards: Shards
@@ -53,32 +56,16 @@ class Dataset:
     cluster: Cluster
     backend: Backend
     lock: Lock | None = None
+    decisions: Sequence[Decision] = ()
+
+    def complete_request(self, request: FitRequest) -> FitRequest:
+        """Return the request with the loss and the decisions that reading the rows has added."""
+        settings = replace(request.settings, loss=self.loss)
+        return replace(request, settings=settings, decisions=[*request.decisions, *self.decisions])
 
     def count_bytes(self) -> int:
         """Return the size of all shards on disk."""
         return sum(handle.train.bytes + handle.valid.bytes for handle in self.shards.handles)
-
-
-class Inference(NamedTuple):
-    """Which column kinds and splits a fit may infer from the data.
-
-    Attributes:
-        detects_text: Whether a new model finds text and sparse vectors.
-        infers_kinds: Whether a new model finds identifiers, and numbers and times that are written as strings.
-        marks_ambiguous: Whether such a guess keeps both readings of the column.
-        chooses_holdout: Whether the columns and the number of rows may change the size of the validation split.
-        has_monitored_metric: Whether anything needs validation rows.
-        adds_statistics: Whether a new model gets target statistics where they help.
-        reads_units: Whether a new model also finds amounts, durations, times of day and periods.
-    """
-
-    detects_text: bool = False
-    infers_kinds: bool = False
-    marks_ambiguous: bool = False
-    chooses_holdout: bool = False
-    has_monitored_metric: bool = True
-    adds_statistics: bool = False
-    reads_units: bool = False
 
 
 @contextmanager
@@ -94,8 +81,12 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
         with lock_checkpoint_folder(request.checkpoints, backend) as lock:
             epochs = None if request.recipe.chooses_epochs else request.settings.training.epochs
             hyperparameters = _flatten_request(request, prepared)
-            start = find_starting_point(request.checkpoints, request.weights, hyperparameters, epochs, backend)
-            versioned = replace(prepared, defaults_version=choose_defaults_version(request, start))
+            given = _describe_given(request)
+            start = find_starting_point(
+                request.checkpoints, request.weights, hyperparameters, epochs, backend, given=given
+            )
+            versioned = apply_version(prepared, request, start)
+            decisions = explain_preparation(request, prepared, start)
             inference = choose_inference(request)
             source, spec = open_examples(
                 request.data,
@@ -108,6 +99,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
                 request.encoding,
                 precision=request.settings.training.precision,
                 hints=request.hints,
+                decisions=decisions,
             )
             cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
             count = cluster.most
@@ -117,7 +109,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             with source.write_shards(spec, placement) as shards:
                 add_target_statistics(shards, backend, start, inference.adds_statistics)
                 loss = cast("Loss | None", request.settings.loss)
-                yield Dataset(shards, placement, loss, start, cluster, backend, lock)
+                yield Dataset(shards, placement, loss, start, cluster, backend, lock, decisions)
 
 
 def adapt_to_columns(request: FitRequest) -> FitRequest:
@@ -136,49 +128,47 @@ def prepare_spec(request: FitRequest) -> DataSpec:
     return request.recipe.prepare_spec(request.spec, request.settings.resolved_components, request.valid is not None)
 
 
-def choose_defaults_version(request: FitRequest, start: StartingPoint) -> int:
-    """Return the version of the defaults: the user's for a new model, and otherwise the stored one.
-
-    A strategy that the version's large batches and bagging were not made for gets the last version without them, unless
-    the user asks for a later one.
-    """
+def apply_version(spec: DataSpec, request: FitRequest, start: StartingPoint) -> DataSpec:
+    """Return `spec` with the version of the defaults that the fit follows."""
     stored = start.known or request.encoding
-    version = request.spec.defaults_version if stored is None else stored.spec.defaults_version
-    if start.checkpoint is not None:
-        return version
-    if stored is None and not is_omitted(request.spec.defaults_version):
-        return version
-    return limit_defaults_version(NEWEST_VERSION if stored is None else version, request.strategy)
+    is_resumed = start.checkpoint is not None
+    return version_choice.apply_version(
+        spec, request.spec, request.strategy, stored.spec if stored else None, is_resumed
+    )
 
 
-def limit_defaults_version(version: int, strategy: Strategy) -> int:
-    """Return `version`, or an earlier one if its recipe does not suit the strategy."""
-    traits = get_traits(strategy)
-    is_adapted = Rules.for_version(version).keeps_recipe and is_built_in(strategy) and not traits.is_full_batch
-    return version if traits.suits_large_batches or is_adapted else min(version, SMALL_BATCH_VERSION)
+def explain_preparation(request: FitRequest, prepared: DataSpec, start: StartingPoint) -> list[Decision]:
+    """Return the decisions on the `DataSpec` that precede reading the rows."""
+    is_stored = start.known is not None or request.encoding is not None
+    return [
+        Decision(INFERRED, {"data": request.spec, "loss": request.settings.loss}),
+        Decision(request.recipe.name_rule(prepared), {"data": prepared}),
+        Decision(
+            STORED_MODEL if is_stored else version_choice.SOURCE, {"data": apply_version(prepared, request, start)}
+        ),
+    ]
 
 
 def choose_inference(request: FitRequest) -> Inference:
-    """Choose what a fit infers from the data. The user's defaults version decides, whatever the strategy."""
+    """Choose what a fit infers from the data."""
     if request.encoding is not None:
         return Inference()
     recipe = request.recipe
     settings = request.settings
-    is_current = is_omitted(request.spec.defaults_version)
-    rules = Rules.for_version(NEWEST_VERSION if is_current else request.spec.defaults_version)
     monitors = [getattr(callback, "monitor", None) for callback in settings.callbacks]
     monitors.append(request.checkpoints and request.checkpoints.keep_best)
     monitors.append(getattr(settings.schedule, "monitored_metric", None))
     allows_dropout = not get_traits(request.strategy).is_full_batch  # hashed n-grams and statistics need dropout
-    return Inference(
+    supported = Inference(
         detects_text=recipe.detects_text and allows_dropout,
-        infers_kinds=recipe.infers_kinds and rules.infers_column_kinds,
-        marks_ambiguous=recipe.allows_ambiguous_columns and rules.marks_ambiguous_columns,
-        chooses_holdout=is_omitted(request.spec.valid_fraction),
+        infers_kinds=recipe.infers_kinds,
+        marks_ambiguous=recipe.allows_ambiguous_columns,
+        chooses_holdout=True,
         has_monitored_metric=any(monitors),
-        adds_statistics=recipe.reads_target_statistics and rules.adds_target_statistics and allows_dropout,
-        reads_units=rules.reads_units,
+        adds_statistics=recipe.reads_target_statistics and allows_dropout,
+        reads_units=True,
     )
+    return limit_inference(supported, request.spec)
 
 
 def open_examples(
@@ -193,10 +183,12 @@ def open_examples(
     *,
     precision: Precision = "float32",
     hints: ColumnHints = NO_HINTS,
+    decisions: list[Decision] | None = None,
 ) -> tuple[Source, DataSpec]:
     """Let the task turn the rows into examples. Return them, not yet read, with their final spec.
 
-    They are valid until `stack` is closed. Frozen encoders compute in `precision`.
+    They are valid until `stack` is closed. Frozen encoders compute in `precision`. The changes to the spec are
+    appended to `decisions`.
     """
     if start.known is not None:
         start = replace(start, known=set_encoder_precision(start.known, precision))
@@ -207,7 +199,7 @@ def open_examples(
     described = task.describe_training_examples(rows, prepared, start.read_previous_task())
     described = start.match_task_state(described)
     loaded = set_column_precision(load_encoders(start.apply_saved_scaling(described)), precision)
-    spec = replace(loaded, defaults_version=prepared.defaults_version)
+    spec = loaded.with_version_of(prepared)
     fitted = choose_task(spec, None)
     source = _open_source(
         fitted.make_fit_examples(rows, spec),
@@ -218,10 +210,19 @@ def open_examples(
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
         value_counts=hints.value_counts,
     )
-    spec = _infer_columns(spec, source, inference, start.is_from_scratch, hints)
-    if inference.chooses_holdout and can_cap_validation(spec):
-        spec = cap_validation(spec, source.count_rows())
-    return source, spec
+    inferred = _infer_columns(spec, source, inference, start.is_from_scratch, hints)
+    capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
+    final = start.keep_validation_share(capped)
+    if decisions is not None:
+        decisions += [
+            Decision(INFERRED, {"data": described.with_version_of(prepared)}),
+            Decision(INFERRED if start.known is None else STORED_MODEL, {"data": spec}),
+            Decision(INFERRED, {"data": replace(inferred, valid_fraction=spec.valid_fraction)}),
+            Decision(choose_input_recipe(inferred).name_rule(inferred), {"data": inferred}),
+            Decision(holdout.SOURCE, {"data": capped}),
+            Decision(CHECKPOINT, {"data": final}),
+        ]
+    return source, final
 
 
 def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new: bool, hints: ColumnHints) -> DataSpec:
@@ -251,3 +252,18 @@ def _flatten_request(request: FitRequest, spec: DataSpec) -> Settings:
         "model.freeze": request.freeze or None,
         "training.scale_lr": request.settings.scale_lr,
     }
+
+
+def _describe_given(request: FitRequest) -> dict[str, Any]:
+    """Collect the same settings as the user gave them, without any default."""
+    settings = request.settings
+    components = {name: getattr(settings, name) for name in ("loss", "optimizer", "schedule")}
+    others = {
+        key: value
+        for key, value in _flatten_request(request, request.spec).items()
+        if key.partition(".")[0] not in components
+    }
+    # As one value, so that an added argument counts as a change.
+    network = flatten_settings(**flatten_network(settings.net))
+    others |= flatten_settings(**components) | {"model": network}
+    return describe_given(request.spec, settings._user_specified_components, others)

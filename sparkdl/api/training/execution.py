@@ -25,6 +25,7 @@ from sparkdl.api.training.workers import choose_task_count
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config.settings import flatten_settings
+from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.errors import TrainingError
 from sparkdl.optim.blocks import iter_block_slices
 from sparkdl.strategies import Strategy
@@ -124,13 +125,14 @@ def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, C
     check_training_memory(
         plan.fit_spec, plan.strategy, dataset.shards, dataset.backend, freeze=plan.freeze, callbacks=plan.callbacks
     )
+    values = None if start.plan is None else plan.export_values()
     fit_spec, run, writer = start.initialize_training_state(
-        plan.fit_spec, dataset.backend, dataset.lock, plan.freeze, networks=plan.finisher.networks
+        plan.fit_spec, dataset.backend, dataset.lock, plan.freeze, networks=plan.finisher.networks, values=values
     )
     start.release_tensors()
     run.settings = start.settings | flatten_settings(training=fit_spec.training)  # with the planned values
-    run.settings["data.valid_fraction"] = fit_spec.info.spec.valid_fraction
-    run.settings["data.defaults_version"] = fit_spec.info.spec.defaults_version
+    final = flatten_settings(data=fit_spec.info.spec)
+    run.settings |= {key: final[key] for key in ("data.valid_fraction", VERSION_KEY)}
     del run.settings["model.weights"]
     return fit_spec, run, writer
 
@@ -144,6 +146,8 @@ def finish(
     checkpoints: CheckpointManager | None = None,
 ) -> None:
     """Complete the model that the loop has trained with `fit_spec`, and store the result in `outcome`."""
+    replicas = model.history[-1].get("replicas") if len(model.history) else None
+    model = replace(model, settings=plan.describe_settings(replicas))
     outcome.keep(replace(model, stop_reason=INTERRUPTED))
     count_tasks = partial(choose_task_count, dataset.cluster, plan.workload, plan.workers)
     loop = FinishedLoop(

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.quantiles import calibrate_quantiles
@@ -54,6 +54,14 @@ class Finisher:
     def jobs(self) -> int:
         """The number of networks that can train concurrently after the first network."""
         return 0
+
+    def export_values(self) -> dict[str, Any]:
+        """Return what the rules have chosen for the further networks, as JSON data for a checkpoint."""
+        return {}
+
+    def restore_values(self, values: Mapping[str, Any]) -> Finisher:
+        """Return the finisher with a checkpoint's result of `export_values`."""
+        return self
 
     def describe(self) -> list[str]:
         """Return phrases for the description of the plan."""

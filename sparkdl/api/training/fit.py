@@ -22,10 +22,11 @@ from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.api.training.execution import Outcome, train
-from sparkdl.api.training.hints import NO_HINTS, HintedRows
+from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.patterns import warn_of_unmatched_patterns
 from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.presets import Preset
+from sparkdl.api.training.recording import record_call
 from sparkdl.api.training.request import resolve_arguments, resolve_spec
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import (
@@ -38,6 +39,8 @@ from sparkdl.api.training.settings import (
 from sparkdl.backends import Backend
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataSpec
+from sparkdl.defaults.sources import Decision
+from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import InvalidTypeError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer
@@ -174,7 +177,8 @@ def fit(
             ensemble from 32 varied networks. It sets `training.effort`.
 
     Returns:
-        The trained model. Its `verdict` compares it with a baseline that ignores the features.
+        The trained model. Its `verdict` compares it with a baseline that ignores the features, and its `settings`
+            list each hyperparameter with its source.
 
     Raises:
         ConfigError: If the arguments are incompatible with each other, the data or an existing checkpoint.
@@ -194,14 +198,44 @@ def fit(
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
     data_spec = resolve_spec(spec)
-    data, hints = data if isinstance(data, HintedRows) else (data, NO_HINTS)
-    data = convert_training_frame(data, data_spec)
-    valid = convert_training_frame(valid, data_spec)
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
     converted = convert_torch_optimization(net, given)
     rules = converted["optimizer"], converted["schedule"]
     training = resolve_training_options(converted["training"], effort)
-    display = FitProgressDisplay(resolve_callbacks(callbacks), training, name_fit(data_spec))
+    return run_fit(
+        data,
+        data_spec,
+        FitSettings(net, loss, *rules, training, metrics, resolve_callbacks(callbacks), scale_lr),
+        valid=valid,
+        on_start=on_start,
+        on_interrupt=on_interrupt,
+        classes=classes,
+        strategy=strategy,
+        checkpoints=checkpoints,
+        weights=weights,
+        freeze=converted["freeze"],
+        workers=workers,
+        backend=backend,
+    )
+
+
+def run_fit(
+    data: Any,
+    spec: DataSpec,
+    settings: FitSettings,
+    *,
+    valid: Any,
+    on_start: Callable[[FitSpec], None] | None,
+    on_interrupt: OnInterrupt,
+    hints: ColumnHints = NO_HINTS,
+    earlier: Sequence[Decision] = (),
+    **options: Any,
+) -> TrainedModel:
+    """Take the steps of `fit`. `options` go to `resolve_arguments`, and `earlier` decisions precede the arguments."""
+    warn_of_lost_omissions(spec, settings.training)
+    data = convert_training_frame(data, spec)
+    valid = convert_training_frame(valid, spec)
+    display = FitProgressDisplay(settings.callbacks, settings.training, name_fit(spec))
 
     def announce(fit_spec: FitSpec, run: TrainState) -> None:
         if request.module is not None:  # this fit made the import, and `run` has the weights now
@@ -212,24 +246,13 @@ def fit(
             on_start(fit_spec)
 
     with supervise(data) as stop:
-        request = resolve_arguments(
-            data,
-            data_spec,
-            FitSettings(net, loss, *rules, training, metrics, display.callbacks, scale_lr),
-            valid=valid,
-            classes=classes,
-            strategy=strategy,
-            checkpoints=checkpoints,
-            weights=weights,
-            freeze=converted["freeze"],
-            workers=workers,
-            backend=backend,
-        )
-        request = replace(request, hints=hints)
+        request = resolve_arguments(data, spec, replace(settings, callbacks=display.callbacks), valid=valid, **options)
+        request = replace(request, hints=hints, decisions=[*earlier, *request.decisions])
         with Outcome(stop) as outcome, display:
             Callbacks(display.callbacks).start_phase("reading the data")
             with read_data(request) as dataset:
                 plan = plan_training(request, dataset)
+                plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
                 warn_of_unmatched_patterns(request.settings.optimizer, plan.fit_spec.model.layout)
                 stop.raise_if_aborted()

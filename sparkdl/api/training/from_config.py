@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from dataclasses import fields, replace
 from typing import Any
 
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.fit import fit
+from sparkdl.api.training.fit import run_fit
+from sparkdl.api.training.hints import NO_HINTS, ColumnHints
+from sparkdl.api.training.request import list_given_values, resolve_spec
 from sparkdl.api.training.resume import CheckpointPlan
+from sparkdl.api.training.settings import FitSettings, resolve_training_options
 from sparkdl.config import Config
+from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.train import Callback, FitSpec
 
 
@@ -23,37 +27,46 @@ def fit_from_config(
     callbacks: Sequence[Callback] = (),
     on_start: Callable[[FitSpec], None] | None = None,
     overrides: Mapping[str, Any] | None = None,
+    source: Source = USER,
+    hints: ColumnHints = NO_HINTS,
 ) -> TrainedModel:
     """Train on `rows` with the model and hyperparameters of `config`.
 
     The keyword arguments, result and errors are those of `fit`. `callbacks` run after the configured ones. An interrupt
-    returns the partially trained model. `overrides` replace arguments of `fit`, by name.
+    returns the partially trained model. `overrides` replace arguments of `fit`, by name, and the model reports `source`
+    for them. `hints` say what the caller knows about the columns.
     """
-    settings = config.training
-    call = partial(
-        fit,
-        rows,
-        config.model,
-        spec=config.resolve_spec(),
-        valid=valid,
-        classes=config.data.classes,
-        loss=config.get_user_specified_section("loss"),
-        optimizer=config.get_user_specified_section("optimizer"),
-        schedule=config.get_user_specified_section("schedule"),
-        training=settings.settings,
-        strategy=config.strategy,
-        metrics=settings.metrics,
-        callbacks=[*settings.callbacks, *callbacks],
-        on_start=on_start,
-        checkpoints=checkpoints,
-        weights=weights,
-        freeze=config.model.freeze,
-        workers=settings.workers,
-        backend="processes" if settings.backend == "processes" else "threads",
-        scale_lr=settings.scale_lr,
-        on_interrupt="return",  # the command reports the interrupt and sets the exit code
+    section = config.training
+    spec = config.resolve_spec()
+    settings = build_fit_settings(config)
+    configured = Decision(USER, list_given_values(spec, settings, config.strategy, section.workers))
+    arguments: dict[str, Any] = {
+        "valid": valid,
+        "classes": config.data.classes,
+        "strategy": config.strategy,
+        "callbacks": [*settings.callbacks, *callbacks],
+        "on_start": on_start,
+        "checkpoints": checkpoints,
+        "weights": weights,
+        "freeze": config.model.freeze,
+        "workers": section.workers,
+        "backend": "processes" if section.backend == "processes" else "threads",
+        "on_interrupt": "return",  # the command reports the interrupt and sets the exit code
+        **(overrides or {}),
+    }
+    spec = resolve_spec(arguments.pop("spec", spec))
+    settings = replace(settings, **{f.name: arguments.pop(f.name) for f in fields(settings) if f.name in arguments})
+    settings = replace(settings, training=resolve_training_options(settings.training, arguments.pop("effort", None)))
+    return run_fit(rows, spec, settings, hints=hints, earlier=[configured], source=source, **arguments)
+
+
+def build_fit_settings(config: Config) -> FitSettings:
+    """Return the network and the hyperparameters that a configuration sets."""
+    section = config.training
+    loss, optimizer, schedule = map(config.get_user_specified_section, ("loss", "optimizer", "schedule"))
+    return FitSettings(
+        config.model, loss, optimizer, schedule, section.settings, section.metrics, section.callbacks, section.scale_lr
     )
-    return call(**(overrides or {}))
 
 
 def build_checkpoint_config(config: Config, folder: str) -> CheckpointPlan:

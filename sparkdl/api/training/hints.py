@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pyarrow as pa
 
@@ -18,13 +18,6 @@ class ColumnHints(NamedTuple):
 
     possible_codes: tuple[str, ...] = ()
     value_counts: Mapping[str, pa.Table] | None = None
-
-
-class HintedRows(NamedTuple):
-    """Rows with hints, which `fit` takes as its data."""
-
-    rows: Any
-    hints: ColumnHints
 
 
 NO_HINTS = ColumnHints()

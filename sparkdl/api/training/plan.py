@@ -3,23 +3,33 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 from sparkdl.api.torch.splitting import check_buffer_rules, list_idle_parameters, verify_and_adapt
+from sparkdl.api.training.column_kinds import INFERRED
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import Finisher
-from sparkdl.api.training.hyperparameters import Departure, choose_hyperparameters, name_batch_size_constraint
+from sparkdl.api.training.hyperparameters import Departure, choose_hyperparameters, find_constraints
 from sparkdl.api.training.recipes.selection import choose_recipe
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.sample import read_first_rows
+from sparkdl.api.training.settings import FitSettings
+from sparkdl.api.training.workers import SOURCE as CLUSTER
 from sparkdl.api.training.workers import Cluster, choose_workers, warn_of_waste
 from sparkdl.api.training.workload import Workload, measure_workload
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, Placement
+from sparkdl.data.info import get_statistics
+from sparkdl.defaults import local_steps
+from sparkdl.defaults.attribution import attribute_settings
+from sparkdl.defaults.large_batch import MANY_ROWS
+from sparkdl.defaults.resolved import ResolvedSettings
+from sparkdl.defaults.resuming import RuleValues
+from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import OperatorGraph
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.auto import format_workers
@@ -28,6 +38,9 @@ from sparkdl.tasks.registry import get_task
 from sparkdl.train import Callback, FitSpec, Training
 
 log = logging.getLogger(__name__)
+
+SCALED_RATE = Source("multiplied by the workers, for training.scale_lr", FitSettings.__module__)
+IMPORTED = Source("verification of the PyTorch module", verify_and_adapt.__module__)
 
 
 @dataclass(frozen=True)
@@ -45,6 +58,9 @@ class FitPlan:
         freeze: Patterns of the parameters that are not trained.
         module: The PyTorch module that the network was imported from.
         departures: The defaults that a setting or the strategy rules out, to be logged.
+        decisions: The settings after each of their sources.
+        rule_values: What the rules have chosen, for the checkpoints.
+        arguments: The recorded arguments that repeat the fit, if any.
     """
 
     fit_spec: FitSpec = field(repr=False)
@@ -57,11 +73,29 @@ class FitPlan:
     freeze: Sequence[str] = ()
     module: Any = field(default=None, repr=False)
     departures: Sequence[Departure] = field(default=(), repr=False, kw_only=True)
+    decisions: Sequence[Decision] = field(default=(), repr=False, kw_only=True)
+    rule_values: RuleValues | None = field(default=None, repr=False, kw_only=True)
+    arguments: Mapping[str, Any] | None = field(default=None, repr=False, kw_only=True)
 
     @property
     def workers(self) -> int:
         """The number of ranks."""
         return len(self.placement.parts)
+
+    def describe_settings(self, replicas: int | None = None) -> ResolvedSettings:
+        """List each setting with its source. Options of local steps assume `replicas`, by default one per worker."""
+        decisions = list(self.decisions)
+        if (derive := get_traits(self.strategy).derive_options) is not None:
+            options = derive(self.fit_spec, replicas or self.workers)
+            derived = {name: value for name, value in options.items() if value is not getattr(self.strategy, name)}
+            decisions.append(Decision(local_steps.SOURCE, {f"strategy.{name}": v for name, v in derived.items()}))
+        return ResolvedSettings(attribute_settings(decisions), self.arguments)
+
+    def export_values(self) -> dict[str, Any] | None:
+        """Return what the rules have chosen, as JSON data for the checkpoints."""
+        if self.rule_values is None:
+            return None
+        return self.rule_values.export_values() | {"finisher": self.finisher.export_values()}
 
     def log_departures(self) -> None:
         """Log the defaults that the fit does without."""
@@ -93,7 +127,7 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
         ConfigError: If the network, the loss or the strategy does not suit the data, or a PyTorch module differs from
             its import.
     """
-    request = replace(request, settings=replace(request.settings, loss=dataset.loss))
+    request = dataset.complete_request(request)
     module = request.module
     if module is not None and _has_plain_checkpoint(module, dataset.start):
         log.warning("the checkpoint is from an earlier release, so the fit averages all buffers and keeps one branch")
@@ -107,9 +141,9 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     if module is None or not fit_spec.training.verify_import:
         return plan
     read_rows = partial(read_first_rows, dataset.shards, dataset.backend)
-    return replace(
-        plan, fit_spec=verify_and_adapt(module, fit_spec, request.settings.training, plan.workers, read_rows)
-    )
+    verified = verify_and_adapt(module, fit_spec, request.settings.training, plan.workers, read_rows)
+    decision = Decision(IMPORTED, {"training": verified.training})
+    return replace(plan, fit_spec=verified, decisions=[*plan.decisions, decision])
 
 
 def _has_plain_checkpoint(module: Any, start: StartingPoint) -> bool:
@@ -127,24 +161,41 @@ def plan_for_data(
     """Choose the hyperparameters for the data that `info` describes, and then the worker count."""
     start = start or StartingPoint({})
     settings = request.settings
-    (fit_spec, callbacks, finisher, _), departures = choose_hyperparameters(request, info, cluster.strategy, start)
+    constraints = find_constraints(request, info, cluster.strategy)
+    choice, rule_values, departures = choose_hyperparameters(request, info, cluster.strategy, start, constraints)
+    fit_spec = choice.fit_spec
+    cluster = replace(cluster, synchronizes_batch_norm=constraints.synchronizes_batch_norm)
     workload = measure_workload(fit_spec, request.freeze, shard_bytes)
     strategy, workers, reason = choose_workers(cluster, fit_spec, workload)
     placement = cluster.place(workers)
-    warn_of_waste(cluster, fit_spec, workload, workers, name_batch_size_constraint(request, info))
+    warn_of_waste(
+        cluster, fit_spec, workload, workers, constraints.batch_setting if info.train_rows > MANY_ROWS else None
+    )
     _warn_of_empty_virtual_workers(fit_spec.training)
     scaled = settings._scale_learning_rate(fit_spec, len(placement.rank_by_partition))
+    adapted = get_traits(strategy).adapt_task(scaled)
+    has_statistics = get_statistics(info) is not None
+    decisions = [
+        *request.decisions,
+        Decision(INFERRED, {"data": fit_spec.info.spec, "data.target_statistics": has_statistics or None}),
+        *choice.decisions,
+        Decision(CLUSTER, {"strategy": strategy, "training.workers": workers}),
+        Decision(SCALED_RATE, {"optimizer": scaled.optimizer}),
+        Decision(Source("required by the strategy", type(strategy).__module__), {"training": adapted.training}),
+    ]
     return FitPlan(
-        get_traits(strategy).adapt_task(scaled),
-        callbacks,
+        adapted,
+        choice.callbacks,
         strategy,
         placement,
         reason,
         workload,
-        finisher,
+        choice.finisher,
         freeze=request.freeze,
         module=request.module and request.module.copy,
         departures=departures,
+        decisions=decisions,
+        rule_values=rule_values,
     )
 
 

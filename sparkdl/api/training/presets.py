@@ -1,17 +1,16 @@
-"""Presets, which are named networks with their own recipe, and the defaults that a stored model hands on."""
+"""Presets, which are named networks with their own recipe, and the sizes of a stored network."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from sparkdl.config import ModelConfig
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.info import TargetScale
-from sparkdl.fields import is_omitted
 from sparkdl.lazy import LazyRegistry
 
 SAVED_SIZES = "model"  # the section of a saved network's flat configuration that has the sizes of its weights
@@ -37,21 +36,6 @@ class Preset(ABC):
     @abstractmethod
     def choose_network_arguments(self, info: DataInfo) -> dict[str, Any]:
         """Choose all arguments of the network's builder for a data set."""
-
-
-def fill_unset_spec_fields(spec: DataSpec, values: Mapping[str, Any]) -> DataSpec:
-    """Return a copy of a `DataSpec` in which the fields that the user left unset are taken from `values`."""
-    unset = [name for name in values if is_omitted(getattr(spec, name))]
-    return replace(spec, **{name: values[name] for name in unset})
-
-
-def inherit_preprocessing_defaults(spec: DataSpec, saved_spec: DataSpec) -> DataSpec:
-    """Copy a saved model's preprocessing defaults into the unset fields of a `DataSpec`, to resume or fine-tune."""
-    saved = {
-        name: getattr(saved_spec, name) for name in ("min_category_count", "category_dropout", "statistics_budget_mb")
-    }
-    spec = fill_unset_spec_fields(spec, saved)
-    return replace(spec, defaults_version=saved_spec.defaults_version)
 
 
 def find_legacy_target_scale(net: Settings) -> TargetScale | None:

@@ -12,15 +12,16 @@ import numpy as np
 from sparkdl._typing import Label
 from sparkdl.api.sources import Master
 from sparkdl.api.torch.modules import import_network_and_loss
-from sparkdl.api.training._loss_groups import fill_groups
+from sparkdl.api.training._loss_groups import GROUPS, fill_groups
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.recipes.base import Recipe
-from sparkdl.api.training.recipes.selection import choose_recipe, get_network_options, name_network
+from sparkdl.api.training.recipes.selection import choose_recipe, flatten_network, get_network_options, name_network
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_component, resolve_loss
 from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
@@ -42,6 +43,7 @@ class FitRequest:
         separates_networks: Whether a model of several networks may train them one by one.
         has_size_limit: Whether a search limits the size of the model, so that a setting must not multiply it.
         hints: What the caller knows about the columns.
+        decisions: The settings so far, with their sources.
     """
 
     data: Any = field(repr=False)
@@ -62,6 +64,7 @@ class FitRequest:
     separates_networks: bool = True
     has_size_limit: bool = field(default=False, kw_only=True)
     hints: ColumnHints = field(default=NO_HINTS, kw_only=True, repr=False)
+    decisions: Sequence[Decision] = field(default=(), kw_only=True, repr=False)
 
 
 def resolve_arguments(
@@ -78,12 +81,16 @@ def resolve_arguments(
     workers: int = 0,
     backend: Master | Backend = "threads",
     importer: Any = import_network_and_loss,
+    source: Source = USER,
 ) -> FitRequest:
     """Convert the arguments of `fit` to objects, and choose the recipe. Raise ConfigError if two conflict.
 
-    `importer` may replace `import_network_and_loss` with a function that caches its results.
+    `importer` may replace `import_network_and_loss` with a function that caches its results. `source` is reported
+    for the arguments.
     """
     chosen = resolve_component("strategy", strategy) or Auto()
+    given = list_given_values(resolve_spec(spec), settings, chosen, workers)
+    decisions = [Decision(source, given)]
     preset = settings.hyperparameter_preset
     is_default = preset is not None and not preset.sizes_network
     data_spec, task = match_task_and_network(resolve_spec(spec), name_network(settings.net), is_default)
@@ -97,8 +104,11 @@ def resolve_arguments(
     if classes is not None:
         classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
     data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
+    converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
+    decisions.append(Decision(source, converted | flatten_network(settings.net)))
     if (loss := resolve_loss(data_spec, settings.loss)) is not None:
         settings = replace(settings, training=fill_groups(settings.training, loss, chosen))
+        decisions.append(Decision(GROUPS, {"training": settings.training}))
     check_compatibility(chosen, settings.training, optimizer=settings.resolved_components.optimizer, net=settings.net)
     return FitRequest(
         data=data,
@@ -114,7 +124,20 @@ def resolve_arguments(
         backend=backend,
         recipe=choose_recipe(settings.net, task),
         module=module,
+        decisions=decisions,
     )
+
+
+def list_given_values(spec: DataSpec, settings: FitSettings, strategy: Strategy, workers: int) -> dict[str, Any]:
+    """Return the arguments of a fit by section or configuration key."""
+    return {
+        "data": spec,
+        **flatten_network(settings.net),
+        **{name: getattr(settings, name) for name in ("loss", "optimizer", "schedule", "training", "callbacks")},
+        "training.scale_lr": settings.scale_lr or None,
+        "training.workers": workers or None,
+        "strategy": None if strategy == Auto() else strategy,
+    }
 
 
 def _check_effort(settings: FitSettings, strategy: Strategy) -> None:

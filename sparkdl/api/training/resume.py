@@ -18,7 +18,7 @@ from sparkdl._typing import Array
 from sparkdl.api.filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training._frozen_weights import restore_frozen_weights, save_frozen_weights
-from sparkdl.api.training.presets import SAVED_SIZES, find_legacy_target_scale, inherit_preprocessing_defaults
+from sparkdl.api.training.presets import SAVED_SIZES, find_legacy_target_scale
 from sparkdl.api.training.recipes.base import Origin
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.backends import Backend
@@ -33,6 +33,8 @@ from sparkdl.config.settings import (
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
 from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import restore_encoders
+from sparkdl.defaults.resuming import build_record, find_stored_values
+from sparkdl.defaults.version_choice import inherit_preprocessing_defaults
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Layout, OperatorGraph, freeze, has_affine_output
@@ -122,6 +124,8 @@ class StartingPoint:
         same: Whether the checkpoint must have the same hyperparameters and data.
         known: Description of the original training data, whose classes and scaling are kept.
         revision: The revision of the examples, which a resumed fit or search keeps.
+        given: The user's settings without any default, for the checkpoints.
+        stored_values: What the rules chose for the checkpoint's run, if the user's settings are the same.
     """
 
     settings: Settings
@@ -131,6 +135,8 @@ class StartingPoint:
     same: bool = True
     known: DataInfo | None = None
     revision: int = field(default=NEWEST_REVISION, kw_only=True)
+    given: Mapping[str, Any] | None = field(default=None, kw_only=True)
+    stored_values: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
     @property
     def is_from_scratch(self) -> bool:
@@ -150,6 +156,16 @@ class StartingPoint:
         """What a recipe needs to know of the stored model."""
         networks = None if self.checkpoint is None else int(self.checkpoint.get_run_metadata("bags") or 1)
         return Origin(self.saved_network_config, self.weights is not None, self.known, networks)
+
+    def get_stored_values(self, info: DataInfo) -> Mapping[str, Any] | None:
+        """Return the checkpoint's resolved values, unless the settings or the rows have changed."""
+        return self.stored_values if self.known is not None and self.known.checksum == info.checksum else None
+
+    def keep_validation_share(self, spec: DataSpec) -> DataSpec:
+        """Return the spec with the validation share of the run that the fit continues, if any."""
+        if self.stored_values is None or self.known is None or not self.same:
+            return spec
+        return replace(spec, valid_fraction=self.known.spec.valid_fraction)
 
     def _flatten_saved_network(self) -> Settings | None:
         if self.checkpoint is not None:
@@ -242,11 +258,19 @@ class StartingPoint:
         return replace(known, dtype=dtype)
 
     def initialize_training_state(
-        self, task: FitSpec, backend: Backend, lock: Lock | None, frozen: Sequence[str] = (), *, networks: int = 1
+        self,
+        task: FitSpec,
+        backend: Backend,
+        lock: Lock | None,
+        frozen: Sequence[str] = (),
+        *,
+        networks: int = 1,
+        values: Mapping[str, Any] | None = None,
     ) -> tuple[FitSpec, TrainState, CheckpointManager | None]:
         """Initialize or restore the training state, and freeze the parameters that match the patterns `frozen`.
 
-        Checkpoints record `networks`, the number of separately trained networks, so that a resumed fit keeps it.
+        Checkpoints record `networks`, the number of separately trained networks, and the `values` that the rules have
+        chosen, so that a resumed fit keeps both.
 
         Returns:
             The updated description of the fit, the initial state, and the checkpoint writer, if any.
@@ -303,6 +327,8 @@ class StartingPoint:
             **({"bags": networks} if networks > 1 else {}),
             **input_metadata,
         }
+        if self.given is not None and values is not None:
+            about["resolved"] = build_record(self.given, values)
         if task.model.net.is_imported:
             about |= save_frozen_weights(task.model, backend, self.plan.folder)
         writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
@@ -343,6 +369,8 @@ def find_starting_point(
     settings: Settings,
     epochs: int | None,
     backend: Backend,
+    *,
+    given: Mapping[str, Any] | None = None,
 ) -> StartingPoint:
     """Find and read the checkpoint or saved weights that a fit starts from.
 
@@ -352,6 +380,7 @@ def find_starting_point(
         settings: Flattened hyperparameters, to compare with the checkpoint's.
         epochs: Planned number of epochs, or None if a preset derives it from the data.
         backend: Backend that provides the file systems.
+        given: The user's settings without any default. If they are those of the checkpoint, its defaults apply.
 
     Raises:
         ConfigError: If the checkpoint belongs to a different run.
@@ -377,7 +406,15 @@ def find_starting_point(
     data = checkpoint.dataset_metadata if checkpoint else saved.data if saved else None
     known = None if source is None or not data else parse_data_info(data, source.path)
     stored = None if checkpoint is None else checkpoint.get_run_metadata("settings")
-    start = StartingPoint(settings, plan, saved, checkpoint, same, known, revision=get_revision(stored))
+    values = None if checkpoint is None else find_stored_values(checkpoint.get_run_metadata("resolved"), given)
+    if values is not None and stored is not None:  # today's defaults in `settings` may differ from the checkpoint's
+        own = {key: value for key, value in settings.items() if key.startswith(("strategy.", "model."))}
+        settings = {key: value for key, value in stored.items() if not key.startswith("strategy.")} | own
+        epochs = values.get("training.epochs", epochs)
+    revision = get_revision(stored)
+    start = StartingPoint(
+        settings, plan, saved, checkpoint, same, known, revision=revision, given=given, stored_values=values
+    )
     if checkpoint is not None:
         start.check_checkpoint_compatibility(
             [

@@ -13,11 +13,9 @@ from sparkdl._typing import Shape
 from sparkdl.api.torch.optimizers import is_torch_optimization
 from sparkdl.api.torch.schedulers import record_schedule
 from sparkdl.api.training._loss_groups import check_groups
-from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.api.training.defaults.large_batch import scale_to_large_batches
 from sparkdl.api.training.networks import build_model
 from sparkdl.api.training.presets import RECIPES, Preset, find_hyperparameter_preset
-from sparkdl.api.training.recipes.base import Origin, Recipe
+from sparkdl.api.training.recipes.base import Choice, Origin, Recipe
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.recipes.selection import choose_recipe
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
@@ -25,6 +23,11 @@ from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import NETWORKS
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults import components as plain
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.large_batch import scale_to_large_batches
+from sparkdl.defaults.local_steps import choose_policy
+from sparkdl.defaults.sources import Decision
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.nn import (
     Layer,
@@ -160,15 +163,21 @@ class FitSettings:
             ConfigError: If the network, loss or metrics do not fit the data.
         """
         recipe = choose_recipe(self.net, find_named_task(info.spec)).specialize(info, self.resolved_components.loss)
-        fit_spec, callbacks = self._follow_recipe(recipe, info, Origin(saved_network_config, is_warm_start))
-        return self._scale_learning_rate(fit_spec, workers), callbacks
+        choice = self._follow_recipe(recipe, info, Origin(saved_network_config, is_warm_start))
+        return self._scale_learning_rate(choice.fit_spec, workers), choice.callbacks
 
-    def _follow_recipe(
-        self, recipe: Recipe, info: DataInfo, origin: Origin, *, grows_batches: bool = True
-    ) -> tuple[FitSpec, Sequence[Callback]]:
+    def _follow_recipe(self, recipe: Recipe, info: DataInfo, origin: Origin, *, grows_batches: bool = True) -> Choice:
         """Build the model, and fill in the hyperparameters for one worker."""
         given = self._user_specified_components
-        chosen = self._apply_defaults(recipe.fill_defaults(info, given, origin))
+        filled = recipe.fill_defaults(info, given, origin)
+        chosen = self._apply_defaults(plain.fill_plain_defaults(filled, info.spec))
+        # With the user's overrides applied, those keys keep the user as their source.
+        by_recipe = {name: getattr(chosen, name) for name, value in filled._asdict().items() if value is not None}
+        decisions = [
+            Decision(recipe.name_rule(info.spec), by_recipe | {"training": filled.training}),
+            Decision(plain.SOURCE, chosen._asdict()),
+            *recipe.explain_network(info, origin),
+        ]
         assert chosen.loss is not None
         requested = cast(Sequence[Metric], self.metrics) or get_task(info, given.loss).choose_metrics_for_data(info)
         metrics = recipe.choose_metrics(info, requested, chosen.loss)
@@ -176,15 +185,24 @@ class FitSettings:
         if grows_batches and recipe.supports("large batches") and self._setting_against_large_batches is None:
             rule = choose_input_recipe(info).adapt_batch_rule(recipe.choose_batch_rule(info), info)
             chosen = scale_to_large_batches(chosen, given, info, model, rule, origin.is_warm_start)
+            decisions.append(Decision(rule.source, chosen._asdict()))
         _, optimizer, schedule, training, callbacks = chosen
         assert optimizer is not None
         assert schedule is not None
         check_groups(training, model.loss)
         is_default = isinstance(self.optimizer, Mapping | None) and not self.scale_lr
         fit_spec = FitSpec(
-            uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule, has_default_optimizer=is_default
+            uuid.uuid4().hex,
+            model,
+            optimizer,
+            training,
+            info,
+            metric_set,
+            schedule,
+            has_default_optimizer=is_default,
+            _local_steps=choose_policy(info.spec),
         )
-        return record_schedule(fit_spec), callbacks
+        return Choice(record_schedule(fit_spec), callbacks, decisions=decisions)
 
     def _scale_learning_rate(self, fit_spec: FitSpec, workers: int) -> FitSpec:
         factor = fit_spec.training.virtual_workers or workers

@@ -15,17 +15,16 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api.sources import materialize_shards
-from sparkdl.api.training.defaults.large_batch import MANY_ROWS
 from sparkdl.api.training.recipes.selection import STATISTICS_RULES
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, DataSpec, ShardHandle, ShardReader, TableEncoder
 from sparkdl.data.info import encode_keys, get_statistics, replace_statistics
-from sparkdl.data.rules import get_rules
 from sparkdl.data.shards.shard import Shard
 from sparkdl.data.stats.cell_sums import MAX_INDEX, NO_LIMIT, CellSums, measure_cell
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.tabular.vocabulary import FIRST, Vocabulary
+from sparkdl.defaults.columns import is_large_table
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.tasks.registry import find_named_task
 
@@ -112,11 +111,6 @@ def _has_one_label(info: DataInfo) -> bool:
 def get_value_counts(info: DataInfo) -> Mapping[str, pa.Table]:
     """Return the tables of (value, count) by column, which the reading of the rows has collected."""
     return (info.preprocess.value_counts if isinstance(info.preprocess, TableEncoder) else None) or {}
-
-
-def is_large_table(info: DataInfo) -> bool:
-    """Return whether the statistics are chosen among all categories, times and their combinations."""
-    return get_rules(info.spec).follows_large_tables and info.train_rows > MANY_ROWS
 
 
 def _needs_statistics(info: DataInfo, encoder: TableEncoder, start: StartingPoint, is_default: bool) -> bool:

@@ -11,7 +11,7 @@ from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.workload import Exchange, Workload, estimate_start_s
 from sparkdl.backends.base import TaskSlots
 from sparkdl.data import Placement
-from sparkdl.data.rules import get_rules
+from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, Strategy, build_shard_placement_function
 from sparkdl.strategies.allreduce.strategy import MIN_BATCH_NORM_ROWS
@@ -22,6 +22,7 @@ from sparkdl.train import FitSpec, Training
 log = logging.getLogger(__name__)
 
 TOLERANCE = 1.1  # prefer fewer workers if they are at most this factor slower than the best count
+SOURCE = Source("the task slots and the work per step", __name__)
 SMALL_CLUSTER = 4  # a strategy that the user names gets this many workers whether or not they pay
 UNUSABLE_ROWS = 3  # statistics of this many rows or fewer ruin a model
 AMPLE_ROWS = 16  # per worker, if the planner chooses the count and the rows of a worker interact
@@ -41,6 +42,7 @@ class Cluster:
         most: The requested worker count, or else the number of usable slots.
         is_explicit: Whether the user set the worker count.
         scales_lr: Whether the learning rate is multiplied by the worker count, which the planner must then not choose.
+        synchronizes_batch_norm: Whether `Auto` shares the statistics of batch normalization among any workers.
     """
 
     strategy: Strategy
@@ -50,6 +52,7 @@ class Cluster:
     most: int
     is_explicit: bool
     scales_lr: bool = False
+    synchronizes_batch_norm: bool = True
 
     @property
     def is_fixed(self) -> bool:
@@ -213,7 +216,7 @@ def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, w
     if cluster.is_fixed and not cluster.is_automatic and UNUSABLE_ROWS < rows < MIN_BATCH_NORM_ROWS:
         _warn_of_few_rows("training.workers", rows)  # explicit settings win while the statistics are merely noisy
         return choice
-    matches_one_worker = cluster.is_automatic and get_rules(task.info.spec).synchronizes_batch_norm
+    matches_one_worker = cluster.is_automatic and cluster.synchronizes_batch_norm
     if _can_synchronize(cluster, task) and (matches_one_worker or readers > most_readers):
         synchronize = get_traits(strategy).synchronize_batch_norm
         reason = f"{choice.reason}; batch normalization is synchronized"

@@ -14,6 +14,7 @@ from typing_extensions import Self
 
 from sparkdl import nn
 from sparkdl._typing import Array, Shape
+from sparkdl.apps.anomalies import defaults
 from sparkdl.apps.anomalies.decoders import RowDecoder, ScoreDecoder
 from sparkdl.apps.anomalies.metrics import RANKINGS, UNKNOWN, ReconstructionError, Threshold
 from sparkdl.apps.anomalies.network import MAX_STATES, Denoiser, DenoisingLoss
@@ -21,12 +22,11 @@ from sparkdl.data import DataInfo, DataSpec, Number, Preprocess, TableEncoder
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_ml_vector_type, is_number
 from sparkdl.data.io.columns import get_decoded_column
 from sparkdl.data.io.normalize import trim_and_mask_missing
-from sparkdl.data.rules import SMALL_BATCH_VERSION
 from sparkdl.data.tabular.kinds.numeric import AsinhFeatureEncoder
 from sparkdl.data.tabular.kinds.times import DEFAULT_PARTS, MINUTE, Time, TimeFeatureEncoder
+from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.fields import COUNT, NATURAL, Interval, check_fields, is_omitted
-from sparkdl.optim import AdamW, Cosine, WarmUp
+from sparkdl.fields import COUNT, NATURAL, Interval, check_fields
 from sparkdl.tasks.analysis import MAX_MISTAKES, ErrorAnalysis
 from sparkdl.tasks.base import Task
 from sparkdl.tasks.decoders import Decoder, ValueDecoder
@@ -35,17 +35,10 @@ from sparkdl.tasks.network_task import Defaults, NetworkTask
 from sparkdl.train import Metric, Training
 from sparkdl.train.metrics import MeanSquaredError
 
-UPDATES = 1000
-MIN_EPOCHS, MAX_EPOCHS = 2, 300
-MIN_BATCH, MAX_BATCH = 256, 4096
-STEPS_PER_EPOCH = 1000  # beyond which the batch size grows
-LR = 4e-3
 MAX_DIM = 32
-MIN_CATEGORY_COUNT = 3  # in columns with many values, so that ids are not memorized
 MIN_BOUND = 6.0  # standard deviations
 PRIOR = 0.6
 PLAIN_PRIOR = 0.002  # of a network that only restores its values, as those of 0.3.0 do
-DETECTION_VERSION = 5  # of the defaults
 YEAR = 360 * 1440 * MINUTE
 LABELS = {"1": 1.0, "1.0": 1.0, "true": 1.0, "0": 0.0, "0.0": 0.0, "false": 0.0, None: UNKNOWN, "nan": UNKNOWN}
 
@@ -137,15 +130,12 @@ class DenoisingTask(NetworkTask):
                 f"{list(spec.ambiguous)}. Set the kinds of these columns in data.columns instead."
             )
         numbers = {name: self._rescale(kind, name) for name, kind in spec.columns.items() if isinstance(kind, Number)}
-        is_split = has_validation_set or spec.valid_column or not is_omitted(spec.valid_fraction)
         return replace(
-            spec,
+            defaults.fill_preprocessing(spec, has_validation_set, self.valid_fraction),
             columns={**spec.columns, **numbers},
             numbers=self._rescale(spec.numbers or Number(), "data.numbers"),
             standardize=False,
             standardize_target=False,
-            valid_fraction=spec.valid_fraction if is_split else self.valid_fraction,
-            min_category_count=MIN_CATEGORY_COUNT if is_omitted(spec.min_category_count) else spec.min_category_count,
         )
 
     def _rescale(self, kind: Number, name: str) -> Number:
@@ -197,20 +187,10 @@ class DenoisingTask(NetworkTask):
         yield from range(feature.input_spec.width)
 
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
-        """Return the hyperparameters, which spend a fixed number of updates on all but large tables."""
-        given = given or Training()
-        rows = info.train_rows
-        batch_size = min(max(1 << (rows // STEPS_PER_EPOCH).bit_length(), MIN_BATCH), MAX_BATCH)
-        batch_size = batch_size if is_omitted(given.batch_size) else given.batch_size
-        steps = given.steps_per_epoch or max(1, round(rows / batch_size / given.accumulate))
-        epochs = min(max(round(UPDATES / steps), MIN_EPOCHS), MAX_EPOCHS) if is_omitted(given.epochs) else given.epochs
-        # A last minibatch of a few rows would be mostly noise.
-        has_small_rest = given.accumulate == 1 and steps * batch_size < rows
-        return Defaults(
-            AdamW(LR / 2 if is_warm_start else LR, weight_decay=0.01),
-            WarmUp(epochs=0.05 * epochs, then=Cosine()),
-            Training(epochs=epochs, batch_size=batch_size, steps_per_epoch=steps if has_small_rest else None),
-        )
+        return defaults.choose_defaults(info, is_warm_start, given or Training())
+
+    def name_rule(self) -> Source:
+        return defaults.SOURCE
 
     def build_extractor(self, net: Network, data: DataInfo) -> tuple[nn.Model, Array, DataInfo]:
         assert isinstance(net.model.net, Denoiser)
@@ -266,9 +246,7 @@ class Anomaly(DenoisingTask):
     def build_model(self, data: DataInfo, options: Mapping[str, Any], loss: nn.Loss | None) -> tuple[nn.Layer, nn.Loss]:
         parsed = self._parse_options(options)
         net = self._build_denoiser(data, parsed, 0)
-        version = data.spec.defaults_version
-        # With a strategy that keeps small batches, a new model records an earlier version.
-        is_current = version >= DETECTION_VERSION or version == SMALL_BATCH_VERSION
+        is_current = defaults.scores_uncleaned_data(data)
         return self._complete_model(net, is_current and bool(net.positions), parsed.contamination)
 
     def match_saved_model(self, net: nn.Layer, loss: nn.Loss, saved: Mapping[str, Any]) -> tuple[nn.Layer, nn.Loss]:

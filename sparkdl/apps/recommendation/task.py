@@ -23,6 +23,7 @@ from sparkdl.apps.recommendation.recommender import LATER, Recommender
 from sparkdl.apps.recommendation.spec import Interactions, check_count
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import is_text
+from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.limits import MAX_LIST_LENGTH, MIN_CHECKED_BYTES, check_memory
 from sparkdl.tasks.groups import (
@@ -194,6 +195,9 @@ class Recommendation(HistoryTask[Interactions]):
 
     def choose_defaults(self, info: DataInfo, is_warm_start: bool, *, given: Training | None = None) -> Defaults:
         return defaults.choose_defaults(self.state, info, given)
+
+    def name_rule(self) -> Source:
+        return defaults.SOURCE
 
     def list_grown_tables(self, previous: Self, *, columns: Collection[tuple[int, int]] = ()) -> set[tuple[int, int]]:
         old, new = (task.state["items"] + 1 for task in (previous, self))

@@ -1,4 +1,4 @@
-"""Version 4 of the defaults: on a small table, the "tabular" network is a bagged ensemble, trained with Muon."""
+"""On a small table, the "tabular" network is a bagged ensemble, trained with Muon."""
 
 from __future__ import annotations
 
@@ -6,31 +6,56 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from numbers import Integral
-from typing import Any
+from typing import Any, NamedTuple
 
-from sparkdl.api.training.defaults.large_batch import MANY_ROWS
 from sparkdl.api.training.presets import SAVED_BAGS
-from sparkdl.api.training.recipes.base import Choice, Constraints, Origin
+from sparkdl.api.training.recipes.base import Choice, Origin
 from sparkdl.apps.tabular.bags import Bagging
 from sparkdl.apps.tabular.defaults import MIN_BAGGED_ROWS
 from sparkdl.apps.tabular.variants import BEST_VARIANTS, DEFAULT_VARIANTS, OPTIMIZER_FACTORS, Variant
 from sparkdl.data import DataInfo
-from sparkdl.data.rules import get_rules
-from sparkdl.fields import is_omitted
+from sparkdl.defaults.constraints import Constraints
+from sparkdl.defaults.large_batch import MANY_ROWS
+from sparkdl.defaults.sources import CHECKPOINT, Decision, Source
+from sparkdl.defaults.versions import VersionTable
 from sparkdl.limits import MAX_BAGS
 from sparkdl.optim import AdamW, Muon
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import Callback, EarlyStopping, FitSpec, StopAtValue, TimeBudget, Training
+from sparkdl.train import Callback, EarlyStopping, FitSpec, Training
 
-DEFAULT_BAGS = 5
+SOURCE = Source("bagging on small tables", __name__)
 BEST_BAGS = 12
 MAX_VALUES = 1 << 25  # of the preprocessed rows, which the driver and each task hold
 MAX_PARAMETERS = 2_000_000  # of one network; embeddings of n-grams or of very many ids exceed it
 EMA_DECAY = 0.99
-MUON_MOMENTUM = 0.85
-MUON_ITERATIONS = 3  # five give no better model, and make a step a tenth longer
 MIN_PATIENCE = 4
 PATIENCE_SHARE = 0.13  # of the epochs
+
+
+class BaggingDefaults(NamedTuple):
+    """The values that depend on the version of the defaults.
+
+    Attributes:
+        bags: Default number of networks. With 1, the bags that the user asks for train together as one network.
+        variants: The hyperparameters of the networks after the first, in turn.
+        uses_all_rows: Whether every second network trains on the validation rows too.
+        muon: Further arguments of Muon.
+    """
+
+    bags: int = 1
+    variants: Sequence[Variant] = (Variant(),)
+    uses_all_rows: bool = False
+    muon: Mapping[str, Any] = {}
+
+
+BAGGING = VersionTable(
+    BaggingDefaults(),
+    {
+        4: {"bags": 5},
+        # Five iterations give no better model, and make a step a tenth longer.
+        7: {"variants": DEFAULT_VARIANTS, "uses_all_rows": True, "muon": {"momentum": 0.85, "iterations": 3}},
+    },
+)
 
 
 @dataclass(frozen=True)
@@ -47,32 +72,28 @@ class BaggingRules:
 
         With 1, any bags train together as one network.
         """
-        rules = get_rules(self.info.spec)
         stored = self.origin.resumed_networks
         if not self._may_bag or self._effort == "fast":
             return 1
         if "bags" in self.args:
             bags = self.args["bags"]
             is_count = isinstance(bags, Integral) and 1 < int(bags) <= MAX_BAGS  # the network rejects other values
-            is_separate = (
-                is_count and fits_in_one_task(self.info) and (rules.bags_small_tables or self._effort == "best")
-            )
+            is_separate = is_count and fits_in_one_task(self.info) and (self._values.bags > 1 or self._effort == "best")
             return int(bags) if is_separate and stored != 1 else 1
         if stored is not None:
             return stored
-        if self._name_budget():
-            return 1
         constraints = self.constraints
-        is_hand_tuned = not is_omitted(constraints.given.training.batch_size) or constraints.has_small_batch_setting
-        keeps_bags = rules.keeps_recipe and not constraints.has_size_limit
-        return 1 if (self.args or is_hand_tuned) and not keeps_bags else 0
+        if constraints.budget:
+            return 1
+        keeps_bags = constraints.keeps_recipe and not constraints.has_size_limit
+        return 1 if (self.args or constraints.batch_setting) and not keeps_bags else 0
 
     def apply(self, choice: Choice) -> Choice:
         """Adapt the hyperparameters of the first network to bagging, and plan the other networks."""
         fit_spec = choice.fit_spec
         callbacks = choice.callbacks
         constraints = self.constraints
-        keeps_recipe = get_rules(self.info.spec).keeps_recipe
+        keeps_recipe = constraints.keeps_recipe
         default_bags = count_default_bags(fit_spec)
         selects = self._effort == "best" and self._can_select(fit_spec)
         bags = int(self.args.get("bags", BEST_BAGS)) if selects else self.count_bags() or default_bags
@@ -85,8 +106,19 @@ class BaggingRules:
         rotates = self._can_rotate_folds(fit_spec)
         derives_from_bags = rotates and SAVED_BAGS in (self.origin.network_config or {})
         ancestor = self.origin.data if derives_from_bags else None
-        finisher = Bagging(bags, rotates, ancestor, variants=self._list_variants(selects), selects=selects)
-        return Choice(fit_spec, callbacks, finisher, self._explain_single_network(fit_spec) if bags == 1 else ())
+        variants = self._list_variants(selects)
+        uses_all_rows = self._values.uses_all_rows
+        finisher = Bagging(bags, rotates, ancestor, variants=variants, selects=selects, uses_all_rows=uses_all_rows)
+        changed = {"optimizer": fit_spec.optimizer, "training": fit_spec.training, "callbacks": callbacks}
+        decisions = [*choice.decisions, Decision(SOURCE, changed)]
+        if "bags" not in self.args and SAVED_BAGS not in (self.origin.network_config or {}):
+            decisions.append(Decision(CHECKPOINT if self.origin.resumed_networks else SOURCE, {"model.bags": bags}))
+        notes = self._explain_single_network(fit_spec) if bags == 1 else ()
+        return Choice(fit_spec, callbacks, finisher, notes, decisions)
+
+    @property
+    def _values(self) -> BaggingDefaults:
+        return BAGGING.select(self.info.spec)
 
     @property
     def _may_bag(self) -> bool:
@@ -103,15 +135,13 @@ class BaggingRules:
 
     def _list_variants(self, selects: bool) -> list[Variant]:
         """List the hyperparameters of the other networks, which keep every value that the user has set."""
-        if not (selects or get_rules(self.info.spec).varies_networks):
-            return [Variant()]
         given = self.constraints.given
         fixed = [name for name in Variant._fields if name in self.args]
         if given.optimizer is not None or self.constraints.overrides_optimizer:
             fixed += OPTIMIZER_FACTORS
-        if given.schedule is not None or not is_omitted(given.training.epochs):
+        if self.constraints.fixes_length:
             fixed.append("epochs")
-        return [variant.without(fixed) for variant in (BEST_VARIANTS if selects else DEFAULT_VARIANTS)]
+        return [variant.without(fixed) for variant in (BEST_VARIANTS if selects else self._values.variants)]
 
     def _can_rotate_folds(self, fit_spec: FitSpec) -> bool:
         """Return whether other networks may train on the validation rows: only if nothing else relies on those rows."""
@@ -119,24 +149,14 @@ class BaggingRules:
         is_random = self.constraints.has_default_split and info.spec.valid_column is None and not info.spec.key
         return is_random and not get_task(info, fit_spec.model.loss).calibrates and info.valid_rows > 0
 
-    def _name_budget(self) -> str | None:
-        """Name a setting that limits the work of a fit, which further networks would exceed."""
-        given = self.constraints.given
-        if not is_omitted(given.training.epochs):
-            return "training.epochs"
-        if given.training.steps_per_epoch is not None:
-            return "training.steps_per_epoch"
-        limits = (each for each in given.callbacks if isinstance(each, TimeBudget | StopAtValue))
-        return next((type(limit).__name__ for limit in limits), None)
-
     def _explain_single_network(self, fit_spec: FitSpec) -> list[str]:
         """Say why the user's settings leave one network, unless they ask for one."""
         if "bags" in self.args or self._effort != "default" or not self._may_bag:
             return []
         parameters = fit_spec.model.layout.num_trainable
         if count_default_bags(fit_spec) > 1:
-            budget = self._name_budget() or "the search"
-            remedy = f"Set model.bags = {DEFAULT_BAGS} for the default number"
+            budget = self.constraints.budget or "the search"
+            remedy = f"Set model.bags = {self._values.bags} for the default number"
             return [f"training one network, because {budget} limits the work. {remedy}"]
         if self.args and fits_in_one_task(self.info) and parameters > MAX_PARAMETERS:
             return [f"training one network with AdamW, because Muon and bagging are slow for {parameters:,} parameters"]
@@ -159,7 +179,7 @@ def count_default_bags(fit_spec: FitSpec) -> int:
     """Count the networks of a new model whose hyperparameters are all left to the defaults."""
     info = fit_spec.info
     has_enough_rows = info.train_rows + info.valid_rows >= MIN_BAGGED_ROWS
-    return DEFAULT_BAGS if get_rules(info.spec).bags_small_tables and is_small_fit(fit_spec) and has_enough_rows else 1
+    return BAGGING.select(info.spec).bags if is_small_fit(fit_spec) and has_enough_rows else 1
 
 
 def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
@@ -170,10 +190,8 @@ def adapt_to_bagging(fit_spec: FitSpec, keeps_optimizer: bool) -> FitSpec:
     adam = fit_spec.optimizer
     if keeps_optimizer or not isinstance(adam, AdamW):
         return fit_spec
-    muon = Muon(**{option.name: getattr(adam, option.name) for option in fields(AdamW)})
-    if get_rules(fit_spec.info.spec).varies_networks:
-        muon = replace(muon, momentum=MUON_MOMENTUM, iterations=MUON_ITERATIONS)
-    return replace(fit_spec, optimizer=muon)
+    options = {option.name: getattr(adam, option.name) for option in fields(AdamW)}
+    return replace(fit_spec, optimizer=Muon(**options, **BAGGING.select(fit_spec.info.spec).muon))
 
 
 def shorten_patience(callbacks: Sequence[Callback], given: Sequence[Callback], training: Training) -> list[Callback]:

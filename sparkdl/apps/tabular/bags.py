@@ -6,9 +6,10 @@ The fit itself trains the first network, with the user's strategy, callbacks and
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import cycle, islice
+from typing import Any
 
 import numpy as np
 
@@ -23,7 +24,6 @@ from sparkdl.apps.tabular.variants import Variant
 from sparkdl.config.settings import REVISION, flatten_settings
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
-from sparkdl.data.rules import get_rules
 from sparkdl.nn.bags import join_bags, name_bag_parameter
 from sparkdl.train import INTERRUPTED, Callback, EarlyStopping, TrainState
 from sparkdl.train.callbacks.base import Callbacks
@@ -44,6 +44,7 @@ class Bagging(Finisher):
         ancestor: The training data of a bagged model that this one derives from, and that saw such rows.
         variants: The hyperparameters of the other networks.
         selects: Whether the model consists of the best variants, instead of the first network and each variant in turn.
+        uses_all_rows: Whether every second network trains on all rows, if the folds rotate.
     """
 
     bags: int
@@ -51,6 +52,7 @@ class Bagging(Finisher):
     ancestor: DataInfo | None
     variants: Sequence[Variant] = field(default=(Variant(),), kw_only=True)
     selects: bool = field(default=False, kw_only=True)
+    uses_all_rows: bool = field(default=False, kw_only=True)
 
     @property
     def networks(self) -> int:
@@ -59,6 +61,14 @@ class Bagging(Finisher):
     @property
     def jobs(self) -> int:
         return len(self.variants) * FOLDS if self.selects else self.bags - 1
+
+    def export_values(self) -> dict[str, Any]:
+        variants = [variant._asdict() for variant in self.variants]
+        return {"variants": variants, "uses_all_rows": self.uses_all_rows}
+
+    def restore_values(self, values: Mapping[str, Any]) -> Finisher:
+        variants = [Variant(**variant) for variant in values["variants"]]
+        return replace(self, variants=variants, uses_all_rows=values["uses_all_rows"])
 
     def describe(self) -> list[str]:
         if self.selects:
@@ -142,7 +152,7 @@ class Bagging(Finisher):
         """Give a network its own fold, or in every second case all rows and the best epoch of the first network."""
         job = Job(number, self.variants[(number - 1) % len(self.variants)], number if self.rotates_folds else 0)
         needs_validation = loop.planned.schedule.monitored_metric is not None
-        may_take_all = self.rotates_folds and get_rules(first.data.spec).varies_networks and not needs_validation
+        may_take_all = self.rotates_folds and self.uses_all_rows and not needs_validation
         if may_take_all and first.saved_epoch and number % 2 == 0:
             return job._replace(fold=None, epochs=first.saved_epoch)
         return job

@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any
 
 from sparkdl._typing import Shape
-from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.api.training.presets import SAVED_SIZES, Preset, map_layer_types_to_config_keys
 from sparkdl.apps.tabular import defaults as tabular_defaults
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy, unwrap_loss
+from sparkdl.defaults.components import FitComponents
+from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import tabular
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import find_implied_task
@@ -75,7 +75,8 @@ class TabularModelPreset(Preset):
         class weights or no matching metric. `task` defaults to the one that the loss implies.
         """
         loss = loss or SoftmaxCrossEntropy()
-        return tabular_defaults.choose_monitored_metric(task or find_implied_task(loss), loss, version)
+        values = tabular_defaults.TABULAR.rows[version]
+        return tabular_defaults.choose_monitored_metric(task or find_implied_task(loss), loss, values)
 
     def choose_metrics(
         self, requested: Sequence[Metric], user_loss: Loss | None, *, version: int = 2, task: Task | None = None
@@ -86,9 +87,7 @@ class TabularModelPreset(Preset):
         """
         loss = user_loss or SoftmaxCrossEntropy()
         task = task or find_implied_task(loss)
-        monitored = tabular_defaults.find_metric_matching_loss(task, unwrap_loss(loss), version)
-        metrics = tuple(requested) or task.choose_metrics(loss)
-        return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
+        return tabular_defaults.add_monitored_metric(requested, task, loss, tabular_defaults.TABULAR.rows[version])
 
 
 def _infer_layer_sizes(saved_network_config: Settings, dropout: float) -> dict[str, Any]:

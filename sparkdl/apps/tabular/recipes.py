@@ -7,17 +7,19 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sparkdl.api.sources import expand_vector_features_in_spec
-from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.api.training.defaults.large_batch import BatchRule
 from sparkdl.api.training.presets import SAVED_BAGS
-from sparkdl.api.training.recipes.base import Choice, Constraints, Origin, Recipe, varies_loss
+from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_loss
 from sparkdl.api.training.recipes.inputs import INPUT_RECIPES, choose_input_recipe
+from sparkdl.apps.tabular import defaults
 from sparkdl.apps.tabular.bagging import BaggingRules
-from sparkdl.apps.tabular.defaults import FREQUENCIES_AND_PHASES, choose_batch_rule
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.constraints import Constraints
+from sparkdl.defaults.large_batch import BatchRule
+from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
 from sparkdl.errors import ConfigError
-from sparkdl.nn import Layer, Loss
+from sparkdl.nn import Layer, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.optim.rule import Rule
 from sparkdl.tasks.registry import choose_task, get_task
@@ -61,19 +63,22 @@ class DefaultRecipe(Recipe):
             return OwnNetworkRecipe(preset, own)
         return choose_input_recipe(info).specialize(TabularRecipe(preset), info)
 
+    def name_rule(self, spec: DataSpec) -> Source:
+        return choose_input_recipe(spec).name_rule(spec)
+
     def choose_batch_rule(self, info: DataInfo) -> BatchRule:
-        return choose_batch_rule(info)
+        return defaults.choose_batch_rule(info)
 
     def choose_metrics(self, info: DataInfo, requested: Sequence[Metric], loss: Loss) -> Sequence[Metric]:
-        version = info.spec.defaults_version
-        return self.preset.choose_metrics(requested, loss, version=version, task=get_task(info, loss))
+        return defaults.choose_metrics(info, requested, loss)
 
     def choose_search_metric(
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
     ) -> tuple[str | None, Metric | None]:
-        # The metrics of version 1 do not depend on the loss, so they can compare different losses.
-        version = 1 if varies_loss(searched_keys) else spec.defaults_version
-        return self.preset.choose_monitored_metric(loss, version=version, task=choose_task(spec, loss)), None
+        task = choose_task(spec, loss)
+        return defaults.choose_search_metric(
+            task, loss or SoftmaxCrossEntropy(), spec, varies_loss(searched_keys)
+        ), None
 
 
 class TabularRecipe(DefaultRecipe):
@@ -85,13 +90,22 @@ class TabularRecipe(DefaultRecipe):
         if given.optimizer is not None or not isinstance(optimizer, Rule):
             return filled
         if self.build_network(info, origin).keywords["frequency_scale"]:
-            optimizer = replace(optimizer, exclude=(*optimizer.exclude, *FREQUENCIES_AND_PHASES))
+            optimizer = replace(optimizer, exclude=(*optimizer.exclude, *defaults.FREQUENCIES_AND_PHASES))
         if self.preset.args.get("bags", (origin.network_config or {}).get(SAVED_BAGS, 1)) != 1:
             return filled._replace(optimizer=_match_nested_names(optimizer))
         return filled._replace(optimizer=choose_input_recipe(info).adapt_optimizer(optimizer, info))
 
+    def name_rule(self, spec: DataSpec) -> Source:
+        return defaults.SOURCE
+
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
         return self.preset.make_network_builder(info, origin.network_config)
+
+    def explain_network(self, info: DataInfo, origin: Origin) -> list[Decision]:
+        sizes = {f"model.{name}": value for name, value in self.build_network(info, origin).keywords.items()}
+        if "bags" in self.preset.args:
+            del sizes["model.bags"]  # which is 1 while the networks train separately
+        return [Decision(STORED_MODEL if origin.network_config else defaults.SOURCE, sizes)]
 
     def choose(
         self, info: DataInfo, origin: Origin, constraints: Constraints, follow: Callable[[Recipe], Choice]
@@ -107,6 +121,10 @@ class OwnNetworkRecipe(DefaultRecipe):
     """Trains the network of `Task.build_network`."""
 
     net: Layer
+
+    @property
+    def chooses_network(self) -> bool:
+        return False
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         if not find_encoders(self.net, info.shape):

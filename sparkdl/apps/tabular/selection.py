@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.api.training.recipes.base import Origin
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.apps.tabular.recipes import TabularRecipe
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo
+from sparkdl.defaults.components import FitComponents
 
 
 def choose_default_hyperparameters_and_network(

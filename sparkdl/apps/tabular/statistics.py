@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from sparkdl import limits
 from sparkdl._typing import Array
 from sparkdl.api.training.sample import read_weighted_rows
-from sparkdl.api.training.target_statistics import MAX_KEYS, Baseline, get_value_counts, is_large_table, sum_labels
+from sparkdl.api.training.target_statistics import MAX_KEYS, Baseline, get_value_counts, sum_labels
 from sparkdl.apps.tabular._statistic_groups import (
     FEW_ROWS,
     MIN_TOTAL_GAIN,
@@ -28,6 +28,7 @@ from sparkdl.data.tabular.encoder import measure_vocabularies
 from sparkdl.data.tabular.target_statistics import Targets, TargetStatistics
 from sparkdl.data.tabular.time_keys import TimeKey, list_time_keys
 from sparkdl.data.tabular.vocabulary import Vocabulary
+from sparkdl.defaults.columns import is_large_table
 from sparkdl.inputs import Inputs
 
 MANY_VALUES = 100

@@ -5,8 +5,11 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.api.training.defaults.large_batch import (
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.defaults import large_batch
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.large_batch import (
     BAG_BATCH,
     BAGS,
     MAX_BAG_GROWTH,
@@ -14,16 +17,16 @@ from sparkdl.api.training.defaults.large_batch import (
     grow_rate,
     scale_bag_rates,
 )
-from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.rules import get_rules
-from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.fields import is_omitted
+from sparkdl.defaults.omissions import apply_defaults
+from sparkdl.defaults.sources import Source
 from sparkdl.nn import Model
 from sparkdl.optim import Adam, Cosine, Optimizer
 from sparkdl.optim.rule import Rule
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
 
+SOURCE = Source("text, images and sparse vectors, by rows and classes", __name__)
+LARGE_BATCHES = large_batch.SOURCE._replace(module=__name__)
 BAG_LR = 0.01
 FROZEN_HIDDEN = 512
 FROZEN_LR = 3e-3
@@ -63,18 +66,16 @@ def starts_from_prior(task: FitSpec) -> bool:
     spec = task.info.spec
     is_short = task.training.epochs < MAX_EPOCHS / 2 and task.total_steps < UPDATES / 2
     has_only_bags = needs_text_defaults(spec) and not select_pretrained(spec.columns)
-    return get_rules(spec).summarizes_labels and has_only_bags and not is_short
+    return spec.reading.summarizes_labels and has_only_bags and not is_short
 
 
 def fill_components(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
     training = components.training
     rows = info.train_rows
-    if is_omitted(training.batch_size):
-        training = replace(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), BAG_BATCH))
-    if is_omitted(training.epochs):
-        epochs = round(UPDATES * training.batch_size / rows)
-        training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
+    training = apply_defaults(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), BAG_BATCH))
+    epochs = round(UPDATES * training.batch_size / rows)
+    training = apply_defaults(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
     optimizer = components.optimizer or Adam(lr * _compute_lr_factor_from_class_count(info), rates={BAGS: BAG_LR / lr})
     return components._replace(optimizer=optimizer, schedule=components.schedule or Cosine(), training=training)
 
@@ -97,6 +98,10 @@ def _scale_for_fine_tuning(small: Rule, batch_size: int, model: Model) -> Optimi
     return replace(small, lr=small.lr * grow_rate(batch_size, 32, 4.0))
 
 
-N_GRAMS = BatchRule(128, 512, 1 << 15, _scale_for_n_grams, _scale_for_n_grams)
-FROZEN_ENCODERS = BatchRule(128, 512, 1 << 15, _scale_for_frozen_encoders, _scale_for_frozen_encoders)
-FINE_TUNING = BatchRule(256, 128, 1 << 12, _scale_for_fine_tuning, _scale_for_fine_tuning, keeps_schedule=True)
+N_GRAMS = BatchRule(128, 512, 1 << 15, _scale_for_n_grams, _scale_for_n_grams, source=LARGE_BATCHES)
+FROZEN_ENCODERS = BatchRule(
+    128, 512, 1 << 15, _scale_for_frozen_encoders, _scale_for_frozen_encoders, source=LARGE_BATCHES
+)
+FINE_TUNING = BatchRule(
+    256, 128, 1 << 12, _scale_for_fine_tuning, _scale_for_fine_tuning, keeps_schedule=True, source=LARGE_BATCHES
+)

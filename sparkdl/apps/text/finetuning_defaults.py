@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import glob
-from dataclasses import replace
 
-from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.data import DataInfo
-from sparkdl.fields import is_omitted
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.omissions import apply_defaults
+from sparkdl.defaults.sources import Source
 from sparkdl.nn import Layer
 from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.optim import AdamW, Polynomial, WarmUp
 
+SOURCE = Source("fine-tuned encoders", __name__)
 EPOCHS = 2
 WARM_UP_FRACTION = 0.1
 # wider transformers get a proportionally lower rate
@@ -30,10 +31,8 @@ def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponen
         return components
     lrs = {f"{glob.escape(prefix)}*": _choose_finetuning_lr(child.layer) for prefix, child in encoders.items()}
     base = min(lrs.values())
-    training = components.training
+    training = apply_defaults(components.training, epochs=EPOCHS)
     rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
-    if is_omitted(training.epochs):
-        training = replace(training, epochs=EPOCHS)
     return components._replace(
         optimizer=components.optimizer or AdamW(base, weight_decay=0.0, rates=rates),
         schedule=components.schedule or WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial()),

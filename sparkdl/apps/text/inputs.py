@@ -6,12 +6,10 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl._typing import Array
-from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.api.training.defaults.large_batch import NETWORKS, BatchRule
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.inputs import InputRecipe
 from sparkdl.apps.tabular.recipes import DefaultRecipe
-from sparkdl.apps.text import defaults, finetune, networks
+from sparkdl.apps.text import defaults, finetune, finetuning_defaults, networks
 from sparkdl.apps.text.finetuning_defaults import fill_finetuning_defaults
 from sparkdl.apps.text.recipes import FineTuningRecipe, TextRecipe
 from sparkdl.backends import Backend, Shards
@@ -21,6 +19,10 @@ from sparkdl.data.text.encoders import (
     list_finetuned_encoders,
     list_pretrained_features,
 )
+from sparkdl.defaults import large_batch
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.large_batch import BatchRule
+from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer
 from sparkdl.optim.rule import Rule
@@ -52,6 +54,9 @@ class TextInputs(InputRecipe):
     def fill_defaults(self, net: Layer, info: DataInfo, given: FitComponents) -> FitComponents:
         return fill_finetuning_defaults(net, info, given)
 
+    def name_rule(self, spec: DataSpec) -> Source:
+        return finetuning_defaults.SOURCE if defaults.has_finetuned_encoder(spec) else defaults.SOURCE
+
     def adapt_optimizer(self, optimizer: Rule, info: DataInfo) -> Rule:
         if not networks.build_input_layers_by_column(info):
             return optimizer
@@ -60,7 +65,7 @@ class TextInputs(InputRecipe):
     def adapt_batch_rule(self, rule: BatchRule, info: DataInfo) -> BatchRule:
         if defaults.has_finetuned_encoder(info.spec):
             return defaults.FINE_TUNING
-        if rule is NETWORKS or not defaults.needs_text_defaults(info.spec):
+        if rule.source == large_batch.SOURCE or not defaults.needs_text_defaults(info.spec):
             return rule
         return defaults.FROZEN_ENCODERS if list_pretrained_features(info) else defaults.N_GRAMS
 

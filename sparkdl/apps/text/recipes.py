@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.api.training.recipes.base import Origin
 from sparkdl.apps.tabular.recipes import DefaultRecipe
 from sparkdl.apps.text import defaults as text_defaults
@@ -16,6 +15,7 @@ from sparkdl.apps.text.networks import (
 )
 from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
+from sparkdl.defaults.components import FitComponents
 
 
 class _ShallowRecipe(DefaultRecipe):

@@ -71,12 +71,14 @@ function aboutPanel() {
   const root = h("section", { class: "card about" });
   let drawn = null;
   const list = (pairs) => h("dl", {}, pairs.filter(([, value]) => value).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
+  const withSource = ([key, value, source]) => [key, h("span", {}, value, h("span", { class: "soft" }, ` (${source})`))];
   return {
     root,
     show(fit) {
       root.hidden = !fit.about;
-      if (!fit.about || drawn === fit.number) return;
-      drawn = fit.number;
+      const state = `${fit.number} ${Boolean(fit.resolved)}`;  // the sources arrive with the finished model
+      if (!fit.about || drawn === state) return;
+      drawn = state;
       const { data, settings, versions } = fit.about;
       const more = (all, shown) => (all > shown.length ? `, … (${all} in total)` : "");
       const classes = data.classes.map((name, i) => (data.class_rows.length ? `${name}: ${data.class_rows[i].toLocaleString("en")}` : name));
@@ -90,7 +92,7 @@ function aboutPanel() {
           ["Class counts", classes.join(", ") + more(data.classes_in_all, data.classes)],
           ["Invalid rows", data.refused],
         ]),
-        h("details", {}, h("summary", {}, "Hyperparameters"), list(Object.entries(settings))),
+        h("details", {}, h("summary", {}, "Hyperparameters"), list(fit.resolved?.map(withSource) ?? Object.entries(settings))),
         h("details", {}, h("summary", {}, "Versions"), list(Object.entries(versions))));
     },
   };

@@ -16,7 +16,6 @@ from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
 from sparkdl.data.io.normalize import null_mask, to_numpy_vector
-from sparkdl.data.rules import get_rules
 from sparkdl.data.schema import RowStorageSpec, StorageField
 from sparkdl.data.shards.hashing import (
     combine_hashes,
@@ -318,7 +317,7 @@ class _ShardFormatConverter:
         if self._payloads is not None:
             assert self.stats.table is not None
             table = self.features.table
-            if get_rules(self.spec).stratifies_split and self.spec.valid_fraction and not self.spec.key:
+            if self.spec.reading.stratifies_split and self.spec.valid_fraction and not self.spec.key:
                 # Duplicates change sides later, when these moments can no longer be corrected.
                 counted = np.ones(len(valid), bool) if rows.w is None else rows.w > 0
             self.stats.table.update_embedding_moments(

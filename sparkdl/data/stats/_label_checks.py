@@ -6,7 +6,6 @@ import logging
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from sparkdl.data.rules import get_rules
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.text_labels import MAX_NAMED, look_like_tag_lists, split_numbers_and_words
 from sparkdl.errors import DataError
@@ -14,7 +13,7 @@ from sparkdl.errors import DataError
 log = logging.getLogger(__name__)
 
 MAX_NUMERIC_CLASSES = 100  # more numeric labels than this suggest a regression target
-MAX_IRREGULAR_CLASSES = 20  # the same for labels that are not counted up from 0 or 1, and for one-row classes
+MAX_IRREGULAR_CLASSES = 20  # the same for numbers among text labels, and for one-row classes
 KEEP_CLASSES = "If they are class names, list the column in data.text."
 
 
@@ -29,8 +28,7 @@ def check_class_labels(spec: DataSpec, rows_per_label: Mapping[Any, int]) -> Non
 
 def _check_numeric_labels(spec: DataSpec, labels: Collection[Any]) -> None:
     is_counted = any(set(labels) == set(range(start, start + len(labels))) for start in (0, 1))
-    is_irregular = get_rules(spec).limits_irregular_classes and not is_counted
-    if len(labels) <= (MAX_IRREGULAR_CLASSES if is_irregular else MAX_NUMERIC_CLASSES):
+    if len(labels) <= (MAX_NUMERIC_CLASSES if is_counted else spec.reading.max_irregular_classes):
         return
     remedy = 'For regression, use a loss such as "mse".'
     if any(isinstance(label, float) and not label.is_integer() for label in labels):
@@ -65,6 +63,6 @@ def _check_text_labels(spec: DataSpec, rows_per_label: Mapping[str, int]) -> Non
         f"class. {cause}. {KEEP_CLASSES}"
     )
     is_hopeless = len(single) > max(MAX_IRREGULAR_CLASSES, sum(rows_per_label.values()) / 2)
-    if is_hopeless and get_rules(spec).checks_labels:
+    if is_hopeless and spec.reading.checks_labels:
         raise DataError(message)
     log.warning("%s", message)

@@ -16,7 +16,6 @@ from sparkdl.data._corrections import Corrections, RereadError
 from sparkdl.data.info import DataInfo, TargetScale
 from sparkdl.data.labels import LabelMap, find_label_typos
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.rules import get_rules
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle
@@ -249,7 +248,7 @@ def _check_missing_labels(stats: DatasetStats, packing: RowStorageSpec, known: L
     if spec.label in spec.text or packing.label is None or packing.label.kind != "string":
         return ()
     markers = find_missing_labels(stats.labels or (), spec, known.classes if known else ())
-    if get_rules(spec).checks_labels and spec.handle_invalid == "skip":
+    if spec.reading.checks_labels and spec.handle_invalid == "skip":
         return tuple(markers)
     if markers and known is None:
         log.warning(
@@ -270,7 +269,7 @@ def _check_labels_and_split(
     if can_reread and (markers := _check_missing_labels(stats, packing, known)):
         _reread(corrections, missing_labels=markers)
     check_grouped_split(spec, stats.split_extent)
-    is_stratified = can_reread and get_rules(spec).stratifies_split and spec.valid_fraction and not corrections.moved
+    is_stratified = can_reread and spec.reading.stratifies_split and spec.valid_fraction and not corrections.moved
     train_rows = stats._label_stats.tag_rows if spec.tags else stats.labels
     if is_stratified and train_rows and (moved := choose_moved_rows(spec, stats._label_stats.extents, train_rows)):
         log.info("reading the data again, to put rare classes on both sides of the validation split")
@@ -286,7 +285,7 @@ def _reread(corrections: Corrections, message: str = "The rows must be read agai
 def _summarize_labels(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None, valid_rows: int) -> LabelSummary:
     """Summarize the labels for the defaults, and warn of classes that a side of the split lacks."""
     found = stats._label_stats
-    if not get_rules(spec).summarizes_labels:
+    if not spec.reading.summarizes_labels:
         return LabelSummary()
     if labels is None or stats.labels is None:
         return LabelSummary(tag_rows=tuple(found.tag_rows[k] for k in range(len(spec.tags))))

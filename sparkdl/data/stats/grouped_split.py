@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import TypeVar
 
 from sparkdl.data._corrections import Corrections, RereadError
-from sparkdl.data.rules import get_rules
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 
@@ -35,7 +34,7 @@ def check_grouped_split(spec: DataSpec, key_hash_range: tuple[float, float]) -> 
     (minimum, maximum) of these hashes. Data with only one group is accepted.
     """
     low, high = key_hash_range
-    if not get_rules(spec).checks_grouped_split or low >= high or low < spec.valid_fraction <= high:
+    if not spec.reading.checks_grouped_split or low >= high or low < spec.valid_fraction <= high:
         return
     side, fraction = ("validation", low + MARGIN) if spec.valid_fraction <= low else ("training", high - MARGIN)
     error = OneSidedSplitError(f"data.valid_fraction = {spec.valid_fraction} leaves no value of data.key for {side}.")

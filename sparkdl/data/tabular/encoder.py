@@ -13,7 +13,6 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import get_element_type, is_number
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.rules import get_rules
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_rows
 from sparkdl.data.spec import DataSpec
@@ -98,10 +97,10 @@ class TableEncoder:
             own = own._replace(
                 initial_vocabulary=None if previous is None else previous.index_vocabulary,
                 min_category_count=max(min_count, MIN_COUNT) if is_ambiguous else min_count,
-                legacy_defaults=spec is not None and not get_rules(spec).adapts_encodings,
+                legacy_defaults=spec is not None and not spec.reading.adapts_encodings,
             )
             if previous is None and column.origin:
-                keeps_rare = spec is not None and get_rules(spec).embeds_rare_codes
+                keeps_rare = spec is not None and spec.reading.embeds_rare_codes
                 features.append(fit_companion(column, own, features[-1], by_column[i - 1], keeps_rare=keeps_rare))
             elif previous is None:
                 features.append(column.kind.fit(column, own))
@@ -112,7 +111,7 @@ class TableEncoder:
                 features.append(previous)
             if own.counts is not None and (vocabulary := features[-1].index_vocabulary) is not None:
                 value_counts[column.name] = own.counts
-                if spec is not None and get_rules(spec).counts_distinct_ids:
+                if spec is not None and spec.reading.counts_distinct_ids:
                     occurrences = own.counts["count"].to_numpy().astype(np.int64)  # an empty column has no type
                     frequencies[column.name] = summarize_frequencies(occurrences, len(vocabulary.values))
         check_vocabulary_bytes(measure_vocabularies(features))

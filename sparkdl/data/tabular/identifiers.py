@@ -10,7 +10,6 @@ from dataclasses import replace
 import pyarrow as pa
 
 from sparkdl.data.io.arrow import get_logical_type, is_integral_type
-from sparkdl.data.rules import get_rules
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category
 
@@ -21,7 +20,7 @@ IDENTIFIER_NAME = re.compile(r"((^|[_ .-])(?i:id)|[a-z]I[dD])$")  # id, shop_id,
 
 def declare_integer_categories(spec: DataSpec, schema: pa.Schema) -> DataSpec:
     """Declare integer features as categories if they are unordered pandas categoricals or named like identifiers."""
-    if not get_rules(spec).embeds_identifiers:
+    if not spec.reading.embeds_identifiers:
         return spec
     fields = (schema.field(name) for name in spec.features if name not in spec.columns)
     categories = {field.name: Category() for field in fields if holds_integer_categories(field)}

@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.api.training.hints import ColumnHints, HintedRows
+from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
@@ -182,7 +182,8 @@ class AdaptiveTrainer:
 
         model = fit_unless_interrupted(
             self._config,
-            HintedRows(rows, ColumnHints(value_counts=categories.get_counts(stale or ()))),
+            rows,
+            hints=ColumnHints(value_counts=categories.get_counts(stale or ())),
             weights=self._config.model.weights,
             checkpoints=self._plan_checkpoints(selection, "", "refit"),
             callbacks=[self._phases.progress],

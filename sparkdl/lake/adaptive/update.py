@@ -17,11 +17,13 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.api.training.hints import ColumnHints, HintedRows
+from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config, TrainingConfig
 from sparkdl.data.text.encoders import encoders_to_tensors, list_pretrained_features
-from sparkdl.fields import is_omitted
+from sparkdl.defaults.constraints import name_length_setting
+from sparkdl.defaults.omissions import apply_defaults
+from sparkdl.defaults.sources import Source
 from sparkdl.lake.adaptive.mixture import widen
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.lake.partitions.rows import sample_partitions
@@ -53,6 +55,7 @@ class Memory(NamedTuple):
     old_ratio: float = 3.0
 
 
+SOURCE = Source("short updates in retraining", __name__)
 SLOW = Memory("slow", math.inf, 0.0015)
 FAST = Memory("fast", 0.8, 0.005)
 SINGLE = Memory("single", math.inf, 0.0015, old_rows=2_000, old_ratio=2.0)
@@ -72,7 +75,7 @@ def can_mix(training: TrainingConfig, strategy: Strategy, model: TrainedModel) -
 
 def _has_own_length(training: TrainingConfig, strategy: Strategy) -> bool:
     """Return whether the user has decided how long a fit trains."""
-    is_sized = not is_omitted(training.settings.epochs) or training.settings.steps_per_epoch is not None
+    is_sized = name_length_setting(training.settings) is not None
     return is_sized or bool(training.callbacks) or get_traits(strategy).is_full_batch
 
 
@@ -130,7 +133,9 @@ class Updater:
         )
         return fit_unless_interrupted(
             self.config,
-            HintedRows(sample_partitions(self.rows, fractions, salt), ColumnHints(value_counts=self.counts)),
+            sample_partitions(self.rows, fractions, salt),
+            hints=ColumnHints(value_counts=self.counts),
+            source=SOURCE,
             checkpoints=self.plan_checkpoints(memory.name),
             callbacks=[self.progress],
             overrides=self._choose_settings(model, memory, max(1, round(rows)), salt) | {"weights": weights},
@@ -150,18 +155,17 @@ class Updater:
         config = self.config
         spec = config.data.spec
         monitors = config.training.callbacks or config.checkpoint.keep_best or config.schedule.monitored_metric
-        if is_omitted(spec.valid_fraction) and not (monitors or model._task.calibrates):
-            spec = replace(spec, valid_fraction=0.0)
+        if not (monitors or model._task.calibrates):
+            spec = apply_defaults(spec, valid_fraction=0.0)
         if get_traits(config.strategy).is_full_batch:
             return {"spec": spec}
         training = config.training.settings
         training = replace(training, seed=zlib.crc32(f"{training.seed} {salt}".encode()))
-        if is_omitted(training.batch_size) and not model.model.loss.compared_rows:
+        if not model.model.loss.compared_rows:
             batch_size = max(32, min(rows // 16, 256), rows // 400)
-            training = replace(training, batch_size=min(batch_size, self.refit.batch_size))
-        if is_omitted(training.epochs):
-            steps = STEPS * min(len(self.fresh), MAX_STEP_FACTOR)
-            training = replace(training, epochs=max(1, round(steps * min(training.batch_size / rows, 1))))
+            training = apply_defaults(training, batch_size=min(batch_size, self.refit.batch_size))
+        steps = STEPS * min(len(self.fresh), MAX_STEP_FACTOR)
+        training = apply_defaults(training, epochs=max(1, round(steps * min(training.batch_size / rows, 1))))
         settings: dict[str, Any] = {"spec": spec, "training": training}
         if config.get_user_specified_section("optimizer") is None:
             settings["optimizer"] = {"lr": min(memory.lr, self.refit.lr)}

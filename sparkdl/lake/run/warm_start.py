@@ -20,6 +20,7 @@ from sparkdl.config import Config, DataConfig, to_dict
 from sparkdl.credentials import redact
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics
+from sparkdl.defaults.sources import Source
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import sample_partitions
@@ -162,6 +163,7 @@ def fit_unless_interrupted(config: Config, rows: Any, **options: Any) -> Trained
         # A version scores only rows that are later than its own, which find no period's statistics.
         spec = overrides.get("spec") or config.resolve_spec()
         overrides["spec"] = replace(spec, period_statistics=bool(spec.period_statistics))
+    options.setdefault("source", Source("retraining", __name__))
     model = fit_from_config(config, rows, overrides=overrides, **options)
     stop = get_stop_request()
     if stop.signal is None:

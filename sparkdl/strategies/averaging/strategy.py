@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Any, Literal
 
 from sparkdl import simulate
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.topology import RankPlacement
-from sparkdl.data.rules import get_rules
+from sparkdl.defaults.omissions import allow_omitting
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import check_algorithm_suits_hosts, check_allreduce_algorithm_name
-from sparkdl.fields import COUNT, NATURAL, derive_if_omitted, is_omitted
+from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, OuterOptimizer
 from sparkdl.strategies._advice import Remedy
 from sparkdl.strategies._local_steps import (
@@ -38,11 +38,10 @@ from sparkdl.train import FitSpec, TrainingLoop
 
 log = logging.getLogger(__name__)
 
-MEMORIES = 20  # an outer momentum m remembers 1 / (1 - m) rounds, and a fit should last this many times as long
 COSTLY_MOMENTUM = 0.5
 
 
-@derive_if_omitted("period", "optimizer_state")
+@allow_omitting("period", "optimizer_state")
 @dataclass(frozen=True)
 class ModelAveraging(PeerStrategy):
     """Train replicas of the model independently, and average their weights periodically (local SGD).
@@ -108,7 +107,7 @@ class ModelAveraging(PeerStrategy):
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         hosts = RankPlacement.from_host_names(context.comm.hosts)
-        is_automatic = self.replicas == "auto" and get_rules(context.task.info.spec).adapts_local_steps
+        is_automatic = self.replicas == "auto" and context.task.local_steps.replicas == "hosts"
         if self.replicas != "hosts" and not (is_automatic and hosts.is_hierarchical):
             hosts = RankPlacement(tuple(range(context.comm.size)))
         return PeerAveragingTrainer(self._resolve(context.task, len(hosts.ranks_by_host)), context, hosts)
@@ -116,7 +115,12 @@ class ModelAveraging(PeerStrategy):
     @property
     def traits(self) -> StrategyTraits:
         traits = super().traits._replace(
-            is_resizable=True, has_local_updates=True, exchange="rare", state="replicated", simulate=self._simulate_fit
+            is_resizable=True,
+            has_local_updates=True,
+            exchange="rare",
+            state="replicated",
+            simulate=self._simulate_fit,
+            derive_options=self._derive_options,
         )
         return traits._replace(adapt_task=keep_stored_embedding_updates) if self.through == "driver" else traits
 
@@ -138,38 +142,39 @@ class ModelAveraging(PeerStrategy):
 
     def _resolve(self, task: FitSpec, replicas: int) -> RoundOptions:
         """Return the options of the rounds, with values for the omitted ones."""
-        is_current = get_rules(task.info.spec).adapts_local_steps
-        period = derive_period(task, replicas) if is_current and is_omitted(self.period) else self.period
-        state = self.optimizer_state
+        policy = task.local_steps
+        period = policy.choose_period(self.period, task.total_steps, replicas)
         is_plain = self.elastic is None and self.compressor == Uncompressed()
         is_shared = self.through == "driver" or (is_plain and needs_shared_optimizer_state(task, replicas))
-        if is_omitted(state) and is_shared:
-            state = "average"
+        state = policy.choose_optimizer_state(self.optimizer_state, is_shared)
         outer = self.outer
-        if is_current and task.has_default_optimizer:
-            # The default rates suit synchronous steps, so momentum may only restore what averaging loses.
-            momentum = min(1 - replicas ** (-1 / 8), 1 - MEMORIES * period / task.total_steps)
-            outer = outer.fill_momentum(max(momentum, 0.0))
+        if policy.derives_options and task.has_default_optimizer:
+            outer = outer.fill_momentum(policy.derive_outer_momentum(period, task.total_steps, replicas))
         return RoundOptions(
             period, outer, self.elastic, state, self.statistics, self.start_step, self.compressor, self.algorithm
         )
 
+    def _derive_options(self, task: FitSpec, replicas: int) -> dict[str, Any]:
+        options = self._resolve(task, replicas)
+        return {"period": options.period, "optimizer_state": options.optimizer_state, "outer": options.outer}
+
     def _warn_of_costly_options(self, task: FitSpec, replicas: int) -> None:
-        if not get_rules(task.info.spec).adapts_local_steps:
+        policy = task.local_steps
+        if not policy.derives_options:
             return
         options = self._resolve(task, replicas)
         warn_of_drift(task, replicas, options.period, derive_period(task, replicas))
         momentum = options.outer.get_momentum(replicas)
         rounds = task.total_steps // options.period
-        if momentum > COSTLY_MOMENTUM and (task.has_default_optimizer or rounds * (1 - momentum) < MEMORIES):
+        if momentum > COSTLY_MOMENTUM and (task.has_default_optimizer or rounds * (1 - momentum) < policy.memories):
             log.warning(
                 "An outer momentum of %.2g is likely to cost accuracy: it needs a rate that is tuned for it, and about "
                 "%.0f rounds, of which this fit has %d. Lower it, or leave strategy.outer unset.",
                 momentum,
-                MEMORIES / (1 - momentum),
+                policy.memories / (1 - momentum),
                 rounds,
             )
-        is_chosen = not is_omitted(self.optimizer_state) and self.optimizer_state != "average"
+        is_chosen = policy.choose_optimizer_state(self.optimizer_state, is_shared=True) != "average"
         if replicas > 1 and is_chosen and needs_shared_optimizer_state(task, replicas):
             log.warning(
                 'strategy.optimizer_state = "%s" costs accuracy with %s on %d replicas. Leave it unset to average it.',

@@ -6,7 +6,6 @@ et al. 2019 (compressed: CHOCO, arXiv:1902.00340).
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -19,12 +18,12 @@ from sparkdl._typing import Array
 from sparkdl.comm import gossip
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.transport.metered import MeteredTransport
-from sparkdl.data.rules import get_rules
+from sparkdl.defaults.omissions import allow_omitting
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import export_compressor_states, restore_compressor_states
 from sparkdl.errors import ConfigError
-from sparkdl.fields import COUNT, NATURAL, Interval, derive_if_omitted, is_omitted
+from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.strategies import _local_steps
 from sparkdl.strategies._advice import Remedy
 from sparkdl.strategies.compatibility import check_compatibility
@@ -40,7 +39,7 @@ MAX_HOPS = 16  # exchanges for which a change of an embedding row spreads
 EVEN = 0.5  # a change has spread once the norm of the ranks' deviations is this fraction of an even share
 
 
-@derive_if_omitted("period")
+@allow_omitting("period")
 @dataclass(frozen=True)
 class Gossip(PeerStrategy):
     """Average each worker's weights with its neighbors in a communication graph (decentralized SGD).
@@ -92,10 +91,9 @@ class Gossip(PeerStrategy):
             task: The model, data description and hyperparameters of the fit.
             workers: Total number of ranks.
         """
-        if get_rules(task.info.spec).adapts_local_steps:
-            _local_steps.warn_of_drift(
-                task, workers, self._choose_period(task, workers), _derive_gossip_period(task, workers)
-            )
+        if task.local_steps.derives_options:
+            derived = task.local_steps.derive_gossip_period(task.total_steps, workers)
+            _local_steps.warn_of_drift(task, workers, self._choose_period(task, workers), derived)
         if self.asynchronous:
             return
         steps = range(1 if self.topology.static else LOOK_AHEAD)
@@ -113,6 +111,7 @@ class Gossip(PeerStrategy):
             state="replicated",
             adapt_task=_local_steps.keep_stored_embedding_updates,
             simulate=self._simulate_fit,
+            derive_options=lambda task, workers: {"period": self._choose_period(task, workers)},
         )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
@@ -149,16 +148,11 @@ class Gossip(PeerStrategy):
         return self._is_plain and _local_steps.needs_shared_optimizer_state(task, workers)
 
     def _choose_period(self, task: FitSpec, workers: int) -> int:
-        is_derived = is_omitted(self.period) and self._mixes_optimizer_state(task, workers)
-        return _derive_gossip_period(task, workers) if is_derived else self.period
+        mixes_state = self._mixes_optimizer_state(task, workers)
+        return task.local_steps.choose_gossip_period(self.period, task.total_steps, workers, mixes_state)
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
         return [Remedy(f"strategy.period = {2 * self._choose_period(task, workers)}", 0.5)]
-
-
-def _derive_gossip_period(task: FitSpec, workers: int) -> int:
-    """Return the period at which gossip mixes as fast as averaging does. The mean takes log2(workers) exchanges."""
-    return math.ceil(_local_steps.derive_period(task, workers) / max(1.0, math.log2(workers)))
 
 
 def _count_hops(topology: gossip.Topology, size: int) -> int:

@@ -1,7 +1,7 @@
 """Saving and loading model folders. A folder is written atomically and contains no pickled data.
 
 model.json           format and package versions, network, loss, input shape, data description, metrics, creation time,
-                     saved epoch, verdict, and checksums of all files
+                     saved epoch, verdict, resolved settings, and checksums of all files
 weights.safetensors  one named tensor per parameter; int8 weights have NAME and NAME:scale
 encoders.safetensors only with pretrained encoders: their configurations, tokenizers and frozen weights
 history.json         the training history, as a list of epoch records
@@ -74,6 +74,7 @@ class ModelState:
         encoders: Tensors of the pretrained encoders of text and image columns.
         saved_epoch: The epoch whose weights `params` holds, or None if unknown.
         verdict: JSON form of the `Verdict`, or None.
+        settings: JSON form of the `ResolvedSettings`, or None.
     """
 
     model: Model
@@ -85,6 +86,7 @@ class ModelState:
     encoders: Mapping[str, Array] = field(default_factory=dict, kw_only=True)
     saved_epoch: int | None = field(default=None, kw_only=True)
     verdict: Mapping[str, Any] | None = field(default=None, kw_only=True)
+    settings: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
 
 def save_model(files: Files, path: str, state: ModelState, overwrite: bool = False) -> None:
@@ -134,6 +136,8 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
         "weights": compute_checksum(weights),
         "history": compute_checksum(history),
     }
+    if state.settings is not None:
+        description["settings"] = state.settings
     if model.precision != "float32":
         description["precision"] = model.precision
     contents = {WEIGHTS: weights, HISTORY: history}
@@ -206,7 +210,7 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     encoders = read_pretrained_encoders(files, path, record)
     state = ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
     saved_epoch = None if record.get("saved_epoch") is None else int(record["saved_epoch"])
-    return replace(state, saved_epoch=saved_epoch, verdict=record.get("verdict"))
+    return replace(state, saved_epoch=saved_epoch, verdict=record.get("verdict"), settings=record.get("settings"))
 
 
 def _read_checksummed_file(

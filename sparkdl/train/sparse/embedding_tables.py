@@ -14,7 +14,6 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo
-from sparkdl.data.rules import get_rules
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.frequencies import estimate_distinct_values
 from sparkdl.data.tabular.vocabulary import FIRST
@@ -39,7 +38,7 @@ class SparseEmbeddingGroup(NamedTuple):
         """Estimate how many rows `samples` samples look up. Without a column's frequencies, each lookup counts."""
         lookups = len(self.entries)
         distinct = 0.0
-        if info is not None and isinstance(info.preprocess, TableEncoder) and get_rules(info.spec).counts_distinct_ids:
+        if info is not None and isinstance(info.preprocess, TableEncoder) and info.spec.reading.counts_distinct_ids:
             for part, at in info.preprocess.shape.iter_column_slices():
                 width = sum(at.start <= entry < at.stop for entry in self.entries)
                 if width and (frequencies := (info.preprocess.frequencies or {}).get(part.name)):

@@ -13,9 +13,9 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api import CheckpointPlan
-from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.apps.tabular.preset import TabularModelPreset
 from sparkdl.data import Category, Number, TableEncoder
+from sparkdl.defaults.components import FitComponents
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import MSE, MemberMean, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import ZOO

@@ -20,8 +20,8 @@ from sparkdl.comm.measure import save_link_costs
 from sparkdl.config import SCHEMA, Config, ConfigLocation, from_dict, load, load_network_speeds, to_dict
 from sparkdl.config.choices import NETWORKS
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
+from sparkdl.defaults.omissions import is_omitted
 from sparkdl.errors import ConfigError
-from sparkdl.fields import is_omitted
 from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
 from sparkdl.nn.losses.basic import MSE, Huber, SoftmaxCrossEntropy
 from sparkdl.optim import SGD, Adam, Clip, ConstantRate, Cosine, Optimizer, Schedule, StepDecay, WarmUp

@@ -2,7 +2,7 @@
 
 import pytest
 
-from sparkdl.data.rules import NEWEST_VERSION
+from sparkdl.defaults.versions import NEWEST_VERSION
 from tests.support.plans import NETWORKS, describe_plans, read_plans
 
 OLDER = [pytest.param(version, marks=pytest.mark.long) for version in range(1, NEWEST_VERSION)]

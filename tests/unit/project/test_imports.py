@@ -22,7 +22,18 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 # The sparkdl packages that each package may import, besides itself and SHARED.
 CORE = {"ops", "nn", "optim", "comm", "data", "storage", "train", "pretrained"}
-RUNTIME = {*CORE, "spark", "simulate", "backends", "distributed", "strategies", "samplers", "config", "tasks"}
+RUNTIME = {
+    *CORE,
+    "spark",
+    "simulate",
+    "backends",
+    "distributed",
+    "strategies",
+    "samplers",
+    "config",
+    "tasks",
+    "defaults",
+}
 MAY_IMPORT: dict[str, set[str]] = {
     "_compat": set(),
     "_images": set(),
@@ -59,6 +70,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "strategies": {*CORE, "simulate", "backends", "distributed"},
     "config": {*CORE, "tasks", "simulate", "samplers", "strategies"},
     "dashboard": {"nn", "data", "storage", "train"},
+    "defaults": {*CORE, "tasks", "strategies", "config"},
     "api": {*RUNTIME, "dashboard"},
     "apps": {*RUNTIME, "api"},
     "tracking": {*RUNTIME, "api"},
@@ -155,6 +167,11 @@ SPARK = tuple(
         "planner/",
     )
 )
+# The value types of `defaults`, which every package may import. They import only each other and `fields`.
+VALUE_TYPES = {f"sparkdl.defaults.{name}" for name in ("omissions", "versions", "sources", "reading", "local_steps")}
+# Outside `defaults`, only the code that stores settings reads the version of the defaults or tests for an omission.
+READERS = {"sparkdl/data/spec.py", "sparkdl/codec/schema.py", "sparkdl/config/_omitted.py"}
+READS = re.compile(r"defaults_version|get_requested_version|NEWEST_VERSION|(is|list)_omitted|list_lost_omissions")
 # Strategies and their runtime use only the backend interface.
 CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
 
@@ -260,7 +277,7 @@ def violations(path: Path, name: str) -> Iterator[str]:
                 allowed = {app, *APPS_MAY_IMPORT.get(app, ()), *ENTRY_POINTS_OF_APPS.get(name, ())}
                 if package_of(module.removeprefix("sparkdl.")) not in allowed:
                     yield place
-            elif other not in {own, *SHARED} and other not in MAY_IMPORT[own]:
+            elif other not in {own, *SHARED} and other not in MAY_IMPORT[own] and module not in VALUE_TYPES:
                 yield place
             if own in {"strategies", "distributed"} and other == "backends" and module not in CONTRACT:
                 yield place
@@ -313,6 +330,24 @@ def test_import_rules_detect_violations(tmp_path: Path, name: str, statement: st
     path = tmp_path / "module.py"
     path.write_text(statement)
     assert bool(list(violations(path, name))) is bad
+
+
+def list_identifiers(name: str) -> set[str]:
+    """List the names, attributes and keywords that a file uses."""
+    return {getattr(node, field, None) or "" for node in nodes(ROOT / name) for field in ("id", "attr", "arg", "name")}
+
+
+def test_only_the_defaults_package_reads_versions_and_omissions() -> None:
+    outside = [name for name in names(FILES) if not name.startswith("sparkdl/defaults/")]
+    identifiers = {name: list_identifiers(name) for name in outside}
+    assert {name for name in outside if any(map(READS.fullmatch, identifiers[name]))} == READERS
+    assert all(name.startswith("sparkdl/apps/") for name in outside if "VersionTable" in identifiers[name])
+
+
+def test_the_value_types_of_the_defaults_import_no_other_package() -> None:
+    for name in VALUE_TYPES:
+        modules = {module for module, _ in imports(ROOT / f"{name.replace('.', '/')}.py")}
+        assert {module for module in modules if module.startswith("sparkdl")} <= {*VALUE_TYPES, "sparkdl.fields"}
 
 
 def test_only_the_registries_name_an_application_in_a_string() -> None:

@@ -9,6 +9,7 @@ import pytest
 from sparkdl import optim
 from sparkdl.backends import TaskSlots
 from sparkdl.data import DataSpec
+from sparkdl.defaults.local_steps import choose_policy
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 from sparkdl.strategies._advice import TIMED_STEPS, CommunicationMonitor, JobOverheadMonitor
 from sparkdl.train import Training, TrainState
@@ -17,9 +18,9 @@ from sparkdl.train.profiling.usage import ResourceUsageByRank
 
 def describe_fit(**training):
     """Describe a fit of 3,000 updates, for which four replicas get a period of 8."""
-    info = SimpleNamespace(spec=DataSpec("x", "y", defaults_version=6))
+    policy = choose_policy(DataSpec("x", "y", defaults_version=6))
     fields = {"optimizer": optim.Adam(), "has_default_optimizer": False, "sparse_embeddings": None}
-    return SimpleNamespace(training=Training(**training), total_steps=3000, info=info, **fields)
+    return SimpleNamespace(training=Training(**training), total_steps=3000, local_steps=policy, **fields)
 
 
 def advise_on_jobs(monitor, caplog, left=1000):

@@ -7,11 +7,14 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Literal, NamedTuple
 
-from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.api.training.defaults.large_batch import NETWORKS, BatchRule
 from sparkdl.api.training.finishing import Finisher
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults import components
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.constraints import Constraints
+from sparkdl.defaults.large_batch import BatchRule, choose_network_rule
+from sparkdl.defaults.sources import Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss, unwrap_loss
 from sparkdl.tasks.registry import attach_task, choose_task
@@ -36,37 +39,17 @@ class Origin(NamedTuple):
     resumed_networks: int | None = None
 
 
-class Constraints(NamedTuple):
-    """What the user's settings and the strategy leave to a recipe.
-
-    Attributes:
-        given: The components that the user has set.
-        overrides_optimizer: Whether the user has set single keys of the default optimizer, as with {"lr": 0.01}.
-        has_small_batch_setting: Whether the user has set something that suits only the small default batch.
-        has_default_split: Whether the validation rows are the default share of the training data.
-        allows_muon: Whether the strategy supports Muon.
-        allows_average: Whether the strategy supports a moving average of the weights.
-        separates_networks: Whether a model of several networks may train them one by one.
-        has_size_limit: Whether a search limits the size of the model.
-    """
-
-    given: FitComponents
-    overrides_optimizer: bool
-    has_small_batch_setting: bool
-    has_default_split: bool
-    allows_muon: bool
-    allows_average: bool
-    separates_networks: bool
-    has_size_limit: bool
-
-
 class Choice(NamedTuple):
-    """The network and the hyperparameters of a fit. `notes` tell the user which defaults a setting has switched."""
+    """The network and the hyperparameters of a fit.
+
+    `notes` tell the user which defaults a setting has switched, and `decisions` say which rule chose each value.
+    """
 
     fit_spec: FitSpec
     callbacks: Sequence[Callback]
     finisher: Finisher = Finisher()
     notes: Sequence[str] = ()
+    decisions: Sequence[Decision] = ()
 
 
 class Recipe(ABC):
@@ -114,6 +97,19 @@ class Recipe(ABC):
         """Whether a new model gets target statistics by default."""
         return False
 
+    @property
+    def chooses_network(self) -> bool:
+        """Whether sparkdl builds the network from a name, so that a resumed fit keeps the checkpoint's network."""
+        return True
+
+    def name_rule(self, spec: DataSpec) -> Source:
+        """Return the source that a model reports for the values of `prepare_spec` and `fill_defaults`."""
+        return components.SOURCE
+
+    def explain_network(self, info: DataInfo, origin: Origin) -> list[Decision]:
+        """Return the arguments of the network that the recipe chooses, with their source."""
+        return []
+
     def expand_features(self, data: Any, spec: DataSpec) -> DataSpec:
         """Make each element of a vector column a feature, if the network reads tables."""
         return spec
@@ -157,7 +153,7 @@ class Recipe(ABC):
 
     def choose_batch_rule(self, info: DataInfo) -> BatchRule:
         """Return the rule by which the batch size grows on large data, if the recipe supports large batches."""
-        return NETWORKS
+        return choose_network_rule(info)
 
     def choose(
         self, info: DataInfo, origin: Origin, constraints: Constraints, follow: Callable[[Recipe], Choice]

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
-from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.api.training.recipes.base import Origin, Recipe
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.fields import is_omitted
+from sparkdl.defaults.components import FitComponents, merge_training
+from sparkdl.defaults.sources import Source
 from sparkdl.nn import Layer, Loss
 from sparkdl.tasks.network_task import NetworkTask
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import Metric, Training
+from sparkdl.train import Metric
 
 
 @dataclass(frozen=True)
@@ -29,15 +29,17 @@ class TaskRecipe(Recipe):
         fitted: Any = get_task(info)  # with the state that it has learned from the rows
         return replace(self, task=fitted)
 
+    def name_rule(self, spec: DataSpec) -> Source:
+        return self.task.name_rule()
+
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         defaults = self.task.choose_defaults(info, origin.is_warm_start, given=given.training)
-        unset = {name: getattr(defaults.training, name) for name in _list_unset_options(given.training)}
         replaced = {type(callback) for callback in given.callbacks}
         return FitComponents(
             self._build_model(info, given.loss, origin)[1],
             given.optimizer or defaults.optimizer,
             given.schedule or defaults.schedule,
-            replace(given.training, **unset),
+            merge_training(given.training, defaults.training),
             (*(callback for callback in defaults.callbacks if type(callback) not in replaced), *given.callbacks),
         )
 
@@ -60,9 +62,3 @@ class HistoryRecipe(TaskRecipe):
 
     def prepare_spec(self, spec: DataSpec, given: FitComponents, has_validation_set: bool) -> DataSpec:
         return replace(spec, dtype=given.training.dtype)  # the task describes its examples once it has seen the table
-
-
-def _list_unset_options(training: Training) -> list[str]:
-    plain = Training()
-    pairs = ((field.name, getattr(training, field.name), getattr(plain, field.name)) for field in fields(Training))
-    return [name for name, value, default in pairs if value == default and is_omitted(value) == is_omitted(default)]

@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from sparkdl._typing import Array
-from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.api.training.defaults.large_batch import BatchRule
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults import components
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.large_batch import BatchRule
+from sparkdl.defaults.sources import Source
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Layer
 from sparkdl.optim.rule import Rule
@@ -31,6 +33,10 @@ class InputRecipe:
     def fill_defaults(self, net: Layer, info: DataInfo, given: FitComponents) -> FitComponents:
         """Add the hyperparameters that the input layers of `net` need, where the user set none."""
         return given
+
+    def name_rule(self, spec: DataSpec) -> Source:
+        """Return the source that a model reports for the values that the columns select."""
+        return components.SOURCE
 
     def adapt_optimizer(self, optimizer: Rule, info: DataInfo) -> Rule:
         """Add the input layers' learning rates to the default model's optimizer."""

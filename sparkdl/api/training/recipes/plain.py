@@ -6,12 +6,13 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
-from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.api.training.networks import build_network
 from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.text.encoders import list_finetuned_encoders
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.sources import Source
 from sparkdl.nn import Loss
 from sparkdl.train import Metric
 
@@ -38,6 +39,13 @@ class PlainRecipe(Recipe):
     @property
     def infers_kinds(self) -> bool:
         return self.name in TABLE_NETWORKS
+
+    @property
+    def chooses_network(self) -> bool:
+        return self.name is not None
+
+    def name_rule(self, spec: DataSpec) -> Source:
+        return choose_input_recipe(spec).name_rule(spec)
 
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         if not list_finetuned_encoders(info):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from sparkdl.api.training.presets import Preset
@@ -11,6 +12,7 @@ from sparkdl.api.training.recipes.plain import PlainRecipe
 from sparkdl.config import ModelConfig
 from sparkdl.config.choices import NETWORKS
 from sparkdl.lazy import LazyRegistry
+from sparkdl.nn import Sequential
 from sparkdl.tasks import Task
 
 # By `Preset.name`, and by `Task.recipe_name`.
@@ -47,6 +49,25 @@ def name_network(net: Any) -> str | None:
     if (config := _get_config(net)) is not None:
         return config.name
     return NETWORKS.find_name(net)
+
+
+def describe_network(net: Any) -> ModelConfig | None:
+    """Return the [model] section that builds the network of a `FitSettings`, or None if only code can."""
+    if isinstance(net, Preset):
+        return ModelConfig(net.name, args=net.args)
+    if (config := _get_config(net)) is not None:
+        return replace(config, weights=None, freeze=())  # `fit` has separate arguments for these
+    if type(net) is Sequential:
+        return ModelConfig(layers=tuple(net.layers))
+    name = NETWORKS.find_name(net)
+    return None if name is None else ModelConfig(name)
+
+
+def flatten_network(net: Any) -> dict[str, Any]:
+    """Return the name and the arguments with which the user has selected a network, by dotted key."""
+    config = describe_network(net)
+    values = {} if config is None else {"name": config.name, "function": config.function, **config.args}
+    return {f"model.{key}": value for key, value in values.items()}
 
 
 def get_network_options(net: Any) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import sparkdl
 from sparkdl.apps.tabular import bagging, networks
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.nn.bags import count_bags, name_bag_parameter
+from tests.support.defaults import patch_default
 
 NOT_FINITE = Variant(lr=1e30)
 FINITE = Variant(lr=3e3, weight_decay=0)
@@ -48,7 +49,7 @@ class SpoilWeights(sparkdl.Callback):
 @pytest.mark.parametrize("scale", [1e-9, 1.0, 1e9])
 @pytest.mark.parametrize("variant", [NOT_FINITE, FINITE], ids=["not finite", "finite"])
 def test_bagging_replaces_a_diverged_network(variant, scale, monkeypatch, caplog):
-    monkeypatch.setattr(bagging, "DEFAULT_VARIANTS", (Variant(), variant, Variant()))
+    patch_default(monkeypatch, bagging.BAGGING, variants=(Variant(), variant, Variant()))
     model = fit(scale)
     assert_is_whole_and_accurate(model, scale)
     assert count_distinct_networks(model) == 3

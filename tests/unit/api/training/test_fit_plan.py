@@ -22,6 +22,7 @@ from sparkdl.api.training.workload import measure_workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.compress import TopK
 from sparkdl.config import from_dict
+from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, Gossip, ModelParallel, ParameterServer, TreeAggregate
 from sparkdl.train import TimeBudget
@@ -313,7 +314,7 @@ def test_search_rejects_trial_workers_that_starve_batch_norm():
 
 @pytest.fixture
 def few_rows_are_many(monkeypatch):
-    monkeypatch.setattr("sparkdl.api.training.defaults.large_batch.MANY_ROWS", 100)
+    monkeypatch.setattr("sparkdl.defaults.large_batch.MANY_ROWS", 100)
 
 
 def fit_table(**arguments):
@@ -325,7 +326,7 @@ def fit_table(**arguments):
 
 def test_stored_models_and_checkpoints_keep_their_rules(few_rows_are_many, tmp_path):
     new, optimizer = fit_table(training={"epochs": 1})
-    assert (new.data.spec.defaults_version, optimizer) == (7, optim.Muon)
+    assert (new.data.spec.defaults_version, optimizer) == (NEWEST_VERSION, optim.Muon)
     old, _ = fit_table(spec={"defaults_version": 2}, training={"epochs": 1}, checkpoints=tmp_path / "checkpoints")
     old.save(tmp_path / "model")
     for start in ({"checkpoints": tmp_path / "checkpoints"}, {"weights": tmp_path / "model"}):

@@ -15,17 +15,19 @@ import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training import target_statistics
-from sparkdl.api.training.defaults import holdout
-from sparkdl.api.training.defaults.components import FitComponents
-from sparkdl.api.training.defaults.large_batch import scale_to_large_batches
 from sparkdl.apps.tabular import _statistic_groups
 from sparkdl.apps.tabular import defaults as tabular
 from sparkdl.data import Number, ShardReader, Time
 from sparkdl.data.info import get_statistics
 from sparkdl.data.tabular.category_dropout import CategoryDropout
 from sparkdl.data.tabular.target_statistics import COUNT_SCALE
+from sparkdl.defaults import holdout
+from sparkdl.defaults.columns import ENCODINGS
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.large_batch import scale_to_large_batches
 from sparkdl.errors import ConfigError
 from sparkdl.train import Callback
+from tests.support.defaults import patch_default
 from tests.support.lakes import Nights
 from tests.support.scoring import predict_with_onnx
 
@@ -41,7 +43,7 @@ BRIEF = {"epochs": 1, "batch_size": 2048}
 @pytest.fixture(scope="module", autouse=True)
 def _count_few_rows_as_many():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(target_statistics, "MANY_ROWS", 5000)
+        patch_default(patch, ENCODINGS, large_table_rows=5000)
         patch.setattr(_statistic_groups, "MIN_PROBES", 1000)
         yield
 
@@ -261,7 +263,7 @@ def test_a_small_model_with_dropout_is_fine_tuned_on_many_rows(monkeypatch, tmp_
     spec = {"features": FEATURES[1:], "task": "classification"}
     small = fit(rows[:1000], spec, training=BRIEF)
     small.save(tmp_path / "model")
-    monkeypatch.setattr(tabular, "MILLION", 5000)
+    patch_default(monkeypatch, tabular.TABULAR, growth_rows=5000)
     assert fit(rows, spec, training=BRIEF).model.net != small.model.net
     assert fit(rows, spec, training=BRIEF, weights=tmp_path / "model").model.net == small.model.net
 
@@ -271,7 +273,7 @@ def test_the_validation_share_is_capped_also_in_a_resumed_fit(monkeypatch, tmp_p
         def epoch_end(self, run, logs):
             run.stop("interrupted")
 
-    monkeypatch.setattr(holdout, "MAX_VALID_ROWS", 500)
+    patch_default(monkeypatch, holdout.HOLDOUT, max_rows=500)
     options = {"training": BRIEF | {"epochs": 2}}
     whole = fit(ROWS, **options)
     assert whole.data.spec.valid_fraction == 0.042
@@ -294,7 +296,7 @@ def test_retraining_keeps_only_statistics_that_later_rows_find(tmp_path):
 
 
 def test_spark_chooses_the_same_statistics_and_split(spark, monkeypatch):
-    monkeypatch.setattr(holdout, "MAX_VALID_ROWS", 1200)
+    patch_default(monkeypatch, holdout.HOLDOUT, max_rows=1200)
     df = spark.createDataFrame(ROWS).selectExpr("cast(`when` AS timestamp_ntz) `when`", "site", "line", "noise", "y")
     on_spark, local = (fit(rows, workers=2, training=BRIEF) for rows in (df, ROWS))
     assert on_spark.data.spec.valid_fraction == 0.1

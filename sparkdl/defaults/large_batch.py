@@ -1,4 +1,4 @@
-"""Version 4 of the defaults: on large data, the batch size grows with the rows, and the optimizer follows.
+"""On large data, the batch size grows with the rows, and the optimizer follows.
 
 The number of updates then stays in the hundreds per epoch, and each update has enough rows for many workers.
 """
@@ -9,12 +9,14 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import NamedTuple
 
-from sparkdl.api.training.defaults.components import FitComponents
 from sparkdl.data import DataInfo
-from sparkdl.data.rules import get_rules
-from sparkdl.fields import is_omitted
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.omissions import is_omitted
+from sparkdl.defaults.sources import Source
+from sparkdl.defaults.versions import VersionTable
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Model
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
@@ -22,14 +24,14 @@ from sparkdl.optim.muon import is_weight_name
 from sparkdl.optim.rule import Rule
 
 MANY_ROWS = 100_000
+SOURCE = Source(f"large batches above {MANY_ROWS:,} rows", __name__)
 MIN_LAST_BATCH = 0.25  # an epoch skips its last minibatch if that is a smaller share of the batch size
 BAGS = "*_bag/E"  # the tables of all embedding bags
 BAG_BATCH = 128  # at which their rate is tuned
 WARM_UP_FRACTION = 0.05
 BETA2 = 0.95
-TABLE_LR = 0.04
+TABLE_LR = 0.04  # of embedding tables
 TABLE_DECAY = 0.3
-NETWORK_LR = 0.01
 EMBEDDINGS = "*/E"
 MAX_BAG_GROWTH = 8.0
 # The cost of Muon, in parameters times the shorter side of their matrix, is acceptable below either bound.
@@ -38,6 +40,16 @@ MUON_WORK_RATIO = 2000  # forward operations of a minibatch per unit of that cos
 MICROBATCH_VALUES = 1 << 23  # activations of one forward pass
 MICROBATCH_WORK = 10**10  # its operations, which also bound layers that do not report their inner activations
 MIN_MICROBATCH, MAX_MICROBATCH = 32, 2048
+
+
+class LargeBatches(NamedTuple):
+    """Whether the batch size grows with the rows, and Muon's rate for networks without a specific rule."""
+
+    grows: bool = False
+    network_lr: float = 0.01
+
+
+LARGE_BATCHES = VersionTable(LargeBatches(), {4: {"grows": True}})
 
 
 class BatchRule(NamedTuple):
@@ -52,6 +64,7 @@ class BatchRule(NamedTuple):
         ema_decay: Decay of the weights' moving average in a new model whose batch size is at most `max_ema_batch`.
         max_ema_batch: Largest batch size with that average.
         keeps_schedule: Whether the small-batch schedule stays, instead of a warm-up and cosine decay.
+        source: The rule as a model reports it.
     """
 
     steps_per_epoch: float
@@ -62,13 +75,14 @@ class BatchRule(NamedTuple):
     ema_decay: float | None = None
     max_ema_batch: int = 0
     keeps_schedule: bool = False
+    source: Source = SOURCE
 
 
 def scale_to_large_batches(
     chosen: FitComponents, given: FitComponents, info: DataInfo, model: Model, rule: BatchRule, is_warm_start: bool
 ) -> FitComponents:
     """Replace the small-batch defaults in `chosen` if the data is large. `given` holds the user's own settings."""
-    if not get_rules(info.spec).grows_batches or info.train_rows <= MANY_ROWS:
+    if not LARGE_BATCHES.select(info.spec).grows or info.train_rows <= MANY_ROWS:
         return chosen
     batch_size = given.training.batch_size
     if is_omitted(batch_size):
@@ -100,12 +114,12 @@ def grow_rate(batch_size: int, reference: int, most: float) -> float:
     return min(math.sqrt(batch_size / reference), most)
 
 
-def _scale_for_networks(small: Rule, batch_size: int, model: Model) -> Optimizer:
+def _scale_for_networks(lr: float, small: Rule, batch_size: int, model: Model) -> Optimizer:
     """Use Muon, unless orthogonalizing the matrices would take a large share of each step."""
     shapes = [s.shape for s in model.layout.trainable_segments if len(s.shape) > 1 and is_weight_name(s.name)]
     size = sum(math.prod(shape) * min(shape[-1], math.prod(shape[:-1])) for shape in shapes)
     work = batch_size * model.net.estimate_cost(model.in_shape).work
-    optimizer: Rule = Muon(NETWORK_LR, beta2=BETA2)
+    optimizer: Rule = Muon(lr, beta2=BETA2)
     if size > max(SMALL_MATRICES, work / MUON_WORK_RATIO):
         optimizer = _scale_for_trained_networks(small, batch_size, model)
     has_embeddings = any(fnmatchcase(s.name, EMBEDDINGS) for s in model.layout.trainable_segments)
@@ -135,4 +149,7 @@ def _choose_microbatch_size(model: Model) -> int | None:
     return min(max(rows, MIN_MICROBATCH), MAX_MICROBATCH)
 
 
-NETWORKS = BatchRule(256, 256, 1 << 13, _scale_for_networks, _scale_for_trained_networks)
+def choose_network_rule(info: DataInfo) -> BatchRule:
+    """Return the large-batch rule for networks without a specific one."""
+    scale = partial(_scale_for_networks, LARGE_BATCHES.select(info.spec).network_lr)
+    return BatchRule(256, 256, 1 << 13, scale, _scale_for_trained_networks)

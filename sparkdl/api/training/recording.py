@@ -1,0 +1,47 @@
+"""Recording the arguments that repeat a fit."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from typing import Any
+
+from sparkdl.api.sources import is_spark_frame
+from sparkdl.api.training.plan import FitPlan
+from sparkdl.api.training.recipes.selection import describe_network
+from sparkdl.api.training.request import FitRequest
+from sparkdl.api.training.resume import StartingPoint
+from sparkdl.api.training.settings import FitSettings
+from sparkdl.codec import resolve_path
+from sparkdl.data import DataSpec
+from sparkdl.defaults.repeating import record_arguments
+from sparkdl.defaults.version_choice import pin_version
+from sparkdl.strategies import Auto
+
+HINTED = ("ambiguous", "numbers", "standardize", "min_category_count")  # what `ColumnHints.possible_codes` can change
+
+
+def record_call(
+    spec: DataSpec, settings: FitSettings, request: FitRequest, plan: FitPlan, start: StartingPoint
+) -> dict[str, Any] | None:
+    """Record the user's `spec` and `settings`, or return None if the fit depends on more than its arguments."""
+    continues_other_run = start.checkpoint is not None and start.plan is not None and start.plan.resume != "auto"
+    if request.hints.value_counts is not None or continues_other_run:
+        return None
+    info = plan.fit_spec.info
+    if set(request.hints.possible_codes) & set(info.spec.ambiguous):
+        spec = replace(spec, **{name: getattr(info.spec, name) for name in HINTED})
+    weights = request.weights
+    arguments = {
+        **vars(settings),
+        "net": describe_network(settings.net) or settings.net,
+        "spec": pin_version(spec, info.spec, request.strategy),
+        "valid": None if request.valid is None else object(),  # rows are never recorded, not even by their path
+        "classes": request.classes,
+        "strategy": None if request.strategy == Auto() else request.strategy,
+        "weights": resolve_path(os.fspath(weights), os.getcwd()) if isinstance(weights, str | os.PathLike) else weights,
+        "freeze": request.freeze,
+        "workers": plan.workers,
+        "backend": None if is_spark_frame(request.data) else request.backend,
+    }
+    return record_arguments(arguments, info.csv)

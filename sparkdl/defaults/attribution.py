@@ -1,0 +1,93 @@
+"""Finding the source of each setting from the decisions of a fit."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from sparkdl.codec import NotSerializableError, list_config_keys
+from sparkdl.codec.annotations import get_field_default
+from sparkdl.config.changes import SECTIONS
+from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA
+from sparkdl.config.settings import NAMES
+from sparkdl.credentials import redact
+from sparkdl.defaults.omissions import list_omitted
+from sparkdl.defaults.resolved import Setting
+from sparkdl.defaults.sources import DEFAULT, Decision
+from sparkdl.nn import Loss, unwrap_loss
+from sparkdl.storage.records import stringify_non_finite
+
+ORDER = ("data", "model", "loss", "optimizer", "schedule", "training", "strategy")
+COMPONENTS = ("loss", "optimizer", "schedule")  # whoever chooses the class also chooses the arguments
+IMPLIED = ("data.target", "data.dtype", "data.entries", "data.unlabelled")  # no configuration sets these
+
+
+def attribute_settings(decisions: Iterable[Decision]) -> dict[str, Setting]:
+    """Credit each value to the last source that has changed it, or else to the first that has set it."""
+    settings: dict[str, Setting] = {}
+    for source, sections in decisions:
+        for name, section in sections.items():
+            values, unset = _flatten(name, section)
+            if values and name in (*COMPONENTS, "strategy"):  # another class has other keys
+                settings = {key: old for key, old in settings.items() if key in values or key.split(".")[0] != name}
+            for key, value in values.items():
+                old = settings.get(key, Setting(value, *DEFAULT))
+                is_decided = old.value != value or (old.source == DEFAULT.name and key not in unset)
+                settings[key] = Setting(value, *source) if is_decided else old
+    shown = [key for key, each in settings.items() if key not in IMPLIED and each != Setting(None, *DEFAULT)]
+    shown.sort(key=lambda key: ORDER.index(key.partition(".")[0]))
+    return {key: settings[key]._replace(value=redact(settings[key].value, key)) for key in shown}
+
+
+def _flatten(name: str, section: Any) -> tuple[dict[str, Any], set[str]]:
+    """Return a section's values by dotted key, and the keys that have the defaults of its class."""
+    if section is None:
+        return {}, set()
+    if "." in name:
+        return {name: _dump(section, _find_base_type(section))}, set()
+    if name == "callbacks":
+        keys = {cls: f"training.{key}" for key, cls in CALLBACKS.items()}
+        return {keys[type(each)]: _dump(each) for each in section if type(each) in keys}, set()
+    unset = set[str]()
+    if isinstance(section, Mapping):
+        table = {key: _dump(value) for key, value in section.items()}
+    elif name in COMPONENTS:
+        dumped = _dump(unwrap_loss(section) if isinstance(section, Loss) else section, SECTIONS[name])
+        table = dumped if isinstance(dumped, dict) else {"name": dumped}
+    elif name == "strategy" and type(section) not in NAMES:
+        table = {"name": type(section).__name__}
+    else:
+        table, unset = _flatten_fields(section)
+    return {f"{name}.{key}": value for key, value in table.items()}, {f"{name}.{key}" for key in unset}
+
+
+def _flatten_fields(settings: Any) -> tuple[dict[str, Any], set[str]]:
+    table = dict([NAMES[type(settings)]] if type(settings) in NAMES else [])
+    unset = set(list_omitted(settings))
+    for name, key in list_config_keys(type(settings)).items():
+        value = settings.task_name if name == "task" else getattr(settings, name)
+        table[name] = _dump(value, key.kind)
+        is_default = value == get_field_default(settings.__dataclass_fields__[name])
+        if is_default and name not in getattr(settings, "_omittable_fields", ()):
+            unset.add(name)
+    return table, unset
+
+
+def _find_base_type(value: Any) -> Any:
+    return next((base for base in SCHEMA.choices if base in type(value).__mro__), Any)
+
+
+def _dump(value: Any, kind: Any = Any) -> Any:
+    """Convert a value to JSON data. Code and custom classes become their name."""
+    if value is None:
+        return None
+    try:
+        data = (SCHEMA if kind in SECTIONS.values() else BRIEF_SCHEMA).dump(value, kind)
+    except NotSerializableError:
+        return list(map(_name, value)) if isinstance(value, list | tuple) else _name(value)
+    return stringify_non_finite(json.loads(json.dumps(data, default=_name, skipkeys=True)))
+
+
+def _name(value: Any) -> str:
+    return str(getattr(value, "__name__", type(value).__name__))

@@ -1,0 +1,78 @@
+"""What a fit may infer about the columns, which is decided before the rows are read."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults.omissions import is_omitted, suggest_defaults
+from sparkdl.defaults.versions import VersionTable
+
+
+class Inference(NamedTuple):
+    """Which column kinds and splits a fit may infer from the data.
+
+    Attributes:
+        detects_text: Whether a new model finds text and sparse vectors.
+        infers_kinds: Whether a new model finds identifiers, and numbers and times that are written as strings.
+        marks_ambiguous: Whether such a guess keeps both readings of the column.
+        chooses_holdout: Whether the columns and the number of rows may change the size of the validation split.
+        has_monitored_metric: Whether anything needs validation rows.
+        adds_statistics: Whether a new model gets target statistics where they help.
+        reads_units: Whether a new model also finds amounts, durations, times of day and periods.
+    """
+
+    detects_text: bool = False
+    infers_kinds: bool = False
+    marks_ambiguous: bool = False
+    chooses_holdout: bool = False
+    has_monitored_metric: bool = True
+    adds_statistics: bool = False
+    reads_units: bool = False
+
+
+class Encodings(NamedTuple):
+    """Thresholds of the encodings.
+
+    Attributes:
+        min_identifier_count: The `min_category_count` of numeric features with identifiers. Values that occur once
+            would be memorized, and would leave the embedding of unseen values untrained.
+        large_table_rows: Above this many rows, target statistics are chosen among categories, times and combinations.
+    """
+
+    min_identifier_count: int = 2
+    large_table_rows: float = math.inf
+
+
+INFERENCE = VersionTable(
+    Inference(chooses_holdout=True),
+    {
+        2: {"detects_text": True},
+        3: {"infers_kinds": True},
+        5: {"marks_ambiguous": True, "adds_statistics": True},
+        7: {"reads_units": True},
+    },
+)
+ENCODINGS = VersionTable(Encodings(), {7: {"large_table_rows": 100_000}})
+
+
+def limit_inference(supported: Inference, given: DataSpec) -> Inference:
+    """Limit what the network supports to what the user's spec and its version allow, whatever the strategy."""
+    allowed = INFERENCE.select_requested(given)._replace(chooses_holdout=is_omitted(given.valid_fraction))
+    return Inference(*map(all, zip(supported, allowed, strict=True)))
+
+
+def may_detect_text(spec: DataSpec) -> bool:
+    """Return whether the version that a fit follows finds text and sparse vector columns."""
+    return INFERENCE.select(spec).detects_text
+
+
+def fill_identifier_defaults(spec: DataSpec) -> DataSpec:
+    """Add the defaults for numeric features among which there are identifiers."""
+    return suggest_defaults(spec, min_category_count=ENCODINGS.select(spec).min_identifier_count)
+
+
+def is_large_table(info: DataInfo) -> bool:
+    """Return whether the target statistics are chosen among all categories, times and their combinations."""
+    return info.train_rows > ENCODINGS.select(info.spec).large_table_rows

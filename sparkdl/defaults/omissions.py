@@ -1,0 +1,116 @@
+"""Settings that the user has omitted, and for which a rule may choose a value.
+
+The released signatures have plain defaults, such as `epochs=10`. An omitted setting therefore holds that value in a
+marked type. The mark is on the value, because only then does it survive `dataclasses.replace`.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import fields, replace
+from typing import Any, TypeVar
+
+from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt, OverridableDefaultStr
+
+_T = TypeVar("_T")
+
+
+class OmittedNames(tuple[str, ...]):
+    """The names of an object's omitted fields. A serialization that loses the marks also loses this type."""
+
+
+_MARKS = {int: OverridableDefaultInt, float: OverridableDefaultFloat, str: OverridableDefaultStr}
+NO_NAMES = OmittedNames()
+
+
+def is_omitted(value: object) -> bool:
+    """Return whether a value is the default of a field that the user left unset."""
+    return isinstance(value, OverridableDefaultInt | OverridableDefaultFloat | OverridableDefaultStr)
+
+
+def apply_default(value: _T, default: _T) -> _T:
+    """Return the value of a setting, or `default` if the setting was omitted."""
+    return default if is_omitted(value) else value
+
+
+def apply_defaults(settings: _T, **defaults: Any) -> _T:
+    """Return a dataclass whose omitted fields have the values in `defaults`."""
+    values = {name: value for name, value in defaults.items() if is_omitted(getattr(settings, name))}
+    return replace(settings, **values) if values else settings  # type: ignore[type-var]
+
+
+def suggest_defaults(settings: _T, **defaults: Any) -> _T:
+    """Apply defaults that a stored model may still replace."""
+    return apply_defaults(settings, **{name: _mark(value) for name, value in defaults.items()})
+
+
+def list_omitted(settings: Any) -> list[str]:
+    """List the omitted fields of a dataclass for which no rule has chosen a value."""
+    names = getattr(settings, "_omittable_fields", ())
+    values = {name: getattr(settings, name) for name in names}
+    return [name for name, value in values.items() if is_omitted(value) and value == getattr(type(settings), name)]
+
+
+def list_lost_omissions(settings: Any) -> list[str]:
+    """List the fields that were omitted before a copy through `asdict` and JSON, and that now count as set."""
+    names = [name for name in getattr(settings, "_omitted", ()) if name in settings._omittable_fields]
+    values = {name: getattr(settings, name) for name in names}
+    return [name for name, value in values.items() if not is_omitted(value) and value == getattr(type(settings), name)]
+
+
+def allow_omitting(*names: str, also_shown: Mapping[str, str] | None = None) -> Callable[[type[_T]], type[_T]]:
+    """Return a decorator for a dataclass with fields whose defaults a fit may replace.
+
+    An omitted field differs from every explicit value in comparisons, and is left out of the `repr`. If the class has
+    a field `_omitted`, that field lists the omitted ones for `list_lost_omissions`.
+
+    Args:
+        names: The fields.
+        also_shown: For an argument that the dataclass neither compares nor prints, the attribute to use instead.
+    """
+
+    def describe(settings: Any) -> dict[str, Any]:
+        omitted = list_omitted(settings)
+        shown = [f.name for f in fields(settings) if f.repr and f.name not in omitted]
+        others = {name: getattr(settings, attribute) for name, attribute in (also_shown or {}).items()}
+        return {name: getattr(settings, name) for name in shown} | {name: v for name, v in others.items() if v}
+
+    def format_settings(self: Any) -> str:
+        arguments = ", ".join(f"{name}={value!r}" for name, value in describe(self).items())
+        return f"{type(self).__qualname__}({arguments})"
+
+    def decorate(cls: Any) -> Any:
+        compare_values = cls.__eq__
+
+        def compare(self: Any, other: object) -> Any:
+            is_equal = compare_values(self, other)
+            return describe(self) == describe(other) if is_equal is True else is_equal
+
+        cls._omittable_fields = names
+        cls.__init__ = _mark_missing_arguments(cls.__init__, names)
+        cls.__eq__ = compare
+        cls.__repr__ = format_settings
+        return cls
+
+    return decorate
+
+
+def _mark_missing_arguments(initialize: Callable[..., None], names: Iterable[str]) -> Callable[..., None]:
+    parameters = inspect.signature(initialize).parameters
+    positions = list(parameters)[1:]
+    defaults = {name: _mark(parameters[name].default) for name in names}
+
+    @functools.wraps(initialize)
+    def initialize_with_marks(self: Any, *args: Any, **keywords: Any) -> None:
+        missing = {name: value for name, value in defaults.items() if name not in positions[: len(args)]}
+        initialize(self, *args, **missing | keywords)
+        if isinstance(getattr(self, "_omitted", None), OmittedNames):
+            object.__setattr__(self, "_omitted", OmittedNames(list_omitted(self)))
+
+    return initialize_with_marks
+
+
+def _mark(value: Any) -> Any:
+    return value if is_omitted(value) else _MARKS[type(value)](value)

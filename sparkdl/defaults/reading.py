@@ -1,0 +1,61 @@
+"""The options with which rows are checked, split and encoded."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sparkdl.defaults.versions import VersionTable
+
+
+class ReadingOptions(NamedTuple):
+    """The values that a `DataSpec` carries to the readers and encoders. A model stores them.
+
+    The defaults are those of version 1. A new field's default must describe the models that were stored without it.
+
+    Attributes:
+        adapts_encodings: Whether bins adapt to the values, times get a trend, and rare categories count as unseen.
+        embeds_identifiers: Whether integers that are named like identifiers are categories.
+        checks_grouped_split: Whether a split by `data.key` must leave groups on both sides.
+        max_irregular_classes: Most classes of numeric labels that do not count from 0 or 1.
+        normalizes_images: Whether images are decoded with their orientation and transparency.
+        checks_labels: Whether missing-value markers are no classes, and mostly unique labels are rejected.
+        stratifies_split: Whether rare classes and duplicates are moved between the sides of the validation split.
+        summarizes_labels: Whether the hyperparameters, metrics and initial bias follow from the label frequencies.
+        transforms_targets: Whether targets with heavy tails are scaled robustly.
+        embeds_rare_codes: Whether a number that is also read as a category keeps its rare values if it has few.
+        counts_distinct_ids: Whether sparse updates are chosen from the distinct ids of a batch instead of its rows.
+    """
+
+    adapts_encodings: bool = False
+    embeds_identifiers: bool = False
+    checks_grouped_split: bool = False
+    max_irregular_classes: int = 100
+    normalizes_images: bool = False
+    checks_labels: bool = False
+    stratifies_split: bool = False
+    summarizes_labels: bool = False
+    transforms_targets: bool = False
+    embeds_rare_codes: bool = False
+    counts_distinct_ids: bool = False
+
+
+READING = VersionTable(
+    ReadingOptions(),
+    {
+        2: {
+            "adapts_encodings": True,
+            "embeds_identifiers": True,
+            "checks_grouped_split": True,
+            "max_irregular_classes": 20,
+        },
+        3: {
+            "normalizes_images": True,
+            "checks_labels": True,
+            "stratifies_split": True,
+            "summarizes_labels": True,
+            "transforms_targets": True,
+        },
+        6: {"embeds_rare_codes": True},
+        7: {"counts_distinct_ids": True},
+    },
+)

@@ -1,0 +1,85 @@
+"""A resumed fit takes its values from the checkpoint, whatever the rules say by then."""
+
+import shutil
+
+import numpy as np
+import pytest
+
+import sparkdl
+from sparkdl.apps.anomalies.defaults import DENOISING
+from sparkdl.apps.tabular import bagging
+from sparkdl.apps.tabular.defaults import TABULAR
+from sparkdl.apps.tabular.variants import Variant
+from sparkdl.defaults.components import PLAIN
+from sparkdl.defaults.holdout import HOLDOUT
+from sparkdl.defaults.local_steps import POLICIES
+from sparkdl.defaults.reading import READING
+from sparkdl.errors import ConfigError
+from tests.support.defaults import patch_default
+from tests.support.task_cases import CASES
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+ROWS = CASES["classification"].make_rows(160, 0)
+SPEC = {"features": ["x", "z", "side"], "label": "y"}
+SHORT = {"epochs": 3}
+FITS = {
+    "plain": {"net": "mlp"},
+    "bagged": {"net": {"name": "tabular", "bags": 3}, "training": SHORT},
+    "local_steps": {"net": "mlp", "strategy": "model_averaging", "workers": 2, "training": SHORT},
+    "anomaly": {"net": "anomaly", "spec": {"features": ["x", "z"]}, "training": SHORT},
+}
+
+
+def fit(**arguments):
+    return sparkdl.fit(ROWS, **{"spec": SPEC, "workers": 1} | arguments)
+
+
+def change_the_rules(monkeypatch):
+    patch_default(monkeypatch, PLAIN, lr=0.1, batch_size=8, epochs=1)
+    patch_default(monkeypatch, TABULAR, is_tuned=False, adaptive_bins=False, categories={"category_dropout": 1.0})
+    patch_default(monkeypatch, bagging.BAGGING, variants=[Variant(lr=3)], uses_all_rows=False, muon={})
+    patch_default(monkeypatch, HOLDOUT, fraction=0.4)
+    patch_default(monkeypatch, POLICIES, min_period=5, max_rate_factor=1.0)
+    patch_default(monkeypatch, READING, stratifies_split=False)
+    patch_default(monkeypatch, DENOISING, lr=0.1, detects=False)
+
+
+@pytest.mark.parametrize("name", FITS)
+def test_resuming_ignores_changed_rules(name, tmp_path, monkeypatch):
+    checkpoints = sparkdl.CheckpointPlan(tmp_path, keep_last=100)
+    whole = fit(checkpoints=checkpoints, **FITS[name])
+    for folder in sorted(tmp_path.glob("step-*"))[2:]:
+        shutil.rmtree(folder)
+    change_the_rules(monkeypatch)
+    assert not np.array_equal(fit(**FITS[name]).params, whole.params)
+    resumed = fit(checkpoints=checkpoints, **FITS[name])
+    assert 0 < resumed.updates < whole.updates
+    np.testing.assert_array_equal(resumed.params, whole.params)
+    assert resumed.settings["optimizer.lr"][:2] == (whole.settings["optimizer.lr"].value, "checkpoint")
+    assert resumed.data.spec.reading.stratifies_split
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"net": {"name": "tabular", "dropout": 0.3}},
+        {"optimizer": {"lr": 0.5}},
+        {"optimizer": "sgd"},
+        {"spec": SPEC | {"valid_fraction": 0.0}},
+        {"training": {"epochs": 1, "ema_decay": 0.5}},
+    ],
+    ids=str,
+)
+def test_stored_values_never_hide_a_changed_setting(change, tmp_path):
+    arguments = {"net": "tabular", "training": {"epochs": 1}, "checkpoints": tmp_path}
+    fit(**arguments)
+    with pytest.raises(ConfigError, match="another run"):
+        fit(**arguments | change)
+
+
+def test_more_epochs_lengthen_the_default_schedule(tmp_path):
+    fit(net="tabular", training={"epochs": 1}, checkpoints=tmp_path)
+    longer = fit(net="tabular", training={"epochs": 4}, checkpoints=tmp_path)
+    assert len(longer.history) == 4
+    assert longer.settings["schedule.warmup_epochs"].value == pytest.approx(0.05 * 4)
