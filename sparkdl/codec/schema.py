@@ -201,10 +201,13 @@ class Schema:
             ConfigError: If a key is unknown, missing or invalid.
         """
         keys = self._list_dataclass_keys(cls)
+        values: dict[tuple[str, ...], Any] = {}
+        if isinstance(omitted := table.get("_omitted"), list | tuple):  # from `asdict`, which copies private fields too
+            table = {name: value for name, value in table.items() if not str(name).startswith("_")}
+            values = {(*key.path[:-1], "_omitted"): omitted for name, key in keys.items() if name in omitted}
         for name in table:
             if name not in keys:
                 raise where.build_unknown_key_error(str(name), keys)
-        values: dict[tuple[str, ...], Any] = {}
         for name, key in keys.items():
             if name in table:
                 values[key.path] = self.convert(key.kind, table[name], where.locate_child(name))
@@ -292,7 +295,7 @@ class Schema:
         for name in getattr(obj, "_omittable_fields", ()):
             defaults.pop(name, None)  # an explicit value differs from an omission, even if it is the default
         # Read again, a dumped value would count as set. The full form of [data] and [training] lists such keys itself.
-        omitted = list_omitted(obj) if self.omit_defaults or not hasattr(obj, "_omitted") else ()
+        omitted = list_omitted(obj) if self.omit_defaults or not getattr(obj, "_dumps_omitted", False) else ()
         for name, key in self._list_dataclass_keys(type(obj)).items():
             value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
             if value is None and not self.tagged:  # TOML has no null

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 from sparkdl.codec import ConfigLocation
@@ -36,16 +35,8 @@ def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dic
 
 def flatten_omissions(key: str, settings: Any) -> dict[str, list[str]]:
     """Return the entry with which a checkpoint tells a strategy's omitted options from their plain defaults."""
-    is_option = hasattr(settings, "_omittable_fields") and not hasattr(settings, "_omitted")
+    is_option = hasattr(settings, "_omittable_fields") and not getattr(settings, "_dumps_omitted", False)
     return {f"{key}.{OMITTED}": list_omitted(settings)} if is_option else {}
-
-
-def convert_copy(cls: Any, table: Mapping[str, Any], name: str) -> Any:
-    """Convert a dict to a dataclass. If `dataclasses.asdict` made the dict, keep its list of the omitted fields."""
-    if "_omitted" not in table or not hasattr(cls, "_omitted"):
-        return SCHEMA.convert_argument(cls, table, name)
-    public = {key: value for key, value in table.items() if not key.startswith("_")}
-    return replace(SCHEMA.convert_argument(cls, public, name), _omitted=table["_omitted"])
 
 
 def drop_omitted_keys(table: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from sparkdl.codec import (
     split_annotated,
     split_union,
 )
-from sparkdl.config._omitted import OMITTED, convert_copy, drop_omitted_keys, list_omitted_keys
+from sparkdl.config._omitted import OMITTED, drop_omitted_keys, list_omitted_keys
 from sparkdl.config._task_sections import add_implied_keys, check_history_config
 from sparkdl.config.choices import SCHEMA, _import_user_module, find_keys_defining_network
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
@@ -150,8 +150,6 @@ def convert_argument_to_config(target_type: Any, value: Any, name: str) -> Any:
     if target_type is Training and isinstance(value, Mapping) and "clip" not in value:
         value = dict(value)  # accept the [training] spelling too
         value["clip"] = {key: value.pop(f"clip_{key}") for key in ("norm", "value") if f"clip_{key}" in value}
-    if isinstance(value, Mapping):
-        return convert_copy(target_type, value, name)
     return None if value is None else SCHEMA.convert_argument(target_type, value, name)
 
 

@@ -16,8 +16,8 @@ from sparkdl._typing import Array
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.data.tabular.column_types import KINDS, Kind, Number, kind_from_json, kind_to_json, parse_column_kind
 from sparkdl.defaults.omissions import (
-    NO_NAMES,
     allow_omitting,
+    declare_omitted_names,
     list_omitted,
 )
 from sparkdl.defaults.reading import READING, ReadingOptions
@@ -81,7 +81,7 @@ def _drop_hints(args: list[Any], keywords: dict[str, Any]) -> None:
 
 
 @accept_deprecated_arguments(dict.fromkeys(REMOVED_KEYWORDS), _drop_hints)
-@allow_omitting(*OMITTABLE, also_shown={"task": "task_name"})
+@allow_omitting(*OMITTABLE, also_shown={"task": "task_name"}, dumps_omitted=True)
 @dataclass(frozen=True)
 class DataSpec:
     """Names the feature, label and weight columns, and describes how rows become arrays.
@@ -212,9 +212,7 @@ class DataSpec:
     _stored: _StoredOptions | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
-    _omitted: tuple[str, ...] = field(
-        default=NO_NAMES, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
-    )
+    _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
         self._normalize_module_arguments()
@@ -502,8 +500,7 @@ class DataSpec:
     def for_scoring(self) -> DataSpec:
         """Return a copy that reads only the features, without label, weight, key or validation split."""
         spec = self if self._target_maker is None else replace(self, task=None)
-        unset = DataSpec.valid_fraction
-        return replace(spec, label=None, weight=None, key=(), text=(), valid_fraction=unset, valid_column=None)
+        return replace(spec, label=None, weight=None, key=(), text=(), valid_fraction=0.0, valid_column=None)
 
 
 def spec_to_json(spec: DataSpec) -> dict[str, Any]:

@@ -15,10 +15,13 @@ from sparkdl.credentials import redact
 from sparkdl.defaults.omissions import list_omitted
 from sparkdl.defaults.resolved import Setting
 from sparkdl.defaults.sources import DEFAULT, Decision
+from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.nn import Loss, unwrap_loss
 from sparkdl.storage.records import stringify_non_finite
+from sparkdl.tasks.history import HistoryTask
+from sparkdl.tasks.registry import HISTORY_TASKS
 
-ORDER = ("data", "model", "loss", "optimizer", "schedule", "training", "strategy")
+ORDER = (*HISTORY_TASKS, "data", "model", "loss", "optimizer", "schedule", "training", "strategy")
 COMPONENTS = ("loss", "optimizer", "schedule")  # whoever chooses the class also chooses the arguments
 IMPLIED = ("data.target", "data.dtype", "data.entries", "data.unlabelled")  # no configuration sets these
 
@@ -49,6 +52,10 @@ def _flatten(name: str, section: Any) -> tuple[dict[str, Any], set[str]]:
     if name == "callbacks":
         keys = {cls: f"training.{key}" for key, cls in CALLBACKS.items()}
         return {keys[type(each)]: _dump(each) for each in section if type(each) in keys}, set()
+    if name == "data" and isinstance(section.task, HistoryTask):  # the other keys describe the task's own examples
+        values, unset = _flatten(section.task.section, section.task.source)
+        is_unset = "defaults_version" in list_omitted(section)
+        return values | {VERSION_KEY: int(section.defaults_version)}, unset | {VERSION_KEY} if is_unset else unset
     unset = set[str]()
     if isinstance(section, Mapping):
         table = {key: _dump(value) for key, value in section.items()}
@@ -66,11 +73,15 @@ def _flatten_fields(settings: Any) -> tuple[dict[str, Any], set[str]]:
     table = dict([NAMES[type(settings)]] if type(settings) in NAMES else [])
     unset = set(list_omitted(settings))
     for name, key in list_config_keys(type(settings)).items():
-        value = settings.task_name if name == "task" else getattr(settings, name)
+        value = getattr(settings, name)
+        if name == "task":
+            value = settings.task_name or {"values": "regression"}.get(settings.target)
         table[name] = _dump(value, key.kind)
         is_default = value == get_field_default(settings.__dataclass_fields__[name])
         if is_default and name not in getattr(settings, "_omittable_fields", ()):
             unset.add(name)
+    if isinstance(table.get("clip"), dict):
+        table |= {f"clip_{name}": limit for name, limit in table.pop("clip").items()}
     return table, unset
 
 

@@ -14,7 +14,7 @@ from sparkdl.nn import Loss, SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.train import Callback, Training
 
-SOURCE = Source("any network", __name__)
+SOURCE = Source("general defaults of networks", __name__)
 
 
 class PlainDefaults(NamedTuple):

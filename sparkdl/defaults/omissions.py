@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import fields, replace
+from dataclasses import field, fields, replace
 from typing import Any, TypeVar
 
 from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt, OverridableDefaultStr
@@ -17,12 +17,12 @@ from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt, Overr
 _T = TypeVar("_T")
 
 
-class OmittedNames(tuple[str, ...]):
+class _OmittedNames(tuple[str, ...]):
     """The names of an object's omitted fields. A serialization that loses the marks also loses this type."""
 
 
+_FIELD = "_omitted"
 _MARKS = {int: OverridableDefaultInt, float: OverridableDefaultFloat, str: OverridableDefaultStr}
-NO_NAMES = OmittedNames()
 
 
 def is_omitted(value: object) -> bool:
@@ -55,20 +55,28 @@ def list_omitted(settings: Any) -> list[str]:
 
 def list_lost_omissions(settings: Any) -> list[str]:
     """List the fields that were omitted before a copy through `asdict` and JSON, and that now count as set."""
-    names = [name for name in getattr(settings, "_omitted", ()) if name in settings._omittable_fields]
+    names = [name for name in getattr(settings, _FIELD, ()) if name in settings._omittable_fields]
     values = {name: getattr(settings, name) for name in names}
     return [name for name, value in values.items() if not is_omitted(value) and value == getattr(type(settings), name)]
 
 
-def allow_omitting(*names: str, also_shown: Mapping[str, str] | None = None) -> Callable[[type[_T]], type[_T]]:
+def declare_omitted_names() -> Any:
+    """Declare the field `_omitted`, through which a copy by `asdict` knows the omitted fields of its original."""
+    return field(default=(), kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
+
+
+def allow_omitting(
+    *names: str, also_shown: Mapping[str, str] | None = None, dumps_omitted: bool = False
+) -> Callable[[type[_T]], type[_T]]:
     """Return a decorator for a dataclass with fields whose defaults a fit may replace.
 
-    An omitted field differs from every explicit value in comparisons, and is left out of the `repr`. If the class has
-    a field `_omitted`, that field lists the omitted ones for `list_lost_omissions`.
+    An omitted field differs from every explicit value in comparisons, and is left out of the `repr`. The class must
+    have the field of `declare_omitted_names`.
 
     Args:
         names: The fields.
         also_shown: For an argument that the dataclass neither compares nor prints, the attribute to use instead.
+        dumps_omitted: Whether a full dump has the omitted values too, as those of [data] and [training] do.
     """
 
     def describe(settings: Any) -> dict[str, Any]:
@@ -89,6 +97,7 @@ def allow_omitting(*names: str, also_shown: Mapping[str, str] | None = None) -> 
             return describe(self) == describe(other) if is_equal is True else is_equal
 
         cls._omittable_fields = names
+        cls._dumps_omitted = dumps_omitted
         cls.__init__ = _mark_missing_arguments(cls.__init__, names)
         cls.__eq__ = compare
         cls.__repr__ = format_settings
@@ -106,8 +115,9 @@ def _mark_missing_arguments(initialize: Callable[..., None], names: Iterable[str
     def initialize_with_marks(self: Any, *args: Any, **keywords: Any) -> None:
         missing = {name: value for name, value in defaults.items() if name not in positions[: len(args)]}
         initialize(self, *args, **missing | keywords)
-        if isinstance(getattr(self, "_omitted", None), OmittedNames):
-            object.__setattr__(self, "_omitted", OmittedNames(list_omitted(self)))
+        listed = getattr(self, _FIELD)
+        if not listed or isinstance(listed, _OmittedNames):  # otherwise keep the list of the original
+            object.__setattr__(self, _FIELD, _OmittedNames(list_omitted(self)) or ())
 
     return initialize_with_marks
 

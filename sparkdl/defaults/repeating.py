@@ -89,10 +89,12 @@ def _build_spec(sections: Mapping[str, Any]) -> DataSpec:
 
 def build_arguments(record: Mapping[str, Any], replacements: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keyword arguments of `fit`. Raise ConfigError unless `replacements` supply the missing ones."""
-    if missing := [name for name in record["missing"] if name not in replacements]:
+    imports_code = "function" in record["values"].get("net", {})  # which only the user may allow
+    needed = ["net", *record["missing"]] if imports_code else record["missing"]
+    if missing := [name for name in needed if name not in replacements]:
         raise ConfigError(
-            f"A model stores no data, code or credentials, so it lacks these arguments of its fit: "
-            f"{', '.join(missing)}. Pass them again, as in to_arguments({missing[0]}=...)."
+            "A model stores only what a configuration file can express, without data, code or credentials. It lacks "
+            f"these arguments: {', '.join(missing)}. Pass them again, as in to_arguments({missing[0]}=...)."
         )
     arguments: dict[str, Any] = copy.deepcopy(record["values"])
     if "spec" in arguments:

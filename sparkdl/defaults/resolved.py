@@ -74,7 +74,7 @@ class ResolvedSettings(Mapping[str, Setting]):
 
         They are the user's settings, the version of the defaults and the worker count. The weights are bitwise
         identical for the same rows, backend and processor type, unless the strategy is asynchronous, a time budget or
-        an interrupt ended the fit, or the fit was resumed with other epochs or workers.
+        an interrupt ended the fit, or the fit was resumed with a different number of epochs or workers.
 
         Args:
             **replacements: Arguments of `fit` to add or replace. A model stores neither data nor code, so a separate
@@ -115,12 +115,12 @@ class ResolvedSettings(Mapping[str, Setting]):
 
 
 def format_rows(settings: ResolvedSettings, max_chars: int) -> list[tuple[str, str, str]]:
-    """Return the key, the shortened value and the source of each setting."""
+    """Return the key, the shortened value and the source of each setting, with the unchanged defaults last."""
     rows = []
     for key, setting in settings.items():
         text = format_toml_value(setting.value, digits=6)
         rows.append((key, text if len(text) <= max_chars else f"{text[: max_chars - 3]}...", setting.source))
-    return rows
+    return sorted(rows, key=lambda row: row[2] == DEFAULT.name)
 
 
 def settings_to_json(settings: ResolvedSettings) -> dict[str, Any]:

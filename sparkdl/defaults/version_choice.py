@@ -103,7 +103,7 @@ def inherit_preprocessing_defaults(spec: DataSpec, saved_spec: DataSpec) -> Data
     return filled.with_version_of(saved_spec)
 
 
-def warn_of_lost_omissions(spec: DataSpec, training: Training) -> None:
+def warn_of_lost_omissions(spec: DataSpec, training: Training, strategy: Strategy) -> None:
     """Warn if a copy through `asdict` and JSON has turned omitted settings into explicit ones."""
     lost = list_lost_omissions(spec)
     # Releases before 0.6.0 listed no omissions. Only a copy sets a key of version 7 to its default under version 2.
@@ -111,11 +111,12 @@ def warn_of_lost_omissions(spec: DataSpec, training: Training) -> None:
         getattr(spec, name) == getattr(DataSpec, name) for name in ("defaults_version", "statistics_budget_mb")
     ):
         lost = lost or ["defaults_version"]
-    for settings, names in ((spec, lost), (training, list_lost_omissions(training))):
+    others = training, strategy, getattr(strategy, "outer", None)
+    for settings, names in ((spec, lost), *zip(others, map(list_lost_omissions, others), strict=True)):
         if names:
             log.warning(
                 "This %s is a copy through dataclasses.asdict, in which omitted settings count as set: %s. The model "
-                "may be worse than with the original's defaults. Copy with to_dict and from_dict instead.",
+                "may be worse than with the original's defaults. Remove those arguments, or copy with to_dict.",
                 type(settings).__name__,
                 ", ".join(f"{name}={getattr(settings, name)}" for name in names),
             )

@@ -14,7 +14,7 @@ from typing import ClassVar
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.defaults.omissions import allow_omitting, apply_defaults
+from sparkdl.defaults.omissions import allow_omitting, apply_defaults, declare_omitted_names
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import FRACTION, POSITIVE, Interval, check_fields
 from sparkdl.optim.base import State
@@ -109,6 +109,7 @@ class SlowMo(OuterOptimizer):
     slots: ClassVar[tuple[str, ...]] = ("velocity",)
     beta: float = field(default=0.5, metadata=FRACTION)
     alpha: float = field(default=1.0, metadata=POSITIVE)
+    _omitted: tuple[str, ...] = declare_omitted_names()
 
     def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         if not lr:  # the workers have not moved, so the round says nothing about the velocity
@@ -177,6 +178,7 @@ class DiLoCo(OuterOptimizer):
     slots: ClassVar[tuple[str, ...]] = ("velocity",)
     lr: float = field(default=0.7, metadata=POSITIVE)
     momentum: float = field(default=0.9, metadata=FRACTION)
+    _omitted: tuple[str, ...] = declare_omitted_names()
 
     def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         delta, velocity = np.subtract(params, mean, out=mean), state["velocity"]

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 from sparkdl.backends.base import Backend
+from sparkdl.optim import Optimizer
 from sparkdl.simulate import SimulatedStrategy
 from sparkdl.strategies.base import Strategy
 from sparkdl.train import FitSpec
@@ -31,7 +32,7 @@ class StrategyTraits(NamedTuple):
         simulate: Replaces `Strategy.simulated` where the traffic depends on the fit.
         make_elastic: Returns a variant that continues with fewer workers after losing executors.
         synchronize_batch_norm: Returns a variant whose workers share batch normalization statistics.
-        derive_options: Returns the options that follow from a fit and its number of replicas, by name.
+        derive_options: Returns the options, and the replicas' optimizer, for a fit and its number of replicas.
     """
 
     is_automatic: bool = False
@@ -48,7 +49,7 @@ class StrategyTraits(NamedTuple):
     simulate: Callable[[FitSpec, int], SimulatedStrategy] | None = None
     make_elastic: Callable[[], Strategy] | None = None
     synchronize_batch_norm: Callable[[], Strategy] | None = None
-    derive_options: Callable[[FitSpec, int], dict[str, Any]] | None = None
+    derive_options: Callable[[FitSpec, int], tuple[dict[str, Any], Optimizer]] | None = None
 
 
 def get_traits(strategy: Strategy | None) -> StrategyTraits:

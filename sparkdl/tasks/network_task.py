@@ -61,7 +61,7 @@ class NetworkTask(Task):
 
     def name_rule(self) -> Source:
         """Return the source that a model reports for the values of `choose_defaults`."""
-        return Source(f'the network "{self.network}", by examples', type(self).__module__)
+        return Source(f'the network "{self.network}", by number of training examples', type(self).__module__)
 
     def match_saved_model(self, net: Layer, loss: Loss, saved: Mapping[str, Any]) -> tuple[Layer, Loss]:
         """Adapt the result of `build_model` to the flattened settings of a network that is resumed or fine-tuned."""

@@ -12,7 +12,7 @@ from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import AUGMENTATIONS, Augmentation, BatchPlan, DataInfo
 from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
-from sparkdl.defaults.omissions import NO_NAMES, allow_omitting
+from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import (
     COUNT,
@@ -51,7 +51,7 @@ def parse_listen_address(setting: bool | int | str) -> tuple[str, int] | None:
     return host.strip("[]") or LOOPBACK, int(port)
 
 
-@allow_omitting("epochs", "batch_size")
+@allow_omitting("epochs", "batch_size", dumps_omitted=True)
 @dataclass(frozen=True)
 class Training:
     """Training hyperparameters that apply to every strategy.
@@ -122,9 +122,7 @@ class Training:
     verify_import: bool = field(default=True, kw_only=True)
     precision: Precision = field(default="float32", kw_only=True)
     effort: Effort = field(default="default", kw_only=True)
-    _omitted: tuple[str, ...] = field(
-        default=NO_NAMES, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
-    )
+    _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
         check_fields(self)

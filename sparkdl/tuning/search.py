@@ -251,7 +251,7 @@ def run_search(
     data = convert_training_frame(data, settings.data)
     valid = convert_training_frame(valid, settings.data)
     with supervise(data) as stop, ExitStack() as signals, ExitStack() as stack:
-        warn_of_lost_omissions(settings.data, settings.training.settings)
+        warn_of_lost_omissions(settings.data, settings.training.settings, settings.strategy)
         settings, request = resolve_search(settings, tune, data, valid, classes)
         backend = create_backend(data, tune.workers, master)
         start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)

@@ -24,7 +24,7 @@ from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
-from sparkdl.defaults import holdout, version_choice
+from sparkdl.defaults import holdout, sources, version_choice
 from sparkdl.defaults.columns import Inference, limit_inference
 from sparkdl.defaults.resuming import describe_given
 from sparkdl.defaults.sources import CHECKPOINT, STORED_MODEL, Decision
@@ -141,7 +141,10 @@ def explain_preparation(request: FitRequest, prepared: DataSpec, start: Starting
     """Return the decisions on the `DataSpec` that precede reading the rows."""
     is_stored = start.known is not None or request.encoding is not None
     return [
-        Decision(INFERRED, {"data": request.spec, "loss": request.settings.loss}),
+        Decision(INFERRED, {"data": request.spec}),
+        Decision(
+            sources.Source("the task", type(choose_task(prepared, None)).__module__), {"loss": request.settings.loss}
+        ),
         Decision(request.recipe.name_rule(prepared), {"data": prepared}),
         Decision(
             STORED_MODEL if is_stored else version_choice.SOURCE, {"data": apply_version(prepared, request, start)}
@@ -265,5 +268,5 @@ def _describe_given(request: FitRequest) -> dict[str, Any]:
     }
     # As one value, so that an added argument counts as a change.
     network = flatten_settings(**flatten_network(settings.net))
-    others |= flatten_settings(**components) | {"model": network}
+    others |= flatten_settings(**components) | {"model": network, "valid": request.valid is not None}
     return describe_given(request.spec, settings._user_specified_components, others)

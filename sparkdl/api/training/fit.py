@@ -232,7 +232,6 @@ def run_fit(
     **options: Any,
 ) -> TrainedModel:
     """Take the steps of `fit`. `options` go to `resolve_arguments`, and `earlier` decisions precede the arguments."""
-    warn_of_lost_omissions(spec, settings.training)
     data = convert_training_frame(data, spec)
     valid = convert_training_frame(valid, spec)
     display = FitProgressDisplay(settings.callbacks, settings.training, name_fit(spec))
@@ -248,6 +247,7 @@ def run_fit(
     with supervise(data) as stop:
         request = resolve_arguments(data, spec, replace(settings, callbacks=display.callbacks), valid=valid, **options)
         request = replace(request, hints=hints, decisions=[*earlier, *request.decisions])
+        warn_of_lost_omissions(spec, settings.training, request.strategy)
         with Outcome(stop) as outcome, display:
             Callbacks(display.callbacks).start_phase("reading the data")
             with read_data(request) as dataset:

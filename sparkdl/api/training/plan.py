@@ -13,7 +13,7 @@ from sparkdl.api.training.column_kinds import INFERRED
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import Finisher
 from sparkdl.api.training.hyperparameters import Departure, choose_hyperparameters, find_constraints
-from sparkdl.api.training.recipes.selection import choose_recipe
+from sparkdl.api.training.recipes.selection import choose_recipe, describe_network
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.sample import read_first_rows
@@ -29,7 +29,7 @@ from sparkdl.defaults.attribution import attribute_settings
 from sparkdl.defaults.large_batch import MANY_ROWS
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.defaults.resuming import RuleValues
-from sparkdl.defaults.sources import Decision, Source
+from sparkdl.defaults.sources import DEFAULT, Decision, Source
 from sparkdl.nn import OperatorGraph
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.auto import format_workers
@@ -85,11 +85,14 @@ class FitPlan:
     def describe_settings(self, replicas: int | None = None) -> ResolvedSettings:
         """List each setting with its source. Options of local steps assume `replicas`, by default one per worker."""
         decisions = list(self.decisions)
-        if (derive := get_traits(self.strategy).derive_options) is not None:
-            options = derive(self.fit_spec, replicas or self.workers)
-            derived = {name: value for name, value in options.items() if value is not getattr(self.strategy, name)}
-            decisions.append(Decision(local_steps.SOURCE, {f"strategy.{name}": v for name, v in derived.items()}))
-        return ResolvedSettings(attribute_settings(decisions), self.arguments)
+        traits = get_traits(self.strategy)
+        if traits.derive_options is not None:
+            options, optimizer = traits.derive_options(self.fit_spec, replicas or self.workers)
+            derived = {f"strategy.{name}": v for name, v in options.items() if v is not getattr(self.strategy, name)}
+            decisions.append(Decision(local_steps.SOURCE, derived | {"optimizer": optimizer}))
+        settings = attribute_settings(decisions)
+        unused = ("optimizer.", "schedule.", "training.batch_size") if traits.is_full_batch else ()
+        return ResolvedSettings({key: v for key, v in settings.items() if not key.startswith(unused)}, self.arguments)
 
     def export_values(self) -> dict[str, Any] | None:
         """Return what the rules have chosen, as JSON data for the checkpoints."""
@@ -176,6 +179,7 @@ def plan_for_data(
     adapted = get_traits(strategy).adapt_task(scaled)
     has_statistics = get_statistics(info) is not None
     decisions = [
+        Decision(DEFAULT, _list_default_arguments(request)),
         *request.decisions,
         Decision(INFERRED, {"data": fit_spec.info.spec, "data.target_statistics": has_statistics or None}),
         *choice.decisions,
@@ -197,6 +201,14 @@ def plan_for_data(
         decisions=decisions,
         rule_values=rule_values,
     )
+
+
+def _list_default_arguments(request: FitRequest) -> dict[str, Any]:
+    """Return the arguments of a named network, unless a preset chooses them."""
+    config = describe_network(request.settings.net)
+    if config is None or config.name is None or request.settings.hyperparameter_preset is not None:
+        return {}
+    return {f"model.{name}": value for name, value in config.builder_arguments.items()}
 
 
 def _warn_of_empty_virtual_workers(training: Training) -> None:

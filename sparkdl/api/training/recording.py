@@ -7,8 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 from sparkdl.api.sources import is_spark_frame
+from sparkdl.api.torch.schedulers import PendingSchedule
 from sparkdl.api.training.plan import FitPlan
-from sparkdl.api.training.recipes.selection import describe_network
+from sparkdl.api.training.recipes.selection import describe_network, mask_arguments
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import FitSettings
@@ -18,6 +19,7 @@ from sparkdl.defaults.repeating import record_arguments
 from sparkdl.defaults.version_choice import pin_version
 from sparkdl.strategies import Auto
 
+UNRECORDED = object()  # an argument that the user must pass again
 HINTED = ("ambiguous", "numbers", "standardize", "min_category_count")  # what `ColumnHints.possible_codes` can change
 
 
@@ -32,11 +34,14 @@ def record_call(
     if set(request.hints.possible_codes) & set(info.spec.ambiguous):
         spec = replace(spec, **{name: getattr(info.spec, name) for name in HINTED})
     weights = request.weights
+    net = describe_network(settings.net)
     arguments = {
         **vars(settings),
-        "net": describe_network(settings.net) or settings.net,
+        "net": UNRECORDED if net is None or repr(mask_arguments(net)) != repr(net.args) else net,
+        # A PyTorch scheduler needs the optimizer object that it was created for.
+        "optimizer": UNRECORDED if isinstance(settings.schedule, PendingSchedule) else settings.optimizer,
         "spec": pin_version(spec, info.spec, request.strategy),
-        "valid": None if request.valid is None else object(),  # rows are never recorded, not even by their path
+        "valid": None if request.valid is None else UNRECORDED,  # rows are never recorded, not even by their path
         "classes": request.classes,
         "strategy": None if request.strategy == Auto() else request.strategy,
         "weights": resolve_path(os.fspath(weights), os.getcwd()) if isinstance(weights, str | os.PathLike) else weights,

@@ -90,6 +90,11 @@ def resolve_arguments(
     """
     chosen = resolve_component("strategy", strategy) or Auto()
     given = list_given_values(resolve_spec(spec), settings, chosen, workers)
+    patterns = [freeze] if isinstance(freeze, str) else list(freeze)
+    if classes is not None:
+        classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
+    path = os.fspath(weights) if isinstance(weights, str | os.PathLike) else None
+    given |= {"data.classes": classes, "model.weights": path, "model.freeze": patterns or None}
     decisions = [Decision(source, given)]
     preset = settings.hyperparameter_preset
     is_default = preset is not None and not preset.sizes_network
@@ -101,8 +106,6 @@ def resolve_arguments(
         )
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
     _check_effort(settings, chosen)
-    if classes is not None:
-        classes = [label.item() if isinstance(label, np.generic) else label for label in classes]
     data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
     decisions.append(Decision(source, converted | flatten_network(settings.net)))
@@ -119,7 +122,7 @@ def resolve_arguments(
         classes=classes,
         checkpoints=_to_checkpoint_plan(checkpoints),
         weights=weights,
-        freeze=[freeze] if isinstance(freeze, str) else list(freeze),
+        freeze=patterns,
         workers=workers,
         backend=backend,
         recipe=choose_recipe(settings.net, task),
@@ -134,6 +137,7 @@ def list_given_values(spec: DataSpec, settings: FitSettings, strategy: Strategy,
         "data": spec,
         **flatten_network(settings.net),
         **{name: getattr(settings, name) for name in ("loss", "optimizer", "schedule", "training", "callbacks")},
+        "training.metrics": [getattr(metric, "name", metric) for metric in settings.metrics] or None,
         "training.scale_lr": settings.scale_lr or None,
         "training.workers": workers or None,
         "strategy": None if strategy == Auto() else strategy,

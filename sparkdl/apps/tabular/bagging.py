@@ -112,9 +112,17 @@ class BaggingRules:
         changed = {"optimizer": fit_spec.optimizer, "training": fit_spec.training, "callbacks": callbacks}
         decisions = [*choice.decisions, Decision(SOURCE, changed)]
         if "bags" not in self.args and SAVED_BAGS not in (self.origin.network_config or {}):
-            decisions.append(Decision(CHECKPOINT if self.origin.resumed_networks else SOURCE, {"model.bags": bags}))
+            decisions.append(Decision(self._name_source(bags, default_bags), {"model.bags": bags}))
         notes = self._explain_single_network(fit_spec) if bags == 1 else ()
         return Choice(fit_spec, callbacks, finisher, notes, decisions)
+
+    def _name_source(self, bags: int, default_bags: int) -> Source:
+        """Return the source of the number of networks."""
+        if self.origin.resumed_networks:
+            return CHECKPOINT
+        if bags < default_bags and self.constraints.budget:
+            return SOURCE._replace(name=f"no bagging, because {self.constraints.budget} limits the work")
+        return SOURCE
 
     @property
     def _values(self) -> BaggingDefaults:

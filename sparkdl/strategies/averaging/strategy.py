@@ -14,11 +14,11 @@ from sparkdl import simulate
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.topology import RankPlacement
-from sparkdl.defaults.omissions import allow_omitting
+from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import check_algorithm_suits_hosts, check_allreduce_algorithm_name
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.optim import Average, Elastic, OuterOptimizer
+from sparkdl.optim import Average, Elastic, Optimizer, OuterOptimizer
 from sparkdl.strategies._advice import Remedy
 from sparkdl.strategies._local_steps import (
     adapt_to_replicas,
@@ -80,6 +80,7 @@ class ModelAveraging(PeerStrategy):
     algorithm: str = "auto"
     through: Literal["peers", "driver"] = "peers"
     replicas: Literal["auto", "hosts", "workers"] = field(default="auto", kw_only=True)
+    _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -154,9 +155,10 @@ class ModelAveraging(PeerStrategy):
             period, outer, self.elastic, state, self.statistics, self.start_step, self.compressor, self.algorithm
         )
 
-    def _derive_options(self, task: FitSpec, replicas: int) -> dict[str, Any]:
+    def _derive_options(self, task: FitSpec, replicas: int) -> tuple[dict[str, Any], Optimizer]:
         options = self._resolve(task, replicas)
-        return {"period": options.period, "optimizer_state": options.optimizer_state, "outer": options.outer}
+        values = {"period": options.period, "optimizer_state": options.optimizer_state, "outer": options.outer}
+        return values, adapt_to_replicas(task, replicas).optimizer
 
     def _warn_of_costly_options(self, task: FitSpec, replicas: int) -> None:
         policy = task.local_steps

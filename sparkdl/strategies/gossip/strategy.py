@@ -18,12 +18,13 @@ from sparkdl._typing import Array
 from sparkdl.comm import gossip
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.transport.metered import MeteredTransport
-from sparkdl.defaults.omissions import allow_omitting
+from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import export_compressor_states, restore_compressor_states
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval
+from sparkdl.optim import Optimizer
 from sparkdl.strategies import _local_steps
 from sparkdl.strategies._advice import Remedy
 from sparkdl.strategies.compatibility import check_compatibility
@@ -79,6 +80,7 @@ class Gossip(PeerStrategy):
     listen: int = field(default=16, metadata=COUNT)
     asynchronous: bool = False
     seed: int = field(default=0, metadata=NATURAL)
+    _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -111,7 +113,7 @@ class Gossip(PeerStrategy):
             state="replicated",
             adapt_task=_local_steps.keep_stored_embedding_updates,
             simulate=self._simulate_fit,
-            derive_options=lambda task, workers: {"period": self._choose_period(task, workers)},
+            derive_options=self._derive_options,
         )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
@@ -150,6 +152,9 @@ class Gossip(PeerStrategy):
     def _choose_period(self, task: FitSpec, workers: int) -> int:
         mixes_state = self._mixes_optimizer_state(task, workers)
         return task.local_steps.choose_gossip_period(self.period, task.total_steps, workers, mixes_state)
+
+    def _derive_options(self, task: FitSpec, workers: int) -> tuple[dict[str, Any], Optimizer]:
+        return {"period": self._choose_period(task, workers)}, _local_steps.adapt_to_replicas(task, workers).optimizer
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
         return [Remedy(f"strategy.period = {2 * self._choose_period(task, workers)}", 0.5)]

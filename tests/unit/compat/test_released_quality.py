@@ -5,14 +5,17 @@ from __future__ import annotations
 import json
 import math
 import statistics
-from functools import partial
 
 import pytest
 
 import sparkdl
-from sparkdl.optim import Adam
+from sparkdl.apps.tabular.bagging import BAGGING
+from sparkdl.apps.tabular.defaults import TABULAR
+from sparkdl.defaults.components import PLAIN
+from sparkdl.defaults.local_steps import POLICIES
 from sparkdl.tasks.registry import BUILT_IN
 from tests.support import quality
+from tests.support.defaults import patch_default
 from tests.support.releases import GOLDEN
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -66,13 +69,16 @@ def test_tolerance_is_three_standard_errors_from_no_change_and_from_ten_percent(
 @pytest.mark.parametrize(
     ("name", "default", "value"),
     [
-        ("zeros_money_and_percent", "sparkdl.apps.tabular.bagging.DEFAULT_BAGS", 1),  # 11 % more error
+        ("zeros_money_and_percent", BAGGING, {"bags": 1}),  # 11 % more error
         ("forecasting", "sparkdl.apps.forecasting.seasons.HALF_LIFE", 1.5),  # 10 %
         ("recommendation", "sparkdl.apps.recommendation.defaults.STEP_BUDGET", 64),  # 19 %
     ],
 )
 def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch):
-    monkeypatch.setattr(default, value)
+    if isinstance(default, str):
+        monkeypatch.setattr(default, value)
+    else:
+        patch_default(monkeypatch, default, **value)
     error, _ = run_program(name)
     assert FILES[-1]["version"] in list_better_releases(name, error)
     assert error < 1.25 * statistics.fmean(LATEST[name]["errors"])
@@ -82,15 +88,15 @@ def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch)
 @pytest.mark.parametrize(
     ("name", "default", "value"),
     [
-        ("large_table", "sparkdl.api.training.defaults.large_batch.TABLE_LR", 0.004),
+        ("large_table", TABULAR, {"large_batch_lr": 0.004}),
         # The replicas' rates are halved instead of doubled.
-        ("model_averaging", "sparkdl.strategies._local_steps.MANY_REPLICAS", 0.25),
-        ("gossip", "sparkdl.strategies._local_steps.derive_period", lambda *_: 1000),
-        ("cnn", "sparkdl.api.training.defaults.components.Adam", partial(Adam, 2e-5)),
+        ("model_averaging", POLICIES, {"max_rate_factor": 0.5}),
+        ("gossip", POLICIES, {"min_period": 1000, "max_period": 1000}),
+        ("cnn", PLAIN, {"lr": 2e-5}),
     ],
 )
 def test_a_wrong_rate_or_period_is_detected(name, default, value, monkeypatch):
-    monkeypatch.setattr(default, value)
+    patch_default(monkeypatch, default, **value)
     assert FILES[-1]["version"] in list_better_releases(name, quality.PROGRAMS[name](seed=0).error)
 
 

@@ -126,7 +126,7 @@ def test_duplicate_column_name_is_rejected():
 def test_columns_are_read_once():
     spec = DataSpec(("a", "b"), "y", "w", ("b", "k"), valid_column="v")
     assert spec.required_columns == ("a", "b", "y", "w", "v", "k")
-    assert spec.for_scoring() == DataSpec(("a", "b"))
+    assert spec.for_scoring() == DataSpec(("a", "b"), valid_fraction=0.0)
 
 
 @pytest.mark.parametrize(

@@ -107,3 +107,17 @@ def test_faithful_copies_and_explicit_defaults_do_not_warn(caplog, tmp_path):
     assert stored == model.data.spec
     sparkdl.fit(ROWS, "mlp", stored, training=through_json(asdict(training)), workers=1)
     assert "asdict" not in caplog.text
+
+
+def test_a_copied_outer_optimizer_warns(caplog):
+    strategy = {"name": "model_averaging", "outer": {"name": "diloco", **through_json(asdict(DiLoCo()))}}
+    sparkdl.fit(ROWS, "mlp", SPEC, strategy=strategy, workers=1)
+    assert "lr=0.7, momentum=0.9" in caplog.text
+
+
+def test_asdict_of_explicit_options_is_plain_data_that_a_configuration_accepts():
+    table = asdict(Training(2, 32))
+    assert b"sparkdl" not in pickle.dumps(table)
+    section = {key: value for key, value in table.items() if key != "clip" and value is not None}
+    config = from_dict({"data": {"train": "rows.csv", "features": ["x"], "label": "y"}, "training": section})
+    assert config.training.settings == Training(2, 32)

@@ -12,7 +12,7 @@ import pytest
 import sparkdl
 from sparkdl import nn, optim, tuning
 from sparkdl.__main__ import main
-from sparkdl.config import from_dict
+from sparkdl.config import ModelConfig, from_dict
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.errors import ConfigError
@@ -60,6 +60,7 @@ def test_each_value_names_the_source_that_chose_it(model):
     assert settings["model.members"] == (4, *TABULAR)
     assert settings["optimizer.name"] == ("muon", "bagging on small tables", "sparkdl.apps.tabular.bagging")
     assert settings["data.defaults_version"].value == NEWEST_VERSION
+    assert settings["model.bags"][:2] == (1, "no bagging, because training.epochs limits the work")
     assert settings["training.seed"] == (0, "default", "")
     given = {key for key, setting in settings.items() if setting.source == "user"}
     assert given == {"data.features", "data.label", "model.name", "model.hidden", "training.epochs", "optimizer.lr"}
@@ -91,6 +92,7 @@ def test_a_derived_period_is_the_one_that_the_workers_used():
     trained = sparkdl.fit(FEW, "mlp", SPEC, training=SHORT, strategy="model_averaging", workers=2)
     period = trained.settings["strategy.period"]
     assert (period.value, period.module) == (trained.history["period"][-1], "sparkdl.defaults.local_steps")
+    assert trained.settings["optimizer.rates"] == ({"*": pytest.approx(2**0.5)}, *period[1:])
 
 
 @pytest.mark.long
@@ -156,3 +158,35 @@ def test_the_winner_of_a_search_has_sources_but_no_arguments():
     assert settings["training.batch_size"][1:] == TABULAR
     with pytest.raises(ConfigError, match="single call of fit"):
         settings.to_arguments()
+
+
+def test_the_other_arguments_of_fit_are_listed():
+    classes = ["mid", "low", "high"]
+    training = SHORT | {"clip_norm": 1.0}
+    trained = sparkdl.fit(FEW, "mlp", SPEC, training=training, classes=classes, freeze="*/b", metrics=["f1"])
+    given = {"data.classes": classes, "model.freeze": ["*/b"], "training.metrics": ["f1"], "training.clip_norm": 1.0}
+    for key, value in given.items():
+        assert trained.settings[key][:2] == (value, "user")
+    assert trained.settings["model.hidden"].source == "default"
+
+
+def test_a_forecaster_lists_its_series_instead_of_its_examples():
+    case = CASES["forecasting"]
+    settings = case.fit(case.make_rows(80, 0), training={"epochs": 1}).settings
+    assert settings["timeseries.horizon"][:2] == (4, "user")
+    assert [key for key in settings if key.startswith("data.")] == ["data.defaults_version"]
+
+
+def build_with_login(classes, width, hf_token, url, login):
+    return nn.Sequential([nn.Dense(width), nn.Dense(classes)])
+
+
+def test_no_file_holds_the_credentials_of_a_builder_function(tmp_path):
+    secrets = {"hf_token": "made-up-1", "url": "https://me:made-up-2@example.invalid/x", "login": {"me": "made-up-3"}}
+    net = ModelConfig(function=f"{__name__}:build_with_login", args={"width": 4, **secrets})
+    trained = sparkdl.fit(FEW, net, SPEC, training=SHORT, checkpoints=tmp_path / "checkpoints")
+    reload(trained, tmp_path).report().save(tmp_path / "report.html")
+    assert [path.name for path in tmp_path.rglob("*.*") if b"made-up" in path.read_bytes()] == []
+    assert trained.settings["model.width"].value == 4
+    with pytest.raises(ConfigError, match="net="):
+        trained.settings.to_arguments()

@@ -66,10 +66,10 @@ def test_resuming_ignores_changed_rules(name, tmp_path, monkeypatch):
         {"net": {"name": "tabular", "dropout": 0.3}},
         {"optimizer": {"lr": 0.5}},
         {"optimizer": "sgd"},
+        {"valid": ROWS},
         {"spec": SPEC | {"valid_fraction": 0.0}},
         {"training": {"epochs": 1, "ema_decay": 0.5}},
     ],
-    ids=str,
 )
 def test_stored_values_never_hide_a_changed_setting(change, tmp_path):
     arguments = {"net": "tabular", "training": {"epochs": 1}, "checkpoints": tmp_path}

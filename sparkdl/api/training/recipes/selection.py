@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from numbers import Number
 from typing import Any
 
 from sparkdl.api.training.presets import Preset
@@ -11,6 +12,7 @@ from sparkdl.api.training.recipes.base import Operation, Recipe
 from sparkdl.api.training.recipes.plain import PlainRecipe
 from sparkdl.config import ModelConfig
 from sparkdl.config.choices import NETWORKS
+from sparkdl.credentials import MASK, redact
 from sparkdl.lazy import LazyRegistry
 from sparkdl.nn import Sequential
 from sparkdl.tasks import Task
@@ -66,8 +68,24 @@ def describe_network(net: Any) -> ModelConfig | None:
 def flatten_network(net: Any) -> dict[str, Any]:
     """Return the name and the arguments with which the user has selected a network, by dotted key."""
     config = describe_network(net)
-    values = {} if config is None else {"name": config.name, "function": config.function, **config.args}
+    values = {} if config is None else {"name": config.name, "function": config.function, **mask_arguments(config)}
     return {f"model.{key}": value for key, value in values.items()}
+
+
+def mask_arguments(config: ModelConfig) -> Mapping[str, Any]:
+    """Return a network's arguments for storing. A user's function may take credentials, also inside objects."""
+    if config.function is None:
+        return config.args
+    return {name: _mask_argument(name, value) for name, value in config.args.items()}
+
+
+def _mask_argument(name: str, value: Any) -> Any:
+    if isinstance(value, list | tuple):
+        items = [_mask_argument(name, item) for item in value]
+        return items if isinstance(value, list) else tuple(items)
+    if isinstance(value, str):
+        return redact(value, f"options.{name}")
+    return value if isinstance(value, Number | None) else MASK
 
 
 def get_network_options(net: Any) -> dict[str, Any]:

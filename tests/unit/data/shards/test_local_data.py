@@ -237,8 +237,10 @@ def test_data_info_round_trips_through_json(tmp_path):
         assert replace(again, preprocess=info.preprocess) == info
         assert [info.get_shard_start_row(p) for p in range(3)] == np.cumsum([0, *info.train_counts[:2]]).tolist()
         assert len(pickle.dumps(info)) < 3000
-        assert info.scoring_spec == DataSpec(("x",), shape=(3,))
-        assert info.evaluation_spec == DataSpec(("x",), "y", "id", shape=(3,), standardize_target=False)
+        assert info.scoring_spec == DataSpec(("x",), shape=(3,), valid_fraction=0.0)
+        assert info.evaluation_spec == DataSpec(
+            ("x",), "y", "id", shape=(3,), valid_fraction=0.0, standardize_target=False
+        )
 
 
 def test_fitted_labels_and_scaling_are_reused(tmp_path):
