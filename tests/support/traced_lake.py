@@ -86,7 +86,7 @@ class TracedLake(CheckedTables):
     def _hash(self, partition):
         hashes = sorted(zlib.crc32(repr(row).encode()) for row in self[int(partition.value)].to_pylist())
         sketch = {*hashes[:8], *(each for each in map(int, partition.sketch.split()) if each in hashes)}
-        return partition._replace(fingerprint=f"all:{sum(hashes)}", sketch=" ".join(map(str, sketch)))
+        return partition._replace(fingerprint=f"all:{len(hashes)}:{sum(hashes)}", sketch=" ".join(map(str, sketch)))
 
 
 class TracedJob(Nights):

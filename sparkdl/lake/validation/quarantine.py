@@ -15,6 +15,8 @@ from sparkdl.lake.registry.status import QuarantineEntry
 
 LASTING_PARTITIONS = 3  # this many surprising partitions in a row are a real change
 
+MAX_DELETED_SHARE = 0.5  # a held partition may lose this share of its rows and stay held, as with a sketch
+
 
 class Quarantine:
     """The registry's quarantine as it applies to the current state of the lake, and the findings of one run.
@@ -173,7 +175,13 @@ class Quarantine:
         learned = self._unsampled.get(partition.value)
         if learned is None or partition.fingerprint in (entry.fingerprint, learned.fingerprint):
             return False
-        return not (self._listing.has_all_files and self._listing.has_all_files(learned))
+        # Without a sketch, a change is a repair unless an append or a deletion explains it.
+        before = _count_rows(entry.fingerprint)
+        after = _count_rows(partition.fingerprint)
+        if after <= before:
+            return after == before or after < (1 - MAX_DELETED_SHARE) * before
+        has_all_files = self._listing.has_all_files
+        return has_all_files is not None and bool(learned.fingerprint) and not has_all_files(learned)
 
     def _is_undecided(self, entry: QuarantineEntry) -> bool:
         if entry.version:
@@ -206,3 +214,8 @@ class Quarantine:
             }
         except DataError as e:
             raise ConfigError(str(e)) from None
+
+
+def _count_rows(fingerprint: str) -> int:
+    """Return the row count in a fingerprint, which has the form COLUMNS:ROWS:HASH."""
+    return int(fingerprint.split(":")[-2])

@@ -80,13 +80,11 @@ def test_a_repaired_partition_is_learned_although_its_hold_has_no_sketch(job, wa
     assert (job.list_learned(), job.list_quarantined()) == ([1, 2, 3, 4], [])
 
 
-@pytest.mark.parametrize("change", [None, "compact", "append"])
+@pytest.mark.parametrize("change", [None, "compact", "append", "delete_person"])
 def test_a_hold_without_a_sketch_gets_one_while_the_rows_remain(job, change):
     roll_back_without_a_sketch(job)
     if change:
         getattr(job.lake, change)(3)
-    list_partitions = job.lake.list_partitions
-    job.lake.list_partitions = lambda day: replace(list_partitions(day), has_all_files=lambda _: change == "append")
     job.run(4)
     job.lake.delete_person(3)
     job.run(5)
@@ -94,6 +92,16 @@ def test_a_hold_without_a_sketch_gets_one_while_the_rows_remain(job, change):
     job.lake.write(3)
     job.run(6)
     assert 3 in job.list_learned()
+
+
+@pytest.mark.parametrize("has_all_files", [False, True])
+def test_more_rows_release_a_hold_without_a_sketch_only_if_its_files_are_gone(job, has_all_files):
+    roll_back_without_a_sketch(job)
+    job.lake.append(3)
+    list_partitions = job.lake.list_partitions
+    job.lake.list_partitions = lambda day: replace(list_partitions(day), has_all_files=lambda _: has_all_files)
+    job.run(4)
+    assert job.list_quarantined() == ([3] if has_all_files else [])
 
 
 def test_an_erasure_releases_no_hold_without_a_sketch(job):
