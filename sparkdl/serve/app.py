@@ -170,7 +170,7 @@ class ScoringApp:
         own = self._board.own
         own["rows"] += len(query.rows)
         own["omitted_values"] += model.count_omitted_values(query.rows)
-        own["unscored_rows"] += model.count_unscored_rows(predictions)
+        own["unscored_rows"] += model.count_unscored_rows(query.rows, predictions)
         return Response(reply, media_type=JSON, headers={VERSION_HEADER: model.version})
 
     def _build_error(self, status: HTTPStatus, message: str) -> Response:

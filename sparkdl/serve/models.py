@@ -108,7 +108,7 @@ class LoadedModel:
         incomplete = [row for row in rows if not needed <= row.keys()]
         return sum(len(needed - row.keys()) for row in self._match_names(incomplete))
 
-    def count_unscored_rows(self, predictions: Any) -> int:
+    def count_unscored_rows(self, rows: list[Row], predictions: Any) -> int:
         """Count the rows that have null in a result of `predict`."""
         if not self._skips_invalid or not len(predictions):
             return 0
@@ -124,7 +124,7 @@ class LoadedModel:
             _, values = self.predict_for_log(query)
         except Exception as e:  # a status of 500 fails the client too
             return len(query.rows), str(e)
-        if not (refused := self.count_unscored_rows(values)):
+        if not self._skips_invalid or not (refused := self.count_unscored_rows(query.rows, values)):
             return 0, ""
         rows = self._match_names(query.rows)
         omitted = [name for name in self.columns if any(name not in row for row in rows)]
@@ -208,8 +208,17 @@ class _LoadedHistoryModel(LoadedModel):
 
     def predict_for_log(self, query: Query) -> tuple[Any, Any]:
         self._check_params(query.params)
+        source = cast(HistoryTask[Any], self.task).source
+        keys = [name for name in self.columns if name in (*source.keys, source.order)]
+        require_fields(self._match_names(query.rows), keys, "Add it to each row.")
         frame = self._score_frame(unify_types(self._fill_omitted(query.rows), self.columns), query.params)
         return frame, frame
+
+    def count_unscored_rows(self, rows: list[Row], predictions: Any) -> int:
+        """Count the rows without a user or a series, unless the result has a history for them."""
+        keys = cast(HistoryTask[Any], self.task).source.keys
+        dropped = [name for name in keys if name in predictions and not predictions[name].isna().any()]
+        return sum(any(row.get(name) is None for name in dropped) for row in self._match_names(rows))
 
     def select_logged(self, rows: list[Row], values: Any, extra: Sequence[str]) -> tuple[Sequence[str], list[Row], Any]:
         task = cast(HistoryTask[Any], self.task)

@@ -15,19 +15,21 @@ from sparkdl.serve.protocol import Row
 
 MAX_SPLITS = 256  # of rows with equal types, which are almost always invalid for the same reason
 MAX_ADDED_ROWS = 256
+MAX_OTHER_FIELDS = 256  # among which a misspelled column is sought
+NULL_REMEDY = "Send null for a missing value, or serve with --allow-omitted."
 SURROGATE = re.compile("[\ud800-\udfff]")
 
 T = TypeVar("T")
 
 
-def require_fields(rows: Sequence[Row], columns: Sequence[str]) -> None:
+def require_fields(rows: Sequence[Row], columns: Sequence[str], remedy: str = NULL_REMEDY) -> None:
     """Raise DataError if every row omits a column, whose name may then be misspelled."""
     if absent := [name for name in columns if not any(name in row for row in rows)]:
-        fullest = max(rows, key=len)
+        fields = list(dict.fromkeys(name for row in rows for name in row))
         try:
-            require_columns_exactly_once(absent, list(fullest))
+            require_columns_exactly_once(absent, fields[: len(columns) + MAX_OTHER_FIELDS])
         except DataError as e:
-            raise DataError(f"{e} Send null for a missing value, or serve with --allow-omitted.") from None
+            raise DataError(f"{e} {remedy}") from None
 
 
 def add_rows_with_other_fields(sample: list[Row], rows: list[Row]) -> list[Row]:

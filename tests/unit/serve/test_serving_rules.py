@@ -93,6 +93,18 @@ def test_a_history_may_omit_a_null(task):
     pd.testing.assert_frame_equal(loaded.predict(Query([first, *rows], {})), expected)
 
 
+@pytest.mark.long
+def test_a_recommender_needs_the_user_column_and_counts_events_without_a_user():
+    case = CASES["recommendation"]
+    table = case.make_rows(240, 0)
+    loaded = load_version("1", case.fit(table, training={"epochs": 1}), allows_omitted=True)
+    anonymous = table.drop_columns("key").to_pylist()[:2]
+    with pytest.raises(DataError, match="'key'"):
+        loaded.predict(Query(anonymous, {}))
+    rows = [*anonymous, *table.to_pylist()]
+    assert loaded.count_unscored_rows(rows, loaded.predict(Query(rows, {}))) == 2
+
+
 @pytest.mark.parametrize("params", [{}, {"named": True}], ids=str)
 def test_metrics_count_omitted_values_and_unscored_rows(old, params):
     board = Board()
