@@ -197,10 +197,13 @@ def alias_member(cls: type, old: str, new: str) -> None:
     `old` is the deprecated name, and `new` is the current name.
     """
     warn = functools.partial(warn_deprecated, f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
+    is_private = old.startswith("_")  # a subclass may use such a name for something else
     target = inspect.getattr_static(cls, new, None)
     function: Any = getattr(target, "__func__", target)
 
     def get_renamed_member(self: Any) -> Any:
+        if is_private and not inspect.isclass(self) and old in getattr(self, "__dict__", ()):
+            return vars(self)[old]
         warn()
         if inspect.getattr_static(self, old) is not vars(cls)[old] and hasattr(target, "__get__"):
             # Reached through super() from an override of the old name: dispatching on self would recurse.
@@ -210,6 +213,9 @@ def alias_member(cls: type, old: str, new: str) -> None:
         return getattr(self, new)
 
     def set_renamed_member(self: Any, value: Any) -> None:
+        if is_private:
+            vars(self)[old] = value
+            return
         warn()
         setattr(self, new, value)
 
@@ -245,10 +251,12 @@ def _redirect_deprecated_method_overrides(cls: Any, old: str, new: str, warn: Ca
         owner = next(base for base in subclass.__mro__ if vars(base).keys() & {old, new})  # may be a mixin
         if owner is cls or new in vars(owner):
             return
-        warn()
         override = vars(owner)[old]
         if old.startswith("_") and not _can_override(override, getattr(cls, new, None)):
-            return  # the class's own helper
+            ignored = f"{cls.__name__}.{old}, which sparkdl does not call as {owner.__name__} defines it,"
+            warn_deprecated(ignored, f"{cls.__name__}.{new}")
+            return
+        warn()
         setattr(subclass, old, override)
         if isinstance(vars(cls).get(new), property):  # the override may be a field, whose value varies by instance
             override = property(operator.attrgetter(old))
@@ -258,9 +266,10 @@ def _redirect_deprecated_method_overrides(cls: Any, old: str, new: str, warn: Ca
 
 
 def _can_override(member: Any, inherited: Any) -> bool:
-    """Return False if `member` is a method that does not take the required arguments of `inherited`."""
+    """Return False if `member` is a class's own data, or a method without the required arguments of `inherited`."""
     if not inspect.isfunction(member):
-        return True
+        is_data = not callable(member) and not hasattr(member, "__get__")
+        return not (isinstance(member, dict | list | set) or (is_data and inspect.isfunction(inherited)))
     try:
         parameters = inspect.signature(inherited).parameters.values()
         inspect.signature(member).bind_partial(

@@ -55,7 +55,8 @@ class StrategyTraits(NamedTuple):
 def get_traits(strategy: Strategy | None) -> StrategyTraits:
     """Return what a strategy declares. A user's subclass may depend on its worker count, so it is never resizable."""
     # A custom strategy needs no base class that could carry the alias of the hook's former name.
-    traits: StrategyTraits = getattr(strategy, "traits" if hasattr(strategy, "traits") else "_traits", StrategyTraits())
+    declared = (getattr(strategy, name, None) for name in ("traits", "_traits"))
+    traits = next((each for each in declared if isinstance(each, StrategyTraits)), StrategyTraits())
     return traits if is_built_in(strategy) else traits._replace(is_resizable=False, simulate=None)
 
 

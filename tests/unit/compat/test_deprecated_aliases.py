@@ -229,6 +229,15 @@ def test_a_strategy_declares_its_traits_under_their_old_name(name):
     assert get_traits(Custom()).microbatches == 7
 
 
+def test_private_data_that_only_shares_an_old_name_overrides_nothing():
+    loss = nn.MSE()
+    object.__setattr__(loss, "_compared_rows", 3)
+    assert (loss._compared_rows, loss.compared_rows) == (3, None)
+    with pytest.warns(DeprecationWarning, match="does not call"):
+        strategy = type("Custom", (sparkdl.strategies.AllReduce,), {"_traits": {"team": "a"}})()
+    assert get_traits(strategy).suits_large_batches
+
+
 def test_a_private_helper_that_only_shares_an_old_name_overrides_nothing():
     helpers = dict.fromkeys(["_sample_rows", "_sampled_table"], lambda self: "own")
     with pytest.warns(DeprecationWarning, match="is deprecated"):
