@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.history import find_head
+from tests.support.history import find_head, run_git
 
 TIERS = {"not long": "quick", "long": "long"}  # by marker expression
 FOLDERS = ("tests/system", "tests/contract", "tests/unit")
@@ -106,7 +106,8 @@ class DurationRecorder:
         is_checked = self.is_recording or config.getoption("--strict-skips", False)
         is_full = tier == "long" and is_checked and self.files.issuperset(list_all_files(self.root))
         # Read before the run, so that a commit that is made meanwhile counts as a change.
-        self.full_run_commit = find_head(self.root) if is_full else ""
+        is_committed = not run_git(self.root, "status", "--porcelain", "--", "sparkdl")
+        self.full_run_commit = find_head(self.root) if is_full and is_committed else ""
         self.seconds = Counter()
         self.failed = set()
         self.failed_to_collect = set()

@@ -50,6 +50,8 @@ def weigh_changes(root, base):
     steps = [list_changed_files(root, "HEAD"), *(commit.strip().splitlines() for commit in log.split("\0"))]
     source = (path.relative_to(root).as_posix() for path in root.glob("sparkdl/**/*.py"))
     changed = set(list_changed_files(root, base)) if base else set(source).union(*steps)
+    # The core tests read these records, whose hundreds of files would outweigh the source.
+    changed = {file for file in changed if not file.startswith("tests/golden/releases/")}
     weights = {}
     for files in [*steps, changed]:
         new = changed.intersection(files) - weights.keys()
