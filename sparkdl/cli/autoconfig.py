@@ -136,7 +136,8 @@ def infer_config(
     """Infer the feature columns and the task, such as classification or regression, from the training data.
 
     The options `--features`, `--exclude` and `--task` override what is inferred. `earlier_features` are those of an
-    earlier release's checkpoint, and no column that such a release may have been unable to read is added to them.
+    earlier release's checkpoint. Only local columns of numbers or strings are added to them, because that release may
+    have skipped any other column.
 
     Raises:
         DataError: If a named column is missing, or no column can be used as a feature.

@@ -70,7 +70,7 @@ def _flatten(name: str, section: Any) -> tuple[dict[str, Any], set[str]]:
 
 
 def _flatten_fields(settings: Any) -> tuple[dict[str, Any], set[str]]:
-    table = dict([NAMES[type(settings)]] if type(settings) in NAMES else [])
+    table: dict[str, Any] = dict([NAMES[type(settings)]] if type(settings) in NAMES else [])
     unset = set(list_omitted(settings))
     for name, key in list_config_keys(type(settings)).items():
         value = getattr(settings, name)

@@ -161,7 +161,7 @@ class TaskLifecycle:
         return self
 
     def with_revision(self, revision: int) -> Self:
-        """Return the task, fitted or not, that makes the examples of a revision. See `config.settings.REVISION`."""
+        """Return the task that converts rows to examples as a resumed run did. See `config.settings.REVISION`."""
         return self
 
     def limit_state(self, saved: Mapping[str, Any]) -> Self:

@@ -123,7 +123,7 @@ class StartingPoint:
         checkpoint: Checkpoint to resume. It takes precedence over `weights`.
         same: Whether the checkpoint must have the same hyperparameters and data.
         known: Description of the original training data, whose classes and scaling are kept.
-        revision: The revision of the examples, which a resumed fit or search keeps.
+        revision: The version of the conversion from rows to examples, which a resumed fit or search keeps.
         given: The user's settings without any default, for the checkpoints.
         stored_values: What the rules chose for the checkpoint's run, if the user's settings are the same.
     """
