@@ -12,14 +12,14 @@ from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA
 from sparkdl.config.settings import NAMES
 from sparkdl.credentials import redact
+from sparkdl.data import DataSpec
 from sparkdl.defaults.omissions import list_omitted
 from sparkdl.defaults.resolved import Setting
 from sparkdl.defaults.sources import DEFAULT, Decision
 from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.nn import Loss, unwrap_loss
 from sparkdl.storage.records import stringify_non_finite
-from sparkdl.tasks.history import HistoryTask
-from sparkdl.tasks.registry import HISTORY_TASKS
+from sparkdl.tasks.registry import HISTORY_TASKS, choose_task
 
 ORDER = (*HISTORY_TASKS, "data", "model", "loss", "optimizer", "schedule", "training", "strategy")
 COMPONENTS = ("loss", "optimizer", "schedule")  # whoever chooses the class also chooses the arguments
@@ -52,10 +52,8 @@ def _flatten(name: str, section: Any) -> tuple[dict[str, Any], set[str]]:
     if name == "callbacks":
         keys = {cls: f"training.{key}" for key, cls in CALLBACKS.items()}
         return {keys[type(each)]: _dump(each) for each in section if type(each) in keys}, set()
-    if name == "data" and isinstance(section.task, HistoryTask):  # the other keys describe the task's own examples
-        values, unset = _flatten(section.task.section, section.task.source)
-        is_unset = "defaults_version" in list_omitted(section)
-        return values | {VERSION_KEY: int(section.defaults_version)}, unset | {VERSION_KEY} if is_unset else unset
+    if name == "data":
+        return _flatten_spec(section)
     unset = set[str]()
     if isinstance(section, Mapping):
         table = {key: _dump(value) for key, value in section.items()}
@@ -67,6 +65,14 @@ def _flatten(name: str, section: Any) -> tuple[dict[str, Any], set[str]]:
     else:
         table, unset = _flatten_fields(section)
     return {f"{name}.{key}": value for key, value in table.items()}, {f"{name}.{key}" for key in unset}
+
+
+def _flatten_spec(spec: DataSpec) -> tuple[dict[str, Any], set[str]]:
+    """Flatten the section that describes the columns, and the version of the defaults, which every task has."""
+    name, section = choose_task(spec, None).get_column_section(spec)
+    table, unset = _flatten_fields(section)
+    values = {f"{name}.{key}": value for key, value in table.items()} | {VERSION_KEY: int(spec.defaults_version)}
+    return values, {f"{name}.{key}" for key in unset} | {f"data.{key}" for key in list_omitted(spec)}
 
 
 def _flatten_fields(settings: Any) -> tuple[dict[str, Any], set[str]]:

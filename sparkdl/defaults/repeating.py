@@ -18,8 +18,7 @@ from sparkdl.config.choices import BRIEF_SCHEMA, CALLBACKS, SCHEMA, ModelConfig,
 from sparkdl.credentials import redact
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
-from sparkdl.tasks.history import HistoryTask
-from sparkdl.tasks.registry import HISTORY_TASKS, describe_histories
+from sparkdl.tasks.registry import HISTORY_TASKS, choose_task, describe_histories
 from sparkdl.train import Callback, Metric, Training
 
 TYPES: Mapping[str, Any] = {
@@ -73,11 +72,9 @@ def _record_argument(name: str, value: Any) -> Any:
 
 def _dump_spec(spec: DataSpec) -> dict[str, Any]:
     """Return the sections of a configuration that describe the columns."""
-    table = spec.to_dict()
-    if not isinstance(spec.task, HistoryTask):
-        return {"data": table}
-    version = {key: value for key, value in table.items() if key == "defaults_version"}
-    return {"data": version, spec.task.section: spec.task.source.to_dict()}
+    name, section = choose_task(spec, None).get_column_section(spec)
+    version = {key: value for key, value in spec.to_dict().items() if key == "defaults_version"}
+    return {"data": version} | {name: section.to_dict()}
 
 
 def _build_spec(sections: Mapping[str, Any]) -> DataSpec:

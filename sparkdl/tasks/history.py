@@ -117,6 +117,9 @@ class HistoryTask(NetworkTask, Generic[SpecT]):
         """The columns that identify a row of the predictions."""
         return (self.source.group,)
 
+    def get_column_section(self, spec: DataSpec) -> tuple[str, Any]:
+        return self.section, self.source
+
     def describe_table(self) -> DataSpec:
         """Describe the table before it is turned into examples, for the readers of files."""
         return DataSpec(self.source.columns, text=self.source.text_columns, task=self)

@@ -160,6 +160,10 @@ class TaskLifecycle:
         """Restore the task from the result of `to_json`."""
         return self
 
+    def get_column_section(self, spec: DataSpec) -> tuple[str, Any]:
+        """Return the name and the object of the configuration section in which the user describes the columns."""
+        return "data", spec
+
     def with_revision(self, revision: int) -> Self:
         """Return the task that converts rows to examples as a resumed run did. See `config.settings.REVISION`."""
         return self
