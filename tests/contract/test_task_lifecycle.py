@@ -223,12 +223,12 @@ def find_branches():
     apps = [TASKS[app.name] for app in APPLICATIONS]
     # The flags on which the plain tasks agree and an application differs. Whether a label is needed is no such
     # question, because the extension API lets every task decide it.
-    defaults = {name: getattr(REGRESSION, name) for name in dir(Task)}
+    defaults = {name: getattr(REGRESSION, name) for name in dir(Task) if not name.startswith("_")}
     flags = {
         name: default
         for name, default in defaults.items()
         if isinstance(default, bool | None)
-        and not name.startswith(("_", "needs_label"))
+        and not name.startswith("needs_label")
         and all(getattr(task, name) is default for task in IMPLIED_BY_LOSS)
         and any(getattr(task, name) is not default for task in apps)
     }
