@@ -708,6 +708,7 @@ NETWORKS = [
     ),
     NetworkCase("googlenet", _LARGE, 1000, 6_624_904),
     NetworkCase("inception_v3", _LARGE, 1000, 27_161_264 - 3_326_696),
+    NetworkCase("fast_cnn", _DIGITS, 10, 288_170),
     NetworkCase("lenet5", _DIGITS, 10, 61_706),
     NetworkCase("list_gru", _LISTS, 2, 102 * 16 + 2 * (16 * 3 + 64 * 3 + 4) * 64 + _perceptron(1 + 2 * 64, 128, 2)),
     NetworkCase("list_lstm", _LISTS, 2, 102 * 16 + 2 * (16 + 64 + 1) * 4 * 64 + _perceptron(1 + 2 * 64, 128, 2)),

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.zoo.alexnet import alexnet
-from sparkdl.nn.zoo.cnn import cnn, lenet5
+from sparkdl.nn.zoo.cnn import cnn, fast_cnn, lenet5
 from sparkdl.nn.zoo.densenet import densenet121, densenet169, densenet201
 from sparkdl.nn.zoo.googlenet import googlenet
 from sparkdl.nn.zoo.inception import inception_v3
@@ -44,6 +44,7 @@ __all__ = [
     "densenet169",
     "densenet201",
     "dlrm",
+    "fast_cnn",
     "ft_transformer",
     "googlenet",
     "inception_v3",
