@@ -38,10 +38,10 @@ function comparePanel(choose) {
         h("td", {}, STATUS[fit.status]), h("td", {}, formatDuration(fit.seconds)),
         metrics.map((metric) => h("td", {}, formatNumber(savedRecord(fit)[metric]))),
         keys.map((key) => h("td", {}, fit.about?.settings[key] ?? "–")));
-      const heads = ["", "", "time", ...metrics.map(title), ...keys];
-      root.replaceChildren(h("h2", {}, `Comparison of ${fits.length} fits: ${title(name)}`), chart.root,
+      const heads = ["", "", "time", ...metrics.map(splitTitle), ...keys];
+      root.replaceChildren(h("h2", {}, `Comparison of ${fits.length} fits: ${splitTitle(name)}`), chart.root,
         h("div", { class: "scroll tall" }, h("table", {}, h("thead", {}, h("tr", {}, heads.map((head) => h("th", { scope: "col" }, head)))), h("tbody", {}, fits.map(row)))));
-      chart.yTitle = capitalize(title(name));
+      chart.yTitle = capitalize(splitTitle(name));
       chart.show([...lines.filter((line) => line.kind !== "a"), ...lines.filter((line) => line.kind === "a")], "epoch");
     },
   };

@@ -47,3 +47,5 @@ const capitalize = (text) => (/^(auc|r?mse|mae|r2)$/.test(text) ? text.toUpperCa
 
 /** Turn a metric name into a label: val_top_5 -> validation top 5. */
 const title = (name) => name.replace(/^val_/, "validation ").replaceAll("_", " ");
+/** Label a metric of the history with its rows: loss -> training loss. */
+const splitTitle = (name) => title(name.startsWith("val_") ? name : `training_${name}`);

@@ -34,7 +34,7 @@ function headPanel() {
       const saved = savedRecord(fit);
       const figures = [["elapsed", formatDuration(fit.seconds)], ["remaining", fit.status === "training" ? formatDuration(fit.left) : null]];
       if (fit.saved_epoch) figures.unshift(["saved epoch", `${fit.saved_epoch} of ${fit.epoch}`]);
-      figures.unshift(...["val_loss", "loss"].filter((name) => name in saved).slice(0, 1).map((name) => [title(name), formatNumber(saved[name])]));
+      figures.unshift(...["val_loss", "loss"].filter((name) => name in saved).slice(0, 1).map((name) => [splitTitle(name), formatNumber(saved[name])]));
       root.replaceChildren(
         h("h1", {}, pageTitle()),
         h("span", { class: `status ${fit.status}` }, STATUS[fit.status]),

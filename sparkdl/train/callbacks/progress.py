@@ -213,14 +213,14 @@ class Progress(Callback):
         if run.epochs and done and run.stop_reason is None:
             left = (time.monotonic() - self._started) / done * (run.epochs - run.epoch)
         self._reported_epoch = run.epoch
-        self._lines.write(format_epoch_line(logs, run.epochs, left))
+        self._lines.write(format_epoch_line(logs, run.epochs, left, metrics=run.figures or ("loss",)))
 
     def end(self, run: TrainState) -> None:
         self._close_progress_bars()
         if self.quiet or (self._lines.rare and not self._lines.count):
             return
         if len(run.history) and self._reported_epoch != run.epoch:
-            self._lines.write(format_epoch_line(run.history[-1], run.epochs))
+            self._lines.write(format_epoch_line(run.history[-1], run.epochs, metrics=run.figures or ("loss",)))
         if run.stop_reason is not None and self._in_main_thread:
             self._lines.write(f"stopped after epoch {run.epoch}: {run.stop_reason}")
 
@@ -269,15 +269,19 @@ class _PeriodicStatusRefresher:
         self._clear()
 
 
-def format_epoch_line(logs: Mapping[str, Any], epochs: int = 0, remaining_s: float | None = None) -> str:
+def format_epoch_line(
+    logs: Mapping[str, Any], epochs: int = 0, remaining_s: float | None = None, *, metrics: Sequence[str] = ()
+) -> str:
     """Format an epoch's metrics, throughput and duration as one line. `remaining_s` is the remaining time in seconds.
 
-    Example: `epoch  3/20  loss 0.1234  accuracy 0.967  val_loss 0.1410  1,234 samples/s  12.3 s  eta 0:01:10`.
+    Example: `epoch  3/20  train_loss 0.1234  val_loss 0.1410  1,234 samples/s  12.3 s  eta 0:01:10`. Each of the
+    fit's `metrics` is labelled with its rows.
     """
+    labels = {name: f"train_{name}" for name in metrics if not name.startswith("val_")}
     epoch = str(logs["epoch"])
     parts = [f"epoch {epoch.rjust(len(str(epochs)))}/{epochs}" if epochs else f"epoch {epoch}"]
     parts += [
-        f"{name} {_format_metric(name, value)}"
+        f"{labels.get(name, name)} {_format_metric(name, value)}"
         for name, value in logs.items()
         if name not in NOT_SHOWN and not name.endswith("_s") and isinstance(value, int | float)
     ]
@@ -306,7 +310,7 @@ def _format_metric(name: str, value: float) -> str:
 
 def _format_step_metrics(logs: Logs) -> str:
     # A dedicated parameter server processes no rows and reports a loss of 0, which is not shown.
-    parts = [f"{name} {_format_metric(name, value)}" for name, value in logs.items() if name == "loss" and value]
+    parts = [f"train_loss {_format_metric('loss', logs['loss'])}"] if logs.get("loss") else []
     if "samples_per_s" in logs:
         parts.append(f"{logs['samples_per_s']:,.0f} samples/s")
     return "  ".join(parts)

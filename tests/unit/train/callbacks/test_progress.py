@@ -118,15 +118,15 @@ def test_slow_epoch_gets_intermediate_lines(monkeypatch: pytest.MonkeyPatch) -> 
     run.steps_per_epoch = 10
     fit(Progress(out, interval_s=10), run, 1, steps=10, clock=Clock(monkeypatch), seconds=(40,))
     steps = [line for line in out.getvalue().splitlines() if "step" in line]
-    assert steps == [f"epoch 1  step {n}/10  loss 0.5000  1,000 samples/s" for n in (3, 6, 9)]
+    assert steps == [f"epoch 1  step {n}/10  train_loss 0.5000  1,000 samples/s" for n in (3, 6, 9)]
 
 
 def test_a_terminal_gets_a_bar_and_lines() -> None:
     out, threads = Terminal(), threading.active_count()
     fit(Progress(out), make_planned_run(), 2)
     text = out.getvalue()
-    full = r"epoch 1/2 100%\|#+\| 2/2 \[\S+, loss 0.5000  1,000 samples/s\]"
-    assert re.search(full + r"\r +\repoch 1/2  loss", text)  # wiped before the line
+    full = r"epoch 1/2 100%\|#+\| 2/2 \[\S+, train_loss 0.5000  1,000 samples/s\]"
+    assert re.search(full + r"\r +\repoch 1/2  train_loss", text)  # wiped before the line
     assert text.count("samples/s  12.3 s") == text.count("\n") == 2
     assert threading.active_count() == threads
 
@@ -239,7 +239,7 @@ def test_preparation_phases_are_shown() -> None:
     with Progress(out) as progress:
         progress.start_phase("reading the data")
         fit(progress, make_planned_run(), 1)
-    assert out.getvalue().startswith("reading the data\nepoch 1/2  loss")
+    assert out.getvalue().startswith("reading the data\nepoch 1/2  train_loss")
 
 
 def test_terminal_shows_elapsed_phase_time() -> None:
