@@ -10,7 +10,7 @@ import functools
 import math
 import sys
 import types
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping
 from dataclasses import dataclass, fields
 from numbers import Integral, Real
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -31,6 +31,18 @@ class OverridableDefaultFloat(float):
 
 class OverridableDefaultStr(str):
     """A string that is a default, and not a value that the user has set."""
+
+
+class OverridableDefaultTuple(tuple[Any, ...]):
+    """A tuple that is a default, and not a value that the user has set."""
+
+    def __new__(cls, items: Iterable[Any] = ()) -> Any:
+        # `dataclasses.asdict` copies a tuple through a generator, and its result must stay plain data.
+        return tuple(items) if isinstance(items, Generator) else super().__new__(cls, items)
+
+
+class OverridableDefaultList(list[Any]):
+    """An `OverridableDefaultTuple` as plain data."""
 
 
 @dataclass(frozen=True)

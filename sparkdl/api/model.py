@@ -213,7 +213,7 @@ class TrainedModel:
         wanted = dict.fromkeys((self._task.primary_metric.name, *REPR_METRICS))
         shown = [name for name in wanted if isinstance(record.get(prefix + name), float)]
         for name in shown or ["loss"] * (prefix + "loss" in record):
-            text = f"{prefix}{name} {record[prefix + name]:.4g}"
+            text = f"{prefix or 'train_'}{name} {record[prefix + name]:.4g}"
             if self.verdict is not None and name in self.verdict.baseline:
                 text += f" ({self.verdict.baseline_name} {self.verdict.baseline[name]:.4g})"
             yield text
@@ -726,7 +726,8 @@ class TrainedModel:
         state = ModelState(self.model, self.params, data, metrics, self.history, encoders=encoders)
         verdict = None if self.verdict is None else self.verdict._to_json()
         settings = None if self.settings is None else settings_to_json(self.settings)
-        return replace(state, saved_epoch=self.saved_epoch, verdict=verdict, settings=settings)
+        scaling = data["preprocess"] if self.data.has_default_scaling else None
+        return replace(state, saved_epoch=self.saved_epoch, verdict=verdict, settings=settings, scaling=scaling)
 
     def save_onnx(
         self, path: str | os.PathLike[str], *, input_dtype: Literal["auto", "float32", "float64"] = "auto"

@@ -234,6 +234,13 @@ class _SparkSource:
 
         return sample_lengths(self.rows, names, LENGTH_ROWS)
 
+    def measure_lengths(self, spec: DataSpec, name: str) -> tuple[int, int]:
+        """Return the least and the greatest length of a column's lists in the training and validation rows, or 0."""
+        from sparkdl.data.spark.sampling import measure_lengths
+
+        lengths = [n for df in (self.rows, self._valid) if is_spark_frame(df) for n in measure_lengths(df, name)]
+        return min(lengths, default=0), max(lengths, default=0)
+
     def count_rows(self) -> int:
         """Count the rows, valid or not."""
         from sparkdl.data.spark.sampling import count_rows
@@ -293,11 +300,9 @@ class _SparkSource:
         from sparkdl.backends.spark.broadcast import broadcast_cached
         from sparkdl.data.spark.files import get_saved_reader_settings
         from sparkdl.data.spark.materialize import write_shards
-        from sparkdl.data.spark.sampling import measure_longest_list
 
         if spec.pads_labels:
-            frames = [df for df in (self.rows, self._valid) if is_spark_frame(df)]
-            spec = spec.pad_labels(max(1, *(measure_longest_list(df, spec.label_name) for df in frames)))
+            spec = spec.pad_labels(max(1, *self.measure_lengths(spec, spec.label_name)))
         has_encoder = bool(select_pretrained(spec.columns))
         share = partial(broadcast_cached, self.rows.sparkSession) if has_encoder else None
         write = partial(write_shards, self.rows, shards=placement, valid_df=self._valid, share=share, **self._fitted)
@@ -317,6 +322,7 @@ class _LocalSource:
         if info is not None:
             check_ml_attributes(self.rows, info, spec.required_columns)
         self._valid = valid
+        self._held_out: FileDataset | pa.Table | None = None
         self._info = info
         self._fitted = fitted
 
@@ -348,6 +354,18 @@ class _LocalSource:
             if len(rows) >= LENGTH_ROWS:
                 break
         return rows[:LENGTH_ROWS]
+
+    def measure_lengths(self, spec: DataSpec, name: str) -> tuple[int, int]:
+        tables = (data for data in (self.rows, self._open_valid(spec)) if data is not None)
+        extremes = (pc.min_max(_measure_lists(batch, name)) for data in tables for batch in _iterate_batches(data))
+        lengths = [n for each in extremes for n in each.as_py().values() if n is not None]
+        return min(lengths, default=0), max(lengths, default=0)
+
+    def _open_valid(self, spec: DataSpec) -> FileDataset | pa.Table | None:
+        files = self.rows if isinstance(self.rows, FileDataset) else None
+        if self._held_out is None and self._valid is not None:  # a stream can be read only once
+            self._held_out = _open_local_data(self._valid, spec, self._info, files)
+        return self._held_out
 
     def count_rows(self) -> int:
         return sum(batch.num_rows for batch in _iterate_batches(self.rows))
@@ -396,11 +414,9 @@ class _LocalSource:
     @contextmanager
     def write_shards(self, spec: DataSpec, placement: Placement) -> Iterator[Shards]:
         files = self.rows if isinstance(self.rows, FileDataset) else None
-        held_out = None if self._valid is None else _open_local_data(self._valid, spec, self._info, files)
+        held_out = self._open_valid(spec)
         if spec.pads_labels:
-            batches = (batch for data in (self.rows, held_out) if data is not None for batch in _iterate_batches(data))
-            lengths = (pc.max(_measure_lists(batch, spec.label_name)).as_py() or 1 for batch in batches)
-            spec = spec.pad_labels(max(lengths, default=1))
+            spec = spec.pad_labels(max(1, *self.measure_lengths(spec, spec.label_name)))
         disk = list_local_dirs()[0] if is_cluster_driver() else None  # a node's /tmp is small
         with tempfile.TemporaryDirectory(prefix="sparkdl-", dir=disk) as folder:
 

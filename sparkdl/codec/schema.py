@@ -30,7 +30,7 @@ from sparkdl.codec.annotations import (
     split_union,
 )
 from sparkdl.codec.location import ConfigLocation, format_choices, format_value, resolve_path
-from sparkdl.defaults.omissions import list_omitted
+from sparkdl.defaults.omissions import copy_mark, is_omitted, list_omitted
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import PATH, Interval
 
@@ -233,6 +233,8 @@ class Schema:
         origin, args = get_origin(plain), get_args(plain)
         if plain in type(value).__mro__ and (is_dataclass(plain) or plain in self.choices):
             return value
+        if origin is tuple and is_omitted(value) and not value:
+            return copy_mark(value, ())
         if choice := self._find_type_codec(target_type):
             return self._deserialize_with_codec(choice, value, where)
         if self.tagged and isinstance(value, Mapping):
@@ -279,7 +281,8 @@ class Schema:
             family = choice or self.tagged
             return ({family.tag: family.find_name(type(value))} if family else {}) | self._dataclass_to_dict(value)
         if isinstance(value, list | tuple):
-            return [self.dump(item, next(iter(get_args(split_annotated(annotation)[0])), Any)) for item in value]
+            item_kind = next(iter(get_args(split_annotated(annotation)[0])), Any)
+            return copy_mark(value, [self.dump(item, item_kind) for item in value])
         if isinstance(value, Mapping) and not self.tagged:
             members = (split_annotated(member)[0] for member in split_union(annotation))
             item_kind = next((get_args(plain)[1] for plain in members if get_origin(plain) in MAPPINGS), Any)

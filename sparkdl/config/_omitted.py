@@ -22,6 +22,8 @@ def list_omitted_keys(config: Config, table: Mapping[str, Any]) -> dict[str, dic
     omitted = {}
     for name in ("data", "training"):
         omitted[name] = {key: value for key, value in table[name].items() if is_omitted(value)}
+    if "scale" in omitted["data"] and not config.data.spec.standardize:
+        omitted["data"]["standardize"] = False
     for name in COMPONENTS:
         given = config.get_user_specified_section(name)
         if name in table and (given is None or isinstance(given, Mapping)):

@@ -16,6 +16,7 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec, spec_from_json, spec_to_json
+from sparkdl.data.stats.input_profile import InputProfile
 from sparkdl.data.stats.label_stats import LabelSummary
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
@@ -49,6 +50,7 @@ class DataInfo:
         csv: Reader options that the user set for the CSV or JSON training files.
         detected: Separator and value formats detected in those files, or else the number format of text labels.
         vectors: Spark ML attribute metadata of the training columns.
+        profile: What a sample of the inputs shows, while a fit is planned. It is not saved.
     """
 
     spec: DataSpec
@@ -65,6 +67,7 @@ class DataInfo:
     csv: Mapping[str, Any] = field(default_factory=dict)
     detected: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     vectors: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    profile: InputProfile | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The image columns that held paths in training, and may therefore do so in requests.
     _path_columns: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
     _label_summary: LabelSummary = field(default=LabelSummary(), kw_only=True, compare=False, repr=False)
@@ -85,6 +88,17 @@ class DataInfo:
     def valid_rows(self) -> int:
         """Total number of validation rows."""
         return sum(self.valid_counts)
+
+    @property
+    def can_select_epoch(self) -> bool:
+        """Whether the validation rows have enough of the classes to compare epochs."""
+        return self._label_summary.can_select_epoch
+
+    @property
+    def has_default_scaling(self) -> bool:
+        """Whether the fit has chosen to standardize the features, which the spec does not ask for."""
+        is_standardized = isinstance(self.preprocess, Preprocess) and self.preprocess.mean is not None
+        return is_standardized and not self.spec.standardize and self.spec.mean is None
 
     @property
     def encoders(self) -> dict[str, Encoder]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -25,12 +25,14 @@ class Preprocess:
         scale: Factor applied first.
         mean: Mean per feature (the sample shape) or per channel (C,). None skips standardization.
         std: Standard deviation, with the same shape as `mean`.
+        keeps_padding: Whether the steps of a sequence (T, D) that are all zeros stay zeros.
     """
 
     dtype: str
     scale: float = 1.0
     mean: Array | None = None
     std: Array | None = None
+    keeps_padding: bool = field(default=False, kw_only=True)
 
     @classmethod
     def fit(cls, dtype: str, scale: float, moments: Moments, shape: tuple[int, ...]) -> Preprocess:
@@ -69,15 +71,19 @@ class Preprocess:
         if self.scale != 1.0:
             x = np.multiply(x, work_dtype.type(self.scale), dtype=work_dtype)
         if self.mean is not None and self.std is not None:
+            is_used = x.any(axis=-1, keepdims=True) if self.keeps_padding else None
             x = np.subtract(x, self.mean.astype(work_dtype, copy=False), dtype=work_dtype)
             x /= self.std.astype(work_dtype, copy=False)
+            if is_used is not None:
+                x *= is_used
         return x.astype(self.dtype, copy=False)
 
     def to_json(self) -> dict[str, Any]:
         """Return the dtype, scale, mean and standard deviation as a JSON-serializable dict, at full precision."""
         arrays = {"mean": self.mean, "std": self.std}
         shape = None if self.mean is None else list(self.mean.shape)
-        return {"dtype": self.dtype, "scale": self.scale, "shape": shape} | {
+        padding = {"keeps_padding": True} if self.keeps_padding else {}
+        return {"dtype": self.dtype, "scale": self.scale, "shape": shape, **padding} | {
             name: None if a is None else a.ravel().tolist() for name, a in arrays.items()
         }
 
@@ -95,4 +101,4 @@ class Preprocess:
             None if data[name] is None else np.array(data[name], np.float64).reshape(data["shape"])
             for name in ("mean", "std")
         )
-        return cls(data["dtype"], data["scale"], mean, std)
+        return cls(data["dtype"], data["scale"], mean, std, keeps_padding=bool(data.get("keeps_padding")))

@@ -64,6 +64,7 @@ class StorageField:
         learnt: Whether `shape` was inferred from the first row.
         largest: Largest magnitude that the training dtype can represent.
         formats: For scalar columns, the number format in which each reads strings. Empty for plain numbers.
+        pads: Whether lists are padded or cut at their start to fit `shape`.
     """
 
     columns: tuple[str, ...]
@@ -78,6 +79,7 @@ class StorageField:
     learnt: bool = False
     largest: float = float(np.finfo(np.float64).max)
     formats: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
+    pads: bool = dataclasses.field(default=False, kw_only=True)
     # Whether images are decoded by the rules of sparkdl 0.2.0 and earlier.
     _is_legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
 
@@ -273,6 +275,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
     field = _choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)
+    field = replace(field, pads=spec.pad and spec.shape is not None)
     # NaN in place of a null needs a float.
     return replace(field, dtype=str(np.result_type(field.dtype, spec.dtype)), keep=True) if keep else field
 
@@ -341,10 +344,10 @@ def _choose_array_column_storage(
         raise DataError(
             f"column {columns[0]!r} has type {arrow_type}, but its elements must be numbers. {remedy}".rstrip()
         )
-    if depth > 1 and not is_label and (shape is None or len(shape) != depth):
+    if depth > 1 and not is_label and shape is not None and (len(shape) < depth or math.prod(shape[depth:]) > 1):
         raise DataError(
             f"column {columns[0]!r} holds lists nested {depth} deep, which needs a data.shape of {depth} sizes, one "
-            "per level; " + ("none was given." if shape is None else f"got {shape}.")
+            f"per level; got {shape}."
         )
     return StorageField(columns, "list", _choose_storage_dtype(element, training_dtype), shape, depth)
 

@@ -28,7 +28,14 @@ from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 TARGETS = {"classification": "classes", "regression": "values"}
 REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
-OMITTABLE = ("valid_fraction", "min_category_count", "category_dropout", "statistics_budget_mb", "defaults_version")
+OMITTABLE = (
+    "valid_fraction",
+    "min_category_count",
+    "category_dropout",
+    "statistics_budget_mb",
+    "defaults_version",
+    "scale",
+)
 _SCHEMA = Schema({Kind: ClassRegistry(KINDS, tag="kind")}, omit_defaults=True)
 
 
@@ -81,14 +88,14 @@ def _drop_hints(args: list[Any], keywords: dict[str, Any]) -> None:
 
 
 @accept_deprecated_arguments(dict.fromkeys(REMOVED_KEYWORDS), _drop_hints)
-@allow_omitting(*OMITTABLE, also_shown={"task": "task_name"}, dumps_omitted=True)
+@allow_omitting(*OMITTABLE, also_shown={"task": "task_name"}, dumps_omitted=True, set_by={"scale": "standardize"})
 @dataclass(frozen=True)
 class DataSpec:
     """Names the feature, label and weight columns, and describes how rows become arrays.
 
     Wherever several values are expected, any iterable or a single value is accepted. A fit may choose
-    `valid_fraction`, `min_category_count`, `category_dropout`, `statistics_budget_mb` and `defaults_version` if they
-    are omitted, so an omitted argument equals no explicit value and is not printed.
+    `valid_fraction`, `min_category_count`, `category_dropout`, `statistics_budget_mb`, `defaults_version` and the
+    scaling if they are omitted, so an omitted argument equals no explicit value and is not printed.
 
     Args:
         features: One column of arrays, vectors, bytes or images, or several tabular columns. For a PyTorch module, a
@@ -116,9 +123,12 @@ class DataSpec:
         text: Columns of text files or partition folders that stay strings although they look like numbers, such as
             "04". If the label is listed, each of its strings is a class.
         target: Older name for `task`, with the values "classes" and "values". `task` takes precedence.
-        shape: Shape of one sample, channels last. Defaults to the length of the first row.
+        shape: Shape of one sample, channels last. Defaults to that of the images or the lists.
+        pad: Whether lists may vary in length. Shorter lists than `shape` get zeros at the start, and longer ones lose
+            their first steps. `fit` sets it for the sequence networks of the zoo, with the longest list as the shape.
         image: "encoded" decodes PNG, JPEG and similar files, given as bytes, paths or {bytes, path} structs, and needs
             the `image` extra. "spark" reads the structs of Spark's image data source and converts BGR to RGB.
+            `fit` recognizes both.
         resize: How images are fitted to `shape`. "stretch" scales each axis, "crop" scales uniformly and crops the
             center, and "none" rejects other sizes.
         channels: Convert images to 1, 3 or 4 channels.
@@ -127,7 +137,8 @@ class DataSpec:
         dtype: Training dtype. Integers are stored exactly and converted per batch.
         valid_fraction: Fraction of rows, or of keys, held out for validation.
         valid_column: Boolean column that is true for validation rows.
-        scale: Factor applied to all features.
+        scale: Factor applied to all features. If `scale`, `standardize` and `mean` are all omitted, a named network
+            gets inputs of unit scale.
         standardize: After scaling, subtract the training mean and divide by the standard deviation.
         mean: Known mean of each channel after scaling, instead of `standardize`.
         std: Known standard deviation of each channel. Required with `mean`.
@@ -177,6 +188,7 @@ class DataSpec:
     text: tuple[str, ...] = ()
     target: Literal["classes", "values"] = "classes"
     shape: tuple[int, ...] | None = None
+    pad: bool = field(default=False, kw_only=True)
     image: Literal["none", "encoded", "spark"] = "none"
     resize: Literal["none", "stretch", "crop"] = "none"
     channels: int | None = None
@@ -458,6 +470,11 @@ class DataSpec:
                 f"data.shape of images must be (height, width, channels); got {self.shape} with "
                 f"data.channels = {self.channels}."
             )
+        elif self.shape is not None and self.shape[2] not in (1, 3, 4):
+            raise ConfigError(
+                f"data.shape of images must be (height, width, channels), with 1, 3 or 4 channels; got {self.shape}. "
+                "Put the channels last."
+            )
 
     @property
     def label_columns(self) -> tuple[str, ...]:
@@ -511,7 +528,8 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     table["columns"] = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     table["numbers"] = None if spec.numbers is None else kind_to_json(spec.numbers)
     omitted = list_omitted(spec)
-    unset = [name for name in ("task", "target_center", "target_width", "ambiguous", "arguments") if not table[name]]
+    optional = ("task", "target_center", "target_width", "ambiguous", "arguments", "pad")
+    unset = [name for name in optional if not table[name]]
     unset += [name for name in ("target_statistics", "period_statistics") if table[name] is None]
     unset += {"statistics_budget_mb"}.intersection(omitted)
     for name in unset:
@@ -526,6 +544,8 @@ def spec_from_json(data: Mapping[str, Any]) -> DataSpec:
     table["entries"] = {name: tuple(entries) for name, entries in table.get("entries", {}).items()}
     table["numbers"] = kind_from_json(table["numbers"]) if table.get("numbers") else None
     version = table.setdefault("defaults_version", 1)
+    if table.get("standardize") is False:
+        del table["standardize"]  # `scale` tells whether the scaling was omitted
     if "reading" in data:
         table["_stored"] = _StoredOptions(version, ReadingOptions(**data["reading"]))
     return DataSpec(**{name: value for name, value in table.items() if name not in data.get("omitted", ())})

@@ -22,6 +22,7 @@ from sparkdl.nn import Model
 from sparkdl.optim import AdamW, Cosine, Muon, Optimizer, WarmUp
 from sparkdl.optim.muon import is_weight_name
 from sparkdl.optim.rule import Rule
+from sparkdl.train import Training
 
 MANY_ROWS = 100_000
 SOURCE = Source(f"large batches above {MANY_ROWS:,} rows", __name__)
@@ -90,12 +91,8 @@ def scale_to_large_batches(
         batch_size = min(max(batch_size, rule.min_batch), rule.max_batch)
     elif batch_size < rule.min_batch:
         return chosen
-    full_steps, rest = divmod(info.train_rows, batch_size)
-    training = replace(
-        chosen.training,
-        batch_size=batch_size,
-        steps_per_epoch=full_steps if full_steps and 0 < rest < MIN_LAST_BATCH * batch_size else None,
-        microbatch_size=given.training.microbatch_size or _choose_microbatch_size(model),
+    training = set_batch_size(
+        replace(chosen.training, microbatch_size=given.training.microbatch_size), batch_size, info, model
     )
     if batch_size <= rule.max_ema_batch and not is_warm_start and training.ema_decay is None:
         # Early stopping may keep an epoch whose weights are still noisy from the high rate.
@@ -106,6 +103,17 @@ def scale_to_large_batches(
     schedule = WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Cosine())
     return chosen._replace(
         optimizer=optimizer, schedule=chosen.schedule if rule.keeps_schedule else schedule, training=training
+    )
+
+
+def set_batch_size(training: Training, batch_size: int, info: DataInfo, model: Model) -> Training:
+    """Return the options with a batch size, with microbatches, and without a tiny last minibatch."""
+    full_steps, rest = divmod(info.train_rows, batch_size)
+    return replace(
+        training,
+        batch_size=batch_size,
+        steps_per_epoch=full_steps if full_steps and 0 < rest < MIN_LAST_BATCH * batch_size else None,
+        microbatch_size=training.microbatch_size or _choose_microbatch_size(model),
     )
 
 

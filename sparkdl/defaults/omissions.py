@@ -12,22 +12,34 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import field, fields, replace
 from typing import Any, TypeVar
 
-from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt, OverridableDefaultStr
+from sparkdl.fields import (
+    OverridableDefaultFloat,
+    OverridableDefaultInt,
+    OverridableDefaultList,
+    OverridableDefaultStr,
+    OverridableDefaultTuple,
+)
 
 _T = TypeVar("_T")
 
 
-class _OmittedNames(tuple[str, ...]):
-    """The names of an object's omitted fields. A serialization that loses the marks also loses this type."""
+class _OmittedNames(OverridableDefaultTuple):
+    """The names of an object's omitted fields. A copy through `asdict` loses this type."""
 
 
 _FIELD = "_omitted"
-_MARKS = {int: OverridableDefaultInt, float: OverridableDefaultFloat, str: OverridableDefaultStr}
+_MARKS = {
+    int: OverridableDefaultInt,
+    float: OverridableDefaultFloat,
+    str: OverridableDefaultStr,
+    tuple: OverridableDefaultTuple,
+    list: OverridableDefaultList,
+}
 
 
 def is_omitted(value: object) -> bool:
     """Return whether a value is the default of a field that the user left unset."""
-    return isinstance(value, OverridableDefaultInt | OverridableDefaultFloat | OverridableDefaultStr)
+    return type(value) in _MARKS.values()
 
 
 def apply_default(value: _T, default: _T) -> _T:
@@ -44,6 +56,11 @@ def apply_defaults(settings: _T, **defaults: Any) -> _T:
 def suggest_defaults(settings: _T, **defaults: Any) -> _T:
     """Apply defaults that a stored model may still replace."""
     return apply_defaults(settings, **{name: _mark(value) for name, value in defaults.items()})
+
+
+def copy_mark(original: object, converted: _T) -> _T:
+    """Return the converted form of a value, marked as omitted if the original is."""
+    return _mark(converted) if is_omitted(original) else converted
 
 
 def list_omitted(settings: Any) -> list[str]:
@@ -66,7 +83,10 @@ def declare_omitted_names() -> Any:
 
 
 def allow_omitting(
-    *names: str, also_shown: Mapping[str, str] | None = None, dumps_omitted: bool = False
+    *names: str,
+    also_shown: Mapping[str, str] | None = None,
+    dumps_omitted: bool = False,
+    set_by: Mapping[str, str] | None = None,
 ) -> Callable[[type[_T]], type[_T]]:
     """Return a decorator for a dataclass with fields whose defaults a fit may replace.
 
@@ -77,10 +97,13 @@ def allow_omitting(
         names: The fields.
         also_shown: For an argument that the dataclass neither compares nor prints, the attribute to use instead.
         dumps_omitted: Whether a full dump has the omitted values too, as those of [data] and [training] do.
+        set_by: For a field, a boolean argument whose explicit False counts as setting the field. A boolean cannot carry
+            a mark itself.
     """
 
     def describe(settings: Any) -> dict[str, Any]:
         omitted = list_omitted(settings)
+        omitted += [flag for name, flag in (set_by or {}).items() if name in omitted and not getattr(settings, flag)]
         shown = [f.name for f in fields(settings) if f.repr and f.name not in omitted]
         others = {name: getattr(settings, attribute) for name, attribute in (also_shown or {}).items()}
         return {name: getattr(settings, name) for name in shown} | {name: v for name, v in others.items() if v}
@@ -98,7 +121,7 @@ def allow_omitting(
 
         cls._omittable_fields = names
         cls._dumps_omitted = dumps_omitted
-        cls.__init__ = _mark_missing_arguments(cls.__init__, names)
+        cls.__init__ = _mark_missing_arguments(cls.__init__, names, set_by or {})
         cls.__eq__ = compare
         cls.__repr__ = format_settings
         return cls
@@ -106,7 +129,9 @@ def allow_omitting(
     return decorate
 
 
-def _mark_missing_arguments(initialize: Callable[..., None], names: Iterable[str]) -> Callable[..., None]:
+def _mark_missing_arguments(
+    initialize: Callable[..., None], names: Iterable[str], set_by: Mapping[str, str]
+) -> Callable[..., None]:
     parameters = inspect.signature(initialize).parameters
     positions = list(parameters)[1:]
     defaults = {name: _mark(parameters[name].default) for name in names}
@@ -114,9 +139,16 @@ def _mark_missing_arguments(initialize: Callable[..., None], names: Iterable[str
     @functools.wraps(initialize)
     def initialize_with_marks(self: Any, *args: Any, **keywords: Any) -> None:
         missing = {name: value for name, value in defaults.items() if name not in positions[: len(args)]}
+        for name, switch in set_by.items():
+            if keywords.get(switch) is False:
+                missing.pop(name, None)
         initialize(self, *args, **missing | keywords)
         listed = getattr(self, _FIELD)
-        if not listed or isinstance(listed, _OmittedNames):  # otherwise keep the list of the original
+        is_copy = not isinstance(listed, _OmittedNames)
+        for name in listed if is_copy else ():
+            if defaults.get(name) == getattr(self, name, None) == ():  # `asdict` has dropped the mark of this tuple
+                object.__setattr__(self, name, defaults[name])
+        if not (is_copy and list_lost_omissions(self)):  # otherwise keep the list of the original
             object.__setattr__(self, _FIELD, _OmittedNames(list_omitted(self)) or ())
 
     return initialize_with_marks

@@ -190,7 +190,8 @@ def _choose_network(
     types = [field.dataType for field in df.schema if field.name in spec.features]
     is_array = len(spec.features) == len(types) == 1 and isinstance(types[0], VectorUDT | T.ArrayType)
     if not full_batch:  # the presets use dropout, which L-BFGS does not support
-        if spec.image != "none" or len(spec.shape or ()) == 3:
+        holds_files = types == [T.BinaryType()] and not spec.columns and spec.shape is None
+        if holds_files or spec.image != "none" or len(spec.shape or ()) == 3:
             return spec, "cnn"
         tabular = expand_vector_features_in_spec(df, spec)
         is_table = tabular.entries or spec.columns or not is_array

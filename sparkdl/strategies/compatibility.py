@@ -283,6 +283,7 @@ CONFLICTS = (
             ),
             Option("augment", lambda s: s.training.augment),
             Option("mixup", lambda s: s.training.mixup),
+            Option("recipe", lambda s: s.training.recipe),
             Option("steps_per_epoch", lambda s: s.training.steps_per_epoch),
             Option("gradient clipping", lambda s: s.training.clip.norm or s.training.clip.value),
         ),

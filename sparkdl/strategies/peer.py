@@ -283,7 +283,7 @@ class PeerStrategy(Strategy, ABC):
             coordinator = stack.enter_context(Coordinator(identity, driver_options, limit + MARGIN_BYTES, fixed))
             job = WorkerJob(
                 self,
-                replace(loop.task, info=shards.info),
+                loop.task.with_shard_sizes(shards.info),
                 values,
                 None if loop.checkpoints is None else loop.checkpoints.every_steps,
                 () if parts is None else parts.of_rank,
@@ -425,7 +425,7 @@ class PeerStrategy(Strategy, ABC):
         shards = self._reshard(loop.task, shards, backend, stack, workers)
         if self.traits.has_local_updates:
             drop_replicas(loop.run)
-        loop.task = replace(loop.task, info=shards.info)  # the number of shards may have changed
+        loop.task = loop.task.with_shard_sizes(shards.info)  # the number of shards may have changed
         self.create_fallback().continue_training(loop, shards, backend)
 
 

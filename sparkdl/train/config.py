@@ -20,6 +20,7 @@ from sparkdl.fields import (
     POSITIVE,
     Interval,
     OverridableDefaultInt,
+    check_choice,
     check_fields,
 )
 from sparkdl.inputs import Inputs
@@ -27,7 +28,7 @@ from sparkdl.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
 from sparkdl.optim import Clip, ConstantRate, Muon, Optimizer, Schedule
 from sparkdl.optim.groups import ElementwiseOptimizer
-from sparkdl.train._matrices import bind_to_model
+from sparkdl.train.matrices import bind_to_model
 from sparkdl.train.metrics import MetricSet
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.step.distillation import Teacher
@@ -51,17 +52,23 @@ def parse_listen_address(setting: bool | int | str) -> tuple[str, int] | None:
     return host.strip("[]") or LOOPBACK, int(port)
 
 
-@allow_omitting("epochs", "batch_size", dumps_omitted=True)
+def _parse_augmentations(steps: Any) -> tuple[Augmentation, ...]:
+    """Convert the names and dicts among one or several augmentations to objects."""
+    steps = [steps] if isinstance(steps, str | Mapping | Augmentation) else steps or ()
+    return tuple(step if callable(step) else _SCHEMA.convert_argument(Augmentation, step, "augment") for step in steps)
+
+
+@allow_omitting("epochs", "batch_size", "augment", dumps_omitted=True)
 @dataclass(frozen=True)
 class Training:
     """Training hyperparameters that apply to every strategy.
 
-    A fit may choose `epochs` and `batch_size` if they are omitted, so an omitted argument equals no explicit value and
-    is not printed.
+    A fit may choose `epochs`, `batch_size` and `augment` if they are omitted, so an omitted argument equals no explicit
+    value and is not printed.
 
     Args:
-        epochs: Number of passes over the training data. Chosen automatically by default for the "tabular" model.
-        batch_size: Minibatch size, summed over all workers. Chosen automatically by default for the "tabular" model.
+        epochs: Number of passes over the training data. By default, a named network derives it from the rows.
+        batch_size: Minibatch size, summed over all workers. By default, a named network derives it from the rows.
         accumulate: Number of minibatches whose gradients are accumulated for each update.
         virtual_workers: Splits each minibatch into this many fixed shares, which makes results bitwise identical for
             any number of real workers. It is efficient with at least 32 rows per share.
@@ -70,7 +77,8 @@ class Training:
         seed: Seed for initialization, shuffling, dropout and augmentation.
         dtype: Floating-point type of the parameters.
         clip: Gradient clipping.
-        augment: Random image transformations, applied in order and redrawn for each row in each epoch.
+        augment: Random image transformations, applied in order and redrawn for each row in each epoch. By default, a
+            named network gets the flips and shifts that keep the label.
         mixup: Alpha of the Beta distribution for mixup (Zhang et al. 2018). Rows are paired within a worker, so results
             depend on the number of workers. Training metrics are computed on the mixed rows.
         on_nonfinite: Whether a NaN or infinite gradient raises an error ("error") or skips the update ("skip").
@@ -93,6 +101,9 @@ class Training:
             Sums, weights and the optimizer's state stay in float32. The trained model scores in the same precision.
         effort: How many networks the "tabular" model trains on a small table. "fast" trains one and "default" five.
             "best" trains 32 varied networks as independent tasks, and builds a model of 12 from the best variants.
+        recipe: Whether the omitted settings follow the recipe of deep networks: scaled inputs, Muon, a decaying rate,
+            augmentation and validation. By default, the zoo's networks follow it from random weights, unless the
+            optimizer or the schedule is set. The "tabular" model and fine-tuned encoders have their own recipes.
 
     Raises:
         ValueError: If a value is out of range, or bfloat16 is combined with float64.
@@ -122,14 +133,16 @@ class Training:
     verify_import: bool = field(default=True, kw_only=True)
     precision: Precision = field(default="float32", kw_only=True)
     effort: Effort = field(default="default", kw_only=True)
+    recipe: bool | None = field(default=None, kw_only=True)
     _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
         check_fields(self)
         if isinstance(cast(object, self.clip), Mapping):  # as `asdict` leaves it
             object.__setattr__(self, "clip", _SCHEMA.convert_argument(Clip, self.clip, "clip"))
-        if isinstance(cast(object, self.augment), list):
-            object.__setattr__(self, "augment", tuple(self.augment))
+        check_choice("Training", "recipe", self.recipe, (None, True, False))
+        if self.augment != ():
+            object.__setattr__(self, "augment", _parse_augmentations(self.augment))
         if self.precision == "bfloat16" and self.dtype != "float32":
             raise InvalidValueError(f'precision "bfloat16" needs the dtype "float32"; got {self.dtype!r}. Remove one.')
         check_limit("training.batch_size", self.batch_size, MAX_INTEGER)
@@ -228,6 +241,12 @@ class FitSpec:
                 f"batch_size={self.training.batch_size} and accumulate={self.training.accumulate}; got {steps}. "
                 "Omit it to use all rows."
             )
+
+    def with_shard_sizes(self, shards: DataInfo) -> FitSpec:
+        """Return the fit for another division of its rows. The preprocessing stays, because a fit may have its own."""
+        return replace(
+            self, info=replace(self.info, train_counts=shards.train_counts, valid_counts=shards.valid_counts)
+        )
 
     @property
     def local_steps(self) -> LocalStepPolicy:

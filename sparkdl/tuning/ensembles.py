@@ -9,15 +9,18 @@ from typing import Any
 import numpy as np
 
 from sparkdl import nn
-from sparkdl._typing import Shape
+from sparkdl._typing import Array, Shape
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.recipes.selection import require_support
-from sparkdl.data import DataInfo
+from sparkdl.data import DataInfo, Preprocess
 from sparkdl.errors import ConfigError
 from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.losses.regression import TargetScalingLoss
 from sparkdl.tasks import Task
 from sparkdl.train import History
+
+# Subtracts a stored mean from each channel, and divides by the root of a stored variance.
+CONVERTER = nn.BatchNorm(eps=1e-30, affine=False)
 
 
 def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
@@ -45,10 +48,11 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
                 "differs from the first. Train them together, by fit_ensemble or in one search."
             )
     nets, shape = _align_member_output_shapes([model.model for model in models], first._scorer._task, losses[0])
+    conversions = [_convert_default_scaling(first.data, model.data) for model in models]
     joined = nn.Concat(
         [
-            nn.Sequential((net, *_build_target_rescaling_layers(losses[0], loss)))
-            for net, loss in zip(nets, losses, strict=True)
+            nn.Sequential((*[CONVERTER] * bool(conversion), net, *_build_target_rescaling_layers(losses[0], loss)))
+            for net, loss, conversion in zip(nets, losses, conversions, strict=True)
         ]
     )
     combined = nn.Model(
@@ -60,9 +64,12 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
     params = np.empty(combined.layout.size, first.params.dtype)
     views = combined.layout.view_by_name(params)
     for i, (member, model) in enumerate(zip(nets, models, strict=True)):
+        position = int(bool(conversions[i]))
         inner = "" if member is model.model.net else f"{config_name_of(type(model.model.net))}_0/"
         for name, values in model.model.layout.view_by_name(model.params).items():
-            views[f"concat_0/sequential_{i}/{config_name_of(type(member))}_0/{inner}{name}"][...] = values
+            views[f"concat_0/sequential_{i}/{config_name_of(type(member))}_{position}/{inner}{name}"][...] = values
+        for name, values in conversions[i].items():
+            views[f"concat_0/sequential_{i}/batch_norm_0/{name}"][...] = values
     return TrainedModel(combined, params, first.data, first.metrics, History(), updates=sum(m.updates for m in models))
 
 
@@ -76,9 +83,25 @@ def have_same_data_encoding(a: DataInfo, b: DataInfo) -> bool:
 
 def _describe_encoding(info: DataInfo) -> dict[str, Any]:
     """Return the saved preprocessing without the sums of target statistics, since bagging adds rows to those."""
-    saved = info.preprocess.to_json()
+    saved = (Preprocess(info.spec.dtype) if _get_default_scaling(info) else info.preprocess).to_json()
     saved.get("statistics", {}).pop("totals", None)
     return saved
+
+
+def _get_default_scaling(info: DataInfo) -> tuple[Any, Any] | None:
+    """Return the mean and the divisor of each channel, if the fit has chosen them and a layer can apply them."""
+    scaling: Any = info.preprocess
+    is_convertible = info.has_default_scaling and not scaling.keeps_padding and scaling.mean.ndim == 1
+    return (scaling.mean, scaling.std) if is_convertible else None
+
+
+def _convert_default_scaling(first: DataInfo, member: DataInfo) -> dict[str, Array]:
+    """Return the buffers with which CONVERTER turns the first model's inputs into a member's, or {} if they agree."""
+    first_mean, first_std = _get_default_scaling(first) or (0.0, 1.0)
+    mean, std = _get_default_scaling(member) or (0.0, 1.0)
+    if np.array_equal(mean, first_mean) and np.array_equal(std, first_std):
+        return {}
+    return {"mean": np.divide(mean - first_mean, first_std), "var": np.square(std / first_std)}
 
 
 def _unwrap_ensemble_loss(loss: nn.Loss) -> nn.Loss:

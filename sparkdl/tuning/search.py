@@ -287,6 +287,7 @@ def run_search(
             choose_holdout=inference.chooses_holdout and follows_fit,
             precision=request.settings.training.precision,
             adds_statistics=inference.adds_statistics and not varies_model,
+            recipe=request.recipe,
         )
         stack.enter_context(shard_cache)
         patterns = (freeze,) if isinstance(freeze, str) else tuple(freeze)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from sparkdl.api.sources import Master, create_backend
 from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import open_examples
+from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.target_statistics import add_target_statistics
 from sparkdl.backends import Backend, Shards
@@ -47,6 +48,7 @@ class ShardCache(AbstractContextManager["ShardCache"]):
         precision: The precision in which frozen encoders compute.
         adds_statistics: Whether new models get target statistics where they help.
         reads_units: Whether new models also find amounts, durations, times of day and periods.
+        recipe: Describes and measures images, lists and vectors.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class ShardCache(AbstractContextManager["ShardCache"]):
         precision: Precision = "float32",
         adds_statistics: bool = False,
         reads_units: bool = False,
+        recipe: Recipe | None = None,
     ) -> None:
         self.data = data
         self.held_out = valid is not None
@@ -76,6 +79,7 @@ class ShardCache(AbstractContextManager["ShardCache"]):
         self.adds_statistics = adds_statistics
         self.reads_units = reads_units
         self._master = master
+        self._recipe = recipe
         self._precision = precision
         self._start = start or StartingPoint({})
         self._inference = Inference(detect_text, infer_kinds, marks_ambiguous, choose_holdout, reads_units=reads_units)
@@ -108,10 +112,13 @@ class ShardCache(AbstractContextManager["ShardCache"]):
                 self._inference,
                 self._stack,
                 precision=self._precision,
+                recipe=self._recipe,
             )
             backend = create_backend(self.data, self.workers, self._master)
             shards = self._stack.enter_context(source.write_shards(final, ranks))
             add_target_statistics(shards, backend, self._start, self.adds_statistics)
+            if self._recipe is not None:
+                self._recipe.profile_inputs(shards, backend)
             if drop_needless_spreading(ranks, shards, backend).spreads_copies:
                 clustered = shards
                 shards = backend.spread(clustered, ranks)

@@ -171,11 +171,17 @@ class TrialFactory:
         # A trial that sets the optimizer or the schedule keeps small batches. So must the others.
         searched = {key.partition(".")[0] for key in self.tune.space.distributions}
         unset: dict[str, Any] = {name: {} for name in searched & UNNAMED.keys() if getattr(settings, name) is None}
+        fit_settings = replace(settings, **unset)._collect_fit_settings()
+        training = fit_settings.training
+        if isinstance(
+            self.tune.sampler, Evolution
+        ):  # a named network must train like its descendants, which are layers
+            fit_settings = replace(fit_settings, training=replace(training, recipe=bool(training.recipe)))
         cache = self.shard_cache
         request = resolve_arguments(
             cache.data,
             settings.data,
-            replace(settings, **unset)._collect_fit_settings(),
+            fit_settings,
             valid=cache.valid,
             classes=cache.classes,
             strategy=settings.strategy if self.follows_fit or self.tune.workers > 1 else Auto(),

@@ -46,6 +46,9 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return reject_image_paths(read_rows(frame, info), info)
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
+    if info.spec.pad and len(x) and getattr(x, "shape", ())[1:] != info.shape:
+        lists = [row.tolist() if isinstance(row, np.ndarray) else row for row in x]
+        return read_rows(_convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
     try:
         array = np.asarray(x)
         needs_names = isinstance(info.shape, Inputs) and not info.spec.entries  # the scorer lists the required columns

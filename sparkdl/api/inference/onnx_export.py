@@ -105,7 +105,9 @@ def _choose_input_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
     names = data.spec.features
     if isinstance(preprocess, TableEncoder):
         return {feature.column.name: feature.choose_onnx_dtype(requested) for feature in preprocess.used_features}
-    mean, std = preprocess.mean, preprocess.std
+    # Consumers of a model without declared scaling pass float32.
+    mean = None if data.has_default_scaling else preprocess.mean
+    std = preprocess.std
     lossy = np.broadcast_to(mean is not None and std is not None and is_lossy_in_float32(mean, std), data.shape)
     by_column = np.asarray(lossy.reshape(len(names), -1).any(axis=1))
     return {name: choose_float_dtype(requested, each) for name, each in zip(names, by_column, strict=True)}
@@ -129,10 +131,16 @@ def _emit_preprocess(
     steps = [("Mul", "scale", np.array(preprocess.scale))] if preprocess.scale != 1 else []
     if preprocess.mean is not None and preprocess.std is not None:
         steps += [("Sub", "mean", preprocess.mean), ("Div", "std", preprocess.std)]
+    raw = x
     for op, name, value in steps:
         x = writer.add_node(
             op, [x.name, writer.add_weight(f"input/{name}", value.astype(dtype), keep_dtype=True)], x.shape
         )
+    if preprocess.keeps_padding:
+        sizes = writer.add_node("Abs", [raw.name], shape)
+        totals = writer.add_node("ReduceSum", [sizes.name, writer.add_int_constant(-1)], (*shape[:-1], 1), keepdims=1)
+        is_used = writer.add_node("Sign", [totals.name], totals.shape)
+        x = writer.add_node("Mul", [x.name, is_used.name], shape)
     return _emit_cast(writer, x, dtype, "float32")
 
 

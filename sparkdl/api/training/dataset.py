@@ -11,6 +11,7 @@ from sparkdl._typing import Label
 from sparkdl.api.sources import Source, _open_source, create_backend
 from sparkdl.api.training.column_kinds import INFERRED, adapt_spec_to_text_columns, infer_column_kinds
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
+from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.recipes.selection import flatten_network
 from sparkdl.api.training.request import FitRequest
@@ -24,8 +25,9 @@ from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
-from sparkdl.defaults import holdout, sources, version_choice
+from sparkdl.defaults import holdout, networks, sources, version_choice
 from sparkdl.defaults.columns import Inference, limit_inference
+from sparkdl.defaults.constraints import name_length_setting
 from sparkdl.defaults.resuming import describe_given
 from sparkdl.defaults.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.nn import Loss
@@ -79,7 +81,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
         strategy, workers = request.strategy.plan(request.workers, slots)
         get_traits(strategy).check_backend(backend)
         with lock_checkpoint_folder(request.checkpoints, backend) as lock:
-            epochs = None if request.recipe.chooses_epochs else request.settings.training.epochs
+            epochs = _find_known_epochs(request, prepared)
             hyperparameters = _flatten_request(request, prepared)
             given = _describe_given(request)
             start = find_starting_point(
@@ -100,7 +102,11 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
                 precision=request.settings.training.precision,
                 hints=request.hints,
                 decisions=decisions,
+                recipe=request.recipe,
             )
+            if _may_hold_out(request, spec, start):
+                spec = networks.fill_validation(spec, source.count_rows)
+                decisions.append(Decision(networks.SOURCE, {"data": spec}))
             cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
             count = cluster.most
             if not cluster.is_fixed:
@@ -108,8 +114,26 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             placement = cluster.place(count)
             with source.write_shards(spec, placement) as shards:
                 add_target_statistics(shards, backend, start, inference.adds_statistics)
+                if request.encoding is None:
+                    request.recipe.profile_inputs(shards, backend)
                 loss = cast("Loss | None", request.settings.loss)
                 yield Dataset(shards, placement, loss, start, cluster, backend, lock, decisions)
+
+
+def _find_known_epochs(request: FitRequest, prepared: DataSpec) -> int | None:
+    """Return the number of epochs, or None if it may follow from the rows."""
+    settings = request.settings
+    spec = apply_version(prepared, request, StartingPoint({}))
+    takes_rules = settings._takes_network_rules(request.recipe, spec, request.weights is not None)
+    is_open = takes_rules and name_length_setting(settings.training) != "training.epochs"
+    return None if is_open or request.recipe.chooses_epochs else settings.training.epochs
+
+
+def _may_hold_out(request: FitRequest, spec: DataSpec, start: StartingPoint) -> bool:
+    """Return whether the recipe of deep networks chooses the validation rows."""
+    if request.valid is not None or request.encoding is not None or (start.stored_values is not None and start.same):
+        return False
+    return request.settings._takes_network_rules(request.recipe, spec, start.weights is not None)
 
 
 def adapt_to_columns(request: FitRequest) -> FitRequest:
@@ -187,11 +211,12 @@ def open_examples(
     precision: Precision = "float32",
     hints: ColumnHints = NO_HINTS,
     decisions: list[Decision] | None = None,
+    recipe: Recipe | None = None,
 ) -> tuple[Source, DataSpec]:
     """Let the task turn the rows into examples. Return them, not yet read, with their final spec.
 
     They are valid until `stack` is closed. Frozen encoders compute in `precision`. The changes to the spec are
-    appended to `decisions`.
+    appended to `decisions`. The `recipe` describes images and lists.
     """
     if start.known is not None:
         start = replace(start, known=set_encoder_precision(start.known, precision))
@@ -213,7 +238,8 @@ def open_examples(
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
         value_counts=hints.value_counts,
     )
-    inferred = _infer_columns(spec, source, inference, start.is_from_scratch, hints)
+    shaped = spec if recipe is None or encoding else recipe.describe_arrays(spec, source, start.known)
+    inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, hints)
     capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
     final = start.keep_validation_share(capped)
     if decisions is not None:

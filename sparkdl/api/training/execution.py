@@ -110,9 +110,8 @@ def regroup(plan: FitPlan, dataset: Dataset) -> Iterator[tuple[FitPlan, Dataset]
     try:
         dataset.shards.delete()
         final = replace(placement, spreads_copies=False)  # which has been done
-        info = replace(plan.fit_spec.info, train_counts=shards.info.train_counts, valid_counts=shards.info.valid_counts)
         yield (
-            replace(plan, fit_spec=replace(plan.fit_spec, info=info), placement=final),
+            replace(plan, fit_spec=plan.fit_spec.with_shard_sizes(shards.info), placement=final),
             replace(dataset, shards=shards, placement=final),
         )
     finally:

@@ -72,8 +72,8 @@ class Finisher:
         return assess(model, loop)
 
 
-def assess(model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
-    """Calibrate a model, and compare the model with a baseline."""
+def assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bool = False) -> TrainedModel:
+    """Calibrate a model, and compare the model with a baseline. See `add_verdict` for `is_changed`."""
     model = calibrate_quantiles(model, loop.fit_spec, loop.shards, loop.backend)
     loop.keep(model)
-    return add_verdict(model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend)
+    return add_verdict(model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend, is_changed=is_changed)

@@ -53,6 +53,7 @@ def choose_hyperparameters(
     choice = _apply_recipe(recipe, request, info, start, constraints)
     name = type(strategy).__name__
     departures = [Departure(logging.INFO, note) for note in choice.notes]
+    departures += [Departure(logging.WARNING, warning) for warning in choice.warnings]
     is_new = start.is_from_scratch and request.encoding is None
     if constraints.keeps_recipe and constraints.given.optimizer is None:
         if reason := limits.explain_conflict_with_muon(strategy, choice.fit_spec):
@@ -94,6 +95,12 @@ def _apply_recipe(
     if not constraints.keeps_recipe or start.checkpoint is not None:
         return choice._replace(notes=())
     setting = settings._setting_against_large_batches
+    if setting and recipe.follows_network_rules(settings.training, info.spec, origin.is_warm_start):
+        note = (
+            f"training with small batches and their optimizer, without the recipe of deep networks: {setting} is set. "
+            "To combine both, set training.recipe = true"
+        )
+        return choice if settings.training.recipe else choice._replace(notes=(note,))
     if setting and info.train_rows > MANY_ROWS and recipe.supports("large batches"):
         note = f"training with small batches and their optimizer, without Muon or averaged weights: {setting} is set"
         return choice._replace(notes=(note, *choice.notes))

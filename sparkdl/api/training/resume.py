@@ -30,7 +30,7 @@ from sparkdl.config.settings import (
     flatten_settings,
     get_revision,
 )
-from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
+from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, Preprocess, TableEncoder
 from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.defaults.resuming import build_record, find_stored_values
@@ -155,7 +155,8 @@ class StartingPoint:
     def origin(self) -> Origin:
         """What a recipe needs to know of the stored model."""
         networks = None if self.checkpoint is None else int(self.checkpoint.get_run_metadata("bags") or 1)
-        return Origin(self.saved_network_config, self.weights is not None, self.known, networks)
+        scaling = Preprocess.from_json(self.weights.scaling) if self.weights and self.weights.scaling else None
+        return Origin(self.saved_network_config, self.weights is not None, self.known, networks, scaling)
 
     def get_stored_values(self, info: DataInfo) -> Mapping[str, Any] | None:
         """Return the checkpoint's resolved values, unless the settings or the rows have changed."""

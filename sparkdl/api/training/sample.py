@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -16,11 +15,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.model import TrainedModel
-from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
+from sparkdl.backends.base import AdaptiveTimeout, Backend, Shards
 from sparkdl.data import DataInfo, ShardHandle
 from sparkdl.data.info import encode_out_of_fold
 from sparkdl.data.shards.shard import RawRowArrays, Shard
-from sparkdl.nn import Model
 from sparkdl.train import MetricSet
 
 MAX_LABEL_ROWS = 250_000
@@ -29,6 +27,8 @@ MAX_VALUES = 1 << 20  # of one split's labels, and of its features
 MIN_ROWS = 16  # also of rows that exceed the other limits
 MAX_SCORED_ROWS = 20_000
 MAX_SCORING_WORK = 1e12  # forward operations
+MAX_SCORED_VALUES = 1 << 24  # of the inputs
+GATHERED_ROWS = 64
 TIMEOUT_S = 300.0
 
 
@@ -45,7 +45,7 @@ class SplitSample(NamedTuple):
 
     Attributes:
         rows: Number of rows that were read for `labels`, including those without weight.
-        labels: Many rows, without features.
+        labels: Many rows, with features only if the model is scored on them.
         features: Fewer rows with their fixed-size features, or None if no column was asked for.
         sums: The model's metric sums on the rows of `labels`, or None if it was not scored.
     """
@@ -71,10 +71,6 @@ class _Part(NamedTuple):
     shard: int
     targets: RawRowArrays | None
     features: RawRowArrays | None
-    sums: Array | None
-
-
-_Scoring = tuple[Model, Array, DataInfo, MetricSet]
 
 
 def collect_samples(
@@ -83,6 +79,7 @@ def collect_samples(
     """Sample the split "train" and, if it has rows, "valid".
 
     Features are read if `columns`, their number, is positive. With `metrics`, the model is scored on the last split.
+    The driver does that, because no worker may hold a whole partitioned model.
     """
     info = trained.data
     width = math.prod(info.target_shape)
@@ -92,17 +89,43 @@ def collect_samples(
         is_scored = metrics is not None and split == [*splits][-1]
         label_rows = min(MAX_LABEL_ROWS, MAX_VALUES / width)
         if is_scored:
-            work = trained.model.net.estimate_cost(trained.model.in_shape).work
-            label_rows = min(label_rows, MAX_SCORED_ROWS, MAX_SCORING_WORK / max(work, 1))
+            label_rows = min(label_rows, count_scorable_rows(trained))
         feature_rows = min(MAX_FEATURE_ROWS, MAX_VALUES / (columns + width))
         feature_stride = _choose_stride(counts, feature_rows) if columns else 0
         requests.append(_Request(split, counts, _choose_stride(counts, label_rows), feature_stride, is_scored))
-    shared = nullcontext() if metrics is None else backend.share((trained.model, trained.params, info, metrics))
-    with shared as scoring:
-        read = partial(_read_shard, requests, scoring)
-        parts = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
+    parts = backend.tree_aggregate(shards, partial(_read_shard, requests), operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
     parts.sort(key=lambda part: part.shard)
-    return {split: _merge([part for part in parts if part.split == split], info) for split in splits}
+    samples = {split: _merge([part for part in parts if part.split == split], info) for split in splits}
+    if metrics is not None:
+        last = requests[-1].split
+        samples[last] = samples[last]._replace(sums=_score(trained, samples[last].labels, metrics))
+    return samples
+
+
+def count_scorable_rows(trained: TrainedModel) -> float:
+    """Return how many rows the driver can hold and pass through the network in a few seconds."""
+    shape = trained.model.in_shape
+    work = trained.model.net.estimate_cost(shape).work
+    return min(MAX_SCORED_ROWS, MAX_SCORING_WORK / max(work, 1), MAX_SCORED_VALUES / math.prod(shape))
+
+
+def read_spaced_rows(
+    shards: Shards, backend: Backend, most_rows: float, *, reduce: Callable[[Array], Array] | None = None
+) -> Rows:
+    """Return every k-th training row that has a weight. The workers apply `reduce` to the stored features."""
+    counts = shards.info.train_counts
+    read = partial(_read_spaced_rows, counts, _choose_stride(counts, most_rows), reduce)
+    by_shard = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
+    return _concatenate([rows for _, rows in sorted(by_shard, key=lambda part: part[0])], shards.info)
+
+
+def _read_spaced_rows(
+    counts: Sequence[int], stride: int, reduce: Callable[[Array], Array] | None, handle: ShardHandle
+) -> list[tuple[int, RawRowArrays]]:
+    with Shard.open(handle.train) as shard:
+        index = _select_rows(shard, sum(counts[: handle.part]), stride)
+        parts = (shard.gather(index[start : start + GATHERED_ROWS]) for start in range(0, len(index), GATHERED_ROWS))
+        return [(handle.part, rows if reduce is None else rows._replace(x=reduce(rows.x))) for rows in parts]
 
 
 def read_first_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array]:
@@ -137,19 +160,17 @@ def _choose_stride(counts: Sequence[int], most_rows: float) -> int:
     return math.ceil(sum(counts) / max(most_rows, MIN_ROWS))
 
 
-def _read_shard(
-    requests: Sequence[_Request], scoring: BroadcastRef[_Scoring] | None, handle: ShardHandle
-) -> list[_Part]:
+def _read_shard(requests: Sequence[_Request], handle: ShardHandle) -> list[_Part]:
     parts = []
     for request in requests:
         offset = sum(request.counts[: handle.part])
         with Shard.open(getattr(handle, request.split)) as shard:
             index = _select_rows(shard, offset, request.label_stride)
-            labels = shard._gather(index, without=("x", "v")) if len(index) else None
-            sums = _score(shard, index, *scoring.value) if scoring is not None and request.is_scored else None
+            unused = () if request.is_scored else ("x", "v")
+            labels = shard._gather(index, without=unused) if len(index) else None
             index = _select_rows(shard, offset, request.feature_stride)
             features = shard._gather(index, without=("v",)) if len(index) else None
-        parts.append(_Part(request.split, handle.part, labels, features, sums))
+        parts.append(_Part(request.split, handle.part, labels, features))
     return parts
 
 
@@ -157,26 +178,23 @@ def _select_rows(shard: Shard, offset: int, stride: int) -> Array:
     return np.arange(-offset % stride, shard.rows, stride) if stride else np.arange(0)
 
 
-def _score(shard: Shard, index: Array, model: Model, params: Array, info: DataInfo, metrics: MetricSet) -> Array:
+def _score(trained: TrainedModel, rows: Rows, metrics: MetricSet) -> Array:
+    model = trained.model
     sums = metrics.create_accumulator()
-    step = model.choose_inference_batch_size(params.dtype)
-    with np.errstate(all="ignore"):
-        for start in range(0, len(index), step):
-            x, y, w = shard.gather(index[start : start + step])
-            z = model.predict_raw(params, encode_out_of_fold(info, x))
-            metrics.update(sums, z, info.encode_stored_labels(y), w)
+    step = model.loss.compared_rows or model.choose_inference_batch_size(trained.params.dtype)
+    for start in range(0, len(rows.y), step):
+        x, y, w = (part[start : start + step] for part in rows)
+        metrics.update(sums, model.predict_raw(trained.params, encode_out_of_fold(trained.data, x)), y, w)
     return sums
 
 
 def _merge(parts: Sequence[_Part], info: DataInfo) -> SplitSample:
     labels = [part.targets for part in parts if part.targets is not None]
     features = [part.features for part in parts if part.features is not None]
-    sums = [part.sums for part in parts if part.sums is not None]
     return SplitSample(
         sum(len(part.y) for part in labels),
         _concatenate(labels, info),
         _concatenate(features, info) if features else None,
-        np.sum(sums, axis=0) if sums else None,
     )
 
 

@@ -24,6 +24,7 @@ from sparkdl.config.choices import NETWORKS
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.defaults import components as plain
+from sparkdl.defaults import networks
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import scale_to_large_batches
 from sparkdl.defaults.local_steps import choose_policy
@@ -182,7 +183,12 @@ class FitSettings:
         requested = cast(Sequence[Metric], self.metrics) or get_task(info, given.loss).choose_metrics_for_data(info)
         metrics = recipe.choose_metrics(info, requested, chosen.loss)
         model, metric_set, info = build_model(recipe.build_network(info, origin), chosen.loss, metrics, info)
-        if grows_batches and recipe.supports("large batches") and self._setting_against_large_batches is None:
+        if grows_batches and self._takes_network_rules(recipe, info.spec, origin.is_warm_start):
+            tuned = networks.fill_components(given._replace(loss=chosen.loss), info, model, origin.is_warm_start)
+            chosen = self._apply_defaults(plain.fill_plain_defaults(tuned, info.spec))
+            decisions[1] = Decision(plain.SOURCE, {"loss": chosen.loss})
+            decisions.append(Decision(networks.SOURCE, chosen._asdict()))
+        elif grows_batches and recipe.supports("large batches") and self._setting_against_large_batches is None:
             rule = choose_input_recipe(info).adapt_batch_rule(recipe.choose_batch_rule(info), info)
             chosen = scale_to_large_batches(chosen, given, info, model, rule, origin.is_warm_start)
             decisions.append(Decision(rule.source, chosen._asdict()))
@@ -203,6 +209,11 @@ class FitSettings:
             _local_steps=choose_policy(info.spec),
         )
         return Choice(record_schedule(fit_spec), callbacks, decisions=decisions)
+
+    def _takes_network_rules(self, recipe: Recipe, spec: DataSpec, is_warm_start: bool) -> bool:
+        """Return whether the recipe of deep networks chooses the optimizer, the length and the validation rows."""
+        is_free = self.training.recipe or self._setting_against_large_batches is None
+        return bool(is_free) and recipe.follows_network_rules(self.training, spec, is_warm_start)
 
     def _scale_learning_rate(self, fit_spec: FitSpec, workers: int) -> FitSpec:
         factor = fit_spec.training.virtual_workers or workers

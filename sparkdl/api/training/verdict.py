@@ -17,9 +17,11 @@ from sparkdl.api.training._leaks import find_leaks, list_leak_candidates
 from sparkdl.api.training._loss_groups import list_group_warnings
 from sparkdl.api.training.baseline import choose_scoring_stride, predict_constant, score_baseline
 from sparkdl.api.training.quantiles import _evaluate_on_split
-from sparkdl.api.training.sample import Rows, SplitSample, collect_samples
+from sparkdl.api.training.sample import Rows, collect_samples
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo
+from sparkdl.nn import BatchNorm
+from sparkdl.nn.containers.sequential import iter_layers
 from sparkdl.tasks import Task
 from sparkdl.tasks.network_task import split_baseline
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, Metric
@@ -34,20 +36,28 @@ LOSS_MARGINS = (0.001, 0.1)
 CHANCE_SCORE = 1.5
 SCORES = ("accuracy", "auc")
 MAX_NAMED_LEAKS = 5
+STALE_LOSS_SHARE = 0.25  # of the baseline's loss
 
 
 def add_verdict(
-    trained: TrainedModel, task: FitSpec, callbacks: Sequence[Callback], shards: Shards, backend: Backend
+    trained: TrainedModel,
+    task: FitSpec,
+    callbacks: Sequence[Callback],
+    shards: Shards,
+    backend: Backend,
+    *,
+    is_changed: bool = False,
 ) -> TrainedModel:
-    """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged."""
+    """Return the model with its verdict, and log the warnings. After an interrupt or a failure, return it unchanged.
+
+    `is_changed` says that the parameters have changed since the last validation.
+    """
     if trained.stop_reason == INTERRUPTED:
         return trained
     group_warnings = tuple(list_group_warnings(task, trained.history))
     for warning in group_warnings:
         log.warning("%s", warning)
-    recorded = _find_recorded_metrics(trained, task, callbacks)
-    if task.model.loss.compared_rows and not recorded:
-        return trained  # in a sample, the groups of rows would depend on the shards
+    recorded = {} if is_changed else _find_recorded_metrics(trained, task, callbacks)
     request = get_stop_request()
     try:
         with np.errstate(all="ignore"):
@@ -62,15 +72,16 @@ def add_verdict(
 
 
 def _find_recorded_metrics(trained: TrainedModel, task: FitSpec, callbacks: Sequence[Callback]) -> dict[str, Any]:
-    """Return the saved model's metrics from the history, or {} if no epoch measured its predictions."""
+    """Return the saved model's metrics from the history, or {} if no epoch measured its predictions.
+
+    The training metrics of an epoch never do: they average over changing weights, with dropout and batch statistics.
+    """
     is_extended = trained.model.loss != task.model.loss or trained.model.out_shape != task.model.out_shape
     may_be_overwritten = any(not type(callback).end.__module__.startswith("sparkdl.") for callback in callbacks)
-    has_soft_loss = task.teacher is not None and not task.info.valid_rows
-    if trained.saved_epoch is None or is_extended or may_be_overwritten or has_soft_loss:
+    if trained.saved_epoch is None or is_extended or may_be_overwritten or not task.info.valid_rows:
         return {}
     record = trained.saved_record
-    prefix = "val_" if task.info.valid_rows else ""
-    return {name: record[prefix + name] for name in task.metrics.names if prefix + name in record}
+    return {name: record[f"val_{name}"] for name in task.metrics.names if f"val_{name}" in record}
 
 
 def _compute_verdict(
@@ -93,11 +104,7 @@ def _compute_verdict(
         return _compare_with_measured_baseline(own, recorded, split, rows, chance)
     columns = own.count_leak_candidates(list_leak_candidates(info))
     metric_set = replace(task.metrics, loss=trained.model.loss, out_shape=trained.model.out_shape)
-    if recorded and not columns and split == "train" and info.class_counts and info.spec.weight is None:
-        counts = np.array(info.class_counts, np.float64)
-        samples = {"train": SplitSample(rows, Rows(np.empty(0), np.arange(len(counts)), counts))}
-    else:
-        samples = collect_samples(trained, shards, backend, columns, None if recorded else metric_set)
+    samples = collect_samples(trained, shards, backend, columns, None if recorded else metric_set)
     train = samples["train"]
     scored = samples[split]
     metrics = _select_scalars(recorded if scored.sums is None else metric_set.results(scored.sums))
@@ -111,7 +118,22 @@ def _compute_verdict(
     if baseline:
         prediction = predict_constant(task.model, info, train.labels.y, train.labels.w)
         verdict = replace(verdict, _prediction=tuple(prediction.ravel().tolist()))
-    return replace(verdict, warnings=tuple(_list_warnings(verdict, info.spec.label_name)))
+    warnings = *_list_warnings(verdict, info.spec.label_name), *_check_batch_statistics(trained, verdict)
+    return replace(verdict, warnings=warnings)
+
+
+def _check_batch_statistics(trained: TrainedModel, verdict: Verdict) -> Iterator[str]:
+    """Yield a warning if the training rows score far worse than they did with the statistics of each minibatch."""
+    layers = iter_layers(trained.model.net, trained.model.in_shape)
+    if verdict.split != "train" or not any(isinstance(layer, BatchNorm) for layer, _ in layers):
+        return
+    running = trained.saved_record.get("loss", math.inf)
+    if verdict.metrics["loss"] > running + STALE_LOSS_SHARE * verdict.baseline.get("loss", math.inf):
+        yield (
+            f"the training loss is {verdict.metrics['loss']:.4g}, but was {running:.4g} in the last epoch, so "
+            "BatchNorm's running statistics may not fit the final weights. Let the learning rate decay, or set "
+            "training.recipe = true"
+        )
 
 
 def _compare_with_measured_baseline(

@@ -197,7 +197,7 @@ def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
     stopping = EarlyStopping(
         choose_monitored_metric(get_task(info, loss), loss, TABULAR.select(info.spec)), patience=patience
     )
-    can_stop = info.valid_rows and info._label_summary.can_select_epoch
+    can_stop = info.valid_rows and info.can_select_epoch
     keep_callbacks = not can_stop or any(isinstance(c, EarlyStopping) for c in components.callbacks)
     return FitComponents(
         MemberMean(loss),

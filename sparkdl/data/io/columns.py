@@ -21,6 +21,7 @@ from sparkdl.data.io.normalize import (
     to_numpy_vector,
     trim_and_mask_missing,
 )
+from sparkdl.data.io.padding import pad_lists
 from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.stats.invalid_rows import NOT_AN_IMAGE, InvalidRowCollector
@@ -133,6 +134,8 @@ def to_numeric_array(field: StorageField, x: Array) -> Array:
 def _list_column_to_matrix(field: StorageField, values: pa.Array, problems: InvalidRowCollector) -> Array:
     """Read a column of numeric lists, reporting nulls and wrong lengths."""
     arr = _cast_to_plain_lists(values)
+    if field.pads and field.shape:
+        arr = pad_lists(field.name, arr, field.shape[: field.depth] if field.depth > 1 else (math.prod(field.shape),))
     if field.depth > 1:
         return _read_nested_lists(field, values, arr, problems)
     null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())
@@ -147,7 +150,8 @@ def _read_nested_lists(
     field: StorageField, values: pa.Array, plain_lists: pa.Array, problems: InvalidRowCollector
 ) -> Array:
     """Flatten a column of nested lists into a matrix, recording rows that lack the declared shape as invalid."""
-    rows, sizes = np.arange(len(values)), field.shape or ()
+    rows = np.arange(len(values))
+    sizes = (field.shape or ())[: field.depth]
     for level, size in enumerate(sizes):
         null, length = null_mask(plain_lists), np.diff(plain_lists.offsets.to_numpy())
         wrong = ~null & (length != size)

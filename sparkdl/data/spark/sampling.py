@@ -87,12 +87,13 @@ def sample_lengths(df: DataFrame, names: Sequence[str], rows: int) -> list[list[
         return [list(row) for row in lengths.take(rows)]
 
 
-def measure_longest_list(df: DataFrame, name: str) -> int:
-    """Return the greatest length in a column of lists, or 0 if it holds no lists."""
+def measure_lengths(df: DataFrame, name: str) -> list[int]:
+    """Return the least and the greatest length in a column of lists, or [] if it holds no lists."""
     if not any(column == name and dtype.startswith("array") for column, dtype in df.dtypes):
-        return 0
-    with _reading(df, [name]) as source, watch_jobs(df.sparkSession, "measure the labels"):
-        return int(source.select(F.max(F.size("c0"))).collect()[0][0] or 0)
+        return []
+    with _reading(df, [name]) as source, watch_jobs(df.sparkSession, "measure the lists"):
+        extremes = source.dropna().select(F.min(F.size("c0")), F.max(F.size("c0"))).collect()[0]
+    return [length for length in extremes if length is not None]
 
 
 def count_rows(df: DataFrame) -> int:

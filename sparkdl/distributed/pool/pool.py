@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -181,7 +181,7 @@ class WorkerPool:
             log.info("starting with %d of %d workers; the others join when they get a task slot", count, self.size)
             shards = self._backend.spread(shards, placement)
             self._launch_stack.callback(shards.delete)
-        task = self._launch_stack.enter_context(self._backend.share(replace(self._loop.task, info=shards.info)))
+        task = self._launch_stack.enter_context(self._backend.share(self._loop.task.with_shard_sizes(shards.info)))
         self._launch_stack.callback(self._jobs.stop_all)
         self._shards = shards
         self._run_worker = partial(run_worker, self._jobs.driver, task, shards.handles, self.shares)

@@ -38,6 +38,7 @@ from sparkdl.train.checkpoint.warm_start import (
     ENCODERS,
     FORMAT_VERSION,
     MODEL,
+    SCALING,
     WEIGHTS,
     copy_tensors_into,
     read_pretrained_encoders,
@@ -75,6 +76,7 @@ class ModelState:
         saved_epoch: The epoch whose weights `params` holds, or None if unknown.
         verdict: JSON form of the `Verdict`, or None.
         settings: JSON form of the `ResolvedSettings`, or None.
+        scaling: JSON form of a `Preprocess` that the fit has chosen. The file of the weights carries it too.
     """
 
     model: Model
@@ -87,6 +89,7 @@ class ModelState:
     saved_epoch: int | None = field(default=None, kw_only=True)
     verdict: Mapping[str, Any] | None = field(default=None, kw_only=True)
     settings: Mapping[str, Any] | None = field(default=None, kw_only=True)
+    scaling: Mapping[str, Any] | None = field(default=None, kw_only=True)
 
 
 def save_model(files: Files, path: str, state: ModelState, overwrite: bool = False) -> None:
@@ -118,7 +121,8 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
     model = state.model
     params = state.params
     assert params.shape == (model.layout.size,), (params.shape, model.layout.size)
-    weights = to_safetensors(model.layout.view_by_name(params) | export_int8_tensors(model))
+    metadata = None if state.scaling is None else {SCALING: json.dumps(state.scaling)}
+    weights = to_safetensors(model.layout.view_by_name(params) | export_int8_tensors(model), metadata=metadata)
     history = (state.history.to_json() + "\n").encode()
     description = {
         "format_version": FORMAT_VERSION if model.constants else FLOATS_VERSION,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import posixpath
 from collections.abc import Iterable, Mapping
@@ -18,7 +19,7 @@ from sparkdl.nn.transforms.torch_files import TORCH_SUFFIXES, read_state_dict
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
-from sparkdl.storage.tensors import compute_checksum, from_safetensors, verify_checksum
+from sparkdl.storage.tensors import compute_checksum, from_safetensors, read_metadata, verify_checksum
 
 log = logging.getLogger(__name__)
 
@@ -26,6 +27,7 @@ FORMAT_VERSION = 2  # newest model format
 MODEL = "model.json"
 WEIGHTS = "weights.safetensors"
 ENCODERS = "encoders.safetensors"
+SCALING = "sparkdl.scaling"  # in the metadata of the weights
 
 
 class VocabularyGrowth(NamedTuple):
@@ -57,7 +59,8 @@ class SavedWeights(NamedTuple):
     """Named weight tensors read from `path`, with the checksum of their file.
 
     `data` and `net` are the data and network descriptions from model.json. They are None for a standalone
-    file, which records neither feature scaling nor classes. `encoders` holds the tensors of pretrained encoders.
+    file, which records no classes, and a `scaling` of the features only if the fit chose it. `encoders` holds the
+    tensors of pretrained encoders.
     """
 
     path: str
@@ -66,6 +69,7 @@ class SavedWeights(NamedTuple):
     data: dict[str, Any] | None = None
     net: dict[str, Any] | None = None
     encoders: dict[str, Array] | None = None
+    scaling: dict[str, Any] | None = None
 
     def copy_into_params(self, layout: Layout, params: Array, vocabulary_growth: VocabularyGrowth = NO_GROWTH) -> None:
         """Copy the saved weights into the model's flat parameter vector `params`, in place.
@@ -112,7 +116,8 @@ def read_weights(files: Files, path: str) -> SavedWeights:
         tensors = read_state_dict(raw) if name.endswith(TORCH_SUFFIXES) else from_safetensors(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
             raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")
-        return SavedWeights(name, tensors, compute_checksum(raw)["crc32"], data, net, encoders)
+        scaling = None if name.endswith(TORCH_SUFFIXES) else json.loads(read_metadata(raw).get(SCALING, "null"))
+        return SavedWeights(name, tensors, compute_checksum(raw)["crc32"], data, net, encoders, scaling)
     except FileNotFoundError as e:
         raise ModelFormatError(f"There are no weights in {path}: {name} does not exist.") from e
     except (OSError, KeyError, TypeError, ValueError, MemoryError) as e:

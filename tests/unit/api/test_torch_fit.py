@@ -32,7 +32,7 @@ from sparkdl.errors import ConfigError, DataError  # noqa: E402
 from sparkdl.lake.registry.store import Registry  # noqa: E402
 from sparkdl.nn.containers.operator_graph import OperatorGraph  # noqa: E402
 from sparkdl.storage.files import LocalFiles  # noqa: E402
-from sparkdl.train._matrices import bind_to_model  # noqa: E402
+from sparkdl.train.matrices import bind_to_model  # noqa: E402
 from sparkdl.tuning import fit_ensemble, search  # noqa: E402
 from tests.support.lakes import TABLES, Tables, day, run_night  # noqa: E402
 

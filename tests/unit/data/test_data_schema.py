@@ -90,10 +90,6 @@ def test_invalid_spec_arguments_are_rejected(case):
         ({"features": ("map",)}, "column 'map' has type map"),
         ({"features": ("void",)}, "column 'void' has type null"),
         ({"key": ("void",)}, "column 'void' holds nothing but nulls"),
-        (
-            {"features": ("pixels",)},
-            "nested 2 deep, which needs a data.shape of 2 sizes, one per level; none was given",
-        ),
         ({"features": ("pixels",), "shape": (4,)}, r"of 2 sizes, one per level; got \(4,\)"),
         (
             {"features": ("a", "b"), "shape": (3,)},

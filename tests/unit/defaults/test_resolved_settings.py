@@ -92,7 +92,8 @@ def test_a_derived_period_is_the_one_that_the_workers_used():
     trained = sparkdl.fit(FEW, "mlp", SPEC, training=SHORT, strategy="model_averaging", workers=2)
     period = trained.settings["strategy.period"]
     assert (period.value, period.module) == (trained.history["period"][-1], "sparkdl.defaults.local_steps")
-    assert trained.settings["optimizer.rates"] == ({"*": pytest.approx(2**0.5)}, *period[1:])
+    rates = {"table_embedding_0/side/E": pytest.approx(2 * 2**0.5), "*/E": 2}
+    assert trained.settings["optimizer.rates"] == (rates, *period[1:])
 
 
 @pytest.mark.long

@@ -13,6 +13,7 @@ from sparkdl.apps.tabular.variants import Variant
 from sparkdl.defaults.components import PLAIN
 from sparkdl.defaults.holdout import HOLDOUT
 from sparkdl.defaults.local_steps import POLICIES
+from sparkdl.defaults.networks import NETWORKS
 from sparkdl.defaults.reading import READING
 from sparkdl.errors import ConfigError
 from tests.support.defaults import patch_default
@@ -37,6 +38,7 @@ def fit(**arguments):
 
 def change_the_rules(monkeypatch):
     patch_default(monkeypatch, PLAIN, lr=0.1, batch_size=8, epochs=1)
+    patch_default(monkeypatch, NETWORKS, lr=0.1, batch_factor=5, max_epochs=1, min_validated_rows=10)
     patch_default(monkeypatch, TABULAR, is_tuned=False, adaptive_bins=False, categories={"category_dropout": 1.0})
     patch_default(monkeypatch, bagging.BAGGING, variants=[Variant(lr=3)], uses_all_rows=False, muon={})
     patch_default(monkeypatch, HOLDOUT, fraction=0.4)

@@ -14,7 +14,7 @@ from sparkdl.nn.layout import ParameterSegment
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Muon
 from sparkdl.optim.muon import _orthogonalize
-from sparkdl.train._matrices import bind_to_model
+from sparkdl.train.matrices import bind_to_model
 from tests.support.case_groups import within
 
 SHAPES = [(24, 24), (40, 7), (7, 40), (1, 5), (5, 1)]

@@ -7,9 +7,11 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Literal, NamedTuple
 
+from sparkdl.api import sources
 from sparkdl.api.training.finishing import Finisher
+from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import Settings
-from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.defaults import components
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
@@ -18,7 +20,7 @@ from sparkdl.defaults.sources import Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss, unwrap_loss
 from sparkdl.tasks.registry import attach_task, choose_task
-from sparkdl.train import Callback, FitSpec, Metric
+from sparkdl.train import Callback, FitSpec, Metric, Training
 
 Operation = Literal["large batches", "ensembles", "distillation", "architecture search"]
 
@@ -31,18 +33,21 @@ class Origin(NamedTuple):
         is_warm_start: Whether the fit fine-tunes stored weights.
         data: The description of its training data.
         resumed_networks: The number of networks of the fit that wrote the checkpoint, or None without a checkpoint.
+        scaling: The default scaling that a standalone file of weights was trained with.
     """
 
     network_config: Settings | None = None
     is_warm_start: bool = False
     data: DataInfo | None = None
     resumed_networks: int | None = None
+    scaling: Preprocess | None = None
 
 
 class Choice(NamedTuple):
     """The network and the hyperparameters of a fit.
 
     `notes` tell the user which defaults a setting has switched, and `decisions` say which rule chose each value.
+    `warnings` name what keeps the network from training well.
     """
 
     fit_spec: FitSpec
@@ -50,6 +55,7 @@ class Choice(NamedTuple):
     finisher: Finisher = Finisher()
     notes: Sequence[str] = ()
     decisions: Sequence[Decision] = ()
+    warnings: Sequence[str] = ()
 
 
 class Recipe(ABC):
@@ -138,6 +144,18 @@ class Recipe(ABC):
     def fill_preprocessing(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         """Add the network's default preprocessing and validation split."""
         return spec
+
+    def describe_arrays(self, spec: DataSpec, source: sources.Source, known: DataInfo | None) -> DataSpec:
+        """Add what the rows show of a column of images or lists. `known` describes the data of a stored model."""
+        return spec
+
+    def profile_inputs(self, shards: Shards, backend: Backend) -> None:
+        """Store in `shards.info` what the recipe needs to know of the rows that have been read."""
+        return
+
+    def follows_network_rules(self, training: Training, spec: DataSpec, is_warm_start: bool) -> bool:
+        """Return whether the rules of `defaults.networks` apply."""
+        return False
 
     def specialize(self, info: DataInfo, loss: Loss | None) -> Recipe:
         """Return the recipe for the data that has been read."""

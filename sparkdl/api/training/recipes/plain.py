@@ -1,33 +1,40 @@
-"""The recipe of a network that the user brings or names: Adam, unless an encoder is fine-tuned."""
+"""The recipe of a network that the user brings or names."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
 from typing import Any
 
+from sparkdl.api import sources
+from sparkdl.api.training import arrays
+from sparkdl.api.training.batch_norm import BatchNormFinisher
 from sparkdl.api.training.networks import build_network
-from sparkdl.api.training.recipes.base import Origin, Recipe, varies_loss
+from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_loss
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
+from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.text.encoders import list_finetuned_encoders
+from sparkdl.defaults import networks, scaling
 from sparkdl.defaults.components import FitComponents
-from sparkdl.defaults.sources import Source
+from sparkdl.defaults.constraints import Constraints
+from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import Loss
-from sparkdl.train import Metric
-
-TABLE_NETWORKS = (
-    *("mlp", "wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer"),
-    *("list_gru", "list_lstm", "list_transformer"),
-)
+from sparkdl.nn.zoo.families import TABLE_NETWORKS
+from sparkdl.train import Metric, Training
 
 
 @dataclass(frozen=True)
 class PlainRecipe(Recipe):
-    """Trains `net`, a layer or a builder function, whose `name` is set if it comes from the model zoo."""
+    """Trains `net`, a layer or a builder function, whose `name` is set if it comes from the model zoo.
+
+    `reads_tokens` says that the user has given the network a vocabulary.
+    """
 
     net: Any
     name: str | None
+    reads_tokens: bool = False
 
     operations = frozenset({"large batches", "ensembles", "distillation", "architecture search"})
     chooses_epochs = False
@@ -47,6 +54,18 @@ class PlainRecipe(Recipe):
     def name_rule(self, spec: DataSpec) -> Source:
         return choose_input_recipe(spec).name_rule(spec)
 
+    def describe_arrays(self, spec: DataSpec, source: sources.Source, known: DataInfo | None) -> DataSpec:
+        if getattr(self.net, "is_imported", False):  # the import has fixed the inputs
+            return spec
+        return arrays.describe_arrays(spec, source, known, self.name, self.reads_tokens)
+
+    def profile_inputs(self, shards: Shards, backend: Backend) -> None:
+        arrays.add_profile(shards, backend)
+
+    def follows_network_rules(self, training: Training, spec: DataSpec, is_warm_start: bool) -> bool:
+        has_own_rules = any(kind.is_fine_tuned for kind in select_pretrained(spec.columns).values())
+        return not has_own_rules and networks.is_followed(training, spec, self.name is not None, is_warm_start)
+
     def fill_defaults(self, info: DataInfo, given: FitComponents, origin: Origin) -> FitComponents:
         if not list_finetuned_encoders(info):
             return given
@@ -55,7 +74,33 @@ class PlainRecipe(Recipe):
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
         return self.net
 
+    def choose(
+        self, info: DataInfo, origin: Origin, constraints: Constraints, follow: Callable[[Recipe], Choice]
+    ) -> Choice:
+        choice = follow(self)
+        is_followed = self.follows_network_rules(constraints.given.training, info.spec, origin.is_warm_start)
+        if is_followed:
+            choice = choice._replace(finisher=BatchNormFinisher())
+        return _scale_inputs(choice, origin, constraints, is_followed)
+
     def choose_search_metric(
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
     ) -> tuple[str | None, Metric | None]:
         return None if varies_loss(searched_keys) else "val_loss", None
+
+
+def _scale_inputs(choice: Choice, origin: Origin, constraints: Constraints, is_followed: bool) -> Choice:
+    """Bring the inputs of a new model to unit scale, or warn if they stay far from it."""
+    fit_spec = choice.fit_spec
+    info = fit_spec.info
+    scales = scaling.find_scales(info, fit_spec.model)
+    is_open = origin.data is None and scaling.is_scaling_omitted(info.spec)
+    is_new = is_open and is_followed and not origin.is_warm_start and origin.resumed_networks is None
+    if is_open and origin.scaling is not None:
+        info = replace(info, preprocess=replace(origin.scaling, dtype=info.spec.dtype))
+    elif scales is not None and is_new and scaling.is_worth_scaling(scales, constraints):
+        info = scaling.standardize(info, fit_spec.model, scales)
+    elif scales is not None and (warning := scaling.explain_far_inputs(info, fit_spec.model, scales)):
+        choice = choice._replace(warnings=[warning])
+    decisions = [*choice.decisions, Decision(scaling.SOURCE, {"data.standardize": info.has_default_scaling or None})]
+    return choice._replace(fit_spec=replace(fit_spec, info=replace(info, profile=None)), decisions=decisions)

@@ -36,7 +36,7 @@ def choose_recipe(net: Any, task: Task | None = None) -> Recipe:
         return recipe
     if isinstance(net, Preset):
         return PRESET_RECIPES[net.name](net)
-    return PlainRecipe(net, name_network(net))
+    return PlainRecipe(net, name_network(net), get_network_options(net).get("vocabulary") is not None)
 
 
 def require_support(task: Task, operation: Operation) -> None:

@@ -114,7 +114,7 @@ def test_each_task_supplies_its_baseline(label, options, expected):
 @pytest.mark.parametrize("features", [("a",), ("a", "b")])
 def test_a_fit_without_validation_rows_says_so(features):
     model = train(features=features, valid=None)
-    assert model.verdict.metrics["loss"] == model.history[-1]["loss"]
+    assert model.verdict.metrics["loss"] == pytest.approx(model.evaluate(TRAIN)["loss"], rel=1e-5)
     assert model.verdict.baseline["loss"] == pytest.approx(compute_log_loss(TRAIN.flag.mean(), TRAIN.flag))
     assert "400 training rows; there are no validation rows" in str(model.verdict)
 

@@ -1,0 +1,72 @@
+"""Recognizing a column of image files, and choosing the size to which they are decoded."""
+
+from __future__ import annotations
+
+import logging
+import math
+import statistics
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import pyarrow as pa
+
+from sparkdl._typing import Shape
+from sparkdl.api.sources import Source
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.io.arrow import is_spark_image_type, is_text
+from sparkdl.data.vision.decode import decode_image, spark_image_to_array
+from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
+
+log = logging.getLogger(__name__)
+
+SAMPLE_IMAGES = 32
+MAX_SIDE = 224  # for a network without a limit of its own
+
+
+def describe_images(
+    spec: DataSpec, source: Source, kind: pa.DataType, known: DataInfo | None, max_side: int | None
+) -> DataSpec:
+    """Return the spec with the image options that its only feature, of the type `kind`, needs.
+
+    `known` describes the data of a stored model. `max_side` is set if the network takes only images.
+    """
+    is_declared = spec.image != "none"
+    is_spark = is_spark_image_type(kind)
+    if not (is_spark or holds_image_files(kind)) or (known is not None and len(known.shape) != 3):
+        return spec
+    if max_side is None and (is_declared or is_text(kind)):  # file names may be categories
+        return spec
+    if spec.shape is not None and (is_declared or len(spec.shape) != 3):
+        return spec
+    values = [row[0] for row in source.sample_rows(spec.features, SAMPLE_IMAGES)]
+    shapes = list(_measure_images(values, spec.shape))
+    sizes = {shape[:2] if spec.channels else shape for shape in shapes}
+    if not shapes or (is_declared and len(sizes) == 1):
+        return spec
+    shape = spec.shape or (known.shape if known else _choose_shape(shapes, max_side or MAX_SIDE, spec.channels))
+    resize = "crop" if known is None or known.spec.resize == "none" else known.spec.resize
+    log.info("column %r holds images, which are fitted to %s. Set data.shape to change that", spec.features[0], shape)
+    return replace(spec, image="spark" if is_spark else "encoded", shape=shape, resize=resize)
+
+
+def _measure_images(values: Iterable[Any], declared: Shape | None) -> Iterator[Shape]:
+    """Yield the shape of each value that is an image. The others are reported when all rows are read."""
+    for value in values:
+        if isinstance(value, str) and not IMAGE_NAME.fullmatch(value):
+            continue
+        with suppress(TypeError, ValueError):
+            content = load_image_value(value.asDict() if hasattr(value, "asDict") else value)
+            if isinstance(content, dict):
+                yield spark_image_to_array(content, None).shape
+            elif IMAGE_SIGNATURE.match(content) and len(content) != math.prod(declared or ()):  # or else raw pixels
+                yield decode_image(bytes(content), None).shape
+
+
+def _choose_shape(shapes: list[Shape], max_side: int, channels: int | None) -> Shape:
+    """Return the median size, reduced until its shorter side is at most `max_side`."""
+    heights, widths, depths = zip(*shapes, strict=True)
+    size = statistics.median_low(heights), statistics.median_low(widths)
+    factor = min(1.0, max_side / min(size))
+    return (*(round(factor * side) for side in size), channels or min(max(depths), 3))

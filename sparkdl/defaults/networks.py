@@ -1,0 +1,213 @@
+"""The recipe of deep networks: Muon with a linear decay, and a batch size and epochs that follow from the rows.
+
+The values were chosen on validation rows of the data in `bench/networks.py`. At MANY_ROWS, the batch size and the
+epochs reach those of the large-batch rule, which they follow from there on.
+"""
+
+from __future__ import annotations
+
+import glob
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.defaults import large_batch
+from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.large_batch import BETA2, EMBEDDINGS, MANY_ROWS, WARM_UP_FRACTION
+from sparkdl.defaults.omissions import apply_default, apply_defaults, is_omitted
+from sparkdl.defaults.sources import Source
+from sparkdl.defaults.versions import VersionTable
+from sparkdl.inputs import Inputs
+from sparkdl.nn import Embedding, Model
+from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.optim import Muon, Polynomial, WarmUp
+from sparkdl.optim.muon import is_weight_name
+from sparkdl.train import BestModel, EarlyStopping, Training
+from sparkdl.train.callbacks.overfitting import UndoOverfitting
+from sparkdl.train.matrices import bind_to_model
+
+SOURCE = Source("the recipe of deep networks", __name__)
+MIN_BATCH = 32
+MIN_RATE_SHARE = 0.3  # on few rows
+MAX_ACTIVATIONS = 1 << 27  # of one forward pass, beyond which a minibatch is divided
+# Orthogonalizing may cost about as much as the gradients of a minibatch, counted up to MUON_ROWS rows. Costs are
+# parameters times the shorter side of their matrix.
+MUON_ROWS = 128
+MUON_COST_PER_WORK = 0.5
+MIN_MUON_COST_PER_ROW = 250_000
+MAX_MATRIX_COST = 2e9  # one worker orthogonalizes a matrix while the others wait
+
+
+class Regularization(NamedTuple):
+    """How a kind of input is kept from overfitting.
+
+    Attributes:
+        max_weight_decay: Upper limit of the weight decay.
+        total_decay: The product of the rate, the weight decay and the number of updates (Wang and Aitchison,
+            arXiv:2405.13698). Small data therefore gets a stronger decay.
+        full_rate_rows: Below this many rows, the rate falls with their square root.
+        error_ratio: See `UndoOverfitting`. Below 1, calibrated probabilities count more than a little accuracy.
+    """
+
+    max_weight_decay: float
+    total_decay: float = 6.0
+    full_rate_rows: int = 1
+    error_ratio: float = 1.0
+
+
+class NetworkDefaults(NamedTuple):
+    """The values of the recipe.
+
+    Attributes:
+        is_default: Whether named networks that start from random weights follow the recipe.
+        lr: Peak learning rate.
+        signals: The regularization for images and sequences.
+        vectors: The same for numeric vectors, whose small networks rather underfit.
+        tables: The same for tables, whose embeddings memorize noise quickly.
+        momentum: Muon's momentum.
+        iterations: Muon's Newton-Schulz iterations.
+        fan_in: A matrix that AdamW updates gets a lower rate in proportion to its inputs beyond this number.
+        embedding_lr: Learning rate of embedding tables.
+        warm_start_share: Share of the rate and of the decay for stored weights, which the full values would erase.
+        batch_factor: The batch size is about this factor times the square root of the rows.
+        min_epochs: The epochs from MANY_ROWS on. With fewer rows, they grow with the fourth root.
+        max_epochs: The epochs of small data.
+        min_augmented_epochs: A shorter fit does not overfit, so augmentation would only slow its progress.
+        valid_fraction: Share of the rows that is held out.
+        min_validated_rows: With fewer rows, none is held out.
+        max_valid_rows: Most rows that are held out.
+    """
+
+    is_default: bool = False
+    lr: float = 0.01
+    signals: Regularization = Regularization(max_weight_decay=1.0)
+    vectors: Regularization = Regularization(max_weight_decay=0.2, full_rate_rows=4000, error_ratio=0.85)
+    tables: Regularization = Regularization(max_weight_decay=1.0, full_rate_rows=8000, error_ratio=0.85)
+    momentum: float = 0.9
+    iterations: int = 3
+    fan_in: int = 128
+    embedding_lr: float = 0.02
+    warm_start_share: float = 0.2
+    batch_factor: float = 1.2
+    min_epochs: int = 10
+    max_epochs: int = 20
+    min_augmented_epochs: int = 5
+    valid_fraction: float = 0.05
+    min_validated_rows: int = 1000
+    max_valid_rows: int = 20_000
+
+
+NETWORKS = VersionTable(NetworkDefaults(), {8: {"is_default": True}})
+
+
+def is_followed(training: Training, spec: DataSpec, is_named: bool, is_warm_start: bool) -> bool:
+    """Return whether a fit follows the recipe, as far as the user's other settings allow."""
+    if training.recipe is not None:
+        return training.recipe
+    return NETWORKS.select(spec).is_default and is_named and not is_warm_start
+
+
+def fill_validation(spec: DataSpec, count_rows: Callable[[], int]) -> DataSpec:
+    """Hold out some rows if there are enough. The share is rounded, so that a few more rows keep the split."""
+    # A count misses the skipped rows and the values of `key`.
+    is_countable = not spec.key and spec.handle_invalid != "skip" and spec.unlabelled is None
+    if not is_omitted(spec.valid_fraction) or spec.valid_column is not None or not is_countable:
+        return spec
+    values = NETWORKS.select(spec)
+    rows = count_rows()
+    if rows < values.min_validated_rows:
+        return spec
+    return replace(spec, valid_fraction=min(values.valid_fraction, float(f"{values.max_valid_rows / rows:.1g}")))
+
+
+def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_start: bool) -> FitComponents:
+    """Add the optimizer, the schedule, the training options and the choice of the epoch where the user set none."""
+    values = NETWORKS.select(info.spec)
+    training = _fill_training(given.training, info, model, values)
+    # A smaller batch than the default has noisier gradients and more updates.
+    share = large_batch.grow_rate(training.batch_size * training.accumulate, _choose_batch_size(info, values), 1.0)
+    limits = _choose_regularization(info, model, values)
+    share *= max(large_batch.grow_rate(info.train_rows, limits.full_rate_rows, 1.0), MIN_RATE_SHARE)
+    steps = _choose_epochs(info, values) * info.train_rows / _choose_batch_size(info, values)
+    decay = min(limits.total_decay / (values.lr * steps), limits.max_weight_decay)
+    if is_warm_start:
+        share *= values.warm_start_share
+        decay *= values.warm_start_share
+    optimizer = replace(
+        _build_optimizer(model, training, values), lr=_round(share * values.lr), weight_decay=_round(decay)
+    )
+    guard = UndoOverfitting(info.valid_rows, limits.error_ratio)
+    selects_epoch = any(isinstance(each, EarlyStopping | BestModel) for each in given.callbacks)
+    is_guarded = info.valid_rows and info.can_select_epoch and not selects_epoch
+    return given._replace(
+        optimizer=given.optimizer or optimizer,
+        schedule=given.schedule or WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial()),
+        training=training,
+        callbacks=(guard, *given.callbacks) if is_guarded else given.callbacks,
+    )
+
+
+def _choose_regularization(info: DataInfo, model: Model, values: NetworkDefaults) -> Regularization:
+    if isinstance(info.shape, Inputs):
+        return values.tables
+    reads_tokens = any(isinstance(layer, Embedding) for layer, _ in iter_layers(model.net, info.shape))
+    return values.signals if reads_tokens or len(info.shape) > 1 else values.vectors
+
+
+def _round(value: float) -> float:
+    return float(f"{value:.2g}")
+
+
+def _choose_epochs(info: DataInfo, values: NetworkDefaults) -> int:
+    epochs: float = values.min_epochs * max(MANY_ROWS / info.train_rows, 1.0) ** (1 / 4)
+    return min(round(epochs), values.max_epochs)
+
+
+def _choose_batch_size(info: DataInfo, values: NetworkDefaults) -> int:
+    rule = large_batch.choose_network_rule(info)
+    rows = max(values.batch_factor * math.sqrt(info.train_rows), info.train_rows / rule.steps_per_epoch, MIN_BATCH)
+    return min(1 << round(math.log2(rows)), rule.max_batch)
+
+
+def _fill_training(given: Training, info: DataInfo, model: Model, values: NetworkDefaults) -> Training:
+    training = apply_defaults(given, epochs=_choose_epochs(info, values))
+    if info.profile is not None and training.epochs >= values.min_augmented_epochs:
+        training = apply_defaults(training, augment=info.profile.augmentations)
+    if given.accumulate > 1 or given.steps_per_epoch is not None:  # which count minibatches of the plain size
+        return training
+    batch_size = apply_default(given.batch_size, _choose_batch_size(info, values))
+    is_large = info.train_rows > MANY_ROWS and batch_size >= large_batch.choose_network_rule(info).min_batch
+    if not is_large and (batch_size == MIN_BATCH or not is_omitted(given.batch_size)):
+        return replace(training, batch_size=batch_size)
+    training = large_batch.set_batch_size(training, batch_size, info, model)
+    cost = model.net.estimate_cost(model.in_shape)
+    if is_large or batch_size * (cost.moved - cost.parameters) > MAX_ACTIVATIONS:
+        return training
+    return replace(training, microbatch_size=given.microbatch_size)  # so that workers can share batch statistics
+
+
+def _build_optimizer(model: Model, training: Training, values: NetworkDefaults) -> Muon:
+    """Return Muon, with AdamW for the matrices whose orthogonalization would dominate a step."""
+    optimizer = Muon(values.lr, beta2=BETA2, momentum=values.momentum, iterations=values.iterations)
+    segments = model.layout.trainable_segments
+    costs = {stack.segment.name: sum(stack.costs) for stack in bind_to_model(optimizer, model).list_matrices(segments)}
+    per_row = max(MUON_COST_PER_WORK * model.net.estimate_cost(model.in_shape).work, MIN_MUON_COST_PER_ROW)
+    excluded = []
+    budget = per_row * min(training.batch_size * training.accumulate, MUON_ROWS)
+    while sum(costs.values()) > budget or max(costs.values(), default=0) > MAX_MATRIX_COST:
+        costliest = max(costs, key=costs.__getitem__)
+        excluded.append(f"!{glob.escape(costliest)}")
+        del costs[costliest]
+    rates = {}
+    for segment in segments:
+        is_matrix = is_weight_name(segment.name) or model.net.is_imported
+        fan_in = math.prod(segment.shape[1:] if model.net.is_imported else segment.shape[:-1])
+        if fnmatchcase(segment.name, EMBEDDINGS):
+            rates[EMBEDDINGS] = values.embedding_lr / values.lr
+        elif is_matrix and segment.name not in costs and fan_in > values.fan_in:
+            # AdamW moves all weights of a unit by the rate, so its output moves in proportion to the inputs.
+            rates[glob.escape(segment.name)] = values.fan_in / fan_in
+    return replace(optimizer, matrices=tuple(excluded), rates=rates)

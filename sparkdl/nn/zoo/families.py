@@ -1,0 +1,18 @@
+"""The inputs that each network of the zoo takes."""
+
+from __future__ import annotations
+
+TABLE_NETWORKS = (
+    *("mlp", "wide_deep", "deepfm", "dcn_v2", "dlrm", "ft_transformer"),
+    *("list_gru", "list_lstm", "list_transformer"),
+)
+SEQUENCE_NETWORKS = ("lstm_classifier", "transformer_classifier")
+SMALL_IMAGE_NETWORKS = ("cnn", "fast_cnn", "lenet5", "resnet20", "resnet32", "resnet44", "resnet56", "resnet110")
+IMAGENET_FAMILIES = ("alexnet", "densenet", "googlenet", "inception", "mobilenet", "resnet", "vgg")
+
+
+def get_image_side(network: str | None) -> int | None:
+    """Return the largest shorter side that suits a network's images, or None unless the network takes only images."""
+    if network in SMALL_IMAGE_NETWORKS:
+        return 64
+    return 224 if network is not None and network.startswith(IMAGENET_FAMILIES) else None
