@@ -25,7 +25,7 @@ class Preprocess:
         scale: Factor applied first.
         mean: Mean per feature (the sample shape) or per channel (C,). None skips standardization.
         std: Standard deviation, with the same shape as `mean`.
-        keeps_padding: Whether the steps of a sequence (T, D) that are all zeros stay zeros.
+        keeps_padding: Whether the all-zero steps at the start of a sequence (T, D) stay zeros.
     """
 
     dtype: str
@@ -71,7 +71,7 @@ class Preprocess:
         if self.scale != 1.0:
             x = np.multiply(x, work_dtype.type(self.scale), dtype=work_dtype)
         if self.mean is not None and self.std is not None:
-            is_used = x.any(axis=-1, keepdims=True) if self.keeps_padding else None
+            is_used = np.logical_or.accumulate(x.any(axis=-1, keepdims=True), axis=1) if self.keeps_padding else None
             x = np.subtract(x, self.mean.astype(work_dtype, copy=False), dtype=work_dtype)
             x /= self.std.astype(work_dtype, copy=False)
             if is_used is not None:

@@ -23,6 +23,7 @@ from sparkdl.defaults.versions import VersionTable
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Embedding, Model
 from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.nn.transforms.running_statistics import iter_running_statistics
 from sparkdl.optim import Muon, Polynomial, WarmUp
 from sparkdl.optim.muon import is_weight_name
 from sparkdl.train import BestModel, EarlyStopping, Training
@@ -31,6 +32,7 @@ from sparkdl.train.matrices import bind_to_model
 
 SOURCE = Source("the recipe of deep networks", __name__)
 MIN_BATCH = 32
+MAX_DEPTH = 20  # deeper networks have shortcuts
 MIN_RATE_SHARE = 0.3  # on few rows
 MAX_ACTIVATIONS = 1 << 27  # of one forward pass, beyond which a minibatch is divided
 # Orthogonalizing may cost about as much as the gradients of a minibatch, counted up to MUON_ROWS rows. Costs are
@@ -70,6 +72,8 @@ class NetworkDefaults(NamedTuple):
         momentum: Muon's momentum.
         iterations: Muon's Newton-Schulz iterations.
         fan_in: A matrix that AdamW updates gets a lower rate in proportion to its inputs beyond this number.
+        plain_depth: Without normalization, the updates of all layers compound, so the rate falls in proportion to the
+            hidden matrices beyond this number.
         embedding_lr: Learning rate of embedding tables.
         warm_start_share: Share of the rate and of the decay for stored weights, which the full values would erase.
         batch_factor: The batch size is about this factor times the square root of the rows.
@@ -89,6 +93,7 @@ class NetworkDefaults(NamedTuple):
     momentum: float = 0.9
     iterations: int = 3
     fan_in: int = 128
+    plain_depth: int = 4
     embedding_lr: float = 0.02
     warm_start_share: float = 0.2
     batch_factor: float = 1.2
@@ -131,6 +136,7 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
     share = large_batch.grow_rate(training.batch_size * training.accumulate, _choose_batch_size(info, values), 1.0)
     limits = _choose_regularization(info, model, values)
     share *= max(large_batch.grow_rate(info.train_rows, limits.full_rate_rows, 1.0), MIN_RATE_SHARE)
+    share *= values.plain_depth / max(_measure_plain_depth(model), values.plain_depth)
     steps = _choose_epochs(info, values) * info.train_rows / _choose_batch_size(info, values)
     decay = min(limits.total_decay / (values.lr * steps), limits.max_weight_decay)
     if is_warm_start:
@@ -140,11 +146,12 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
         _build_optimizer(model, training, values), lr=_round(share * values.lr), weight_decay=_round(decay)
     )
     guard = UndoOverfitting(info.valid_rows, limits.error_ratio)
+    warm_up = WARM_UP_FRACTION * min(training.epochs, values.max_epochs)  # more may be a limit for early stopping
     selects_epoch = any(isinstance(each, EarlyStopping | BestModel) for each in given.callbacks)
     is_guarded = info.valid_rows and info.can_select_epoch and not selects_epoch
     return given._replace(
         optimizer=given.optimizer or optimizer,
-        schedule=given.schedule or WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial()),
+        schedule=given.schedule or WarmUp(epochs=warm_up, then=Polynomial()),
         training=training,
         callbacks=(guard, *given.callbacks) if is_guarded else given.callbacks,
     )
@@ -155,6 +162,14 @@ def _choose_regularization(info: DataInfo, model: Model, values: NetworkDefaults
         return values.tables
     reads_tokens = any(isinstance(layer, Embedding) for layer, _ in iter_layers(model.net, info.shape))
     return values.signals if reads_tokens or len(info.shape) > 1 else values.vectors
+
+
+def _measure_plain_depth(model: Model) -> int:
+    """Count the hidden matrices of a network without normalization layers, up to MAX_DEPTH."""
+    segments = model.layout.trainable_segments
+    if any(s.name.endswith("gamma") for s in segments) or any(iter_running_statistics(model.net, model.in_shape)):
+        return 0
+    return min(len(bind_to_model(Muon(), model).list_matrices(segments)), MAX_DEPTH)
 
 
 def _round(value: float) -> float:

@@ -11,22 +11,30 @@ from sparkdl.data.stats.input_profile import Scales
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.omissions import is_omitted
 from sparkdl.defaults.sources import Source
-from sparkdl.nn import Affine, BatchNorm, Embedding, EmbeddingBag, LayerNorm, Model
+from sparkdl.nn import Affine, BatchNorm, Embedding, EmbeddingBag, LayerNorm, Model, OperatorGraph
 from sparkdl.nn.containers.sequential import Container, iter_layers
+from sparkdl.nn.layers.elementwise import Clip, Elementwise, Power
+from sparkdl.nn.operators.program import iter_references
 from sparkdl.optim import SGD
 
 SOURCE = Source("unit scale, from a sample of the rows", __name__)
 MAX_NAMED = 5
+REARRANGING = {"reshape", "permute", "transpose", "expand", "slice", "select", "cat", "pad", "dropout"}
 
 
 def is_scaling_omitted(spec: DataSpec) -> bool:
     """Return whether the user has left the scaling of the features to the fit."""
-    return is_omitted(spec.scale) and not spec.standardize and spec.mean is None
+    return is_omitted(spec.scale) and keeps_stored_scaling(spec)
+
+
+def keeps_stored_scaling(spec: DataSpec) -> bool:
+    """Return whether stored weights keep their scaling, because the user has set no other."""
+    return spec.scale == 1 and not spec.standardize and spec.mean is None
 
 
 def find_scales(info: DataInfo, model: Model) -> Scales | None:
     """Return the scales of the inputs, or None if they are not measured or the network needs their exact values."""
-    if info.profile is None:
+    if info.profile is None or _transforms_own_inputs(model):
         return None
     layers = [layer for layer, _ in iter_layers(model.net, model.in_shape)]
     masks = {getattr(layer, "mask_value", None) for layer in layers} - {None}
@@ -48,15 +56,15 @@ def standardize(info: DataInfo, model: Model, scales: Scales) -> DataInfo:
     """Return the description of the data with the preprocessing that brings the inputs to unit scale."""
     is_masked = any(getattr(layer, "mask_value", None) == 0 for layer, _ in iter_layers(model.net, model.in_shape))
     if is_masked and not info.spec.pad:  # the user's own padding stays zero, also in an ensemble
-        scales = Scales(np.zeros_like(scales.mean), np.hypot(*scales))
+        scales = scales.without_centering()
     scaling = Preprocess(info.spec.dtype, 1.0, *scales, keeps_padding=info.spec.pad and len(info.shape) > 1)
     return replace(info, preprocess=scaling)
 
 
-def explain_far_inputs(info: DataInfo, model: Model, scales: Scales) -> str | None:
+def explain_far_inputs(info: DataInfo, scales: Scales) -> str | None:
     """Name the inputs that are far from unit scale, or return None if there are none."""
     far = scales.find_far_channels()
-    if not len(far) or _scales_own_inputs(model):
+    if not len(far):
         return None
     names = info.spec.features
     mean, std = map(np.ravel, scales)
@@ -71,11 +79,28 @@ def explain_far_inputs(info: DataInfo, model: Model, scales: Scales) -> str | No
     )
 
 
-def _scales_own_inputs(model: Model) -> bool:
-    """Return whether a layer rescales the inputs before any weight multiplies them."""
+def _transforms_own_inputs(model: Model) -> bool:
+    """Return whether the network computes with its raw inputs, as in x / 255, before any weight multiplies them."""
     for layer, shape in iter_layers(model.net, model.in_shape):
-        if isinstance(layer, Affine | BatchNorm | LayerNorm):
+        if isinstance(layer, OperatorGraph):
+            return _graph_transforms_inputs(layer)
+        if isinstance(layer, Container):
+            continue
+        if layer.declare_params(shape):
+            return isinstance(layer, BatchNorm | LayerNorm)
+        if isinstance(layer, Affine | Clip | Elementwise | Power) or not type(layer).__module__.startswith("sparkdl."):
             return True
-        if not isinstance(layer, Container) and layer.declare_params(shape):
-            return False
+    return False
+
+
+def _graph_transforms_inputs(graph: OperatorGraph) -> bool:
+    raw = {argument.name for argument in graph.inputs}
+    matrices = {each.name for each in graph.variables if each.role == "parameter" and len(each.shape) > 1}
+    for step in graph.steps:
+        used = set(iter_references(step.args))
+        if used.isdisjoint(raw) or used & matrices or "size" in step.operator:
+            continue
+        if step.operator not in REARRANGING and not (step.operator == "to" and "float" in str(step.args[1])):
+            return True
+        raw.add(step.name)
     return False

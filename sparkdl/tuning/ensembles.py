@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -48,7 +49,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
                 "differs from the first. Train them together, by fit_ensemble or in one search."
             )
     nets, shape = _align_member_output_shapes([model.model for model in models], first._scorer._task, losses[0])
-    conversions = [_convert_default_scaling(first.data, model.data) for model in models]
+    data, conversions = _move_default_scalings([model.data for model in models])
     joined = nn.Concat(
         [
             nn.Sequential((*[CONVERTER] * bool(conversion), net, *_build_target_rescaling_layers(losses[0], loss)))
@@ -70,7 +71,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
             views[f"concat_0/sequential_{i}/{config_name_of(type(member))}_{position}/{inner}{name}"][...] = values
         for name, values in conversions[i].items():
             views[f"concat_0/sequential_{i}/batch_norm_0/{name}"][...] = values
-    return TrainedModel(combined, params, first.data, first.metrics, History(), updates=sum(m.updates for m in models))
+    return TrainedModel(combined, params, data, first.metrics, History(), updates=sum(m.updates for m in models))
 
 
 def have_same_data_encoding(a: DataInfo, b: DataInfo) -> bool:
@@ -88,20 +89,20 @@ def _describe_encoding(info: DataInfo) -> dict[str, Any]:
     return saved
 
 
-def _get_default_scaling(info: DataInfo) -> tuple[Any, Any] | None:
-    """Return the mean and the divisor of each channel, if the fit has chosen them and a layer can apply them."""
+def _get_default_scaling(info: DataInfo) -> dict[str, Array]:
+    """Return the scaling that the fit has chosen as buffers of CONVERTER, or {} if that layer cannot apply it."""
     scaling: Any = info.preprocess
     is_convertible = info.has_default_scaling and not scaling.keeps_padding and scaling.mean.ndim == 1
-    return (scaling.mean, scaling.std) if is_convertible else None
+    return {"mean": scaling.mean, "var": np.square(scaling.std)} if is_convertible else {}
 
 
-def _convert_default_scaling(first: DataInfo, member: DataInfo) -> dict[str, Array]:
-    """Return the buffers with which CONVERTER turns the first model's inputs into a member's, or {} if they agree."""
-    first_mean, first_std = _get_default_scaling(first) or (0.0, 1.0)
-    mean, std = _get_default_scaling(member) or (0.0, 1.0)
-    if np.array_equal(mean, first_mean) and np.array_equal(std, first_std):
-        return {}
-    return {"mean": np.divide(mean - first_mean, first_std), "var": np.square(std / first_std)}
+def _move_default_scalings(members: Sequence[DataInfo]) -> tuple[DataInfo, list[dict[str, Array]]]:
+    """Return the ensemble's data, and the buffers of each member's CONVERTER if the members scale differently."""
+    first = members[0]
+    buffers = [_get_default_scaling(info) for info in members]
+    if not any(buffers) or all(info.preprocess.to_json() == first.preprocess.to_json() for info in members):
+        return first, [{}] * len(members)
+    return replace(first, preprocess=Preprocess(first.spec.dtype)), buffers
 
 
 def _unwrap_ensemble_loss(loss: nn.Loss) -> nn.Loss:

@@ -173,9 +173,8 @@ class TrialFactory:
         unset: dict[str, Any] = {name: {} for name in searched & UNNAMED.keys() if getattr(settings, name) is None}
         fit_settings = replace(settings, **unset)._collect_fit_settings()
         training = fit_settings.training
-        if isinstance(
-            self.tune.sampler, Evolution
-        ):  # a named network must train like its descendants, which are layers
+        # A named network must train like its descendants, which are lists of layers.
+        if isinstance(self.tune.sampler, Evolution):
             fit_settings = replace(fit_settings, training=replace(training, recipe=bool(training.recipe)))
         cache = self.shard_cache
         request = resolve_arguments(

@@ -324,10 +324,11 @@ def test_several_hosts_get_one_replica_each(monkeypatch):
 
 @pytest.fixture(scope="module")
 def task():
-    """A fit of 300 updates with the default optimizer."""
+    """A fit of 300 updates with the default optimizer of a user's layers, Adam."""
     tasks = []
     spec = {"features": ["shop", "x"], "label": "y"}
-    sparkdl.fit(SHOPS, SMALL, spec, training={"epochs": 1, "batch_size": 48}, workers=1, on_start=tasks.append)
+    layers = [nn.Dense(8), nn.ReLU(), nn.Dense(2)]
+    sparkdl.fit(SHOPS, layers, spec, training={"epochs": 1, "batch_size": 48}, workers=1, on_start=tasks.append)
     return replace(tasks[0], training=replace(tasks[0].training, epochs=30))
 
 

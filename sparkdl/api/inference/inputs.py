@@ -46,7 +46,10 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return reject_image_paths(read_rows(frame, info), info)
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
-    if info.spec.pad and len(x) and getattr(x, "shape", ())[1:] != info.shape:
+    is_filled = bool(getattr(x, "ndim", 1) and len(x))
+    if is_filled and info.spec.image == "encoded" and isinstance(x[0], bytes):
+        return convert_prediction_input({info.spec.features[0]: list(x)}, info)
+    if is_filled and info.spec.pad and getattr(x, "shape", ())[1:] != info.shape:
         lists = [row.tolist() if isinstance(row, np.ndarray) else row for row in x]
         return read_rows(_convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
     try:

@@ -101,7 +101,7 @@ def add_profile(shards: Shards, backend: Backend) -> None:
         profile = measure_inputs(inputs)
         if is_image:
             profile = profile._replace(augmentations=IMAGE_RULES["augmentations"](x, y, info))
-    shards.info = replace(info, profile=profile)
+    shards.info = replace(info, profile=profile)  # type: ignore[misc]
 
 
 def _shrink_images(x: Array) -> Array:

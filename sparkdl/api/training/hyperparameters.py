@@ -35,7 +35,7 @@ def find_constraints(request: FitRequest, info: DataInfo, strategy: Strategy) ->
         request.spec,
         info.spec,
         strategy,
-        small_batch_setting=settings._setting_against_large_batches,
+        small_batch_setting=settings._small_batch_setting,
         has_validation_set=request.valid is not None,
     )
     return constraints._replace(
@@ -94,7 +94,7 @@ def _apply_recipe(
     choice = recipe.choose(info, origin, constraints, follow)
     if not constraints.keeps_recipe or start.checkpoint is not None:
         return choice._replace(notes=())
-    setting = settings._setting_against_large_batches
+    setting = settings._small_batch_setting
     if setting and recipe.follows_network_rules(settings.training, info.spec, origin.is_warm_start):
         note = (
             f"training with small batches and their optimizer, without the recipe of deep networks: {setting} is set. "

@@ -188,7 +188,7 @@ class FitSettings:
             chosen = self._apply_defaults(plain.fill_plain_defaults(tuned, info.spec))
             decisions[1] = Decision(plain.SOURCE, {"loss": chosen.loss})
             decisions.append(Decision(networks.SOURCE, chosen._asdict()))
-        elif grows_batches and recipe.supports("large batches") and self._setting_against_large_batches is None:
+        elif grows_batches and recipe.supports("large batches") and self._small_batch_setting is None:
             rule = choose_input_recipe(info).adapt_batch_rule(recipe.choose_batch_rule(info), info)
             chosen = scale_to_large_batches(chosen, given, info, model, rule, origin.is_warm_start)
             decisions.append(Decision(rule.source, chosen._asdict()))
@@ -212,7 +212,7 @@ class FitSettings:
 
     def _takes_network_rules(self, recipe: Recipe, spec: DataSpec, is_warm_start: bool) -> bool:
         """Return whether the recipe of deep networks chooses the optimizer, the length and the validation rows."""
-        is_free = self.training.recipe or self._setting_against_large_batches is None
+        is_free = self.training.recipe or self._small_batch_setting is None
         return bool(is_free) and recipe.follows_network_rules(self.training, spec, is_warm_start)
 
     def _scale_learning_rate(self, fit_spec: FitSpec, workers: int) -> FitSpec:
@@ -223,7 +223,7 @@ class FitSettings:
         return replace(fit_spec, optimizer=apply_overrides("optimizer", fit_spec.optimizer, {"lr": lr}))
 
     @property
-    def _setting_against_large_batches(self) -> str | None:
+    def _small_batch_setting(self) -> str | None:
         """The name of a setting that the user chose for the small default batch, or None if there is none."""
         is_set = {
             "the optimizer": self.optimizer is not None,

@@ -20,8 +20,7 @@ from sparkdl.api.training.quantiles import _evaluate_on_split
 from sparkdl.api.training.sample import Rows, collect_samples
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo
-from sparkdl.nn import BatchNorm
-from sparkdl.nn.containers.sequential import iter_layers
+from sparkdl.nn.transforms.running_statistics import iter_running_statistics
 from sparkdl.tasks import Task
 from sparkdl.tasks.network_task import split_baseline
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, Metric
@@ -124,8 +123,7 @@ def _compute_verdict(
 
 def _check_batch_statistics(trained: TrainedModel, verdict: Verdict) -> Iterator[str]:
     """Yield a warning if the training rows score far worse than they did with the statistics of each minibatch."""
-    layers = iter_layers(trained.model.net, trained.model.in_shape)
-    if verdict.split != "train" or not any(isinstance(layer, BatchNorm) for layer, _ in layers):
+    if verdict.split != "train" or not any(iter_running_statistics(trained.model.net, trained.model.in_shape)):
         return
     running = trained.saved_record.get("loss", math.inf)
     if verdict.metrics["loss"] > running + STALE_LOSS_SHARE * verdict.baseline.get("loss", math.inf):

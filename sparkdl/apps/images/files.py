@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import pickle
 import statistics
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -21,7 +22,10 @@ from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_
 
 log = logging.getLogger(__name__)
 
-SAMPLE_IMAGES = 32
+FIRST_IMAGES = 16
+SAMPLE_IMAGES = 128
+SAMPLE_BYTES = 1 << 25
+MAX_SAMPLE_ROWS = 100_000
 MAX_SIDE = 224  # for a network without a limit of its own
 
 
@@ -40,12 +44,18 @@ def describe_images(
         return spec
     if spec.shape is not None and (is_declared or len(spec.shape) != 3):
         return spec
-    values = [row[0] for row in source.sample_rows(spec.features, SAMPLE_IMAGES)]
+    values = [row[0] for row in source.sample_rows(spec.features, FIRST_IMAGES)]
     shapes = list(_measure_images(values, spec.shape))
     sizes = {shape[:2] if spec.channels else shape for shape in shapes}
     if not shapes or (is_declared and len(sizes) == 1):
         return spec
-    shape = spec.shape or (known.shape if known else _choose_shape(shapes, max_side or MAX_SIDE, spec.channels))
+    shape = spec.shape or (known.shape if known else None)
+    if shape is None:
+        # Rows are often sorted by class, so the first images need not be typical.
+        count = min(SAMPLE_BYTES * len(values) // len(pickle.dumps(values)), MAX_SAMPLE_ROWS)
+        rows = source.sample_rows(spec.features, max(count, FIRST_IMAGES))
+        spaced = (row[0] for row in rows[:: math.ceil(len(rows) / SAMPLE_IMAGES)])
+        shape = _choose_shape(list(_measure_images(spaced, None)) or shapes, max_side or MAX_SIDE, spec.channels)
     resize = "crop" if known is None or known.spec.resize == "none" else known.spec.resize
     log.info("column %r holds images, which are fitted to %s. Set data.shape to change that", spec.features[0], shape)
     return replace(spec, image="spark" if is_spark else "encoded", shape=shape, resize=resize)

@@ -21,7 +21,7 @@ def pad_lists(name: str, lists: pa.ListArray, shape: Shape) -> pa.ListArray:
     offsets = lists.offsets.to_numpy().astype(np.int64)
     if np.diff(offsets).max(initial=0) > length:
         log.warning(
-            "column %r has lists of more than %d steps, of which the model reads only the last. To read more, train "
+            "column %r has lists of more than %d steps, and the model ignores their earlier steps. To read more, train "
             "with a longer data.shape and data.pad = true",
             name,
             length,

@@ -330,6 +330,11 @@ def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: RowStora
         )
     if spec.tags and (spec.label, "null") in problems:
         return 'Write [] for a row without tags, or drop such rows with data.handle_invalid = "skip".'
+    if (features.name, "wrong length") in problems and features.kind == "list" and len(features.shape or ()) == 2:
+        return (
+            'Correct data.shape or the data, or drop such rows with data.handle_invalid = "skip". For sequences of '
+            "varying length, train with data.pad = true."
+        )
     for (column, reason), finding in problems.items():
         if finding.rows == total_rows > 1 and reason != "wrong size":
             return f"Every row is affected: check the source of column {column!r}, or use another column."

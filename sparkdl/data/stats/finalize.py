@@ -87,8 +87,6 @@ def build_data_info(
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
     if preprocess is None and spec.mean is not None and spec.std is not None:
         preprocess = _build_channel_normalizer(spec, spec.mean, spec.std, shape)
-    if spec.pad and len(shape) > 1 and isinstance(preprocess, Preprocess):
-        preprocess = replace(preprocess, keeps_padding=True)
     if packing.features.kind == "table":
         preprocess = _fit_tabular_encoder(packing, stats, preprocess, value_counts)
         shape = preprocess.shape

@@ -28,6 +28,10 @@ class Scales(NamedTuple):
         low, high = UNIT_STD
         return bool(((np.abs(self.mean) <= 1) & (low <= self.std) & (self.std <= high)).all())
 
+    def without_centering(self) -> Scales:
+        """Return the scales under which zero stays zero."""
+        return Scales(np.zeros_like(self.mean), np.hypot(self.mean, self.std))
+
     def find_far_channels(self) -> Array:
         """Return the flat indices of the channels whose scale keeps a network from training well."""
         low, high = FAR_STD
@@ -61,7 +65,13 @@ def measure_inputs(x: Array) -> InputProfile:
         return InputProfile(scales, scales)
     rows = x.reshape(-1, x.shape[-1])
     scales = _measure_scales(rows)
-    return InputProfile(scales, _measure_scales(rows[rows.any(axis=1)]) if x.ndim == 3 else scales)
+    if x.ndim != 3:
+        return InputProfile(scales, scales)
+    is_used = np.count_nonzero(x, axis=2) > 0
+    unpadded = _measure_scales(x[is_used])
+    # Padding comes first and stays zero. If zeros are also values, centering would give them two meanings.
+    has_later_zeros = (is_used[:, :-1] & ~is_used[:, 1:]).any()
+    return InputProfile(scales, unpadded.without_centering() if has_later_zeros else unpadded)
 
 
 def _measure_scales(rows: Array) -> Scales:

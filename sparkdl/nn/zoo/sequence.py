@@ -92,6 +92,6 @@ def _build_token_embedding(
     if len(in_shape) != (2 if vocabulary is None else 1):
         raise InvalidValueError(
             f"{model_name} takes sequences (T, D), or tokens (T,) with their vocabulary; got samples of shape "
-            f"{tuple(in_shape)} with vocabulary={vocabulary}."
+            f"{tuple(in_shape)} with vocabulary={vocabulary}. Set vocabulary for token ids, or cast a series to floats."
         )
     return [] if vocabulary is None else [Embedding(vocabulary, dim, padding_idx=0 if padding else None)]

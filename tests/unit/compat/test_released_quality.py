@@ -11,8 +11,8 @@ import pytest
 import sparkdl
 from sparkdl.apps.tabular.bagging import BAGGING
 from sparkdl.apps.tabular.defaults import TABULAR
-from sparkdl.defaults.components import PLAIN
 from sparkdl.defaults.local_steps import POLICIES
+from sparkdl.defaults.networks import NETWORKS
 from sparkdl.tasks.registry import BUILT_IN
 from tests.support import quality
 from tests.support.defaults import patch_default
@@ -92,7 +92,7 @@ def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch)
         # The replicas' rates are halved instead of doubled.
         ("model_averaging", POLICIES, {"max_rate_factor": 0.5}),
         ("gossip", POLICIES, {"min_period": 1000, "max_period": 1000}),
-        ("cnn", PLAIN, {"lr": 2e-5}),
+        ("cnn", NETWORKS, {"lr": 2e-5}),
     ],
 )
 def test_a_wrong_rate_or_period_is_detected(name, default, value, monkeypatch):

@@ -96,11 +96,11 @@ def _scale_inputs(choice: Choice, origin: Origin, constraints: Constraints, is_f
     scales = scaling.find_scales(info, fit_spec.model)
     is_open = origin.data is None and scaling.is_scaling_omitted(info.spec)
     is_new = is_open and is_followed and not origin.is_warm_start and origin.resumed_networks is None
-    if is_open and origin.scaling is not None:
+    if origin.data is None and origin.scaling is not None and scaling.keeps_stored_scaling(info.spec):
         info = replace(info, preprocess=replace(origin.scaling, dtype=info.spec.dtype))
     elif scales is not None and is_new and scaling.is_worth_scaling(scales, constraints):
         info = scaling.standardize(info, fit_spec.model, scales)
-    elif scales is not None and (warning := scaling.explain_far_inputs(info, fit_spec.model, scales)):
+    elif scales is not None and (warning := scaling.explain_far_inputs(info, scales)):
         choice = choice._replace(warnings=[warning])
     decisions = [*choice.decisions, Decision(scaling.SOURCE, {"data.standardize": info.has_default_scaling or None})]
     return choice._replace(fit_spec=replace(fit_spec, info=replace(info, profile=None)), decisions=decisions)

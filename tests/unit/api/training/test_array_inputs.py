@@ -16,6 +16,7 @@ from sparkdl.apps.images.invariance import choose_augmentations
 from sparkdl.data import Flip, RandomCrop
 from sparkdl.data.io.padding import pad_lists
 from sparkdl.errors import ConfigError
+from sparkdl.tuning import ensemble
 
 ROOT = Path(__file__).resolve().parents[4]
 CNN = {"name": "cnn", "filters": [4], "hidden": 8}
@@ -54,7 +55,7 @@ def test_files_of_several_sizes_and_modes_are_recognized(form, tmp_path):
     forms = {"struct": [{"bytes": file, "path": "a"} for file in files], "path": list(map(str, tmp_path.iterdir()))}
     model = fit(forms.get(form, files), CNN)
     assert model.data.shape == (10, 12, 3)
-    assert model.predict(pa.table({"x": [encode((50, 7))]})).shape == (1, 2)
+    assert model.predict([encode((50, 7))]).shape == (1, 2)
 
 
 def test_large_photos_are_reduced_and_fine_tuning_keeps_the_size(tmp_path):
@@ -142,3 +143,36 @@ def test_nothing_is_augmented_without_evidence_or_if_the_target_is_a_position():
     position = np.arange(len(x)) % 16
     x[np.arange(len(x)), :, position] += 100
     assert choose(x, position, classes=()) == []
+
+
+def test_color_after_a_gray_class_is_kept():
+    assert fit([encode((8, 8), "L")] * 50 + [encode((8, 8))] * 20, CNN).data.shape == (8, 8, 3)
+
+
+@pytest.mark.parametrize("reading", [0.0, 229.0], ids=["seen", "unseen"])
+def test_a_reading_of_zero_differs_from_the_mean(reading):
+    model = fit([[231.0, reading, 230.0], [230.0]] * 4, LSTM)
+    padding, usual, zero = model.data.preprocess(np.float32([[[0], [230], [0]]])).ravel()
+    assert padding == 0
+    assert usual - zero > 0.9
+
+
+def test_an_ensemble_keeps_the_mask_of_a_member():
+    x = np.random.default_rng(0).normal(50, 3, (32, 4, 2))
+    x[::3, 2:] = 0
+    models = [fit(x.tolist(), LSTM | {"padding": padding}) for padding in (False, True)]
+    expected = np.mean([model.predict(x) for model in models], axis=0)
+    np.testing.assert_allclose(ensemble(models).predict(x), expected, atol=1e-5)
+
+
+@pytest.mark.long
+def test_estimators_take_files_and_lists(spark):
+    from sparkdl.ml import NeuralNetworkClassifier
+
+    rows = [(encode((8 + i % 3, 8)), [300.0 + i % 2] * (1 + i % 3), float(i % 2)) for i in range(120)]
+    df = spark.createDataFrame(rows, "file binary, series array<double>, label double")
+    on_files = NeuralNetworkClassifier(featuresCol="file", maxIter=1, numWorkers=1).fit(df)
+    assert on_files.trained.data.shape == (8, 9, 3)
+    assert on_files.transform(df).where("prediction is not null").count() == 120
+    on_lists = NeuralNetworkClassifier(featuresCol="series", network=LSTM, numWorkers=2).fit(df)
+    assert on_lists.transform(df).where("prediction = label").count() == 120

@@ -128,7 +128,9 @@ def test_resuming_is_bitwise(tmp_path):
 @pytest.mark.parametrize("file", ["", "weights.safetensors"])
 def test_loaded_weights_keep_their_scaling_and_adam(trained, tmp_path, file):
     trained.save(tmp_path / "model")
-    tuned = fit(rows=make_people(seed=2), weights=tmp_path / "model" / file, training={"epochs": 1})
+    tuned = fit(
+        rows=make_people(seed=2), spec={"standardize": False}, weights=tmp_path / "model" / file, training={"epochs": 1}
+    )
     assert tuned.data.preprocess.to_json() == trained.data.preprocess.to_json()
     assert tuned.settings["optimizer.name"].value == "adam"
 
@@ -203,3 +205,38 @@ def test_the_verdict_measures_the_returned_model_and_its_batch_statistics(recipe
         values = model.model.layout.view_by_name(model.params)
         np.testing.assert_allclose(values["batch_norm_0/mean"], [40, 60_000], rtol=0.05)
         np.testing.assert_allclose(values["batch_norm_0/var"] ** 0.5, [12, 20_000], rtol=0.1)
+
+
+def test_a_network_that_scales_its_own_inputs_is_left_alone(caplog):
+    assert fit([nn.Affine(1e-5), *LAYERS], training={"epochs": 1, "recipe": True}).data.preprocess.mean is None
+    assert FAR not in caplog.text
+
+
+def test_a_high_limit_on_the_epochs_keeps_the_warm_up_short():
+    assert plan("mlp", (8,), 5000, training=Training(1000)).schedule.epochs == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("divides", [False, True])
+def test_a_pytorch_module_takes_the_recipe(divides):
+    torch = pytest.importorskip("torch")
+
+    class Net(torch.nn.Sequential):
+        def forward(self, x):
+            return super().forward(x / torch.tensor([12.0, 20_000.0]) if divides else x.view(x.size(0), -1))
+
+    torch.manual_seed(0)
+    module = Net(torch.nn.Linear(2, 16), torch.nn.BatchNorm1d(16, momentum=0.001), torch.nn.Linear(16, 2))
+    model = fit(module, training={"epochs": 12, "recipe": True})
+    assert (model.data.preprocess.mean is None) == divides
+    assert score(model) > 0.9
+    x = np.column_stack([PEOPLE["age"], PEOPLE["pay"]])
+    inputs = x / [12, 20_000] if divides else model.data.preprocess(x)
+    state = model.state_dict()
+    np.testing.assert_allclose(state["1.running_var"], np.var(inputs @ state["0.weight"].numpy().T, axis=0), rtol=0.1)
+
+
+def test_only_deep_networks_without_normalization_get_a_lower_rate():
+    rates = [plan(net, (32, 32, 3), 8000).optimizer.lr for net in ("cnn", "vgg19_bn", "vgg19")]
+    assert rates == [0.01, 0.01, 0.0024]
+    assert plan("transformer_classifier", (8, 4), 8000).optimizer.lr == 0.01
