@@ -32,6 +32,7 @@ from sparkdl.defaults.resuming import describe_given
 from sparkdl.defaults.sources import CHECKPOINT, STORED_MODEL, Decision
 from sparkdl.nn import Loss
 from sparkdl.storage.lock import Lock
+from sparkdl.strategies import Auto
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import choose_task
 
@@ -156,6 +157,11 @@ def apply_version(spec: DataSpec, request: FitRequest, start: StartingPoint) -> 
     """Return `spec` with the version of the defaults that the fit follows."""
     stored = start.known or request.encoding
     is_resumed = start.checkpoint is not None
+    if stored is None and start.is_from_scratch and not get_traits(request.strategy).is_full_batch:
+        # A custom strategy is tested against a built-in one, so a named network must train alike under both.
+        requested = version_choice.apply_version(spec, request.spec, Auto())
+        if request.recipe.follows_network_rules(request.settings.training, requested, is_warm_start=False):
+            return requested
     return version_choice.apply_version(
         spec, request.spec, request.strategy, stored.spec if stored else None, is_resumed
     )

@@ -75,7 +75,7 @@ def test_report_command_compares_a_report_with_a_model_folder(
     assert "<h2>Confusion matrix</h2>" in rendered
     kernels = "compiled</p>" if kernel_status().path == "compiled" else "NumPy fallback on"
     assert f"parameters · Kernels: {kernels}" in rendered
-    assert "2 fits: loss" in rendered
+    assert "2 fits: training loss" in rendered
 
 
 def test_foreign_html_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import shutil
 
 import numpy as np
 import pandas as pd
@@ -223,7 +224,8 @@ def test_validation_with_one_class_does_not_stop_training(caplog):
 def test_a_checkpoint_resumes_with_its_skipped_and_moved_rows(tmp_path):
     rows = make_rare_classes().astype({"y": str}).replace({"y": {"3": "NA"}})
     options = {"spec": {"valid_fraction": 0.1, "handle_invalid": "skip"}, "training": {"epochs": 2}}
-    fit(rows, checkpoints=tmp_path, **options | {"training": {"epochs": 1}})
+    fit(rows, checkpoints=tmp_path, **options)
+    shutil.rmtree(max(tmp_path.glob("step-*")))
     np.testing.assert_array_equal(fit(rows, checkpoints=tmp_path, **options).params, fit(rows, **options).params)
 
 
