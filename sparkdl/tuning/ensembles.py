@@ -90,7 +90,7 @@ def _describe_encoding(info: DataInfo) -> dict[str, Any]:
 
 
 def _get_default_scaling(info: DataInfo) -> dict[str, Array]:
-    """Return the scaling that the fit has chosen as buffers of CONVERTER, or {} if that layer cannot apply it."""
+    """Return a model's default standardization as BatchNorm buffers, or {} if BatchNorm cannot express it."""
     scaling: Any = info.preprocess
     is_convertible = info.has_default_scaling and not scaling.keeps_padding and scaling.mean.ndim == 1
     return {"mean": scaling.mean, "var": np.square(scaling.std)} if is_convertible else {}

@@ -122,7 +122,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
 
 
 def _find_known_epochs(request: FitRequest, prepared: DataSpec) -> int | None:
-    """Return the number of epochs, or None if it may follow from the rows."""
+    """Return the number of epochs, or None if the recipe derives that number from the size of the data."""
     settings = request.settings
     spec = apply_version(prepared, request, StartingPoint({}))
     takes_rules = settings._takes_network_rules(request.recipe, spec, request.weights is not None)

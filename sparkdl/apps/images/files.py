@@ -26,7 +26,7 @@ FIRST_IMAGES = 16
 SAMPLE_IMAGES = 128
 SAMPLE_BYTES = 1 << 25
 MAX_SAMPLE_ROWS = 100_000
-MAX_SIDE = 224  # for a network without a limit of its own
+MAX_SIDE = 224  # pixels; for networks other than the image networks of the zoo
 
 
 def describe_images(

@@ -89,7 +89,7 @@ def _pool(maps: Array) -> Array:
 
 
 def _keeps_classes(before: Array, after: Array, groups: list[Array], limit: float) -> bool:
-    """Return whether the class means clearly move by less than `limit`, and no single mean clearly moves further."""
+    """Test whether an augmentation shifts the class means by less than `limit` times the between-class variance."""
     centered = before - before.mean(axis=0)
     spread = _combine([_estimate_squared_mean(centered[rows]) for rows in groups])
     moves = [_estimate_squared_mean((after[rows] - before[rows]) / math.sqrt(2)) for rows in groups]

@@ -39,7 +39,7 @@ class Scales(NamedTuple):
 
 
 class InputProfile(NamedTuple):
-    """What a sample of the network's inputs shows.
+    """Per-channel statistics and label-preserving augmentations, estimated from a sample of the training rows.
 
     Attributes:
         scales: The scales of all values.

@@ -12,7 +12,7 @@ IMAGENET_FAMILIES = ("alexnet", "densenet", "googlenet", "inception", "mobilenet
 
 
 def get_image_side(network: str | None) -> int | None:
-    """Return the largest shorter side that suits a network's images, or None unless the network takes only images."""
+    """Return the default limit on an image's shorter side, in pixels, or None if this is not an image network."""
     if network in SMALL_IMAGE_NETWORKS:
         return 64
     return 224 if network is not None and network.startswith(IMAGENET_FAMILIES) else None

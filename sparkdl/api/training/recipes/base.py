@@ -146,11 +146,11 @@ class Recipe(ABC):
         return spec
 
     def describe_arrays(self, spec: DataSpec, source: sources.Source, known: DataInfo | None) -> DataSpec:
-        """Add what the rows show of a column of images or lists. `known` describes the data of a stored model."""
+        """Infer the shape and decoding of an image or list column. `known` describes the data of a stored model."""
         return spec
 
     def profile_inputs(self, shards: Shards, backend: Backend) -> None:
-        """Store in `shards.info` what the recipe needs to know of the rows that have been read."""
+        """Compute the `InputProfile` of the training rows if the recipe uses one, and store it in `shards.info`."""
         return
 
     def follows_network_rules(self, training: Training, spec: DataSpec, is_warm_start: bool) -> bool:
