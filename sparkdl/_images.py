@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import io
+import math
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import DataError, InvalidValueError, require_package
+
+Size = tuple[int, int]  # height and width
 
 MODES = {1: "L", 3: "RGB", 4: "RGBA"}
 OWN_CHANNELS = {"1": 1, "L": 1, "LA": 4, "RGBA": 4}  # by Pillow mode; all other modes become RGB
@@ -32,6 +36,8 @@ TRANSPOSITIONS = {
     7: "TRANSVERSE",
     8: "ROTATE_90",
 }
+SWAP_SIDES = ("TRANSPOSE", "ROTATE_270", "TRANSVERSE", "ROTATE_90")
+JPEG_FORMATS = ("JPEG", "MPO")
 OVERSHOOT = 0.1  # by which resampled floats may leave the range from 0 to 1
 MIN_BRIGHTNESS = 1 / 16  # of a guessed range, below which the image would be nearly black
 
@@ -43,12 +49,56 @@ def open_image(data: bytes, channels: int | None, *, legacy: bool = False) -> An
         ValueError: If the data is not an image, is damaged, or has pixels without a recognizable range.
         DataError: If Pillow is not installed.
     """
+    return open_reduced_image(data, channels, None, legacy)[0]
+
+
+def open_reduced_image(
+    data: bytes, channels: int | None, find_scale: Callable[[Size], float] | None, legacy: bool
+) -> tuple[Any, Size]:
+    """Decode like `open_image`, and also return the upright (height, width) of the file.
+
+    `find_scale` maps that size to the share of the resolution that is needed. JPEG's decoder can skip the rest.
+    """
+    with _open_file(data) as file:
+        size = None
+        if find_scale is not None and file.format in JPEG_FORMATS:
+            is_turned = not legacy and _find_transposition(file) in SWAP_SIDES
+            size = file.size if is_turned else file.size[::-1]
+            scale = find_scale(size)
+            file.draft(None, (math.ceil(scale * file.width), math.ceil(scale * file.height)))
+        file.load()  # for TIFF, this applies the orientation and removes its tag
+        image = convert_channels(_to_8_bit(file, legacy), channels, legacy=legacy)
+        image = image if legacy else _turn_upright(image, file)
+        return image, size or image.size[::-1]
+
+
+def decode_mask(data: bytes) -> Array:
+    """Decode an image file to upright classes (H, W): its gray values, or the indices into its palette.
+
+    Raises:
+        ValueError: If the file is damaged, is a JPEG, or has colors without a palette.
+    """
+    with _open_file(data) as file:
+        file.load()
+        values = np.atleast_3d(np.asarray(_turn_upright(file, file)))
+    if file.format in JPEG_FORMATS:
+        raise InvalidValueError("JPEG's compression changes the classes. Save masks as PNG")
+    if file.mode.endswith("A") and np.ptp(values[:, :, -1]) == 0:
+        values = values[:, :, :-1]
+    with np.errstate(invalid="ignore"):
+        mask = values[:, :, :1].astype(np.int32)
+    if (values != mask).any():
+        raise InvalidValueError(f"a pixel must be one integer; got {file.mode} colors. Convert them to class numbers")
+    return mask[:, :, 0]
+
+
+@contextlib.contextmanager
+def _open_file(data: bytes) -> Iterator[Any]:
+    """Open an image file, and convert the errors of the `with` block to ValueError."""
     pillow = import_pillow()
     try:
         with pillow.Image.open(io.BytesIO(data)) as file:
-            file.load()  # for TIFF, this applies the orientation and removes its tag
-            image = convert_channels(_to_8_bit(file, legacy), channels, legacy=legacy)
-            return image if legacy else _turn_upright(image, file)
+            yield file
     except pillow.UnidentifiedImageError:
         if data[4:11] in (b"ftyphei", b"ftypmif"):
             raise InvalidValueError("Pillow cannot decode HEIC files. Convert them to JPEG") from None
@@ -77,7 +127,6 @@ def import_pillow() -> Any:
     with require_package("Pillow", "Decoding images", DataError):
         import PIL
         import PIL.Image
-        import PIL.ImageOps
     return PIL
 
 
@@ -91,10 +140,14 @@ def _add_background(image: Any) -> Any:
     return on_white
 
 
-def _turn_upright(image: Any, file: Any) -> Any:
-    operation = None
+def _find_transposition(file: Any) -> str | None:
     with contextlib.suppress(Exception):  # damaged metadata does not spoil the pixels
-        operation = TRANSPOSITIONS.get(file.getexif().get(ORIENTATION_TAG))
+        return TRANSPOSITIONS.get(file.getexif().get(ORIENTATION_TAG))
+    return None
+
+
+def _turn_upright(image: Any, file: Any) -> Any:
+    operation = _find_transposition(file)
     return image if operation is None else image.transpose(import_pillow().Image.Transpose[operation])
 
 

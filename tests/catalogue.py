@@ -187,6 +187,10 @@ def _labels(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.integers(0, 4, rows)
 
 
+def _masks(rng, n):
+    return rng.integers(-1, 4, (n, 2, 3))
+
+
 def _labels_or_ignored(rng: np.random.Generator, rows: int) -> nn.Array:
     return rng.integers(-1, 4, rows)
 
@@ -735,6 +739,7 @@ NETWORKS = [
         3,
         (5 + 1 + 1 + 5) * 16 + 4 * 32 + (32 + 1 + 128 + 1) * 128 + 4 * (128 + 1) * 3,
     ),
+    NetworkCase("unet", (96, 128, 3), 11, 452_059),
     NetworkCase("vgg11", _LARGE, 1000, 132_863_336),
     NetworkCase("vgg11_bn", _LARGE, 1000, 132_868_840),
     NetworkCase("vgg13", _LARGE, 1000, 133_047_848),
@@ -761,6 +766,8 @@ LOSSES = [
     LossCase("softmax_cross_entropy-all", nn.SoftmaxCrossEntropy(-1, _CLASS_WEIGHTS, 0.2), (4,), _labels_or_ignored),
     LossCase("function", nn.FunctionLoss.from_function(_log_cosh), (3,), _values(3)),
     LossCase("graph", nn.GraphLoss(_SQUARED_ERROR, (1,)), (1,), _values(1)),
+    LossCase("per_pixel", nn.PerPixel(), (2, 3, 4), _masks),
+    LossCase("per_pixel-first", nn.PerPixel(nn.Focal(), channels_first=True), (4, 2, 3), _masks),
     LossCase("focal", nn.Focal(), (4,), _labels),
     LossCase("focal-weights", nn.Focal(0.5, _CLASS_WEIGHTS), (4,), _labels),
     LossCase("binary_cross_entropy", nn.BinaryCrossEntropy(), (1,), _binary()),
@@ -973,6 +980,8 @@ METRICS = [
     MetricCase("recall", metrics.Recall(), _SOFTMAX, (4,), _labels),
     MetricCase("recall-micro-ignore", metrics.Recall("micro"), nn.SoftmaxCrossEntropy(-1), (4,), _labels_or_ignored),
     MetricCase("recall-binary", metrics.Recall("binary"), _LOGIT, (1,), _binary()),
+    MetricCase("mean_iou", metrics.MeanIoU(), _SOFTMAX, (4,), _labels),
+    MetricCase("mean_iou-masks", metrics.MeanIoU(), nn.PerPixel(), (2, 3, 4), _masks),
     MetricCase("f1", metrics.F1(), _SOFTMAX, (4,), _labels),
     MetricCase("f1-micro", metrics.F1("micro"), _SOFTMAX, (4,), _labels),
     MetricCase("f1-binary", metrics.F1("binary"), _SOFTMAX, (2,), _binary()),

@@ -144,11 +144,13 @@ class TrainedModel:
         Returns:
             Labels of shape (N,), with the type they had in training. Invalid rows that the model skips are None. For a
                 multi-label model, each entry is a list of the labels with a probability above 0.5. An anomaly detector
-                gives True for the rows whose score exceeds `threshold`.
+                gives True for the rows whose score exceeds `threshold`, and a segmentation model masks (N, H, W).
 
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
         """
+        if self.data.spec.has_masks:  # the probabilities of all pixels need not fit in memory
+            return self._scorer.predict_labels(convert_prediction_input(x, self.data))
         return self._scorer.decode_labels(self.predict(x))
 
     def predict_top_k(self, x: Features, k: int = 5) -> tuple[Array, Array]:

@@ -77,6 +77,14 @@ def find_image_columns(
     return found
 
 
+def holds_masks(sample: pa.Table, label: str, table_path: str) -> bool:
+    """Return whether the label is a column of image files, or of their paths. Paths that repeat are classes."""
+    if label not in sample.column_names:
+        return False
+    form = _find_form(sample[label], table_path)
+    return form == "content" or (form == "path" and 2 * len(sample[label].unique()) > len(sample))
+
+
 def warn_unless_shipped(column: str, encoder: str, revision: str) -> None:
     """On a cluster's driver, say how to ship the default encoder, which `sparkdl submit` could not foresee."""
     if encoder != DEFAULT_ENCODER or not is_cluster_driver():

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.cli._image_columns import DEFAULT_ENCODER, find_image_columns, shorten_binary_columns
+from sparkdl.cli._image_columns import DEFAULT_ENCODER, find_image_columns, holds_masks, shorten_binary_columns
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.credentials import redact
@@ -25,6 +25,7 @@ from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_ml_v
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.names import match_batch
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spec import SEGMENTATION
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 from sparkdl.data.tabular.string_columns import (
@@ -71,7 +72,7 @@ class InferredConfig:
         multilabel: Whether the label is a list of tags or several 0/1 columns.
         ambiguous: Numeric features that may be codes.
         network: "anomaly" or "autoencoder" for a task without a label.
-        task: The name of a task without a label.
+        task: The name of a task that no loss implies.
     """
 
     data: DataConfig
@@ -115,7 +116,7 @@ def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None
     )
     parser.add_argument(
         "--task",
-        choices=("classification", "regression", *UNLABELED_TASKS),
+        choices=("classification", "regression", SEGMENTATION, *UNLABELED_TASKS),
         help=f"default: inferred from the label; {', '.join(UNLABELED_TASKS)} need no label",
     )
     add_reader_options(parser)
@@ -152,7 +153,8 @@ def infer_config(
     unlabeled = None if needs_label(args) else TASKS[args.task]
     features = {}
     skipped = {}
-    images = find_image_columns(sample, names, data.train or "", are_requested=bool(args.features))
+    has_masks = args.task == SEGMENTATION or (not args.task and holds_masks(sample, label, data.train or ""))
+    images = find_image_columns(sample, names, data.train or "", are_requested=bool(args.features) or has_masks)
     added = set() if earlier_features is None or args.features else {*names} - {*earlier_features}
     if spark is None:  # every release has read these, while Spark's reader missed the columns that a first file lacks
         added -= {f.name for f in sample.schema if is_number(f.type) or is_text(f.type)}
@@ -191,6 +193,11 @@ def infer_config(
     if unlabeled is not None:
         features |= unlabeled.suggest_column_kinds(list(features))
         return InferredConfig(data, features, skipped, regression=False, network=unlabeled.network, task=unlabeled.name)
+    pictures = {name: column for name, column in features.items() if column["kind"] == "image"}
+    if args.task == SEGMENTATION or (pictures and has_masks):
+        pictures = pictures or features
+        skipped |= {name: "segmentation reads only the images" for name in features if name not in pictures}
+        return InferredConfig(data, pictures, skipped, regression=False, task=SEGMENTATION)
     task = infer_task(spec, get_logical_type(sample[spec.label_columns[0]].type), labels, args.task)
     ambiguous = tuple(name for name in features if _may_hold_codes(name, sample[name]))
     return InferredConfig(data, features, skipped, not task.is_classification, task.has_tags, ambiguous=ambiguous)

@@ -28,7 +28,16 @@ from sparkdl.data.tabular.column_types import (
 )
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.kinds.tensors import PaddedTensor, Tensor
-from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation, ColorJitter, Cutout, Flip, RandomCrop, augment
+from sparkdl.data.vision.augment import (
+    AUGMENTATIONS,
+    Augmentation,
+    ColorJitter,
+    Cutout,
+    Flip,
+    RandomCrop,
+    RandomResizedCrop,
+    augment,
+)
 
 __all__ = [
     "AUGMENTATIONS",
@@ -53,6 +62,7 @@ __all__ = [
     "Preparation",
     "Preprocess",
     "RandomCrop",
+    "RandomResizedCrop",
     "RowStorageSpec",
     "Sequence",
     "Shard",

@@ -45,7 +45,7 @@ class DataInfo:
         labels: Class labels, or None for regression.
         checksum: Sums of the training and validation row hashes, independent of row order. Empty in the oldest models.
         target_scale: Means and standard deviations of the targets, if the network predicts standardized values.
-        class_counts: Number of training rows with positive weight in each class.
+        class_counts: Number of training rows with positive weight in each class, or of their pixels for masks.
         refused: Summary of the invalid rows that were skipped.
         csv: Reader options that the user set for the CSV or JSON training files.
         detected: Separator and value formats detected in those files, or else the number format of text labels.
@@ -165,7 +165,9 @@ class DataInfo:
         return {name: kind.with_format(formats[name]) if name in formats else kind for name, kind in kinds.items()}
 
     def encode_stored_labels(self, stored: Array) -> Array:
-        """Convert the labels of a fit's shards to int64 class indices or float64 targets."""
+        """Convert the labels of a fit's shards to int64 class indices or float64 targets. Ignored pixels get -1."""
+        if self.labels is not None and stored.ndim > 1:
+            return np.where(stored == self.spec.unlabelled, -1, self.labels.encode(stored, unknown=-1))
         return stored.astype(np.float64, copy=False) if self.labels is None else self.labels.encode(stored)
 
     def get_shard_start_row(self, shard_index: int) -> int:

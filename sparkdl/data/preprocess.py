@@ -72,8 +72,11 @@ class Preprocess:
             x = np.multiply(x, work_dtype.type(self.scale), dtype=work_dtype)
         if self.mean is not None and self.std is not None:
             is_used = np.logical_or.accumulate(x.any(axis=-1, keepdims=True), axis=1) if self.keeps_padding else None
-            x = np.subtract(x, self.mean.astype(work_dtype, copy=False), dtype=work_dtype)
-            x /= self.std.astype(work_dtype, copy=False)
+            mean, std = (values.astype(work_dtype, copy=False) for values in (self.mean, self.std))
+            if x.ndim == 4 and mean.shape == x.shape[3:]:  # NumPy is slow if its inner loop runs over a few channels
+                mean, std = (np.tile(values, (x.shape[2], 1)) for values in (mean, std))
+            x = np.subtract(x, mean, dtype=work_dtype, out=x if self.scale != 1.0 else None)
+            x /= std
             if is_used is not None:
                 x *= is_used
         return x.astype(self.dtype, copy=False)

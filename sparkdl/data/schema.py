@@ -8,6 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from typing import Literal
 
 import numpy as np
 import pyarrow as pa
@@ -36,7 +37,9 @@ from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.tabular.kinds.times import Time
+from sparkdl.data.vision.payloads import MASK_DTYPE
 from sparkdl.data.vision.values import holds_image_files
+from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import DataError
 
 TEXT_REMEDY = "Convert strings to numbers first, for example with StringIndexer and OneHotEncoder."
@@ -53,7 +56,7 @@ class StorageField:
     Attributes:
         columns: Source columns.
         kind: "scalars", "list", "vector", "binary" or "image" for arrays, "table" for tabular features, and "bool",
-            "int", "float" or "string" for scalar labels.
+            "int", "float" or "string" for scalar labels. "mask" is a label with one class per pixel.
         dtype: Storage dtype. Scalars of mixed types list one per column, as in "int32,float32".
         shape: Shape of one sample, or None until a row has been seen.
         depth: Nesting depth of a list column.
@@ -65,6 +68,10 @@ class StorageField:
         largest: Largest magnitude that the training dtype can represent.
         formats: For scalar columns, the number format in which each reads strings. Empty for plain numbers.
         pads: Whether lists are padded or cut at their start to fit `shape`.
+        crop_fraction: Share of each side that is kept of a resized image.
+        reduces_jpegs: Whether large JPEG files are decoded at a reduced size.
+        payloads: What the shards store instead of an image's pixels: "originals" for random crops, or "files" where
+            those are smaller.
     """
 
     columns: tuple[str, ...]
@@ -80,6 +87,9 @@ class StorageField:
     largest: float = float(np.finfo(np.float64).max)
     formats: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
     pads: bool = dataclasses.field(default=False, kw_only=True)
+    crop_fraction: float = dataclasses.field(default=1.0, kw_only=True)
+    reduces_jpegs: bool = dataclasses.field(default=False, kw_only=True)
+    payloads: Literal["none", "files", "originals"] = dataclasses.field(default="none", kw_only=True)
     # Whether images are decoded by the rules of sparkdl 0.2.0 and earlier.
     _is_legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
 
@@ -87,6 +97,12 @@ class StorageField:
     def name(self) -> str:
         """Name of the first input column that the features or labels are read from."""
         return self.columns[0]
+
+    @property
+    def view(self) -> ImageView:
+        """How images or masks are fitted to `shape`."""
+        size = (self.shape[0], self.shape[1]) if self.shape else None
+        return ImageView(size, self.channels, self.resize, self.crop_fraction, self._is_legacy, self.reduces_jpegs)
 
     @property
     def has_declared_shape(self) -> bool:
@@ -271,6 +287,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     if spec.image != "none":
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
         field = StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
+        field = replace(field, crop_fraction=spec.crop_fraction or 1.0, reduces_jpegs=spec.reading.reduces_jpegs)
         return replace(field, _is_legacy=not spec.reading.normalizes_images)
     if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
@@ -378,6 +395,8 @@ def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
         return field if features.table else replace(features, dtype="float64", keep=False, largest=field.largest)
     names = spec.label_columns
     kinds = [get_logical_type(schema.field(name).type) for name in names]
+    if spec.has_masks:
+        return _choose_mask_storage(spec, kinds[0], schema)
     if spec.tags:
         accepts, noun = (is_text, "strings") if isinstance(spec.tags[0], str) else (fits_int64, "integers")
         has_lists = is_list(kinds[0]) and (accepts(kinds[0].value_type) or kinds[0].value_type == pa.null())
@@ -393,6 +412,15 @@ def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
             remedy = "Convert it to 0 and 1, or train a separate model for its classes."
             raise _build_type_error(name, schema, "each of several labels must be a number or a boolean", remedy)
     return StorageField(names, "scalars", "float64", (len(names),), largest=_max_float(spec.dtype))
+
+
+def _choose_mask_storage(spec: DataSpec, kind: pa.DataType, schema: pa.Schema) -> StorageField:
+    if not (holds_image_files(kind) or (is_list(kind) and is_number(unnest(kind)[1]))):
+        rule = "segmentation needs masks: PNG files as bytes or paths, or nested lists of classes"
+        raise _build_type_error(spec.label_name, schema, rule, 'For one class per image, use a network such as "cnn".')
+    size = spec.shape[:2] if spec.shape and spec.resize != "none" else None
+    fraction = spec.crop_fraction or 1.0
+    return StorageField(spec.label_columns, "mask", MASK_DTYPE, size, resize=spec.resize, crop_fraction=fraction)
 
 
 def _choose_single_label_storage(name: str, target_kind: str, training_dtype: str, schema: pa.Schema) -> StorageField:

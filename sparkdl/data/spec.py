@@ -15,6 +15,7 @@ from sparkdl._compat import accept_deprecated_arguments, warn_deprecated
 from sparkdl._typing import Array
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.data.tabular.column_types import KINDS, Kind, Number, kind_from_json, kind_to_json, parse_column_kind
+from sparkdl.data.vision.augment import RandomResizedCrop
 from sparkdl.defaults.omissions import (
     allow_omitting,
     declare_omitted_names,
@@ -27,6 +28,7 @@ from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
 from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 TARGETS = {"classification": "classes", "regression": "values"}
+SEGMENTATION = "segmentation"  # the task whose labels are masks
 REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
 OMITTABLE = (
     "valid_fraction",
@@ -104,9 +106,9 @@ class DataSpec:
             unless the task needs none.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags from lists of strings.
-        task: "classification" (the default), "regression", "multilabel", "quantile", "text_pairs", "autoencoder",
-            "anomaly" or the name of a custom `sparkdl.tasks.Task`. It selects the default loss. The first two yield to
-            the task that a loss implies.
+        task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "text_pairs",
+            "autoencoder", "anomaly" or the name of a custom `sparkdl.tasks.Task`. It selects the default loss. The
+            first two yield to the task that a loss implies.
         columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
@@ -131,6 +133,8 @@ class DataSpec:
             `fit` recognizes both.
         resize: How images are fitted to `shape`. "stretch" scales each axis, "crop" scales uniformly and crops the
             center, and "none" rejects other sizes.
+        crop_fraction: Share of each side that is kept of a resized image. By default it is 1, or 0.875 for a classifier
+            that trains with `RandomResizedCrop`, which is a resize to 256 pixels and a center crop of 224.
         channels: Convert images to 1, 3 or 4 channels.
         handle_invalid: What to do with nulls, non-finite values, ragged lists and corrupt images. "error" raises,
             "skip" drops the rows, and "keep" passes null features as NaN and accepts non-finite ones.
@@ -149,7 +153,7 @@ class DataSpec:
         target_center: Center of each target for `nn.AsinhScaled`. By default `fit` decides whether to use that
             transform. With it, `target_mean` and `target_std` describe the transformed targets.
         target_width: Width of the transform's linear range for each target. Required with `target_center`.
-        unlabelled: Label value that marks rows to ignore.
+        unlabelled: Label value that marks rows, or pixels of a mask, to ignore.
         min_category_count: In categorical columns with over 100 distinct values, values with fewer training rows are
             treated as unseen. A column's own `min_count` or `size` takes precedence. The "tabular" model uses 10.
         category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
@@ -191,6 +195,7 @@ class DataSpec:
     pad: bool = field(default=False, kw_only=True)
     image: Literal["none", "encoded", "spark"] = "none"
     resize: Literal["none", "stretch", "crop"] = "none"
+    crop_fraction: float | None = field(default=None, kw_only=True)
     channels: int | None = None
     handle_invalid: Literal["error", "skip", "keep"] = "error"
     dtype: Literal["float32", "float64"] = "float32"
@@ -219,6 +224,10 @@ class DataSpec:
     )
     # The least length to which lists of labels are padded, or None if they have one length. It is not saved.
     _label_length: int | None = field(
+        default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
+    )
+    # The mean share of an image's area in the fit's random resized crops, or None without them. It is not saved.
+    _crop_area: float | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
     _stored: _StoredOptions | None = field(
@@ -350,6 +359,21 @@ class DataSpec:
         """
         return replace(self, _label_length=length)
 
+    @property
+    def has_masks(self) -> bool:
+        """Whether the label has one class per pixel."""
+        return self.task_name == SEGMENTATION
+
+    @property
+    def crop_area(self) -> float | None:
+        """The mean share of an image's area in a fit's random resized crops. If set, the shards keep whole images."""
+        return self._crop_area
+
+    def with_augmentations(self, steps: Iterable[object]) -> DataSpec:
+        """Return a copy whose images are stored as these augmentations need them."""
+        area = next((sum(step.scale) / 2 for step in steps if isinstance(step, RandomResizedCrop)), None)
+        return self if area == self._crop_area else replace(self, _crop_area=area)
+
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"arguments": {}, **state})  # pickles of earlier releases lack that field
 
@@ -415,6 +439,8 @@ class DataSpec:
         if self.shape is not None and not (self.shape and all(isinstance(n, int) and n > 0 for n in self.shape)):
             raise ConfigError(f"data.shape must be a list of positive sizes; got {self.shape}.")
         check_limit("The product of data.shape", math.prod(self.shape or ()), MAX_SAMPLE_VALUES)
+        if self.crop_fraction is not None and not 0.0 < self.crop_fraction <= 1.0:
+            raise ConfigError(f"data.crop_fraction must be in (0, 1]; got {self.crop_fraction}. 1 keeps whole images.")
         if not 0.0 <= self.valid_fraction < 1.0:
             raise ConfigError(f"data.valid_fraction must be in [0, 1); got {self.valid_fraction}.")
         for name, lowest in (("min_category_count", 1), ("category_dropout", 0), ("statistics_budget_mb", 0.01)):
@@ -517,6 +543,7 @@ class DataSpec:
     def for_scoring(self) -> DataSpec:
         """Return a copy that reads only the features, without label, weight, key or validation split."""
         spec = self if self._target_maker is None else replace(self, task=None)
+        spec = spec.with_augmentations(())
         return replace(spec, label=None, weight=None, key=(), text=(), valid_fraction=0.0, valid_column=None)
 
 
@@ -528,7 +555,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     table["columns"] = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     table["numbers"] = None if spec.numbers is None else kind_to_json(spec.numbers)
     omitted = list_omitted(spec)
-    optional = ("task", "target_center", "target_width", "ambiguous", "arguments", "pad")
+    optional = ("task", "target_center", "target_width", "ambiguous", "arguments", "pad", "crop_fraction")
     unset = [name for name in optional if not table[name]]
     unset += [name for name in ("target_statistics", "period_statistics") if table[name] is None]
     unset += {"statistics_budget_mb"}.intersection(omitted)

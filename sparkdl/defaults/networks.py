@@ -77,6 +77,7 @@ class NetworkDefaults(NamedTuple):
         embedding_lr: Learning rate of embedding tables.
         warm_start_share: Share of the rate and of the decay for stored weights, which the full values would erase.
         batch_factor: The batch size is about this factor times the square root of the rows.
+        pixel_batch_share: Share of that size if each pixel has a label, which makes a row's gradient less noisy.
         min_epochs: The epochs from MANY_ROWS on. With fewer rows, they grow with the fourth root.
         max_epochs: The epochs of small data.
         min_augmented_epochs: A shorter fit does not overfit, so augmentation would only slow its progress.
@@ -97,6 +98,7 @@ class NetworkDefaults(NamedTuple):
     embedding_lr: float = 0.02
     warm_start_share: float = 0.2
     batch_factor: float = 1.2
+    pixel_batch_share: float = 0.25
     min_epochs: int = 10
     max_epochs: int = 20
     min_augmented_epochs: int = 5
@@ -118,7 +120,7 @@ def is_followed(training: Training, spec: DataSpec, is_named: bool, is_warm_star
 def fill_validation(spec: DataSpec, count_rows: Callable[[], int]) -> DataSpec:
     """Hold out some rows if there are enough. The share is rounded, so that a few more rows keep the split."""
     # A count misses the skipped rows and the values of `key`.
-    is_countable = not spec.key and spec.handle_invalid != "skip" and spec.unlabelled is None
+    is_countable = not spec.key and spec.handle_invalid != "skip" and (spec.unlabelled is None or spec.has_masks)
     if not is_omitted(spec.valid_fraction) or spec.valid_column is not None or not is_countable:
         return spec
     values = NETWORKS.select(spec)
@@ -184,6 +186,8 @@ def _choose_epochs(info: DataInfo, values: NetworkDefaults) -> int:
 def _choose_batch_size(info: DataInfo, values: NetworkDefaults) -> int:
     rule = large_batch.choose_network_rule(info)
     rows = max(values.batch_factor * math.sqrt(info.train_rows), info.train_rows / rule.steps_per_epoch, MIN_BATCH)
+    if info.spec.has_masks:
+        rows *= values.pixel_batch_share
     return min(1 << round(math.log2(rows)), rule.max_batch)
 
 
@@ -195,7 +199,7 @@ def _fill_training(given: Training, info: DataInfo, model: Model, values: Networ
         return training
     batch_size = apply_default(given.batch_size, _choose_batch_size(info, values))
     is_large = info.train_rows > MANY_ROWS and batch_size >= large_batch.choose_network_rule(info).min_batch
-    if not is_large and (batch_size == MIN_BATCH or not is_omitted(given.batch_size)):
+    if not is_large and (batch_size <= MIN_BATCH or not is_omitted(given.batch_size)):
         return replace(training, batch_size=batch_size)
     training = large_batch.set_batch_size(training, batch_size, info, model)
     cost = model.net.estimate_cost(model.in_shape)

@@ -24,6 +24,7 @@ class ReadingOptions(NamedTuple):
         transforms_targets: Whether targets with heavy tails are scaled robustly.
         embeds_rare_codes: Whether a number that is also read as a category keeps its rare values if it has few.
         counts_distinct_ids: Whether sparse updates are chosen from the distinct ids of a batch instead of its rows.
+        reduces_jpegs: Whether a JPEG file with at least twice the needed resolution is decoded at a reduced size.
     """
 
     adapts_encodings: bool = False
@@ -37,6 +38,7 @@ class ReadingOptions(NamedTuple):
     transforms_targets: bool = False
     embeds_rare_codes: bool = False
     counts_distinct_ids: bool = False
+    reduces_jpegs: bool = False
 
 
 READING = VersionTable(
@@ -57,5 +59,6 @@ READING = VersionTable(
         },
         6: {"embeds_rare_codes": True},
         7: {"counts_distinct_ids": True},
+        8: {"reduces_jpegs": True},
     },
 )

@@ -21,6 +21,7 @@ from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import FitSettings
+from sparkdl.api.training.targets import resolve_mask_target
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.data import DataSpec
 from sparkdl.data.ml_attributes import list_string_indexer_classes
@@ -187,6 +188,8 @@ def _choose_network(
         return spec, param_values["network"]
     if choose_task(spec, None).network is not None:
         return spec, "tabular"  # which stands for the task's own
+    if resolve_mask_target(df, spec, param_values.get("loss"), None)[0].has_masks:
+        return spec, "unet"
     types = [field.dataType for field in df.schema if field.name in spec.features]
     is_array = len(spec.features) == len(types) == 1 and isinstance(types[0], VectorUDT | T.ArrayType)
     if not full_batch:  # the presets use dropout, which L-BFGS does not support

@@ -97,6 +97,7 @@ from sparkdl.nn.losses.function import FunctionLoss
 from sparkdl.nn.losses.graph import GraphLoss
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
+from sparkdl.nn.losses.pixels import PerPixel
 from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
 from sparkdl.nn.losses.sampled_softmax import SampledSoftmax
 from sparkdl.nn.losses.standardized import (
@@ -217,6 +218,7 @@ __all__ = [
     "Parameter",
     "ParameterSegment",
     "Params",
+    "PerPixel",
     "Permute",
     "Poisson",
     "PositionalEncoding",

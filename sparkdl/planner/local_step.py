@@ -13,6 +13,8 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data import ShardFileInfo, ShardHandle, ShardReader
 from sparkdl.data.shards.reader import Batch
+from sparkdl.data.shards.shard import Decode
+from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Ctx, Sequential
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
@@ -229,5 +231,10 @@ class _SyntheticShardReader(ShardReader):
         self.x = x.astype(task.training.dtype)
 
     def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
-        x = self.x.take(index, axis=0)
-        return x if change is None else change(x), self._y.take(index, axis=0), None
+        return self.x.take(index, axis=0), self._y.take(index, axis=0), None
+
+    def read_augmented_batch(self, index: Array, augment: Decode) -> Batch:
+        x, y, _ = self.read_training_batch(index)
+        if x.ndim == 4:  # the images of encoders are not in their stored form
+            x, y = augment(PayloadDecoder(), x, y)
+        return x, y, None

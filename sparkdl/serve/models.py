@@ -86,6 +86,8 @@ class LoadedModel:
         y = concatenate_padded(outputs, np.nan)
         if y.dtype == object:  # the restored rows of an autoencoder
             return {"prediction": pa.array([to_text(row) for row in y.tolist()], pa.string())}
+        if self.model.data.spec.has_masks:  # the probabilities of every pixel would fill the log
+            y = self._scorer.decode_labels(y)
         values = y.reshape(len(y), -1).astype(np.float64)
         is_invalid = np.isnan(values).any(axis=1)
         if not self._scorer.predicts_probabilities and values.shape[1] == 1:

@@ -118,7 +118,7 @@ class ClassDecoder(Decoder):
 
     def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Array]:
         probability = expand_binary_probabilities(y)
-        index = _choose_classes(probability, outputs.thresholds)
+        index = choose_classes(probability, outputs.thresholds)
         label = LabelMap(self.classes).decode(index)
         columns = {"prediction": index if outputs.indexed else label, "label": label}
         if outputs.probability:
@@ -129,7 +129,7 @@ class ClassDecoder(Decoder):
 
     def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
         y = expand_binary_probabilities(y)
-        labels: Array = np.array(self.classes)[_choose_classes(y, outputs.thresholds)]
+        labels: Array = np.array(self.classes)[choose_classes(y, outputs.thresholds)]
         if (invalid := np.isnan(y).any(axis=1)).any():
             labels = labels.astype(object)
             labels[invalid] = None
@@ -167,10 +167,10 @@ def recover_sigmoid_logits(z: Array, y: Array) -> Array:
     return np.asarray(np.log(np.maximum(y, tiny)) - np.log(np.maximum(1 - y, tiny)))
 
 
-def _choose_classes(y: Array, thresholds: Sequence[float]) -> Array:
+def choose_classes(y: Array, thresholds: Sequence[float]) -> Array:
     """Return each row's predicted class index: the largest probability, divided by its class threshold if set."""
     if thresholds:
         divisors = np.array(thresholds)
         with np.errstate(divide="ignore", invalid="ignore"):
             y = np.where(divisors == 0, np.inf, y / divisors)
-    return np.asarray(y.argmax(axis=1))
+    return np.asarray(y.argmax(axis=-1))

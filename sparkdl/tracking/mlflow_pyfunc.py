@@ -103,7 +103,7 @@ def build_signature(model: TrainedModel) -> Any:
 
     prediction: Any = DataType[_choose_label_type(model)]
     shape = Scorer(model.model, model.params, model.data)._decoder.shape
-    for _ in () if model.classes or shape == (1,) else shape:
+    for _ in shape[:-1] if model.classes or shape == (1,) else shape:
         prediction = types.Array(prediction)
     adapter = MlflowModel(model)
     response = adapter._task.list_response_types(prediction, types.AnyType())

@@ -11,6 +11,7 @@ from typing import Any, Literal, cast
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.compiled.precision import Precision
 from sparkdl.data import AUGMENTATIONS, Augmentation, BatchPlan, DataInfo
+from sparkdl.data.vision.augmenter import Augmenter, find_tuned_images
 from sparkdl.defaults.local_steps import LocalStepPolicy, choose_policy
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.errors import ConfigError, InvalidValueError
@@ -26,6 +27,7 @@ from sparkdl.fields import (
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_INTEGER, MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
+from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.optim import Clip, ConstantRate, Muon, Optimizer, Schedule
 from sparkdl.optim.groups import ElementwiseOptimizer
 from sparkdl.train.matrices import bind_to_model
@@ -222,9 +224,10 @@ class FitSpec:
             object.__setattr__(self, "optimizer", bind_to_model(self.optimizer, self.model))
         if self.teacher is not None and self.training.mixup is not None:
             raise ConfigError("training.mixup cannot be combined with distillation from a teacher. Remove mixup.")
-        if self.training.augment and len(self.info.shape) != 3:
+        if self.training.augment and len(self.info.shape) != 3 and not find_tuned_images(self.info):
             raise ConfigError(
-                f"training.augment requires images (H, W, C); samples have shape {self.info.shape}. Set data.shape."
+                f"training.augment requires images (H, W, C); samples have shape {self.info.shape}. Set data.shape, "
+                "or fine-tune the encoder of an image column."
             )
         if self.training.mixup and isinstance(self.info.shape, Inputs):
             raise ConfigError(
@@ -247,6 +250,12 @@ class FitSpec:
         return replace(
             self, info=replace(self.info, train_counts=shards.train_counts, valid_counts=shards.valid_counts)
         )
+
+    @cached_property
+    def augmenter(self) -> Augmenter:
+        """Applies `training.augment` to stored rows."""
+        is_first = self.info.spec.image == "none" and takes_channels_first(self.model.net, self.info.shape)
+        return Augmenter(self.training.augment, self.info, self.training.seed, is_first)
 
     @property
     def local_steps(self) -> LocalStepPolicy:

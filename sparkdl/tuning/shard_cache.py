@@ -98,7 +98,7 @@ class ShardCache(AbstractContextManager["ShardCache"]):
             copy_index: Index of a separate copy, for trials that cannot share shards.
         """
         ranks = placement(self.workers)
-        cache_key = spec, choose_task(spec, None).to_json(), ranks, copy_index
+        cache_key = spec, spec.crop_area, choose_task(spec, None).to_json(), ranks, copy_index
         with self._lock:
             for key, cached in self._cache:
                 if key == cache_key:

@@ -101,7 +101,7 @@ def test_a_quantized_model_is_saved_and_predicts_nearly_alike(name, model, rows,
     loaded = sparkdl.load(tmp_path / "int8")
     expected = compute_numbers(model, rows)
     np.testing.assert_allclose(compute_numbers(loaded, rows), expected, atol=0.05 * np.abs(expected).max())
-    has_small_matrices = name in ("text_pairs", "recommendation", "reconstruction")
+    has_small_matrices = name in ("text_pairs", "recommendation", "reconstruction", "segmentation")
     assert bool(loaded.model.constants) != has_small_matrices
 
 
@@ -136,7 +136,7 @@ def test_mlflow_serves_named_outputs(name, case, model, rows, tmp_path, monkeypa
     }
     names["alerting"] = names["classification"]
     assert list(reply[0]) == names.get(name, ["prediction"])
-    if name == "rating":  # its decoder rounds
+    if name in ("rating", "segmentation"):  # their decoders output labels
         assert [row["prediction"] for row in reply] == model.predict_labels(rows).tolist()
     else:
         np.testing.assert_allclose(list_numbers(reply), compute_numbers(model, rows), rtol=1e-4, atol=1e-6)
@@ -176,8 +176,8 @@ def test_the_commands_evaluate_and_predict(model, rows, tmp_path):
 
 def assert_has_predictions(scored, model, rows):
     column = "probability" if "probability" in scored.column_names else model._task.result_column
-    if model._task.name == "rating":
-        assert sorted(scored[column].to_pylist()) == sorted(model.predict_labels(rows))
+    if model._task.name in ("rating", "segmentation"):
+        assert sorted(scored[column].to_pylist()) == sorted(model.predict_labels(rows).tolist())
     else:
         actual = sorted(list_numbers(scored[column].to_pylist()))
         np.testing.assert_allclose(actual, sorted(compute_numbers(model, rows)), rtol=1e-4, atol=1e-5)
@@ -185,7 +185,7 @@ def assert_has_predictions(scored, model, rows):
 
 # Other tests retrain the tasks with a label.
 @pytest.mark.parametrize(
-    "task", ["own_network", "anomaly", "autoencoder", "text_pairs", "forecasting", "recommendation"]
+    "task", ["own_network", "segmentation", "anomaly", "autoencoder", "text_pairs", "forecasting", "recommendation"]
 )
 def test_a_registry_is_retrained_and_scores_a_partition(task, spark, tmp_path):
     case = CASES[task]

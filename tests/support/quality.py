@@ -133,6 +133,17 @@ def classify_images(seed):
     return Outcome(compute_mse(model.predict(test), np.eye(3)[classes[TRAIN_ROWS:]]), model, test)
 
 
+def segment(seed):
+    """The class of a pixel is the sign of a smooth wave. Noise hides it, unless the neighbors are considered."""
+    rng = np.random.default_rng(DATA_SEED)
+    angle, phase = rng.uniform(0, 2 * np.pi, (2, 600, 1, 1))
+    y, x = np.indices((8, 8)) / 2
+    wave = np.sin(y * np.sin(angle) + x * np.cos(angle) + phase)
+    rows = pd.DataFrame({"pixels": (wave + rng.normal(size=wave.shape)).tolist(), "y": (wave > 0).astype(int).tolist()})
+    model = fit(rows[:200], sparkdl.DataSpec(["pixels"], "y"), seed, {"name": "unet", "filters": [8, 16]})
+    return Outcome(compute_mse(model.predict(rows[200:])[..., 1], wave[200:] > 0), model, rows[200:])
+
+
 def classify(seed):
     rows, first, second = make_typed_rows()
     spec = sparkdl.DataSpec(list(rows), "y")
@@ -253,6 +264,8 @@ NEWER_PROGRAMS = {
     "forecasting": forecast,
     "recommendation": recommend,
 }
+# No release can run these programs, so each has a limit on its error instead. A release moves them to PROGRAMS.
+UNRELEASED_PROGRAMS = {"segmentation": (segment, 0.125)}  # the best error from single pixels is 0.18
 PROGRAMS = {
     "classification": classify,
     "regression": regress_typed_columns,

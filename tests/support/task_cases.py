@@ -14,6 +14,7 @@ from sparkdl import nn
 from sparkdl.tasks import Task, ValueDecoder, register_task
 from sparkdl.train.metrics import MeanAbsoluteError
 from tests.support import alerting_task, rating_task  # noqa: F401 - they register their tasks
+from tests.support.pictures import draw_squares
 from tests.support.pretrained import GOLDEN
 
 DAYS = 4  # values of the partition column "day"
@@ -47,6 +48,11 @@ def make_pairs(count: int, seed: int) -> pa.Table:
     topics = rng.integers(len(TOPICS), size=count)
     texts = {name: [" ".join(rng.choice(TOPICS[t], 4)) for t in topics] for name in ("question", "answer")}
     return pa.table(texts | {"day": np.arange(count) % DAYS})
+
+
+def make_masks(count: int, seed: int) -> pa.Table:
+    pixels, masks = draw_squares(count, seed, size=(6, 8))
+    return pa.table({"x": (pixels / 255).tolist(), "y": masks.tolist(), "day": np.arange(count) % DAYS})
 
 
 def make_histories(column: str, count: int, seed: int) -> pa.Table:
@@ -101,6 +107,11 @@ CASES = {
     "anomaly": describe_table("anomaly", None, model={"name": "anomaly", "contamination": 0.1}),
     "autoencoder": describe_table("autoencoder", None),
     "reconstruction": describe_table("reconstruction", None, ["x", "z"], model={"name": "mlp"}),
+    "segmentation": Case(
+        make_masks,
+        {"features": ["x"], "label": "y", "task": "segmentation"},
+        model={"name": "unet", "filters": [8, 32]},
+    ),
     "text_pairs": Case(
         make_pairs,
         {"features": ["question", "answer"], "task": "text_pairs", "columns": {"question": ENCODER}},

@@ -17,9 +17,11 @@ from sparkdl.data.tabular.kinds.numeric import choose_float_dtype, is_lossy_in_f
 from sparkdl.nn import (
     AsinhScaled,
     BinaryCrossEntropy,
+    Focal,
     Loss,
     MemberMean,
     Model,
+    PerPixel,
     SoftmaxCrossEntropy,
     Standardized,
     fuse_for_inference,
@@ -244,7 +246,12 @@ def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) 
             "Exp", [writer.add_node("Clip", [writer.restore_axis_order(z).name, *bounds], z.shape).name], z.shape
         )
         return writer.add_node("Mul", [y.name, writer.add_weight("output/Mul", np.array(loss.scale))], z.shape)
-    if isinstance(loss, SoftmaxCrossEntropy):
+    if isinstance(loss, PerPixel):
+        z = writer.restore_axis_order(z)
+        if loss.channels_first:
+            z = writer.add_node("Transpose", [z.name], loss.infer_prediction_shape(z.shape), perm=[0, 2, 3, 1])
+        return _emit_output_activation(writer, loss.loss, z)
+    if isinstance(loss, SoftmaxCrossEntropy | Focal):
         return writer.add_node("Softmax", [writer.restore_axis_order(z).name], z.shape, axis=-1)
     if isinstance(loss, BinaryCrossEntropy):
         return writer.add_node("Sigmoid", [z.name], z.shape, z.order)

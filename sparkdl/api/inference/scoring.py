@@ -230,14 +230,28 @@ class Scorer:
         """
         if isinstance(rows, np.ndarray):
             return self._apply_to_array_chunks(function, rows)
-        chunks = []
+        return concatenate_padded(list(self._apply_to_chunks(function, rows)), np.nan)
+
+    def predict_labels(self, rows: Iterable[pa.RecordBatch] | Array) -> Array:
+        """Predict class labels, and keep the probabilities of only one chunk of rows at a time."""
+        if isinstance(rows, np.ndarray):
+            return self._apply_to_array_chunks(lambda x: self.decode_labels(self.predict_preprocessed(x)), rows)
+        return np.concatenate(list(map(self.decode_labels, self._apply_to_chunks(self.predict_preprocessed, rows))))
+
+    def _apply_to_chunks(
+        self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch]
+    ) -> Iterator[Array]:
+        """Yield the function's results for at least one chunk of rows, with NaN for the invalid rows."""
+        chunk = None
         for x, valid, _ in self._preprocess_in_chunks(
             rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows
         ):
             y = function(x)
-            chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
-            chunks[-1][valid] = y
-        return concatenate_padded(chunks or [function(np.empty((0, *self.data.shape), self.params.dtype))], np.nan)
+            chunk = np.full((len(valid), *y.shape[1:]), np.nan, y.dtype)
+            chunk[valid] = y
+            yield chunk
+        if chunk is None:
+            yield function(np.empty((0, *self.data.shape), self.params.dtype))
 
     @property
     def _has_numeric_columns_only(self) -> bool:

@@ -16,6 +16,7 @@ from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.errors import DataError
+from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.versions import to_arrow
 
 # size of the sample, counting network inputs and outputs
@@ -24,7 +25,7 @@ MAX_BYTES = 128 << 20
 # columns and characters per value in the worst predictions
 MAX_COLUMNS = 30
 MAX_TEXT = 60
-THUMBNAIL_PIXELS = 96
+THUMBNAIL_PIXELS = 128
 
 
 def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
@@ -94,8 +95,13 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
         return {"rows": len(x)}
     worst = analysis.worst
     positions = np.flatnonzero(rows.usable)[worst]
+    if scorer.data.spec.image == "none" and takes_channels_first(scorer.model.net, x.shape[1:]):
+        x = np.moveaxis(x, 1, 3)
     previews = _encode_thumbnails(x[worst]) if x.ndim == 4 else _format_row_previews(batch.take(pa.array(positions)))
     mistakes = [{**each, **row} for each, row in zip(analysis.mistakes, previews, strict=True)]
+    for each in mistakes:
+        if "masks" in each:
+            each["masks"] = list(map(_encode_data_url, _shrink(each["masks"])))
     return {"rows": len(x), **analysis.summary, "mistakes": mistakes}
 
 
@@ -113,11 +119,19 @@ def _encode_thumbnails(x: Array) -> list[dict[str, Any]]:
     """Rescale images (N, H, W, C) to 0..255 and encode them as PNG data URLs."""
     if not len(x):
         return []
-    step = max(1, math.ceil(max(x.shape[1:3]) / THUMBNAIL_PIXELS))
-    x = x[:, ::step, ::step, : 3 if x.shape[3] >= 3 else 1].astype(np.float64)
+    x = _shrink(x)[..., : 3 if x.shape[3] >= 3 else 1].astype(np.float64)
     low, high = (0.0, 255.0) if x.max() > 128 and x.min() >= 0 else (float(x.min()), float(x.max()))
     pixels = np.clip((x - low) / ((high - low) or 1.0) * 255, 0, 255).astype(np.uint8)
-    return [{"image": f"data:image/png;base64,{base64.b64encode(_encode_png(image)).decode()}"} for image in pixels]
+    return [{"image": _encode_data_url(image)} for image in pixels]
+
+
+def _shrink(x: Array) -> Array:
+    step = max(1, math.ceil(max(x.shape[1:3]) / THUMBNAIL_PIXELS))
+    return x[:, ::step, ::step]
+
+
+def _encode_data_url(image: Array) -> str:
+    return f"data:image/png;base64,{base64.b64encode(_encode_png(image)).decode()}"
 
 
 def _encode_png(image: Array) -> bytes:

@@ -115,7 +115,7 @@ def _evaluate_data_shard(
     def read_batches() -> Batches:
         most = min(scorer.max_rows_per_chunk, scorer.model.choose_inference_batch_size(scorer.params.dtype))
         for x, y, w in reader.iter_training_batches(scorer.model.loss.compared_rows or most):
-            keep = y < num_classes if num_classes else np.ones(len(y), bool)
+            keep = y.reshape(len(y), -1).max(axis=1) < num_classes if num_classes else np.ones(len(y), bool)
             counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]
             yield (x, y, w) if keep.all() else (x[keep], y[keep], None if w is None else w[keep])
 

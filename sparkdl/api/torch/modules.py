@@ -12,17 +12,21 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl._typing import Label, Shape
+from sparkdl.api.sources import _open_source
 from sparkdl.api.training.columns import Column, describe_columns, has_positions, read_unscaled_rows, scales_arrays
 from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss
+from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.api.training.settings import FitSettings, resolve_loss
 from sparkdl.config import ModelConfig
 from sparkdl.config.choices import INFERRED_ARGUMENTS, allow_model_function_import, find_model_builder
 from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
+from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import GraphLoss, Layer, Loss, OperatorGraph
 from sparkdl.nn.imported import ImportRecord, get_import_record
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step
 from sparkdl.nn.torch_types import is_torch_module
+from sparkdl.nn.transforms.channel_order import takes_channels_first
 from sparkdl.tasks.registry import choose_task, predicts_probabilities, takes_classes
 from sparkdl.train.metrics import AUC, Accuracy
 
@@ -92,6 +96,8 @@ def _adapt_to_graph(
     graph: OperatorGraph | None,
 ) -> Adapted:
     """Match the columns and the loss to `graph`. Without a graph, import `module` for these columns first."""
+    if graph is None and data is not None:
+        spec = _recognize_images(data, spec)
     features, labels = _describe_features_and_labels(data, spec)
     imported = None
     given = settings.loss
@@ -112,7 +118,10 @@ def _adapt_to_graph(
         graph, settings = _complete_import(imported, data, spec, settings, features)
     if loss is None:
         _check_default_loss(graph)
-    if classes is None and len(labels) == 1 and takes_classes(loss):
+    if classes is None and spec.has_masks:
+        shape = graph.out_shape(graph.in_shape)
+        classes = list(range(max(2, shape[0 if takes_channels_first(graph, shape) else -1])))
+    elif classes is None and len(labels) == 1 and takes_classes(loss):
         classes = _list_class_indices(labels[0], loss, graph)
     is_binary = predicts_probabilities(loss) and _count_outputs(graph) == 1
     metrics = settings.metrics or ((Accuracy(), AUC()) if is_binary else ())
@@ -120,6 +129,17 @@ def _adapt_to_graph(
     spec = _declare_inputs(spec, features, graph, settings.training.dtype)
     net = settings.net if get_import_record(settings.net) else graph
     return Adapted(spec, replace(settings, net=net, loss=loss, metrics=metrics), classes, imported)
+
+
+def _recognize_images(data: Any, spec: DataSpec) -> DataSpec:
+    """Return the spec with the options that a single feature column of image files needs."""
+    if len(spec.features) != 1 or spec.columns or spec.numbers or spec.image != "none":
+        return spec
+    examples = choose_task(spec, None).make_examples(data, spec)
+    source = _open_source(examples, None, spec, info=None, labels=None, preprocess=None)
+    for field in source.get_fields(spec.features):
+        spec = IMAGE_RULES["files"](spec, source, get_logical_type(field.type), None, None)
+    return spec
 
 
 def _describe_features_and_labels(data: Any, spec: DataSpec) -> tuple[list[Column], list[Column]]:

@@ -17,6 +17,7 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo, DataSpec, Preprocess
 from sparkdl.data.io.arrow import get_logical_type, is_number
 from sparkdl.data.io.columns import measure_value
+from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.input_profile import is_image_shape, measure_inputs
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
@@ -90,7 +91,7 @@ def add_profile(shards: Shards, backend: Backend) -> None:
     if not isinstance(scaling, Preprocess) or (info.spec.standardize and not is_image):
         return
     if is_image:
-        x, y, _ = read_spaced_rows(shards, backend, PROFILE_IMAGES, reduce=_shrink_images)
+        x, y, _ = read_spaced_rows(shards, backend, PROFILE_IMAGES, reduce=_shrink_rows)
     else:
         x, y, _ = read_spaced_rows(shards, backend, min(PROFILE_ROWS, PROFILE_VALUES / math.prod(info.shape)))
     if not len(x):
@@ -102,6 +103,10 @@ def add_profile(shards: Shards, backend: Backend) -> None:
         if is_image:
             profile = profile._replace(augmentations=IMAGE_RULES["augmentations"](x, y, info))
     shards.info = replace(info, profile=profile)  # type: ignore[misc]
+
+
+def _shrink_rows(rows: RawRowArrays) -> RawRowArrays:
+    return rows._replace(x=_shrink_images(rows.x), y=_shrink_images(rows.y) if rows.y.ndim > 2 else rows.y)
 
 
 def _shrink_images(x: Array) -> Array:

@@ -12,7 +12,7 @@ from sparkdl.api.sources import Source, _open_source, create_backend
 from sparkdl.api.training.column_kinds import INFERRED, adapt_spec_to_text_columns, infer_column_kinds
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.recipes.base import Recipe
-from sparkdl.api.training.recipes.inputs import choose_input_recipe
+from sparkdl.api.training.recipes.inputs import IMAGE_RULES, choose_input_recipe
 from sparkdl.api.training.recipes.selection import flatten_network
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint, find_starting_point, lock_checkpoint_folder
@@ -149,7 +149,7 @@ def adapt_to_columns(request: FitRequest) -> FitRequest:
 def prepare_spec(request: FitRequest) -> DataSpec:
     """Return the request's spec with the settings of the task and the recipe."""
     if request.encoding is not None:
-        return request.spec
+        return request.spec.with_augmentations(request.settings.training.augment)
     return request.recipe.prepare_spec(request.spec, request.settings.resolved_components, request.valid is not None)
 
 
@@ -245,6 +245,8 @@ def open_examples(
         value_counts=hints.value_counts,
     )
     shaped = spec if recipe is None or encoding else recipe.describe_arrays(spec, source, start.known)
+    if encoding is None and (shaped.image != "none" or shaped.crop_fraction is not None):
+        shaped = IMAGE_RULES["cropping"](shaped, start.known)
     inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, hints)
     capped = holdout.cap_validation(inferred, source.count_rows) if inference.chooses_holdout else inferred
     final = start.keep_validation_share(capped)

@@ -66,6 +66,17 @@ def convert_loss(
     return _convert_for_outputs(loss, shapes, outputs, shape, are_classes, are_binary, are_padded, axes)
 
 
+def convert_pixel_loss(loss: Any) -> Loss:
+    """Convert the loss of a segmentation. A function receives the logits (M, K) and classes of the labeled pixels."""
+    try:
+        return _find_equal_loss(loss) or FunctionLoss.from_function(loss, target="classes")
+    except ConfigError:
+        raise ConfigError(
+            f"Segmentation takes CrossEntropyLoss, a loss from sparkdl.nn or a NumPy function; got {loss!r}. For "
+            "another PyTorch loss, pass the masks as nested lists and omit data.task."
+        ) from None
+
+
 def _are_classes(spec: DataSpec, labels: Sequence[Column], classes: Sequence[Label] | None) -> bool | None:
     """Return whether the labels are classes, or None if that depends on the loss."""
     if rules_out_classes(spec) or len(labels) != 1 or labels[0].shape:

@@ -175,6 +175,7 @@ def plan_for_data(
         cluster, fit_spec, workload, workers, constraints.batch_setting if info.train_rows > MANY_ROWS else None
     )
     _warn_of_empty_virtual_workers(fit_spec.training)
+    departures = [*departures, *_object_to_augmentation(fit_spec, info)]
     scaled = settings._scale_learning_rate(fit_spec, len(placement.rank_by_partition))
     adapted = get_traits(strategy).adapt_task(scaled)
     has_statistics = get_statistics(info) is not None
@@ -209,6 +210,16 @@ def _list_default_arguments(request: FitRequest) -> dict[str, Any]:
     if config is None or config.name is None or request.settings.hyperparameter_preset is not None:
         return {}
     return {f"model.{name}": value for name, value in config.builder_arguments.items()}
+
+
+def _object_to_augmentation(fit_spec: FitSpec, info: DataInfo) -> list[Departure]:
+    """Return warnings of the augmentations that may invalidate the label. `info` has the profile of the inputs."""
+    if not fit_spec.training.augment:
+        return []
+    task = get_task(info, fit_spec.model.loss)
+    has_real_targets = task.needs_label and not task.is_classification
+    safe = info.profile.augmentations if info.profile else ()
+    return [Departure(logging.WARNING, text) for text in fit_spec.augmenter.list_objections(has_real_targets, safe)]
 
 
 def _warn_of_empty_virtual_workers(training: Training) -> None:

@@ -1,4 +1,4 @@
-"""The first step of a fit: converting its arguments to objects. Only a PyTorch module needs the data's schema."""
+"""The first step of a fit: converting its arguments to objects. Only masks and PyTorch modules need the data."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.selection import choose_recipe, flatten_network, get_network_options, name_network
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import FitSettings, resolve_component, resolve_loss
+from sparkdl.api.training.targets import resolve_mask_target
 from sparkdl.backends import Backend
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.defaults.sources import USER, Decision, Source
 from sparkdl.errors import ConfigError
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
@@ -105,6 +107,9 @@ def resolve_arguments(
             get_network_options(settings.net), settings.loss, metrics, valid is not None
         )
         settings = replace(settings, net=task.network if is_default else settings.net, metrics=checked)
+    data_spec, pixel_loss = resolve_mask_target(data, data_spec, settings.loss, settings.net)
+    if data_spec.has_masks:
+        settings = replace(settings, loss=pixel_loss, net=PIXEL_NETWORKS[0] if is_default else settings.net)
     _check_effort(settings, chosen)
     data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}

@@ -213,6 +213,8 @@ class StartingPoint:
         if self.known is None:
             return spec
         spec = reuse_multilabel_classes(spec, self.known.spec)
+        if spec.has_masks and spec.unlabelled is None:
+            spec = replace(spec, unlabelled=self.known.spec.unlabelled)
         if isinstance(self.known.preprocess, TableEncoder):  # it standardizes its numeric columns itself
             spec = replace(spec, standardize=False)
         defaults = {f.name: f.default for f in fields(DataSpec)}

@@ -110,9 +110,9 @@ def count_scorable_rows(trained: TrainedModel) -> float:
 
 
 def read_spaced_rows(
-    shards: Shards, backend: Backend, most_rows: float, *, reduce: Callable[[Array], Array] | None = None
+    shards: Shards, backend: Backend, most_rows: float, *, reduce: Callable[[RawRowArrays], RawRowArrays] | None = None
 ) -> Rows:
-    """Return every k-th training row that has a weight. The workers apply `reduce` to the stored features."""
+    """Return every k-th training row that has a weight. The workers apply `reduce` to the stored rows."""
     counts = shards.info.train_counts
     read = partial(_read_spaced_rows, counts, _choose_stride(counts, most_rows), reduce)
     by_shard = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
@@ -120,12 +120,12 @@ def read_spaced_rows(
 
 
 def _read_spaced_rows(
-    counts: Sequence[int], stride: int, reduce: Callable[[Array], Array] | None, handle: ShardHandle
+    counts: Sequence[int], stride: int, reduce: Callable[[RawRowArrays], RawRowArrays] | None, handle: ShardHandle
 ) -> list[tuple[int, RawRowArrays]]:
     with Shard.open(handle.train) as shard:
         index = _select_rows(shard, sum(counts[: handle.part]), stride)
         parts = (shard.gather(index[start : start + GATHERED_ROWS]) for start in range(0, len(index), GATHERED_ROWS))
-        return [(handle.part, rows if reduce is None else rows._replace(x=reduce(rows.x))) for rows in parts]
+        return [(handle.part, rows if reduce is None else reduce(rows)) for rows in parts]
 
 
 def read_first_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array]:

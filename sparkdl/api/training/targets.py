@@ -1,25 +1,35 @@
-"""Reading the label column ahead of a fit, to find tags and choose the loss."""
+"""Reading the label column ahead of a fit, to find tags or masks and choose the loss."""
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from sparkdl.api.sources import is_spark_frame
+from sparkdl.api.sources import _open_source, is_spark_frame
+from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss
+from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.data import DataSpec
-from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_binary_type, is_list, is_text
 from sparkdl.data.io.files import find_format, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.data.io.options import TEXT_FORMATS
+from sparkdl.data.spec import SEGMENTATION
+from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import collect_tags
+from sparkdl.data.vision.values import is_file_struct_type
 from sparkdl.errors import DataError
-from sparkdl.nn import Loss
-from sparkdl.tasks.registry import check_loss_suits_labels, choose_loss, choose_task
+from sparkdl.inputs import LABEL_PADDING
+from sparkdl.nn import Layer, Loss, PerPixel, SoftmaxCrossEntropy
+from sparkdl.nn.torch_types import is_torch_module
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS
+from sparkdl.tasks.registry import check_loss_suits_labels, choose_loss, choose_task, rules_out_classes, takes_classes
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -28,6 +38,50 @@ if TYPE_CHECKING:
 MAX_TAGS = 2000  # that are collected automatically; each takes one byte per row in the shards
 MAX_TAG_STRINGS = 1_000_000  # distinct lists written as strings, which the driver splits
 BINARY_LABELS = {"0", "1", "0.0", "1.0", "true", "false"}
+
+
+def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple[DataSpec, Any]:
+    """Choose segmentation if the label column holds masks. Return the spec, and the loss of one pixel.
+
+    Raises:
+        ConfigError: If a PyTorch loss has no built-in equivalent.
+    """
+    if isinstance(loss, PerPixel):
+        return resolve_mask_target(data, replace(spec, task=SEGMENTATION), loss.loss, net)
+    is_foreign = is_foreign_loss(loss)
+    is_open = spec.task_name is None and not rules_out_classes(spec) and (is_foreign or takes_classes(loss))
+    if is_open and len(spec.features) == len(spec.label_columns) == 1:
+        kind = _find_label_type(data, spec)
+        has_files = is_binary_type(kind) or is_file_struct_type(kind)
+        # A function receives nested lists as they are, and so does a module that computes its own loss.
+        takes_lists = is_foreign or (loss is None and _may_take_labels(net))
+        if has_files or (not takes_lists and (unnest(kind)[0] > 1 or name_network(net) in PIXEL_NETWORKS)):
+            spec = replace(spec, task=SEGMENTATION)
+    if not spec.has_masks:
+        return spec, loss
+    if is_foreign:
+        loss = convert_pixel_loss(loss)
+    loss = loss or SoftmaxCrossEntropy()
+    if spec.unlabelled is not None and getattr(loss, "ignore_index", 0) in (None, LABEL_PADDING):
+        loss = replace(loss, ignore_index=spec.unlabelled)
+    return spec, loss
+
+
+def _may_take_labels(net: Any) -> bool:
+    """Return whether the network is or may build a PyTorch module whose `forward` has several arguments."""
+    if is_torch_module(net):
+        return len(inspect.signature(net.forward).parameters) > 1
+    return not isinstance(net, Layer) and name_network(net) is None
+
+
+def _find_label_type(data: Any, spec: DataSpec) -> pa.DataType:
+    """Return the type of the label column, or the null type if it is missing or text files would have to be parsed."""
+    with suppress(DataError):  # reported when the rows are read
+        if data is not None and not (isinstance(data, str | os.PathLike) and find_format(data) in TEXT_FORMATS):
+            source = _open_source(data, None, DataSpec(spec.label_columns), info=None, labels=None, preprocess=None)
+            for field in source.get_fields(spec.label_columns):
+                return get_logical_type(field.type)
+    return pa.null()
 
 
 def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataSpec, Loss | None]:

@@ -1,1 +1,1 @@
-"""What a network that trains on pixels needs: recognizing image files, and choosing safe augmentations."""
+"""What a network that trains on pixels needs: recognizing image files, safe augmentations, and segmentation."""

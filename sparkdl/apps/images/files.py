@@ -9,7 +9,7 @@ import statistics
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import pyarrow as pa
 
@@ -19,6 +19,7 @@ from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.arrow import is_spark_image_type, is_text
 from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
+from sparkdl.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
@@ -26,6 +27,7 @@ FIRST_IMAGES = 16
 SAMPLE_IMAGES = 128
 SAMPLE_BYTES = 1 << 25
 MAX_SAMPLE_ROWS = 100_000
+CROP_FRACTION = 224 / 256
 MAX_SIDE = 224  # pixels; for networks other than the image networks of the zoo
 
 
@@ -40,7 +42,7 @@ def describe_images(
     is_spark = is_spark_image_type(kind)
     if not (is_spark or holds_image_files(kind)) or (known is not None and len(known.shape) != 3):
         return spec
-    if max_side is None and (is_declared or is_text(kind)):  # file names may be categories
+    if max_side is None and (is_declared or (is_text(kind) and not spec.has_masks)):  # file names may be categories
         return spec
     if spec.shape is not None and (is_declared or len(spec.shape) != 3):
         return spec
@@ -56,9 +58,37 @@ def describe_images(
         rows = source.sample_rows(spec.features, max(count, FIRST_IMAGES))
         spaced = (row[0] for row in rows[:: math.ceil(len(rows) / SAMPLE_IMAGES)])
         shape = _choose_shape(list(_measure_images(spaced, None)) or shapes, max_side or MAX_SIDE, spec.channels)
-    resize = "crop" if known is None or known.spec.resize == "none" else known.spec.resize
+    resize = _choose_resize(spec, known)
     log.info("column %r holds images, which are fitted to %s. Set data.shape to change that", spec.features[0], shape)
     return replace(spec, image="spark" if is_spark else "encoded", shape=shape, resize=resize)
+
+
+def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
+    """Return the spec with the region of each image that is scored. A stored model, `known`, keeps its own.
+
+    Raises:
+        ConfigError: If `crop_fraction` is set, but the features are not images that are resized.
+    """
+    if spec.crop_fraction is not None and (spec.image == "none" or spec.shape is None):
+        raise ConfigError(
+            f"data.crop_fraction applies to image files with a data.shape; got {spec.crop_fraction} for "
+            f"{list(spec.features)}. Remove it, or set data.image and data.shape."
+        )
+    fraction = spec.crop_fraction or (known.spec.crop_fraction if known else None)
+    if spec.shape is None or not (fraction or spec.crop_area):
+        return spec
+    is_classifier = spec.tags or (spec.target == "classes" and not spec.has_masks)
+    if fraction is None and spec.crop_area and is_classifier:
+        # Random crops enlarge the objects, so the scored region is enlarged too, but by no more than they are.
+        fraction = max(CROP_FRACTION, round(math.sqrt(spec.crop_area), 3))
+    return replace(spec, resize=_choose_resize(spec, known), crop_fraction=fraction)
+
+
+def _choose_resize(spec: DataSpec, known: DataInfo | None) -> Literal["crop", "stretch"]:
+    for each in (spec, known.spec if known else spec):
+        if each.resize != "none":
+            return each.resize
+    return "stretch" if spec.has_masks else "crop"  # a predicted mask should cover the whole image
 
 
 def _measure_images(values: Iterable[Any], declared: Shape | None) -> Iterator[Shape]:

@@ -166,7 +166,7 @@ def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
     selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
     given = {key: value for key, value in loop.checkpoints.about["settings"].items() if not key.startswith("strategy.")}
     # The digests of 0.5.0 lack these keys. The checksum of the rows covers the first, and the others have no effect.
-    for key in (REVISION, "data.pad", "training.recipe"):
+    for key in (REVISION, "data.pad", "data.crop_fraction", "training.recipe"):
         given.pop(key, None)
     run = [given, settings, int(task.training.epochs), selectors, task.info.checksum]
     return NetworkFiles(loop.checkpoints, run, loop.is_resumed)

@@ -131,7 +131,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
     keys = {override.partition("=")[0].strip() for override in args.set}
     images = [name for name, column in inferred.features.items() if column["kind"] == "image"]
-    if images and "data.image" in keys:  # the network reads the pixels, without an encoder
+    if images and "data.image" in keys and not inferred.task:  # the network reads the pixels, without an encoder
         defaults["data"].pop("columns", None)
         defaults["model"]["name"] = "cnn"
     if "data.task" in keys:

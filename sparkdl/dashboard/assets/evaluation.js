@@ -1,13 +1,13 @@
 // Evaluation panels: confusion matrix, calibration, feature importance and worst predictions.
 
 /** Counts by actual class (rows) and predicted class (columns), shaded by row fraction. */
-function confusionTable({ classes, confusion }) {
+function confusionTable({ classes, confusion, unit = "rows" }) {
   const line = (counts, i) => {
     const all = counts.reduce((sum, count) => sum + count, 0);
     return h("tr", {}, h("th", { scope: "row" }, classes[i]), counts.map((count, j) => {
       const share = all ? count / all : 0;
       const kind = i === j ? "right" : "wrong";
-      const text = `${count} of ${all} rows of ${classes[i]} were predicted as ${classes[j]}`;
+      const text = `${count} of ${all} ${unit} of ${classes[i]} were predicted as ${classes[j]}`;
       return h("td", { class: kind, title: text, style: `--share:${Math.round(100 * Math.sqrt(share))}%` }, count || "");
     }));
   };
@@ -41,7 +41,21 @@ function importanceBars({ metric, columns }) {
   return [h("p", { class: "soft" }, `How much ${title(metric)} worsens when the feature is shuffled.`), h("table", { class: "importance" }, h("tbody", {}, columns.map(row)))];
 }
 
+/** Rows of [class, intersection over union, the class's color in the masks]. */
+function overlapBars(overlaps) {
+  const row = ([name, iou, color]) => h("tr", {}, h("th", { scope: "row" }, name),
+    h("td", { class: "part" }, h("i", { class: "time", style: `width:${(2 + 73 * iou).toFixed(1)}%;background:${color}` }), formatNumber(iou)));
+  return [h("p", { class: "soft" }, "The masks use these colors, and black for unlabeled pixels."), h("table", { class: "importance" }, h("tbody", {}, overlaps.map(row)))];
+}
+
+function masksList(examples) {
+  const names = ["Image", "Actual mask", "Predicted mask"];
+  const pictures = (one) => [one.image, ...one.masks].map((src, i) => (src ? h("img", { src, alt: names[i] }) : ""));
+  return h("div", { class: "masks" }, examples.map((one) => h("figure", {}, pictures(one), h("figcaption", { class: "soft" }, `Pixel accuracy: ${formatNumber(one.accuracy)}`))));
+}
+
 function mistakesList(mistakes) {
+  if (mistakes[0].masks) return masksList(mistakes);
   const format = (value) => (typeof value === "number" ? formatNumber(value) : String(value));
   const fields = (one) => [["Predicted", format(one.predicted)], ["Actual", format(one.actual)], ...(one.sure ? [["Confidence", `${Math.round(100 * one.sure)}%`]] : [])];
   const caption = (one) => fields(one).map(([name, value]) => h("div", {}, h("span", { class: "soft" }, `${name}: `), value));
@@ -73,6 +87,7 @@ function evaluationPanel() {
       if (!evaluation) return;
       const parts = [];
       if (evaluation.confusion) parts.push(card("Confusion matrix", h("div", { class: "scroll" }, confusionTable(evaluation))));
+      if (evaluation.overlaps) parts.push(card("IoU by class", overlapBars(evaluation.overlaps)));
       if (evaluation.calibration) {
         parts.push(card("Calibration", squareChart(evaluation.calibration, [0, 1], "Confidence", "Accuracy", true)));
       }

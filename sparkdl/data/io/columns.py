@@ -11,7 +11,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_spark_image_type, is_text, map_leaf_types
+from sparkdl.data.io.arrow import is_text, map_leaf_types
+from sparkdl.data.io.image_columns import read_images
 from sparkdl.data.io.normalize import (
     _standardize_strings,
     decode_arrow_encodings,
@@ -24,9 +25,7 @@ from sparkdl.data.io.normalize import (
 from sparkdl.data.io.padding import pad_lists
 from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.records import parse_record_layout
-from sparkdl.data.stats.invalid_rows import NOT_AN_IMAGE, InvalidRowCollector
-from sparkdl.data.vision.decode import decode_image, spark_image_to_array
-from sparkdl.data.vision.values import describe_image_value, load_image_value
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.limits import MAX_LABEL_BYTES
 
 TOO_LARGE = "too large for float32"
@@ -49,7 +48,7 @@ def read_columns_as_matrix(
         return _stack_scalar_columns(field, batch, invalid_rows), field
     values = get_decoded_column(batch, field.name)
     if field.kind == "image":
-        return _decode_image_column(field, values, invalid_rows)
+        return read_images(field, values, invalid_rows)[:2]
     if field.depth > 1 and not field.has_declared_shape:
         field = _learn_nested_shape(field, values, invalid_rows)
         if field.shape is None:
@@ -233,34 +232,6 @@ def _binary_column_to_matrix(field: StorageField, values: pa.Array, problems: In
     first = int(np.frombuffer(offsets, np.int64)[arr.offset])
     x = np.frombuffer(data, np.uint8, len(rows) * width, first).reshape(len(rows), width)
     return _scatter_into_full_batch(field, x, rows, len(values))
-
-
-def _decode_image_column(
-    field: StorageField, values: pa.Array, problems: InvalidRowCollector
-) -> tuple[Array, StorageField]:
-    problems.add(field.name, "null", np.flatnonzero(null_mask(values)), "null")
-    shape, x = field.shape, np.zeros((len(values), math.prod(field.shape or (0,))), np.uint8)
-    size = None if shape is None else (shape[0], shape[1])
-    read: Any = spark_image_to_array if is_spark_image_type(values.type) else decode_image
-    for row in map(int, np.flatnonzero(~problems.bad)):
-        data = values[row].as_py()
-        try:
-            pixels = read(load_image_value(data) or b"", field.channels, size, field.resize, legacy=field._is_legacy)
-        except (TypeError, ValueError) as e:
-            problems.add(field.name, NOT_AN_IMAGE, np.array([row]), f"{describe_image_value(data)}: {e}")
-            continue
-        if shape is None:
-            shape, x = pixels.shape, np.zeros((len(values), pixels.size), np.uint8)
-        if not field.has_declared_shape:
-            problems.record_sample_shape(field.name, pixels.shape, row)
-        if pixels.shape == shape:
-            x[row] = pixels.reshape(-1)
-        elif not field.has_declared_shape:
-            problems.bad[row] = True
-        else:
-            text = f"height, width, channels {pixels.shape}, expected {shape}"
-            problems.add(field.name, "wrong size", np.array([row]), text)
-    return x, replace(field, shape=shape, learnt=not field.has_declared_shape)
 
 
 def _find_rows_of_wrong_length(

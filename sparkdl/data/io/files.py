@@ -239,7 +239,7 @@ def open_file_dataset(
         dataset = _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file)
     else:
         dataset = _open_text_files(files, reader, partitions, name)
-    if not (images := image_files.list_image_columns(spec, info)):
+    if not (images := image_files.list_file_columns(spec, info)):
         return dataset
     folder = image_files.find_table_folder(os.fspath(source))
     return replace(dataset, _resolve_paths=partial(image_files.resolve_paths, folder, images))

@@ -38,6 +38,12 @@ def list_image_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str
     return [name for name in spec.features if spec.image != "none" or isinstance(spec.columns.get(name), Image)]
 
 
+def list_file_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str]:
+    """Return the columns whose strings are the paths of images or masks."""
+    spec = spec or (None if info is None else info.spec)
+    return [*spec.features, *spec.label_columns] if spec and spec.has_masks else list_image_columns(spec, None)
+
+
 def name_folder_columns(spec: DataSpec | None, info: DataInfo | None) -> tuple[str, str]:
     """Return the names of a folder's images and labels. They follow a trained model that has one image column."""
     images = list_image_columns(spec, info)

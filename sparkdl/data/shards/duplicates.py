@@ -10,8 +10,10 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import validation_mask
-from sparkdl.data.shards.shard import batch_to_columns
+from sparkdl.data.shards.pack import to_fixed_binary
+from sparkdl.data.shards.shard import batch_to_columns, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
+from sparkdl.data.vision.payloads import PayloadDecoder
 
 
 class OccurrenceCounter:
@@ -88,6 +90,10 @@ class DuplicateRowTrainValidSplitter:
     def _add_or_subtract_training_stats(self, rows: pa.RecordBatch, sign: int) -> None:
         """Update the statistics for rows moved into the training set (`sign` = 1) or out of it (`sign` = -1)."""
         columns = batch_to_columns(rows)
-        x = columns["x"].reshape(rows.num_rows, -1)
-        training_rows = StatisticsInputBatch(x, rows.column("y"), columns.get("w"), columns["h"])
+        x = columns["x"]
+        y = rows.column("y")
+        if any(decoder := PayloadDecoder.from_schema(rows.schema)):
+            x, masks, _ = shard_batch_to_arrays(rows)
+            y = to_fixed_binary(masks.reshape(len(x), -1)) if decoder.mask else y
+        training_rows = StatisticsInputBatch(x.reshape(len(x), -1), y, columns.get("w"), columns["h"])
         self.stats.update_from_batch(self._packing, training_rows, np.ones(len(x), bool), sign)

@@ -6,15 +6,18 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from hashlib import blake2b
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl._images import Size
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.columns import get_decoded_column, read_columns_as_matrix, read_scalar_column, to_numeric_array
+from sparkdl.data.io.image_columns import read_images, read_masks
 from sparkdl.data.io.normalize import null_mask, to_numpy_vector
 from sparkdl.data.schema import RowStorageSpec, StorageField
 from sparkdl.data.shards.hashing import (
@@ -35,12 +38,20 @@ from sparkdl.data.tabular.kinds.base import EncodedCategories
 from sparkdl.data.tabular.long_values import VocabularyGuard
 from sparkdl.data.tabular.records import columns_to_structured_array
 from sparkdl.data.tags import encode_multi_hot_labels
-from sparkdl.data.text.values import max_batch_rows, serialize_variable_length_columns
+from sparkdl.data.text.values import (
+    VariableLengthKind,
+    join_payloads,
+    max_batch_rows,
+    serialize_columns,
+    serialize_variable_length_columns,
+)
 from sparkdl.data.text_labels import find_rows_with, parse_numeric_labels
+from sparkdl.data.vision.payloads import MAX_ZOOM, SMALL_VALUES, PayloadDecoder
 from sparkdl.errors import DataError
 from sparkdl.inputs import LABEL_PADDING
 
 FLUSH_BYTES = 8 << 20  # buffered by a task before it emits blocks
+DIGEST = StorageField((), "binary", "uint8", (8,))  # of an image's payload, which is stored as its features
 FIRST_ROWS = 64  # read first to infer an undeclared shape
 
 
@@ -93,9 +104,18 @@ def encode_rows_and_group_by_shard(
         Blocks with the columns x (fixed-size bytes), y, optional weight w, optional variable-length values v and hash
         h, then one block of statistics.
     """
-    packer = _ShardFormatConverter(packing, partition_index, is_validation)
+    packer = _ShardFormatConverter(_choose_payloads(packing), partition_index, is_validation)
     yield from group_rows_by_shard(packer.convert_batches(batches), placement)
     yield ShardWriterMessage(partition_index % len(placement.parts), False, None, packer.stats.to_json())
+
+
+def _choose_payloads(packing: RowStorageSpec) -> RowStorageSpec:
+    """Let images stay compressed, and whole if the fit takes random crops from them."""
+    features = packing.features
+    has_originals = packing.spec.crop_area and features.kind in ("image", "table")
+    form: Any = "originals" if has_originals else "files"
+    label = packing.label and replace(packing.label, payloads=form)
+    return replace(packing, features=replace(features, payloads=form), label=label)
 
 
 def group_rows_by_shard(
@@ -183,7 +203,9 @@ class _ShardFormatConverter:
         self.usable: Array = np.empty(0, bool)  # valid rows of the last slice
         self._partition, self._is_validation = partition_index, is_validation
         self._categories: dict[str, EncodedCategories] = {}
-        self._payloads: Array | None = None
+        # By shard column: what the last slice stores beside or instead of the values that are hashed and measured.
+        self._stored: dict[str, Array] = {}
+        self._image_sizes: dict[int, Size] = {}
         self._vocabularies = VocabularyGuard(packing)
 
     @property
@@ -191,7 +213,8 @@ class _ShardFormatConverter:
         """Number of rows to convert per call, chosen so that their features take at most about FLUSH_BYTES."""
         if self.features.shape is None:
             return 1 if self.features.kind == "image" else FIRST_ROWS
-        rows = max(1, FLUSH_BYTES // self.features.row_bytes)
+        zoom = MAX_ZOOM if self.features.payloads == "originals" else 1
+        rows = max(1, FLUSH_BYTES // (zoom * self.features.row_bytes))
         return min(rows, max_batch_rows(self.features.table) or rows)
 
     def convert_batches(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[pa.RecordBatch, Array]]:
@@ -212,13 +235,8 @@ class _ShardFormatConverter:
         spec = self.spec
         positions = batch.column(POSITION).to_numpy() if POSITION in batch.schema.names else None
         problems = InvalidRowCollector(batch.num_rows, self._partition, self.stats.rows, positions=positions)
-        if self.features.kind == "table":
-            table = expand_vectors(batch, spec, problems)
-            rows, self._categories = columns_to_structured_array(self.features.table, table, spec.missing, problems)
-            self._payloads = serialize_variable_length_columns(self.features.table, table, spec.missing, problems, rows)
-            x = rows.view(f"V{rows.itemsize}")[:, None]
-        else:
-            x, self.features = read_columns_as_matrix(self.features, batch, problems)
+        self._stored = {}
+        x = self._read_features(batch, problems)
         y = self._read_target_column(batch, problems)
         w = None if spec.weight is None else _read_sample_weights(spec.weight, spec.dtype, batch, problems)
         keys = {name: get_decoded_column(batch, name) for name in (*spec.key, spec.valid_column) if name}
@@ -226,7 +244,7 @@ class _ShardFormatConverter:
             problems.add(name, "null", np.flatnonzero(null_mask(values)), "null")
         self.stats.add_invalid_rows(problems)
         kept = ~problems.bad
-        if spec.unlabelled is not None:
+        if spec.unlabelled is not None and self.label.kind != "mask":
             kept &= self._compute_labeled_row_mask(y, spec.unlabelled)
         self.usable = kept
         if not kept.any():
@@ -236,24 +254,56 @@ class _ShardFormatConverter:
             x, y = x[kept], y.filter(ok)
             keys = {name: values.filter(ok) for name, values in keys.items()}
             self._categories = {name: coded.select_rows(kept) for name, coded in self._categories.items()}
-            self._payloads = None if self._payloads is None else self._payloads[kept]
+            self._stored = {name: values[kept] for name, values in self._stored.items()}
             w = None if w is None else w.filter(ok)
         return self._build_output_batch(keys, np.ascontiguousarray(x), y, w)
+
+    def _read_features(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
+        if self.features.kind == "table":
+            return self._read_table(expand_vectors(batch, self.spec, problems), problems)
+        if self.features.kind != "image":
+            x, self.features = read_columns_as_matrix(self.features, batch, problems)
+            return x
+        values = get_decoded_column(batch, self.features.name)
+        x, self.features, payloads, self._image_sizes = read_images(self.features, values, problems)
+        form = self.features.payloads
+        if form == "originals" or (form == "files" and x.shape[1] > SMALL_VALUES):
+            digests = b"".join(blake2b(payload, digest_size=DIGEST.row_bytes).digest() for payload in payloads)
+            self._stored = {"x": np.frombuffer(digests, np.uint8).reshape(len(x), -1), "v": payloads}
+        return x
+
+    def _read_table(self, table: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
+        columns = self.features.table
+        records, self._categories = columns_to_structured_array(columns, table, self.spec.missing, problems)
+        raw = f"V{records.itemsize}"
+        by_column = {}
+        for i, values in serialize_columns(columns, table, self.spec.missing, problems, records).items():
+            kind = cast(VariableLengthKind, columns[i].kind)
+            form = self.features.payloads
+            by_column[i] = values.payloads if form == "none" else kind.compress_payloads(values, form == "originals")
+        if by_column:
+            stored = records.copy()  # a row's hash must not depend on the compressed sizes
+            self._stored = {"v": cast(Array, join_payloads(stored, by_column)), "x": stored.view(raw)[:, None]}
+        return records.view(raw)[:, None]
 
     def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
         name = self.label.name
         missing = self.spec.missing
         if (task := self.spec._target_maker) is not None:
             batch = task.make_targets(batch, self.spec)
+        if self.label.kind == "mask":
+            masks = get_decoded_column(batch, name)
+            y, self.label, self._stored["y"], _ = read_masks(self.label, masks, problems, self._image_sizes)
+            return to_fixed_binary(y)
         if self.label.kind == "tags":
-            return _to_fixed_binary(encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing))
+            return to_fixed_binary(encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing))
         if self.label.kind == "list" and self.spec._label_length is not None:
             padded = pad_lists(get_decoded_column(batch, name), self.spec._label_length, LABEL_PADDING)
             batch = pa.record_batch({name: padded})
         if self.label.kind in ("list", "vector", "scalars"):
             y, self.label = read_columns_as_matrix(self.label, batch, problems)
             self._check_domain(y, problems)
-            return _to_fixed_binary(y)
+            return to_fixed_binary(y)
         if self.label.kind == "float" and is_text((values := get_decoded_column(batch, name)).type):
             is_validation = bool(self._is_validation)
             preferred = self._packing._corrections.get_label_format(is_validation)
@@ -291,7 +341,8 @@ class _ShardFormatConverter:
         spec = self.spec
         # A label that only the metrics read must affect neither the split nor the minibatches.
         is_label_unused = spec._target_maker is not None and spec._target_maker.evaluates_label
-        content = x
+        decoder = self._describe_payloads()
+        content = self._stored["x"] if decoder.has_originals else x
         if spec.ambiguous:
             content = select_identifying_bytes(
                 self.features.table, x[:, 0].view(build_record_dtype(self.features.table))
@@ -309,23 +360,36 @@ class _ShardFormatConverter:
         self._vocabularies.add(self._categories, counted)
         self.stats.update_from_batch(self._packing, rows, ~valid)
         self.stats._add_class_extents(self._packing, rows)
+        x = self._stored.get("x", x)
+        y = pa.array(self._stored["y"], pa.large_binary()) if "y" in self._stored else y
+        features = DIGEST if decoder.image else self.features
         columns = [
-            _attach_dtype_and_shape_metadata("x", _to_fixed_binary(x), self.features),
+            _attach_dtype_and_shape_metadata("x", to_fixed_binary(x), features, **decoder.to_metadata()),
             _attach_dtype_and_shape_metadata("y", y, self.label),
         ]
         columns += [] if w is None else [(pa.field("w", pa.float64()), w)]
-        if self._payloads is not None:
+        payloads = self._stored.get("v")
+        if payloads is not None and self.features.table:
             assert self.stats.table is not None
             table = self.features.table
             if self.spec.reading.stratifies_split and self.spec.valid_fraction and not self.spec.key:
                 # Duplicates change sides later, when these moments can no longer be corrected.
                 counted = np.ones(len(valid), bool) if rows.w is None else rows.w > 0
             self.stats.table.update_embedding_moments(
-                table, x[counted, 0].view(build_record_dtype(table)), self._payloads[counted]
+                table, x[counted, 0].view(build_record_dtype(table)), payloads[counted]
             )
-            columns += [(pa.field("v", pa.large_binary()), pa.array(self._payloads, pa.large_binary()))]
+        if payloads is not None:
+            columns += [(pa.field("v", pa.large_binary()), pa.array(payloads, pa.large_binary()))]
         columns += [(pa.field("h", pa.uint64()), pa.array(h))]
         return pa.RecordBatch.from_arrays([a for _, a in columns], schema=pa.schema([f for f, _ in columns])), valid
+
+    def _describe_payloads(self) -> PayloadDecoder:
+        mask = self.label.view if self.label.kind == "mask" else None
+        if self.features.kind != "image" or "v" not in self._stored:
+            return PayloadDecoder(mask=mask)
+        assert self.features.shape is not None
+        image = replace(self.features.view, channels=self.features.shape[2])
+        return PayloadDecoder(image, mask, self.features.payloads == "originals")
 
 
 def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
@@ -360,15 +424,17 @@ def _compute_row_hashes(key: list[pa.Array], x: Array, y: pa.Array | None, w: pa
     return combine_key_and_content_hashes(combine_hashes(list(map(hash_column, key))), combine_hashes(content))
 
 
-def _to_fixed_binary(x: Array) -> pa.Array:
+def to_fixed_binary(x: Array) -> pa.Array:
     """View the rows of x (N, width) as an Arrow fixed-size binary array, copying only if x is not contiguous."""
     x = np.ascontiguousarray(x)
     return pa.FixedSizeBinaryArray.from_buffers(pa.binary(x.shape[1] * x.itemsize), len(x), [None, pa.py_buffer(x)])
 
 
-def _attach_dtype_and_shape_metadata(name: str, values: pa.Array, field: StorageField) -> tuple[pa.Field, pa.Array]:
+def _attach_dtype_and_shape_metadata(
+    name: str, values: pa.Array, field: StorageField, **more: str
+) -> tuple[pa.Field, pa.Array]:
     """Pair a column with an Arrow field whose metadata records its dtype and shape."""
-    metadata = {"dtype": field.dtype, "shape": json.dumps(field.shape)}
+    metadata = {"dtype": field.dtype, "shape": json.dumps(field.shape), **more}
     return pa.field(name, values.type, metadata=metadata), values
 
 

@@ -13,7 +13,7 @@ from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo, encode_out_of_fold
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.memory_limit import limit_cache_bytes
-from sparkdl.data.shards.shard import RawRowArrays, Shard, ShardFileInfo, ShardHandle
+from sparkdl.data.shards.shard import Decode, RawRowArrays, Shard, ShardFileInfo, ShardHandle
 
 Batch = tuple[Array, Array, Array | None]
 KEPT_BYTES = 64 << 20  # shards up to this size are preprocessed once for all epochs
@@ -87,6 +87,12 @@ class ShardReader:
             return batch
         rows = self._train_shard.gather(index)
         return self._preprocess(rows if change is None else rows._replace(x=change(rows.x)))
+
+    def read_augmented_batch(self, index: Array, augment: Decode) -> Batch:
+        """Read training rows, let `augment` decode and change their features and labels, and preprocess them."""
+        if not len(index):
+            return self._make_empty_batch()
+        return self._preprocess(self._train_shard._gather(index, decode=augment))
 
     def iter_training_batches(self, rows: int) -> Iterator[Batch]:
         """Read all training rows of the shard in a fixed order.

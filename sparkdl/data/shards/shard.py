@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -17,9 +17,12 @@ from sparkdl.data.shards._encrypted import EncryptedColumn
 from sparkdl.data.shards._windows import WindowedColumn, WindowReader
 from sparkdl.data.shards.memory_limit import is_out_of_memory, limit_cache_bytes
 from sparkdl.data.shards.records import RecordLayout, parse_record_layout
+from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.errors import SparkdlError
 from sparkdl.resources import is_out_of_descriptors
 from sparkdl.storage.encryption import DecryptingReader
+
+Decode = Callable[[PayloadDecoder, Array, Array], tuple[Array, Array]]  # of stored features and labels
 
 RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each access, or are decrypted row by row
 
@@ -84,7 +87,7 @@ class Shard(AbstractContextManager["Shard"]):
     Rows are indexed in the order of their hashes, so indices do not depend on the order of writing. The file may be
     larger than memory: above RESIDENT_BYTES, pages are released after each read. If it takes too much of a limited
     address space, a read maps one column of one record batch at a time. An encrypted file is decrypted into memory up
-    to RESIDENT_BYTES, and otherwise at each read.
+    to RESIDENT_BYTES, and otherwise at each read. Compressed images and masks are decoded at each read.
 
     Args:
         piece: Path, row count and checksum of the file to open.
@@ -99,6 +102,7 @@ class Shard(AbstractContextManager["Shard"]):
         self._batches: list[dict[str, Any]] = []
         self._offsets = [0]  # in the file, of each record batch and of the end of the last
         self._record: RecordLayout | None = None  # set if the features have mixed dtypes
+        self._decoder = PayloadDecoder()
         hashes = self._open_and_read_hashes(piece) if self.rows else np.empty(0, np.uint64)
         self._starts = np.cumsum([0, *(b["h"].shape[0] for b in self._batches)])
         checksum = int(hashes.sum(dtype=np.uint64))
@@ -155,14 +159,16 @@ class Shard(AbstractContextManager["Shard"]):
         """
         return self._gather(index)
 
-    def _gather(self, index: Array, without: tuple[str, ...] = ()) -> RawRowArrays:
+    def _gather(self, index: Array, without: tuple[str, ...] = (), decode: Decode | None = None) -> RawRowArrays:
         """Copy rows, except for the stored columns in `without`: "x" (features) or "v" (variable-length bytes)."""
         if not self._batches:
             return RawRowArrays(np.empty(0), np.empty(0), None)
-        return self._copy_rows(self._order[index].astype(np.int64), without)
+        return self._copy_rows(self._order[index].astype(np.int64), without, decode)
 
-    def _copy_rows(self, position: Array, without: tuple[str, ...] = ()) -> RawRowArrays:
-        """Copy the rows at these positions (N,) in the file."""
+    def _copy_rows(self, position: Array, without: tuple[str, ...] = (), decode: Decode | None = None) -> RawRowArrays:
+        """Copy the rows at these positions (N,) in the file. `decode` replaces the plain decoding of the payloads."""
+        if self._decoder.image is not None and "x" not in without:
+            without = ()  # the payloads are the features
         file_order = np.argsort(position)
         bounds = np.searchsorted(position[file_order], self._starts)
         names = [name for name in self._batches[0] if name not in ("h", *without)]
@@ -175,9 +181,12 @@ class Shard(AbstractContextManager["Shard"]):
                     target[destinations] = _take_rows(batch[name], rows)
                 self._release_memory_pages(i)
         if "x" in without:
-            return RawRowArrays(np.empty((len(position), 0)), out["y"], out.get("w"))
+            x, y = self._decoder._replace(image=None).decode(np.empty((len(position), 0)), out["y"])
+            return RawRowArrays(x, y, out.get("w"))
         x = out["x"] if self._record is None else self._record.records_to_matrix(out["x"])
-        return RawRowArrays(attach_variable_length_bytes(x, out.get("v")), out["y"], out.get("w"))
+        x = out["v"] if self._decoder.image else attach_variable_length_bytes(x, out.get("v"))
+        x, y = (decode or PayloadDecoder.decode)(self._decoder, x, out["y"])
+        return RawRowArrays(x, y, out.get("w"))
 
     def iter_row_batches(self, rows: int, *, is_sorted: bool = True) -> Iterator[RawRowArrays]:
         """Read all rows in batches, sorted by row hash so that the order is reproducible.
@@ -211,6 +220,7 @@ class Shard(AbstractContextManager["Shard"]):
         with open_shard_file(piece, is_whole) as self._file:
             for batch, shift in read_batches(self._file):
                 self._record = parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
+                self._decoder = PayloadDecoder.from_schema(batch.schema)
                 columns = batch_to_columns(batch)
                 hashes.append(columns["h"].copy())  # a view would keep the whole batch in memory
                 if not is_whole:
@@ -280,7 +290,9 @@ def shard_batch_to_arrays(batch: pa.RecordBatch) -> RawRowArrays:
     rows, packed = np.arange(batch.num_rows), parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
     x = columns["x"] if packed is None else packed.records_to_matrix(columns["x"])
     payloads = _take_rows(columns["v"], rows) if "v" in columns else None
-    return RawRowArrays(attach_variable_length_bytes(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
+    decoder = PayloadDecoder.from_schema(batch.schema)
+    x = payloads if decoder.image and payloads is not None else attach_variable_length_bytes(x, payloads)
+    return RawRowArrays(*decoder.decode(x, _take_rows(columns["y"], rows)), columns.get("w"))
 
 
 def batch_to_columns(batch: pa.RecordBatch) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
 from sparkdl.data.io.files import cast_batch_to_schema, open_file_dataset
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
-from sparkdl.data.io.image_files import list_image_columns
+from sparkdl.data.io.image_files import list_file_columns
 from sparkdl.data.io.inference import ColumnTypeCandidates
 from sparkdl.data.io.options import (
     NEVER_DATA,
@@ -176,7 +176,7 @@ def read_files(
             rows = _read_self_describing_format(spark, paths, reader, options, format)
             if file_format == "parquet":
                 _check_integer_units(rows, spec, info)
-            return resolve_path_columns(rows, paths[0], list_image_columns(spec, info))
+            return resolve_path_columns(rows, paths[0], list_file_columns(spec, info))
         lines = _load_raw_lines(spark, paths, listing)
         uris = lines.inputFiles()
         backups = _find_backup_files(uris, paths)
@@ -196,7 +196,7 @@ def read_files(
                 "`sparkdl submit` or spark-submit, or set spark.jars.packages."
             ) from error
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
-    rows = resolve_path_columns(rows, paths[0], list_image_columns(spec, info))
+    rows = resolve_path_columns(rows, paths[0], list_file_columns(spec, info))
     return rows if is_scored else _store_reader_options_in_metadata(rows, choices, label)
 
 

@@ -107,7 +107,11 @@ class DatasetStats:
         if spec.key and spec.valid_fraction:
             positions = hash_for_validation_split(h) / 2.0**64
             self._update_group_key_hash_range(float(positions.min()), float(positions.max()))
-        if spec.target == "classes":
+        if spec.has_masks:
+            masks = _targets_to_matrix(y, np.int32)
+            is_labeled = masks != spec.unlabelled
+            self._update_label_counts(pa.array(masks[is_labeled]), np.repeat(counted, is_labeled.sum(axis=1)), sign)
+        elif spec.target == "classes":
             labels = _restore_labels(packing, y)
             self._update_label_counts(labels, counted, sign)
             if w is not None:
@@ -139,7 +143,7 @@ class DatasetStats:
     def _add_class_extents(self, packing: RowStorageSpec, rows: StatisticsInputBatch) -> None:
         """Count newly read rows by class or tag, whichever side of the validation split they end up on."""
         kept = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
-        if packing.spec.target == "classes":
+        if packing.spec.target == "classes" and not packing.spec.has_masks:
             self._label_stats.add_rows(_restore_labels(packing, rows.y).filter(pa.array(kept)), rows.h[kept])
         elif packing.spec.tags and packing.spec.valid_fraction:
             row, tag = np.nonzero(_targets_to_matrix(rows.y, np.uint8)[kept])
@@ -300,7 +304,9 @@ def _is_invalid_value_allowed(column: str, reason: str, packing: RowStorageSpec)
 def _suggest_shape_mismatch_fix(packing: RowStorageSpec, column: str) -> str:
     """Return advice for a column whose samples differ in shape."""
     if column not in packing.features.columns:
-        return "Make the targets equal in length."
+        return (
+            "Give each mask the size of its image." if packing.spec.has_masks else "Make the targets equal in length."
+        )
     if packing.features.kind != "image":
         return 'Make them equal in length, or set data.shape and drop the others with data.handle_invalid = "skip".'
     if packing.features.has_declared_shape:

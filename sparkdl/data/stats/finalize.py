@@ -221,6 +221,8 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
             f"column {spec.label!r} has more than {MAX_LABELS:,} distinct labels. For a regression "
             'use a loss such as "mse".'
         )
+    if labels is None and spec.has_masks:
+        return LabelMap.fit(stats.labels)
     if labels is None:
         rows = stats.labels | {label: extent.rows for label, extent in stats._label_stats.extents.items()}
         check_class_labels(spec, rows)
@@ -269,6 +271,8 @@ def _check_labels_and_split(
     if can_reread and (markers := _check_missing_labels(stats, packing, known)):
         _reread(corrections, missing_labels=markers)
     check_grouped_split(spec, stats.split_extent)
+    if spec.has_masks:
+        return
     is_stratified = can_reread and spec.reading.stratifies_split and spec.valid_fraction and not corrections.moved
     train_rows = stats._label_stats.tag_rows if spec.tags else stats.labels
     if is_stratified and train_rows and (moved := choose_moved_rows(spec, stats._label_stats.extents, train_rows)):
@@ -285,7 +289,7 @@ def _reread(corrections: Corrections, message: str = "The rows must be read agai
 def _summarize_labels(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None, valid_rows: int) -> LabelSummary:
     """Summarize the labels for the defaults, and warn of classes that a side of the split lacks."""
     found = stats._label_stats
-    if not spec.reading.summarizes_labels:
+    if not spec.reading.summarizes_labels or spec.has_masks:
         return LabelSummary()
     if labels is None or stats.labels is None:
         return LabelSummary(tag_rows=tuple(found.tag_rows[k] for k in range(len(spec.tags))))

@@ -13,6 +13,7 @@ from sparkdl._typing import Array
 POSITION = "_sparkdl_position"
 PARTITION_ROWS = 1 << 33
 NOT_AN_IMAGE = "not an image"
+NOT_A_MASK = "not a mask of its image"
 OUTSIDE_DOMAIN = "out of range"  # followed by the rule of a loss
 EXCERPT = 80  # characters of a value that a message shows
 
@@ -73,7 +74,7 @@ class InvalidRowCollector:
             self.bad[rows] = True
         example_value = example_value.item() if isinstance(example_value, np.generic) else example_value
         excerpt = example_value if isinstance(example_value, str) else repr(example_value)
-        limit = 2 * EXCERPT if reason == NOT_AN_IMAGE else EXCERPT  # it has both the path and the cause
+        limit = 2 * EXCERPT if reason in (NOT_AN_IMAGE, NOT_A_MASK) else EXCERPT  # for the path and the cause
         excerpt = excerpt if len(excerpt) <= limit else excerpt[: limit - 3] + "..."
         finding = InvalidRowSummary(len(rows), *self._locate(int(rows[0])), excerpt)
         merge_invalid_row_counts(self.found, {(column, reason): finding})

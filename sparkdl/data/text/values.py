@@ -7,7 +7,7 @@ which worker or validation split gets a row, so rounding differences in embeddin
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import NamedTuple
@@ -27,12 +27,14 @@ class Payloads(NamedTuple):
     """A text, image or sparse vector column, serialized to one byte string per row.
 
     `payloads` holds the bytes to store, such as embeddings. `identities` holds the inputs that they were computed from,
-    for reproducible row hashes. `truncated` marks texts that were too long.
+    for reproducible row hashes. `truncated` marks texts that were too long. `sources` holds the images that a
+    fine-tuned encoder reads, by row.
     """
 
     payloads: Sequence[bytes]
     identities: Sequence[bytes]
     truncated: Array | bool = False
+    sources: Mapping[int, bytes | Array] | None = None
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,10 @@ class VariableLengthKind(Kind):
         """Convert N > 0 values to byte strings, in place of `read`. Add invalid rows to `problems`."""
         raise NotImplementedError
 
+    def compress_payloads(self, values: Payloads, keeps_originals: bool) -> Sequence[bytes]:
+        """Return the byte strings that the shards store. With `keeps_originals`, images stay whole."""
+        return values.payloads
+
 
 def max_batch_rows(columns: Sequence[TableColumn]) -> int | None:
     """Return the maximum number of rows per preprocessing batch, which limits memory use.
@@ -78,7 +84,19 @@ def serialize_variable_length_columns(
 
     Return None if no column varies in length. Invalid rows are added to `problems`.
     """
-    payloads = []
+    by_column = serialize_columns(columns, batch, missing, problems, records)
+    return join_payloads(records, {i: values.payloads for i, values in by_column.items()})
+
+
+def serialize_columns(
+    columns: Sequence[TableColumn],
+    batch: pa.RecordBatch,
+    missing: Sequence[str],
+    problems: InvalidRowCollector,
+    records: Array,
+) -> dict[int, Payloads]:
+    """Serialize each column of varying length, by its index, and write its headers to `records`, in place."""
+    by_column = {}
     for i, column in enumerate(columns):
         if not isinstance(column.kind, VariableLengthKind):
             continue
@@ -91,8 +109,15 @@ def serialize_variable_length_columns(
         headers = records[f"f{i}"]
         headers[:, HASH], headers[:, TRUNCATED] = np.frombuffer(digests, "<u8"), values.truncated
         headers[:, SIZE] = list(map(len, values.payloads))
-        payloads.append(values.payloads)
-    return np.array(list(map(b"".join, zip(*payloads, strict=True))), object) if payloads else None
+        by_column[i] = values
+    return by_column
+
+
+def join_payloads(records: Array, by_column: Mapping[int, Sequence[bytes] | Array]) -> Array | None:
+    """Concatenate the columns' byte strings by row, if there are any. Write their sizes to `records`, in place."""
+    for i, payloads in by_column.items():
+        records[f"f{i}"][:, SIZE] = list(map(len, payloads))
+    return np.array(list(map(b"".join, zip(*by_column.values(), strict=True))), object) if by_column else None
 
 
 def split_row_bytes_by_column(columns: Sequence[TableColumn], records: Array, payloads: Array) -> dict[int, Array]:

@@ -6,7 +6,7 @@ of (seed, epoch, row), so results do not depend on the number of workers or the 
 
 from __future__ import annotations
 
-import functools
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,10 +16,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data.shards.hashing import GOLDEN, combine_hashes, mix64
+from sparkdl.data.vision.views import Box, enlarge_bilinear, get_size, sample_nearest
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, UNIT, check_fields
 
 PURPOSE = 3  # random stream ID, used in the seed (seed, stream, epoch, row)
+CROP_ATTEMPTS = 10
+MAX_RATIO = 1000
 LUMA = (0.299, 0.587, 0.114)  # weights of red, green and blue in grey (ITU-R BT.601)
 
 
@@ -43,6 +46,20 @@ class Augmentation(ABC):
             Images of the same shape and dtype.
         """
 
+    def transform_labels(self, y: Array, u: Array, size: tuple[int, int], fill: int) -> Array:
+        """Move per-pixel labels as the images were moved. An augmentation that moves pixels overrides this method.
+
+        Args:
+            y: Labels (N, h, w, K), possibly at another resolution than the images. They may be modified in place.
+            u: The random numbers of the images.
+            size: The height and the width of the images.
+            fill: The label of the pixels that come from outside an image.
+
+        Returns:
+            Labels of the same shape and dtype. By default they are unchanged.
+        """
+        return y
+
 
 @dataclass(frozen=True)
 class Flip(Augmentation):
@@ -56,9 +73,13 @@ class Flip(Augmentation):
     draws = 1
 
     def __call__(self, x: Array, u: Array) -> Array:
-        flipped = u[:, 0] < self.rate
-        x[flipped] = x[flipped, :, ::-1]
+        for i in np.flatnonzero(u[:, 0] < self.rate):
+            for plane in x[i].transpose(2, 0, 1):  # NumPy is slow if its inner loop runs over a few channels
+                plane[...] = plane[:, ::-1]
         return x
+
+    def transform_labels(self, y: Array, u: Array, size: tuple[int, int], fill: int) -> Array:
+        return self(y, u)
 
 
 @dataclass(frozen=True)
@@ -80,13 +101,74 @@ class RandomCrop(Augmentation):
             raise InvalidValueError(
                 f"RandomCrop(padding={self.padding}): reflect padding must be smaller than the {h} x {w} image."
             )
-        margin = min(self.padding, max(h, w))  # a crop that lies further out is all zeros, too
+        return self.transform_labels(x, u, (h, w), 0)
+
+    def transform_labels(self, y: Array, u: Array, size: tuple[int, int], fill: int) -> Array:
+        _, h, w, _ = y.shape
+        zoom = h / size[0]
+        margin = math.ceil(zoom * min(self.padding, max(size)))  # a crop that lies further out is all padding, too
         sides = ((0, 0), (margin, margin), (margin, margin), (0, 0))
-        shifts = np.floor(u * float(2 * self.padding + 1)) - float(self.padding)
-        padded = np.pad(x, sides, "constant" if self.mode == "zeros" else "reflect")
+        shifts = np.rint(zoom * (np.floor(u * float(2 * self.padding + 1)) - float(self.padding)))
+        padded = np.pad(y, sides, constant_values=fill) if self.mode == "zeros" else np.pad(y, sides, "reflect")
         for i, (top, left) in enumerate(shifts.clip(-margin, margin).astype(int) + margin):
-            x[i] = padded[i, top : top + h, left : left + w]
+            y[i] = padded[i, top : top + h, left : left + w]
+        return y
+
+
+@dataclass(frozen=True)
+class RandomResizedCrop(Augmentation):
+    """Resizes a region of random area and proportions to the size of the network's images (Szegedy et al. 2015).
+
+    From image files, a fit takes the region of the whole original, before any other augmentation. A classifier is then
+    scored on the center: see `DataSpec.crop_fraction`.
+
+    Args:
+        scale: The least and the greatest share of the image's area.
+        ratio: The least and the greatest width of the region, relative to its height. The default is 3/4 to 4/3 times
+            that ratio of the network's images.
+
+    Raises:
+        ValueError: If a range is not positive and ascending, or `scale` exceeds 1.
+    """
+
+    scale: tuple[float, float] = (0.08, 1.0)
+    ratio: tuple[float, float] | None = None
+    draws = 2 + 2 * CROP_ATTEMPTS
+
+    def __post_init__(self) -> None:
+        for name, limit in (("scale", 1), ("ratio", MAX_RATIO)):
+            bounds = getattr(self, name)
+            if name == "ratio" and bounds is None:
+                continue
+            if np.shape(bounds) != (2,) or not 0 < bounds[0] <= bounds[1] <= limit:
+                raise InvalidValueError(
+                    f"RandomResizedCrop: {name} must be two ascending numbers in (0, {limit}]; got {bounds}. Pass, for "
+                    "example, (0.5, 1.0)."
+                )
+            object.__setattr__(self, name, tuple(map(float, bounds)))
+
+    def __call__(self, x: Array, u: Array) -> Array:
+        size = x.shape[1], x.shape[2]
+        for image, own in zip(x, u.tolist(), strict=True):
+            image[...] = _clip_to_dtype(enlarge_bilinear(image, self.choose_box(own, size, size)), x.dtype)
         return x
+
+    def transform_labels(self, y: Array, u: Array, size: tuple[int, int], fill: int) -> Array:
+        for labels, own in zip(y, u.tolist(), strict=True):
+            labels[...] = sample_nearest(labels, self.choose_box(own, size, size), get_size(labels))
+        return y
+
+    def choose_box(self, u: Sequence[float], target: tuple[int, int], source: tuple[int, int]) -> Box:
+        """Return the first of an image's random regions that fits into the source, or else the central one."""
+        low, high = self.ratio or (3 / 4 * target[1] / target[0], 4 / 3 * target[1] / target[0])
+        own = source[1] / source[0]
+        for u_area, u_ratio in zip(u[2::2], u[3::2], strict=True):
+            area = self.scale[0] + u_area * (self.scale[1] - self.scale[0])
+            width = math.sqrt(area * low * (high / low) ** u_ratio / own)
+            height = area / width
+            if width <= 1 and height <= 1:
+                return Box(u[0] * (1 - width), u[1] * (1 - height), width, height)
+        return Box.center(source, min(max(own, low), high))
 
 
 @dataclass(frozen=True)
@@ -154,6 +236,7 @@ AUGMENTATIONS: Mapping[str, type[Augmentation]] = {
     "cutout": Cutout,
     "flip": Flip,
     "random_crop": RandomCrop,
+    "random_resized_crop": RandomResizedCrop,
 }
 
 
@@ -175,9 +258,17 @@ def augment(steps: Sequence[Augmentation], x: Array, rows: Array, seed: int, epo
     """
     if x.ndim != 4:
         raise InvalidValueError(f"augmentation needs images (H, W, C); got samples {x.shape[1:]}. Set data.shape.")
+    for step, u in draw_for_steps(steps, seed, epoch, rows):
+        x = step(x, u)
+    return x
+
+
+def draw_for_steps(
+    steps: Sequence[Augmentation], seed: int, epoch: int, rows: Array
+) -> list[tuple[Augmentation, Array]]:
+    """Pair each augmentation with its random numbers (N, draws) for these rows."""
     u = sample_uniform_per_row(seed, epoch, rows, sum(step.draws for step in steps))
-    ends = np.cumsum([step.draws for step in steps])
-    return functools.reduce(lambda x, pair: pair[0](x, pair[1]), zip(steps, np.split(u, ends, axis=1), strict=False), x)
+    return list(zip(steps, np.split(u, np.cumsum([step.draws for step in steps]), axis=1), strict=False))
 
 
 def sample_uniform_per_row(seed: int, epoch: int, rows: Array, draws: int) -> Array:

@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._images import convert_channels, import_pillow, open_image
+from sparkdl._images import Size
 from sparkdl._typing import Array
+from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import InvalidValueError
 
 OPENCV = {0: 1, 16: 3, 24: 4}  # channels of each 8-bit OpenCV type, which Spark calls `mode`
-Size = tuple[int, int]
 
 
 def decode_image(
@@ -32,7 +32,7 @@ def decode_image(
         ValueError: If the data is not an image, is damaged, or has pixels without a recognizable range.
         DataError: If Pillow is not installed.
     """
-    return _pillow_image_to_array(_resize_image(open_image(data, channels, legacy=legacy), size, resize))
+    return ImageView(size, channels, resize, legacy=legacy).render(data)[0]
 
 
 def spark_image_to_array(
@@ -55,21 +55,4 @@ def spark_image_to_array(
         )
     pixels: Array = np.frombuffer(image["data"], np.uint8).reshape(shape)
     pixels = pixels[:, :, [2, 1, 0, 3][:native] if native > 1 else [0]]
-    if channels in (None, native) and (resize == "none" or shape[:2] == size):
-        return pixels
-    picture = import_pillow().Image.fromarray(pixels if native > 1 else pixels[:, :, 0])
-    return _pillow_image_to_array(_resize_image(convert_channels(picture, channels, legacy=legacy), size, resize))
-
-
-def _resize_image(image: Any, size: Size | None, resize: str) -> Any:
-    if resize == "none" or size is None or image.size == size[::-1]:
-        return image
-    pillow, target = import_pillow(), size[::-1]
-    if resize == "stretch":
-        return image.resize(target, pillow.Image.Resampling.BILINEAR)
-    return pillow.ImageOps.fit(image, target, pillow.Image.Resampling.BILINEAR)
-
-
-def _pillow_image_to_array(image: Any) -> Array:
-    pixels: Array = np.asarray(image, np.uint8)
-    return pixels.reshape(*pixels.shape[:2], -1)
+    return ImageView(size, channels, resize, legacy=legacy).render(pixels)[0]

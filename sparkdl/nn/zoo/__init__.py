@@ -32,6 +32,7 @@ from sparkdl.nn.zoo.resnet import (
 from sparkdl.nn.zoo.sequence import lstm_classifier, transformer_classifier
 from sparkdl.nn.zoo.tables import dcn_v2, deepfm, dlrm, ft_transformer, wide_deep
 from sparkdl.nn.zoo.tabular import tabular
+from sparkdl.nn.zoo.unet import unet
 from sparkdl.nn.zoo.vgg import vgg11, vgg11_bn, vgg13, vgg13_bn, vgg16, vgg16_bn, vgg19, vgg19_bn
 
 __all__ = [
@@ -67,6 +68,7 @@ __all__ = [
     "resnet152",
     "tabular",
     "transformer_classifier",
+    "unet",
     "vgg11",
     "vgg11_bn",
     "vgg13",

@@ -8,6 +8,7 @@ TABLE_NETWORKS = (
 )
 SEQUENCE_NETWORKS = ("lstm_classifier", "transformer_classifier")
 SMALL_IMAGE_NETWORKS = ("cnn", "fast_cnn", "lenet5", "resnet20", "resnet32", "resnet44", "resnet56", "resnet110")
+PIXEL_NETWORKS = ("unet",)  # with outputs for each pixel
 IMAGENET_FAMILIES = ("alexnet", "densenet", "googlenet", "inception", "mobilenet", "resnet", "vgg")
 
 
@@ -15,4 +16,6 @@ def get_image_side(network: str | None) -> int | None:
     """Return the default limit on an image's shorter side, in pixels, or None if this is not an image network."""
     if network in SMALL_IMAGE_NETWORKS:
         return 64
+    if network in PIXEL_NETWORKS:
+        return 128
     return 224 if network is not None and network.startswith(IMAGENET_FAMILIES) else None

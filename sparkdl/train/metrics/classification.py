@@ -256,6 +256,23 @@ class Recall(_PerClassMetric):
 
 
 @dataclass(frozen=True)
+class MeanIoU(_PerClassMetric):
+    """Intersection over union, TP / (TP + FP + FN), from the counts of all pixels or rows.
+
+    Args:
+        average: "macro" averages over the classes that occur or are predicted, "micro" pools their counts, and "binary"
+            scores the second of two classes.
+    """
+
+    @property
+    def name(self) -> str:
+        return "mean_iou" if self.average == "macro" else f"iou_{self.average}"
+
+    def score(self, hits: float, predicted: float, actual: float) -> float:
+        return divide_or_zero(hits, predicted + actual - hits)
+
+
+@dataclass(frozen=True)
 class F1(_PerClassMetric):
     """F1 score: the harmonic mean of precision and recall.
 

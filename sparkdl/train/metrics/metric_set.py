@@ -14,7 +14,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn import AsinhScaled, BinaryCrossEntropy, InBatchContrastive, Loss, Standardized, unwrap_loss
+from sparkdl.nn import AsinhScaled, BinaryCrossEntropy, InBatchContrastive, Loss, PerPixel, Standardized, unwrap_loss
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
 from sparkdl.train.metrics._matching import MatchAccuracy
 from sparkdl.train.metrics.base import Metric
@@ -24,6 +24,7 @@ from sparkdl.train.metrics.classification import (
     Accuracy,
     ConfusionMatrix,
     LogLoss,
+    MeanIoU,
     Precision,
     Recall,
     RecallAtK,
@@ -53,6 +54,7 @@ METRICS: dict[str, type[Metric]] = {
     "log_loss": LogLoss,
     "mae": MeanAbsoluteError,
     "match_accuracy": MatchAccuracy,
+    "mean_iou": MeanIoU,
     "mse": MeanSquaredError,
     "pinball": Pinball,
     "precision": Precision,
@@ -106,11 +108,14 @@ def default_metrics(loss: Loss) -> tuple[Metric, ...]:
     Returns:
         Accuracy for classification, MSE and MAE for regression, and no metrics if the loss does not compare predictions
             with targets. Quantiles get pinball loss and coverage; Poisson and Tweedie get deviance, RMSE and MAE.
+            Masks get the mean IoU and the accuracy of the pixels.
     """
     if not loss.comparable:
         return ()
     if isinstance(loss, InBatchContrastive):
         return (MatchAccuracy(),)
+    if isinstance(loss, PerPixel):
+        return MeanIoU(), Accuracy()
     if isinstance(unwrap_loss(loss), Quantile):
         return Pinball(), Coverage()
     if isinstance(unwrap_loss(loss), LogLinkLoss):
@@ -217,13 +222,17 @@ class MetricSet:
         if not self.metrics:
             return
         weights = np.ones(len(z)) if w is None else w.astype(np.float64, copy=False)
-        ignored = getattr(self.loss, "ignore_index", None)
+        row_loss = self.loss
+        if isinstance(row_loss, PerPixel):
+            z, y, weights = row_loss.select_pixels(z, y, weights)
+            row_loss = row_loss.loss
+        ignored = getattr(row_loss, "ignore_index", None)
         if ignored is not None:
             kept = y != ignored
             z, y, weights = z[kept], y[kept], weights[kept]
         if self.loss.target == "classes":
             y = y.astype(np.int64, copy=False)
-        pred = self.loss.to_predictions(z.astype(np.float64) if self._needs_float64 else z)
+        pred = row_loss.to_predictions(z.astype(np.float64) if self._needs_float64 else z)
         self._update_metrics(acc, z, pred, y, weights)
 
     def update_from_predictions(self, acc: Array, pred: Array, y: Array, w: Array) -> None:
@@ -359,7 +368,8 @@ class MetricSet:
         return metric.target == "classes" and self.loss.target == "values" and not isinstance(metric, RecallAtK)
 
     def _get_prediction_shape(self, metric: Metric) -> Shape:
-        return (1,) if self._is_multilabel(metric) else self.loss.infer_prediction_shape(self.out_shape)
+        shape = (1,) if self._is_multilabel(metric) else self.loss.infer_prediction_shape(self.out_shape)
+        return shape[-1:] if isinstance(self.loss, PerPixel) else shape
 
     def _split_sums_by_metric(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
         for (_, metric, _), start, stop in zip(

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.fields import POSITIVE, UNIT, check_fields
-from sparkdl.nn import Loss, Model, SoftmaxCrossEntropy
+from sparkdl.nn import Loss, Model, PerPixel, SoftmaxCrossEntropy
 
 softmax = SoftmaxCrossEntropy().to_predictions
 
@@ -51,6 +52,10 @@ class Teacher:
         hard, weight, dz = loss(z, y, w)
         if loss.target == "values":
             soft, _, dsoft = loss(z, targets, w)
+        elif isinstance(loss, PerPixel):
+            logits, _, weights = loss.select_pixels(z, y, w)
+            soft, labeled = self._compute_kl_divergence(targets[y >= 0], logits, weights)
+            dsoft = loss.restore_pixels(labeled, y)
         else:
             soft, dsoft = self._compute_kl_divergence(targets, z, w)
         return (1 - self.soft) * hard + self.soft * soft, weight, (1 - self.soft) * dz + self.soft * dsoft
@@ -63,7 +68,7 @@ class Teacher:
         The loss is the KL divergence between the teacher's probabilities and the student's softened probabilities. It
         is summed with the sample weights, averaged over ensemble members and scaled by the squared temperature.
         """
-        members = z.reshape(len(z), -1, z.shape[-1])
+        members = z.reshape(len(z), math.prod(z.shape[1:-1]), z.shape[-1])
         row_weights = np.ones(len(z)) if sample_weights is None else sample_weights
         member_weights = (row_weights / members.shape[1])[:, None, None].astype(z.dtype)
         p = softmax(members / self.temperature)

@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._compat import warn_deprecated
 from sparkdl._typing import Array
-from sparkdl.data import ShardHandle, ShardReader, augment
+from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.data.shards.seeding import create_generator
 from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.resources import available_cpus
@@ -332,9 +332,13 @@ class ShardWorker:
         Returns:
             Inputs, targets, sample weights (or None), and a function that replaces the model's loss (or None).
         """
-        batch = Minibatch(*self.reader.read_training_batch(index, self._build_augmenter(index, epoch)))
+        rows = self.rows.offset + index
+        if self.task.training.augment:
+            batch = Minibatch(*self.reader.read_augmented_batch(index, partial(self.task.augmenter, rows, epoch)))
+        else:
+            batch = Minibatch(*self.reader.read_training_batch(index))
         for hook in self._hooks:
-            batch = hook.transform(batch, self.rows.offset + index, epoch)
+            batch = hook.transform(batch, rows, epoch)
         return batch
 
     def _load_passes(self, passes: Sequence[Array], epoch: int) -> Iterator[Minibatch]:
@@ -346,15 +350,6 @@ class ShardWorker:
             if window > 1 and i % window == 0:
                 self.reader.preload(passes[i : i + window])
             yield self.load_training_batch(index, epoch)
-
-    def _build_augmenter(self, row_indices: Array, epoch: int) -> Callable[[Array], Array] | None:
-        """Return the function that augments these rows in this epoch, or None without augmentation."""
-        steps = self.task.training.augment
-        seed = self.task.training.seed
-        if not steps:
-            return None
-        rows = self.rows.offset + row_indices
-        return lambda x: augment(steps, x, rows, seed, epoch)
 
 
 _open: OrderedDict[tuple[str, int], ShardWorker] = OrderedDict()

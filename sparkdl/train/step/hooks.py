@@ -86,7 +86,7 @@ class _Mixup(BatchHook):
 
 
 class _Distill(BatchHook):
-    """Replaces the loss by the distillation loss. The teacher's predictions for unaugmented rows are cached."""
+    """Applies the distillation loss. The teacher's predictions are cached, except for augmented rows and masks."""
 
     def __init__(self, task: FitSpec, teacher: Teacher, rows: range) -> None:
         self._task = task
@@ -95,7 +95,7 @@ class _Distill(BatchHook):
         self._targets: Array | None = None  # (rows, ...), NaN until computed
 
     def transform(self, batch: Minibatch, rows: Array, epoch: int) -> Minibatch:
-        if self._task.training.augment or not len(rows):
+        if self._task.training.augment or self._task.info.spec.has_masks or not len(rows):
             targets = self._teacher.compute_soft_targets(batch.x)
         else:
             targets = self._look_up_targets(batch.x, rows - self._rows.start)

@@ -100,8 +100,15 @@ def test_a_wrong_rate_or_period_is_detected(name, default, value, monkeypatch):
     assert FILES[-1]["version"] in list_better_releases(name, quality.PROGRAMS[name](seed=0).error)
 
 
+@pytest.mark.parametrize("name", quality.UNRELEASED_PROGRAMS)
+def test_an_unreleased_program_meets_its_limit(name):
+    program, limit = quality.UNRELEASED_PROGRAMS[name]
+    assert sparkdl.__version__ not in RECORDS
+    assert program(seed=0).error < limit
+
+
 def test_every_task_has_a_program_and_every_program_its_records():
-    assert quality.PROGRAMS.keys() >= BUILT_IN
+    assert quality.PROGRAMS.keys() | quality.UNRELEASED_PROGRAMS.keys() >= BUILT_IN
     assert LATEST.keys() == quality.PROGRAMS.keys()
     assert RECORDS["0.2.0"].keys() == quality.PROGRAMS.keys() - quality.NEWER_PROGRAMS.keys()
 

@@ -80,6 +80,7 @@ INPUT_RECIPES = LazyRegistry[InputRecipe]({"table": InputRecipe(), "text": "spar
 IMAGE_RULES = LazyRegistry[Any](
     {
         "files": "sparkdl.apps.images.files:describe_images",
+        "cropping": "sparkdl.apps.images.files:choose_cropping",
         "augmentations": "sparkdl.apps.images.invariance:choose_augmentations",
     }
 )

@@ -21,7 +21,7 @@ from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import Loss
-from sparkdl.nn.zoo.families import TABLE_NETWORKS
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS, TABLE_NETWORKS
 from sparkdl.train import Metric, Training
 
 
@@ -72,6 +72,8 @@ class PlainRecipe(Recipe):
         return choose_input_recipe(info).fill_defaults(build_network(self.net, info, 1), info, given)
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
+        if self.name in PIXEL_NETWORKS and len(info.target_shape) == 3:  # the outputs are counted per pixel
+            return lambda shape, _: self.net(shape, info.target_shape[2])
         return self.net
 
     def choose(

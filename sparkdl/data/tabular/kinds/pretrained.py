@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
@@ -21,13 +22,15 @@ from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Kind, Markers,
 from sparkdl.data.text.ngrams import hash_ngrams, split_words
 from sparkdl.data.text.values import Payloads, VariableLengthKind
 from sparkdl.data.vision.decode import spark_image_to_array
+from sparkdl.data.vision.payloads import keeps_file, pack_original, unpack_image
 from sparkdl.data.vision.values import describe_image_value, holds_image_files, load_image_value
+from sparkdl.data.vision.views import ImageView, measure_source
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.inputs import Input
 
 if TYPE_CHECKING:
-    from sparkdl.pretrained import Encoder, Tokenizer
+    from sparkdl.pretrained import Encoder, ImageProcessor, Tokenizer
 
 MAX_WORDS = 1000  # default max_length for n-grams
 CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token before it is tokenized
@@ -87,6 +90,10 @@ class PretrainedKind(VariableLengthKind):
             )
         encoder: Encoder = vars(self)["_loaded"]
         return encoder
+
+    def unpack_payload(self, payload: bytes) -> Array:
+        """Return the flat embedding, token IDs or pixels of a stored value."""
+        return np.frombuffer(payload, "float32" if self.is_frozen else self._tuned_dtype)
 
     def _get_load_options(self) -> dict[str, Any]:
         """Return further arguments for `sparkdl.pretrained.load`."""
@@ -222,6 +229,7 @@ class Image(PretrainedKind):
         encoder = self.get_encoder()
         values = trim_and_mask_missing(values, missing) if is_text(values.type) else values
         payloads, identities = [b""] * len(values), [b""] * len(values)
+        sources = {}
         for start in range(0, len(values), self._batch_rows):
             pixels = {}
             for row, value in enumerate(values.slice(start, self._batch_rows).to_pylist(), start):
@@ -232,6 +240,7 @@ class Image(PretrainedKind):
                     image: Any = content if is_file else spark_image_to_array(content, None)
                     pixels[row] = encoder.processor([image])[0]
                     identities[row] = content if is_file else content["data"]
+                    sources[row] = image
                 except (DataError, TypeError, ValueError) as e:
                     cause = e.__cause__ if isinstance(e.__cause__, InvalidValueError) else e
                     problems.add(name, NOT_AN_IMAGE, np.array([row]), f"{describe_image_value(value)}: {cause}")
@@ -240,7 +249,30 @@ class Image(PretrainedKind):
                 results = x if self.is_fine_tuned else encoder.embed_preprocessed(x).astype(np.float32)
                 for row, result in zip(pixels, results, strict=True):
                     payloads[row] = result.tobytes()
-        return Payloads(payloads, identities)
+        return Payloads(payloads, identities, sources=sources if self.is_fine_tuned else None)
+
+    @property
+    def crop_view(self) -> ImageView:
+        """How random crops are fitted to the encoder."""
+        processor = cast("ImageProcessor", self.get_encoder().processor)
+        return ImageView((processor.size, processor.size), 3, legacy=processor.legacy, reduces=True)
+
+    def compress_payloads(self, values: Payloads, keeps_originals: bool) -> Sequence[bytes]:
+        stored = list(values.payloads)
+        for row, source in (values.sources or {}).items():
+            size = measure_source(source, self.crop_view.legacy)
+            if keeps_originals:
+                payload = pack_original(source, size, self.crop_view)
+                # Only the encoder's own pixels may have their length. Decoders ignore a byte at the end.
+                stored[row] = payload + b"\0" * (len(payload) == len(stored[row]))
+            elif keeps_file(source, size, self.get_encoder().in_shape):
+                stored[row] = bytes(source)
+        return stored
+
+    def unpack_payload(self, payload: bytes) -> Array:
+        if self.is_frozen or not payload or len(payload) == math.prod(self.get_encoder().in_shape):
+            return super().unpack_payload(payload)
+        return cast("ImageProcessor", self.get_encoder().processor)([unpack_image(payload)]).ravel()
 
 
 @dataclass(frozen=True, eq=False)
@@ -303,10 +335,9 @@ class PretrainedFeatureEncoder(Feature):
         return Input(self.column.name, tuple(self.shape))
 
     def encode(self, stored: Array) -> Array:
-        dtype = "float32" if self.kind.is_frozen else self.kind._tuned_dtype
         x = np.zeros((len(stored), self.input_spec.width), np.float32)
         for row, payload in zip(x, stored, strict=True):
-            values = np.frombuffer(payload, dtype)
+            values = self.kind.unpack_payload(payload)
             row[: len(values)] = values
         if self.mean is not None:
             present = stored.astype(bool)

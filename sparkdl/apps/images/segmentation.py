@@ -1,0 +1,155 @@
+"""Semantic segmentation: each pixel belongs to one class."""
+
+from __future__ import annotations
+
+import colorsys
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array, Label, Shape
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.spec import SEGMENTATION as NAME
+from sparkdl.errors import ConfigError
+from sparkdl.nn import Layer, Loss, PerPixel
+from sparkdl.tasks.analysis import MAX_CLASSES, ErrorAnalysis
+from sparkdl.tasks.classification import Classification, choose_classes
+from sparkdl.tasks.decoders import Decoder, OutputColumns
+from sparkdl.train.metrics import MeanIoU
+
+log = logging.getLogger(__name__)
+
+SHOWN_IMAGES = 6
+VOID = 255  # marks unlabeled pixels in Pascal VOC and Cityscapes
+HUE_STEP = (math.sqrt(5) - 1) / 2  # keeps the colors of any number of classes apart
+MASK_TYPE = pa.list_(pa.list_(pa.int32()))
+
+
+class Segmentation(Classification):
+    """Predicts class probabilities (H, W, K) from an image. The label is a mask (H, W) of integers."""
+
+    name = NAME
+    primary_metric = MeanIoU()  # type: ignore[assignment]
+
+    @property
+    def family(self) -> str:
+        return self.name
+
+    def adapt_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
+        if len(spec.features) != 1 or spec.columns:
+            raise ConfigError(
+                f"Segmentation takes one feature column of images, without data.columns; got {list(spec.features)}. "
+                'Name that column alone, and use the network "unet".'
+            )
+        return spec
+
+    def adapt_loss(self, loss: Loss, net: Layer, data: DataInfo) -> tuple[Loss, DataInfo]:
+        marks = [label for label in data.classes if label == VOID or int(label) < 0]
+        if marks and len(data.classes) > 2 and data.spec.unlabelled is None:
+            log.warning(
+                "the masks have %d classes, including %d. If that value marks unlabeled pixels, make it the loss's "
+                "ignore_index. If the masks have smoothed edges, round them to their classes",
+                len(data.classes),
+                marks[0],
+            )
+        inner, data = super().adapt_loss(loss, net, data)
+        shape = tuple(net.out_shape(data.shape))
+        is_first = shape[1:] == data.target_shape and (net.is_imported or shape[:2] != data.target_shape)
+        return PerPixel(inner, channels_first=is_first), data
+
+    def check_output_shape(self, loss: Loss, out_shape: Shape, data: DataInfo) -> None:
+        loss.check_shapes(out_shape, len(data.classes), data.target_shape)
+
+    def describe_declared_targets(self, classes: Sequence[Label], rows: int, is_synthetic: bool) -> dict[str, Any]:
+        return {}
+
+    def describe_prediction(self, loss: Loss, data: DataInfo) -> str:
+        return f"{super().describe_prediction(loss, data)} per pixel"
+
+    def collects_tags(self, loss: Loss | None) -> bool:
+        return False
+
+    def create_decoder(self, loss: Loss, data: DataInfo, shape: Shape) -> Decoder:
+        return MaskDecoder(shape, values=data.classes)
+
+    def predict_baseline(self, loss: Loss, data: DataInfo, y: Array, w: Array) -> Array:
+        counts = np.array(data.class_counts)
+        return np.tile(counts / counts.sum(), math.prod(data.target_shape))
+
+    def encode_targets(self, y: Array, data: DataInfo) -> tuple[Array, Array]:
+        index = data.encode_stored_labels(y)
+        return index, ((index >= 0) | (y == data.spec.unlabelled)).all(axis=(1, 2))
+
+    def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
+        views = {(data.target_shape, data.spec.resize == "crop", data.spec.crop_fraction or 1) for data in datasets}
+        if len(views) > 1:
+            raise ConfigError(
+                "Segmentation models can be compared only if they predict the same pixels; got different data.shape, "
+                "data.resize or data.crop_fraction. Keep those settings, or use a new registry.name."
+            )
+        return super().merge_targets(datasets)
+
+    def align_outputs(self, z: Array, own: DataInfo, merged: DataInfo) -> Array:
+        axis = 3 if z.shape[1:3] == own.target_shape else 1
+        return np.moveaxis(super().align_outputs(np.moveaxis(z, axis, 3), own, merged), 3, axis)
+
+    def analyze_errors(self, predicted: Array, y: Array, data: DataInfo) -> ErrorAnalysis:
+        actual = data.encode_stored_labels(y)
+        chosen = predicted.argmax(axis=3)
+        is_labeled = actual >= 0
+        count = len(data.classes)
+        confusion = np.bincount((actual * count + chosen)[is_labeled], minlength=count**2).reshape(count, count)
+        hits = confusion.diagonal()
+        unions = confusion.sum(axis=0) + confusion.sum(axis=1) - hits
+        colors = _choose_colors(count)
+        overlaps = [
+            (str(data.classes[k]), round(float(hits[k] / unions[k]), 4), f"#{colors[k].tobytes().hex()}")
+            for k in np.flatnonzero(unions)
+        ]
+        summary = {"overlaps": overlaps, "mistakes_title": "Image, actual mask and predicted mask, from worst to best"}
+        if count <= MAX_CLASSES:
+            summary |= {"classes": list(map(str, data.classes)), "confusion": confusion.tolist(), "unit": "pixels"}
+        pixels = is_labeled.sum(axis=(1, 2))
+        accuracy = (actual == chosen).sum(axis=(1, 2)) / np.maximum(pixels, 1)
+        order = np.argsort(accuracy, kind="stable")
+        order = order[pixels[order] > 0]
+        shown = order[np.linspace(0, len(order) - 1, min(len(order), SHOWN_IMAGES)).round().astype(int)]
+        examples = [{"accuracy": float(accuracy[i]), "masks": colors[np.stack([actual[i], chosen[i]])]} for i in shown]
+        return ErrorAnalysis(summary, shown, examples)
+
+
+@dataclass(frozen=True)
+class MaskDecoder(Decoder):
+    """Outputs the mask of the most probable classes, which have these `values` in the masks of the training data."""
+
+    values: tuple[Label, ...] = field(kw_only=True)
+
+    def get_column_types(self, outputs: OutputColumns) -> dict[str, pa.DataType]:
+        return {"prediction": MASK_TYPE}
+
+    def decode(self, z: Array, y: Array, outputs: OutputColumns) -> dict[str, Array]:
+        lists = pa.array(self.decode_labels(y, outputs).ravel(), pa.int32())
+        for length in reversed(self.shape[:2]):
+            lists = pa.ListArray.from_arrays(np.arange(0, len(lists) + 1, length, dtype=np.int32), lists)
+        return {"prediction": lists}
+
+    def decode_labels(self, y: Array, outputs: OutputColumns) -> Array:
+        masks: Array = np.array(self.values, np.int32)[choose_classes(y, outputs.thresholds)]
+        if (is_invalid := np.isnan(y).any(axis=(1, 2, 3))).any():
+            masks = masks.astype(object)
+            masks[is_invalid] = None
+        return masks
+
+
+def _choose_colors(count: int) -> Array:
+    """Return an RGB color for each class, followed by black for unlabeled pixels."""
+    colors = [colorsys.hsv_to_rgb(k * HUE_STEP % 1, 0.65, 0.95 - 0.2 * (k % 3)) for k in range(count)]
+    return (255 * np.array([*colors, (0, 0, 0)])).astype(np.uint8)
+
+
+SEGMENTATION = Segmentation()
