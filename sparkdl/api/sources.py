@@ -25,6 +25,7 @@ from sparkdl.data.io.files import FileDataset, find_format, open_file_dataset
 from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.options import SavedReaderSettings
+from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
 from sparkdl.data.io.values import DECIMAL_COMMA
 from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries, record_ml_attributes
@@ -466,6 +467,8 @@ def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[
 def _open_local_data(
     data: object, spec: DataSpec, info: DataInfo | None, like: FileDataset | None = None
 ) -> FileDataset | pa.Table:
+    if isinstance(data, pa.Table) and data.schema.metadata:
+        data = restore_intervals(data, list_duration_features(spec, info))
     if not isinstance(data, str | os.PathLike):
         return to_arrow_table(data, spec.required_columns)
     files = open_file_dataset(data, spec=spec, info=info, like=like, columns=spec.required_columns)

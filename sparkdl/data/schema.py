@@ -274,7 +274,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     scoring_numbers = is_scored_array and math.prod(spec.shape or (0,)) == len(kinds)
     if scoring_numbers and spec.numbers is None and all(is_number(k) or is_text(k) or k == pa.null() for k in kinds):
         return _choose_scalar_column_storage(spec, kinds)
-    is_declared = spec.columns or spec.ambiguous
+    is_declared = spec.columns or spec.ambiguous or set(spec.lenient).intersection(spec.features)
     if spec.image == "none" and (is_declared or not (_is_single_array_column(kinds) or all(map(is_number, kinds)))):
         return _choose_tabular_storage(declare_integer_categories(spec, schema), kinds)
     if spec.numbers is not None:
@@ -328,6 +328,7 @@ def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> S
         resolve_column_encoding(name, kind, spec.columns.get(name), spec.numbers)
         for name, kind in zip(spec.features, arrow_types, strict=True)
     ]
+    columns = [replace(column, is_lenient=True) if column.name in spec.lenient else column for column in columns]
     table = tuple(add_companions(columns, spec.ambiguous, spec.numbers))
     return StorageField(spec.features, "table", f"V{build_record_dtype(table).itemsize}", (), table=table)
 

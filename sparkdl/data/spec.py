@@ -104,6 +104,7 @@ class DataSpec:
             dict is short for these `arguments` and all their columns.
         label: Target column, or several numeric or boolean columns. Required for training and evaluation,
             unless the task needs none.
+        label_unit: The unit or currency of a regression target that is text, such as "$". `fit` detects it.
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags from lists of strings.
         task: "classification" (the default), "regression", "multilabel", "quantile", "segmentation", "text_pairs",
@@ -116,6 +117,8 @@ class DataSpec:
         ambiguous: Features whose values may be codes or quantities. A number or time also gets an embedding per value
             if its values repeat, and a category also becomes a number if many of its values are rare. `fit` adds the
             columns whose kind it has guessed from their values.
+        lenient: Features in which a value that cannot be read is missing, with a warning, instead of making its row
+            invalid. `fit` adds the columns whose kind it has guessed.
         entries: Names for the elements of vector or array columns, to be used in `features` and `columns`.
         arguments: The column or the group of columns for an argument of a PyTorch module's `forward`, by its name. The
             columns of a group must follow each other in `features`.
@@ -180,10 +183,12 @@ class DataSpec:
 
     features: tuple[str, ...]
     label: str | tuple[str, ...] | None = None
+    label_unit: str = field(default="", kw_only=True)
     tags: tuple[int | str, ...] = field(default=(), kw_only=True)
     columns: Mapping[str, Kind] = field(default_factory=dict, hash=False, kw_only=True)
     numbers: Number | None = field(default=None, kw_only=True)
     ambiguous: tuple[str, ...] = field(default=(), kw_only=True)
+    lenient: tuple[str, ...] = field(default=(), kw_only=True)
     entries: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False, kw_only=True)
     arguments: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False, kw_only=True)
     missing: tuple[str, ...] = field(default=("", "?", "NA", "N/A", "NaN", "null"), kw_only=True)
@@ -252,7 +257,7 @@ class DataSpec:
         ):
             if value not in allowed:
                 raise ConfigError(f"data.{name} must be one of {', '.join(map(repr, allowed))}; got {value!r}.")
-        for name in ("features", "key", "text", "ambiguous"):
+        for name in ("features", "key", "text", "ambiguous", "lenient"):
             columns = getattr(self, name)
             if not _is_string_tuple(columns) or len(set(columns)) != len(columns):
                 raise ConfigError(f"data.{name} must be a list of distinct column names, all strings; got {columns!r}.")
@@ -399,7 +404,7 @@ class DataSpec:
     def _coerce_arguments(self) -> None:
         """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""
         scaling = ("mean", "std", "target_mean", "target_std", "target_center", "target_width")
-        for name in ("features", "key", "text", "ambiguous", "missing", "shape", *scaling):
+        for name in ("features", "key", "text", "ambiguous", "lenient", "missing", "shape", *scaling):
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, _to_tuple(value))
         columns: object = self.columns or {}
@@ -555,7 +560,17 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
     table["columns"] = {name: kind_to_json(kind) for name, kind in spec.columns.items()}
     table["numbers"] = None if spec.numbers is None else kind_to_json(spec.numbers)
     omitted = list_omitted(spec)
-    optional = ("task", "target_center", "target_width", "ambiguous", "arguments", "pad", "crop_fraction")
+    optional = (
+        "task",
+        "target_center",
+        "target_width",
+        "ambiguous",
+        "arguments",
+        "pad",
+        "crop_fraction",
+        "lenient",
+        "label_unit",
+    )
     unset = [name for name in optional if not table[name]]
     unset += [name for name in ("target_statistics", "period_statistics") if table[name] is None]
     unset += {"statistics_budget_mb"}.intersection(omitted)

@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl.data.io import quantities
 from sparkdl.data.io.normalize import normalize_string, null_mask, parse_floats, trim_and_mask_missing
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT, MISSING_MARKERS, normalize_number_or_date_strings
 from sparkdl.data.spec import DataSpec
@@ -20,6 +21,7 @@ from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 NOT_A_NUMBER = "not a number"
 MAX_NAMED = 5  # words that a message names
 NUMBERS_PER_WORD = 4  # a column with at least this many distinct numbers for each distinct word is numeric
+MAX_AMOUNT_CLASSES = 20  # up to this many labels such as "$9.99" or "1.5 L" are classes
 SEPARATORS = "|;,"  # of tags, in order of precedence
 _QUOTED = r"""'(?:[^'\\]|\\[\\'nt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4})*'|"(?:[^"\\]|\\.)*\""""
 _QUOTED_LIST = re.compile(rf"[\[({{]\s*(?:(?:{_QUOTED})[\s,]*)*[\])}}]")  # NumPy prints no commas
@@ -47,11 +49,22 @@ def standardize_numbers(texts: pa.Array) -> pa.Array:
     return pc.coalesce(*(normalize_number_or_date_strings(texts, each) for each in (DECIMAL_POINT, DECIMAL_COMMA)))
 
 
+def find_label_unit(labels: pa.Array, missing: Iterable[str] = ()) -> str:
+    """Return the unit of most labels, such as "$", or ""."""
+    texts = trim_and_mask_missing(labels, [*MISSING_MARKERS, *missing]).drop_null()
+    unit, count = quantities.find_amount_unit(texts)
+    return unit if count > quantities.MIN_UNIT_SHARE * len(texts) else ""
+
+
 def split_numbers_and_words(labels: Iterable[str]) -> tuple[list[float], list[str]] | None:
     """Return the numbers and the sorted words among distinct labels, or None unless they are mostly numbers."""
     texts = trim_and_mask_missing(pa.array(labels, pa.string()), MISSING_MARKERS).drop_null()
     if pc.match_substring_regex(texts, r"^0\d").true_count:  # leading zeros mark codes
         return None
+    if len(texts) > MAX_AMOUNT_CLASSES:
+        # Prices are no classes, even if their units differ, as "$450M" and "$1.2B" do. Reading them reports that.
+        texts = quantities.remove_unit(texts, find_label_unit(texts))
+        texts = pc.replace_substring_regex(texts, r"^\p{Sc}(\d[\d.,]*) ?\pL*$", r"\1")
     numbers = standardize_numbers(texts)
     if len(texts) - numbers.null_count < max(1, NUMBERS_PER_WORD * numbers.null_count):
         return None
@@ -64,14 +77,20 @@ def parse_numeric_labels(
     missing: Iterable[str],
     problems: InvalidRowCollector,
     standardize: Callable[[pa.Array], pa.Array],
+    *,
+    unit: str = "",
 ) -> pa.Array:
     """Parse text as float64, with 0 in the rows that are recorded as invalid: missing values and words.
 
-    `standardize` rewrites the numbers among trimmed strings as plain numbers.
+    `standardize` rewrites the numbers among trimmed strings as plain numbers. Amounts must have the `unit`, which
+    they may omit only if it is a currency.
     """
     texts = trim_and_mask_missing(values, ["", *missing])
     problems.add(name, "null", np.flatnonzero(null_mask(texts)), "null")
-    numbers = parse_floats(standardize(texts))
+    if unit and not quantities.is_currency(unit):
+        bare = np.flatnonzero(quantities.find_bare_numbers(texts))
+        problems.add(name, f"without the unit {unit!r}", bare, texts.take(bare[:1]).to_pylist())
+    numbers = parse_floats(standardize(quantities.remove_unit(texts, unit) if unit else texts))
     is_word = null_mask(numbers) & ~null_mask(texts)
     words = texts.filter(pa.array(is_word)).unique().to_pylist()
     if len(words) > MAX_NAMED:

@@ -34,6 +34,7 @@ from sparkdl.train.matrices import bind_to_model
 from sparkdl.train.metrics import MetricSet
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.step.distillation import Teacher
+from sparkdl.train.step.divisor import Divisor, has_class_weights
 
 Effort = Literal["fast", "default", "best"]
 
@@ -199,6 +200,8 @@ class FitSpec:
         teacher: Teacher model for knowledge distillation.
         has_default_optimizer: Whether the defaults chose the optimizer, so that a strategy may adapt it.
         is_divisible: Whether the threads of a worker may each take a part of its rows through the network.
+        divisor: Gives the number by which the gradient sums of a step are divided.
+        step_offset: The updates of a resumed run beyond those that its epochs would have on this fit's rows.
 
     Raises:
         ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a
@@ -215,6 +218,8 @@ class FitSpec:
     teacher: Teacher | None = None
     has_default_optimizer: bool = field(default=False, kw_only=True)
     is_divisible: bool = field(default=True, kw_only=True)
+    divisor: Divisor = field(default=Divisor(), kw_only=True, repr=False)
+    step_offset: int = field(default=0, kw_only=True, repr=False)
     _local_steps: LocalStepPolicy | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
@@ -250,6 +255,11 @@ class FitSpec:
         return replace(
             self, info=replace(self.info, train_counts=shards.train_counts, valid_counts=shards.valid_counts)
         )
+
+    @property
+    def is_weighted(self) -> bool:
+        """Whether sample weights or class weights make the rows count differently."""
+        return self.info.spec.weight is not None or has_class_weights(self.model.loss)
 
     @cached_property
     def augmenter(self) -> Augmenter:

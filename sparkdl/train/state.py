@@ -67,6 +67,7 @@ class TrainState:
         marks: Tracker of changed embedding rows; None without sparse embedding tables.
         ema_decay: Decay of the moving average of the weights; None if `params` are the model's weights.
         restored_epoch: The epoch whose weights a callback restored at the end of training, or None.
+        stale_epochs: Number of epochs before resuming whose metrics describe other rows or another loss.
     """
 
     params: Array
@@ -93,6 +94,7 @@ class TrainState:
     marks: DirtyRowTracker | None = None
     ema_decay: float | None = field(default=None, kw_only=True)
     restored_epoch: int | None = field(default=None, kw_only=True)
+    stale_epochs: int = field(default=0, kw_only=True)
 
     def copy_model_params(self) -> Array:
         """Return the weights that the fit would produce now: a copy of `params`, or their average with `ema_decay`."""

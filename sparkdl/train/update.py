@@ -53,13 +53,15 @@ def learning_rate(task: FitSpec, run: TrainState) -> float:
 def learning_rate_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> float:
     """Return the scheduled learning rate of optimizer step number `step`, counted from 0."""
     factor: Callable[..., float] = task.schedule.compute_lr_factor
-    return task.optimizer.lr * factor(step, task.steps_per_epoch, task.total_steps, schedule_state)
+    return task.optimizer.lr * factor(
+        max(0, step - task.step_offset), task.steps_per_epoch, task.total_steps, schedule_state
+    )
 
 
 def get_optimizer_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> Optimizer:
     """Return the optimizer of step number `step`, with what the schedule sets besides the base learning rate."""
     if isinstance(task.schedule, GroupSchedule):
-        return task.schedule.apply_to(task.optimizer, step, task.steps_per_epoch, schedule_state)
+        return task.schedule.apply_to(task.optimizer, step - task.step_offset, task.steps_per_epoch, schedule_state)
     return task.optimizer
 
 
@@ -116,8 +118,8 @@ def apply_update(
         known_norm = None
         if mean is None and own.norm is norm:  # saves a pass over the gradient
             mean = sums.gradient
-            known_norm = divide_and_compute_norm(sums.gradient, sums.sample_weight_sum)
-        mean = sums.average_gradient_in_place() if mean is None else mean
+            known_norm = divide_and_compute_norm(sums.gradient, task.divisor(sums.sample_weight_sum, sums.num_rows))
+        mean = sums.average_gradient_in_place(divisor=task.divisor) if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm, current_norm=known_norm)
         accepted = check_finite_or_record_skip(task, run, sums.loss, grad_norm)
     step = _prepare_step(task, run, mean, own) if accepted and mean is not None else None

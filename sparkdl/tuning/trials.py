@@ -52,7 +52,7 @@ SEARCH = Source("the search and its settings")
 HISTORY = "history.json"
 # A fit with a list of layers would not choose these as the search did.
 ENCODING_KEYS = (
-    *("numbers", "columns", "ambiguous", "min_category_count"),
+    *("numbers", "columns", "ambiguous", "lenient", "min_category_count"),
     *("category_dropout", "target_statistics", "period_statistics", "statistics_budget_mb", "valid_fraction"),
 )
 

@@ -90,13 +90,15 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
         "inputs": inputs,
         "missing_markers": list(data.spec.missing),
         "classes": list(data.classes) or None,
+        **({"label_unit": data.spec.label_unit} if data.spec.label_unit else {}),
     }
 
 
 def _describe_feature_encoding(feature: Feature) -> dict[str, Any]:
-    origin = {"column": feature.column.origin} if feature.column.origin else {}
+    details = {"column": feature.column.origin} if feature.column.origin else {}
+    details |= {key: value for key in ("unit", "amounts") if (value := getattr(feature.column.kind, key, ""))}
     try:
-        return {"kind": type(feature.column.kind).__name__.lower(), **origin, **feature.describe_onnx_input()}
+        return {"kind": type(feature.column.kind).__name__.lower(), **details, **feature.describe_onnx_input()}
     except NotImplementedError as e:
         raise build_export_error(feature.column.name, str(e)) from None
 

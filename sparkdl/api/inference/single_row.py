@@ -93,7 +93,7 @@ class RawColumnValueEncoder:
         companions = [each for each in used if each.column.origin == self._name]
         self._has_companion = bool(companions)
         alone: dict[str, Any] = {"features": (self._name,), "columns": {}, "entries": {}, "text": ()}
-        spec = replace(info.spec, **alone, ambiguous=(self._name,) * len(companions), handle_invalid="error")
+        spec = replace(info.spec, **alone, ambiguous=(self._name,) * bool(companions), handle_invalid="error")
         self._info = replace(info, spec=spec, preprocess=TableEncoder((feature, *companions)))
         self._packings: dict[pa.DataType, RowStorageSpec] = {}
         self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
@@ -113,7 +113,7 @@ class RawColumnValueEncoder:
         if values := self._feature.list_frequent_values(MAX_CACHED // 2):
             codes = self.encode_batch(values).tolist()
             self._cache = {(type(value), value): x for value, x in zip(values, codes, strict=True)}
-        if self._has_companion:
+        if self._has_companion or getattr(self._feature.column.kind, "guesses_unit", False):
             return self._encode_value_with_cache
         return self._feature.build_value_encoder(self._encode_value_with_cache, self._info.spec.missing)
 

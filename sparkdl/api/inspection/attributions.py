@@ -21,6 +21,8 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.data.info import get_statistics
+from sparkdl.data.tabular.kinds.base import Feature
+from sparkdl.data.tabular.kinds.numeric import ANY_WORD, Number
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_REPEATS, check_limit
 
@@ -217,6 +219,15 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
 
 def _encode_values(info: DataInfo, encoder: TableEncoder, row: list[Any]) -> Array:
     """Encode one raw value per feature, column by column."""
-    info = replace(info, preprocess=encoder)
-    features = [feature for feature in encoder.features if not feature.column.origin]
+    info = replace(info, preprocess=encoder, spec=replace(info.spec, lenient=()))
+    features = [_declare_unit(feature) for feature in encoder.features if not feature.column.origin]
     return np.hstack([RawColumnValueEncoder(info, f).encode_batch([v]) for f, v in zip(features, row, strict=True)])
+
+
+def _declare_unit(feature: Feature) -> Feature:
+    """Let a column take its typical value, which is a plain number, without a warning."""
+    kind = feature.column.kind
+    if not (isinstance(kind, Number) and kind.guesses_unit):
+        return feature
+    declared = replace(kind, markers=tuple(marker for marker in kind.markers if marker != ANY_WORD))
+    return replace(feature, column=replace(feature.column, kind=declared))

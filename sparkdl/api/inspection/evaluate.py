@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -13,8 +14,9 @@ import numpy as np
 from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.sources import is_spark_frame, materialize_shards
+from sparkdl.api.training.copies import has_clusters
 from sparkdl.backends.base import BroadcastRef
-from sparkdl.data import LabelMap, ShardHandle, ShardReader
+from sparkdl.data import LabelMap, Placement, ShardHandle, ShardReader
 from sparkdl.errors import DataError
 from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
@@ -45,7 +47,7 @@ def sum_over_data_shards(
 ) -> tuple[Array, int]:
     """Split labelled data into shards, compute a vector of sums from each with `reducer`, and add the vectors.
 
-    The reducer receives the rows in a pseudo-random order.
+    The reducer receives the rows in a pseudo-random order, in which copies follow each other.
 
     Returns:
         The sum (result_size,) of the results, and the number of rows excluded because their label is not a known class.
@@ -55,7 +57,7 @@ def sum_over_data_shards(
 
 
 def _sum_over_examples(
-    scorer: Scorer, data: Dataset, reducer: ShardReducer, result_size: int, workers: int
+    scorer: Scorer, data: Dataset, reducer: ShardReducer, result_size: int, workers: int, separates_copies: bool = False
 ) -> tuple[Array, int]:
     info = scorer.data
     spec = info.evaluation_spec
@@ -70,13 +72,15 @@ def _sum_over_examples(
         workers = workers or count_evaluation_tasks(data, spec, row_operations)
     labels = info.labels and replace(info.labels, grows=True)  # unseen labels get the next indices
     classes = len(info.classes)
-    with (
-        materialize_shards(data, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info) as (
-            backend,
-            shards,
-        ),
-        backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)) as shared,
-    ):
+    with ExitStack() as stack:
+        backend, shards = stack.enter_context(
+            materialize_shards(data, spec, labels=labels, preprocess=info.preprocess, workers=workers, info=info)
+        )
+        if separates_copies and has_clusters(shards, backend):
+            placement = replace(Placement.from_rank_count(len(shards.handles)), spreads_copies=True)
+            shards = backend.spread(shards, placement)
+            stack.callback(shards.delete)
+        shared = stack.enter_context(backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)))
         depth = choose_tree_depth(len(shards.handles), 8 * result_size, backend.max_result_bytes)
         total = backend.tree_aggregate(
             shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.add_in_place, depth

@@ -123,7 +123,8 @@ def _measure_importance(
     owners = map_inputs_to_features(scorer.data, columns)
     positions = [np.flatnonzero(owners == i) for i in range(len(columns))]
     reducer = functools.partial(_sum_metrics_with_shuffled_features, metrics, positions, repeats, rows, seed)
-    sums = _sum_over_examples(scorer, examples, reducer, size, workers)[0].reshape(-1, metrics.accumulator_size)
+    sums, _ = _sum_over_examples(scorer, examples, reducer, size, workers, separates_copies=True)
+    sums = sums.reshape(-1, metrics.accumulator_size)
     if not sums[0].any():
         raise DataError("importance requires rows with a positive weight; all rows have weight 0.")
     score, *shuffled_scores = (metrics.results(acc)[metric.name] for acc in sums)

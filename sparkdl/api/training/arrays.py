@@ -19,6 +19,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_number
 from sparkdl.data.io.columns import measure_value
 from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.input_profile import is_image_shape, measure_inputs
+from sparkdl.data.stats.quantiles import resample_by_weight
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 
@@ -91,15 +92,15 @@ def add_profile(shards: Shards, backend: Backend) -> None:
     if not isinstance(scaling, Preprocess) or (info.spec.standardize and not is_image):
         return
     if is_image:
-        x, y, _ = read_spaced_rows(shards, backend, PROFILE_IMAGES, reduce=_shrink_rows)
+        x, y, w = read_spaced_rows(shards, backend, PROFILE_IMAGES, reduce=_shrink_rows)
     else:
-        x, y, _ = read_spaced_rows(shards, backend, min(PROFILE_ROWS, PROFILE_VALUES / math.prod(info.shape)))
+        x, y, w = read_spaced_rows(shards, backend, min(PROFILE_ROWS, PROFILE_VALUES / math.prod(info.shape)))
     if not len(x):
         return
     with np.errstate(all="ignore"):
         # A mean per pixel does not fit the shrunken images, but is known to give unit scale.
         inputs = np.zeros_like(x[:1]) if info.spec.standardize else replace(scaling, dtype="float64")(x)
-        profile = measure_inputs(inputs)
+        profile = measure_inputs(inputs if info.spec.standardize else inputs[resample_by_weight(w)])
         if is_image:
             profile = profile._replace(augmentations=IMAGE_RULES["augmentations"](x, y, info))
     shards.info = replace(info, profile=profile)  # type: ignore[misc]

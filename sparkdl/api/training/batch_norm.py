@@ -57,8 +57,9 @@ def _measure_statistics(trained: TrainedModel, x: Array, y: Array, momentums: di
     for name in momentums:
         values[name][...] = 0
     ctx = Ctx(train=True, rng=np.random.default_rng(0))
+    order = np.random.default_rng(0).permutation(len(x))  # neighbors may be copies or share a key
     with single_threaded_blas(), np.errstate(all="ignore"):
-        for rows in np.array_split(np.arange(len(x)), -(-len(x) // BATCH_SIZE)):
+        for rows in np.array_split(order, -(-len(x) // BATCH_SIZE)):
             model.accumulate_gradients(params, sums, encode_out_of_fold(trained.data, x[rows]), y[rows], None, ctx)
     totals = model.layout.view_by_name(sums)
     for name in momentums:

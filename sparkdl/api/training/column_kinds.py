@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -19,15 +20,20 @@ from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_cate
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
 from sparkdl.data.tabular.string_columns import (
+    Findings,
     apply_unit,
+    choose_amounts,
     choose_kind,
     choose_unit,
     has_ambiguous_commas,
     holds_numeric_codes,
     holds_padded_integers,
+    list_clock_warnings,
     list_number_warnings,
     may_hold_numbers_or_times,
 )
+from sparkdl.data.text.detection import detect_text_or_sparse_vector
+from sparkdl.data.text_labels import find_label_unit
 from sparkdl.defaults.columns import fill_identifier_defaults, may_detect_text
 from sparkdl.defaults.sources import Source as RuleSource
 
@@ -80,7 +86,10 @@ def infer_column_kinds(
         guessed.add(name)
         kinds |= {} if kind is None else {name: kind}
     ambiguous = [name for name in spec.features if name in spec.ambiguous or (marks_ambiguous and name in guessed)]
-    return replace(spec, columns={**spec.columns, **kinds}, ambiguous=tuple(ambiguous))
+    lenient = [
+        name for name in spec.features if name in spec.lenient or (spec.reading.forgives_guesses and name in kinds)
+    ]
+    return replace(spec, columns={**spec.columns, **kinds}, ambiguous=tuple(ambiguous), lenient=tuple(lenient))
 
 
 def _guess_string_kinds(
@@ -90,12 +99,12 @@ def _guess_string_kinds(
     plain = [name for name in sample if may_hold_numbers_or_times(name, sample[name], spec.missing)]
     others = [name for name in sample if reads_units and name not in plain]
     units = {name: unit for name in others if (unit := choose_unit(name, sample[name], spec.missing))}
-    if not plain and not units:
-        return
     numbers = spec.numbers
     if reads_units and source.has_decimal_commas and not (numbers and numbers.format):
         numbers = replace(numbers or Number(), format="decimal-comma")
-    for name, findings in source.examine_strings([*plain, *units], spec.missing, units).items():
+    examined = source.examine_strings([*plain, *units], spec.missing, units) if plain or units else {}
+    for name in sample:
+        findings = examined.get(name, Counter())
         kind = choose_kind(name, findings, numbers)
         is_lenient = name in units or (kind is None and reads_units and has_ambiguous_commas(name, findings))
         if kind is None and is_lenient and has_ambiguous_commas(name, findings):
@@ -104,13 +113,45 @@ def _guess_string_kinds(
             kind = apply_unit(kind, units[name], findings)
         if is_lenient and isinstance(kind, Number):  # as a category, the column would accept any later value
             kind = replace(kind, markers=(*kind.markers, ANY_WORD))
-        if marks_ambiguous and name in plain and holds_numeric_codes(name, findings, kind):
-            yield name, None
-        elif kind is not None:
+        are_codes = marks_ambiguous and name in plain and holds_numeric_codes(name, findings, kind)
+        if kind is not None and not are_codes:
             yield name, kind
             if isinstance(kind, Number):
-                for warning in list_number_warnings(name, findings, numbers, marks_ambiguous):
+                for warning in (
+                    *list_number_warnings(name, findings, numbers, marks_ambiguous),
+                    *list_clock_warnings(name, findings, kind),
+                ):
                     log.warning("%s", warning)
+        elif reads_units and (mixed := _guess_amounts(spec, name, sample[name], findings, numbers, marks_ambiguous)):
+            yield name, mixed
+        elif are_codes:
+            yield name, None
+
+
+def _guess_amounts(
+    spec: DataSpec, name: str, sample: pa.Array, findings: Findings, numbers: Number | None, marks_ambiguous: bool
+) -> Category | None:
+    """Return the kind that also reads a category's number and affix, if it has them. Warn if the model cannot."""
+    preferred = (numbers.format if numbers else "") or "decimal-point"
+    number_format: Any = choose_amounts(name, sample, spec.missing, findings, preferred)
+    if not number_format or detect_text_or_sparse_vector(pa.chunked_array([sample]), spec.missing):
+        return None
+    if marks_ambiguous and spec.reading.splits_amounts:
+        return Category(amounts=number_format)
+    if not may_hold_numbers_or_times(name, sample, spec.missing):  # those get their own number or warning
+        log.warning(
+            "column %r has numbers with different units, and is treated as a category. Convert them to one unit", name
+        )
+    return None
+
+
+def infer_label_unit(spec: DataSpec, source: Source) -> DataSpec:
+    """Return the spec with the unit that most of the first labels have, if a regression target is text."""
+    if spec.label_unit or spec.target != "values" or spec.tags or not isinstance(spec.label, str):
+        return spec
+    if not any(is_text(get_logical_type(field.type)) for field in source.get_fields([spec.label])):
+        return spec
+    return replace(spec, label_unit=find_label_unit(source.sample([spec.label])[spec.label], spec.missing))
 
 
 def _describe_periods(frequency: str) -> Time:

@@ -20,18 +20,20 @@ MAX_DESIGN_EFFECT = 1.5  # below this, spreading the copies is not worth another
 
 
 def drop_needless_spreading(placement: Placement, shards: Shards, backend: Backend) -> Placement:
-    """Return a placement that spreads copies only if the shards would otherwise be biased samples.
+    """Return a placement that spreads copies only if the shards would otherwise be biased samples."""
+    if not placement.spreads_copies:
+        return placement
+    return replace(placement, spreads_copies=len(placement.rank_by_partition) > 1 and has_clusters(shards, backend))
+
+
+def has_clusters(shards: Shards, backend: Backend) -> bool:
+    """Return whether so many training rows are copies, or share a key, that a range of them is no uniform sample.
 
     The design effect is the mean size of a row's cluster of copies. It is the factor by which the clusters multiply the
     variance of a mean over one shard (Kish 1965).
     """
-    if not placement.spreads_copies:
-        return placement
-    is_needed = len(placement.rank_by_partition) > 1
-    if is_needed:
-        squares = backend.tree_aggregate(shards, _sum_squared_cluster_sizes, operator.add, 1)
-        is_needed = squares > MAX_DESIGN_EFFECT * shards.info.train_rows
-    return replace(placement, spreads_copies=is_needed)
+    squares: float = backend.tree_aggregate(shards, _sum_squared_cluster_sizes, operator.add, 1)
+    return squares > MAX_DESIGN_EFFECT * shards.info.train_rows
 
 
 def _sum_squared_cluster_sizes(handle: ShardHandle) -> float:

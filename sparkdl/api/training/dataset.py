@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from sparkdl._typing import Label
 from sparkdl.api.sources import Source, _open_source, create_backend
-from sparkdl.api.training.column_kinds import INFERRED, adapt_spec_to_text_columns, infer_column_kinds
+from sparkdl.api.training.column_kinds import INFERRED, adapt_spec_to_text_columns, infer_column_kinds, infer_label_unit
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES, choose_input_recipe
@@ -263,6 +263,7 @@ def open_examples(
 
 
 def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new: bool, hints: ColumnHints) -> DataSpec:
+    spec = infer_label_unit(spec, source)
     if is_new and inference.infers_kinds:
         spec = infer_column_kinds(
             spec,

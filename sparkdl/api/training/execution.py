@@ -21,6 +21,7 @@ from sparkdl.api.training.finishing import FinishedLoop
 from sparkdl.api.training.memory import check_training_memory
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
+from sparkdl.api.training.weights import add_divisor
 from sparkdl.api.training.workers import choose_task_count
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
@@ -183,6 +184,7 @@ def train_on_shards(
     check_loss_cannot_collapse(task.model, run.params)
     warn_of_dense_updates(strategy, task)
     task = choose_input_recipe(task.info).prepare_training(task, run, shards, backend)
+    task = add_divisor(task, shards, backend)
     first_step = run.step
     nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
     loop = TrainingLoop(task, run, callbacks, checkpoints)

@@ -45,13 +45,13 @@ from sparkdl.storage.location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import get_task
-from sparkdl.train import CheckpointManager, FitSpec, TrainState
+from sparkdl.train import CheckpointManager, FitSpec, TimeBudget, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.checkpoint.deprecated import accept_config_hash
 from sparkdl.train.checkpoint.reader import Checkpoint, read_latest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
 from sparkdl.train.update import learning_rate_at
-from sparkdl.train.weight_average import prepare_average
+from sparkdl.train.weight_average import prepare_average, without_average
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +74,8 @@ class CheckpointPlan:
         mode: Whether to minimize ("min") or maximize ("max") that metric. "auto" infers it from the name.
         resume: "auto" resumes from the newest checkpoint in `folder`. It allows more epochs and any number of workers,
             but rejects different data or hyperparameters. "never" trains from scratch. The path of a checkpoint folder
-            resumes from there despite any differences, and keeps its classes and feature scaling.
+            resumes from there despite any differences, and keeps its classes and feature scaling. On other rows or
+            with another loss, it forgets the best scores so far.
     """
 
     folder: str
@@ -213,6 +214,8 @@ class StartingPoint:
         if self.known is None:
             return spec
         spec = reuse_multilabel_classes(spec, self.known.spec)
+        if spec.label == self.known.spec.label and not spec.label_unit:
+            spec = replace(spec, label_unit=self.known.spec.label_unit)
         if spec.has_masks and spec.unlabelled is None:
             spec = replace(spec, unlabelled=self.known.spec.unlabelled)
         if isinstance(self.known.preprocess, TableEncoder):  # it standardizes its numeric columns itself
@@ -232,7 +235,8 @@ class StartingPoint:
         if not isinstance(known, TableEncoder):
             return kept
         columns = self.known.add_file_formats(known.resolve_fine_tuning_encodings(spec))
-        return replace(kept, columns=columns, numbers=None, ambiguous=self.known.spec.ambiguous)
+        lenient = tuple(dict.fromkeys((*self.known.spec.lenient, *spec.lenient)))
+        return replace(kept, columns=columns, numbers=None, ambiguous=self.known.spec.ambiguous, lenient=lenient)
 
     def _get_target_scaling(self) -> dict[str, Any]:
         """Return the `DataSpec` fields that reproduce the stored model's target scaling."""
@@ -337,7 +341,13 @@ class StartingPoint:
         writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:
             writer.restore(run, self.checkpoint, self.same)
-            _warn_of_schedule_change(self.checkpoint, task, run)
+            if self._has_other_objective(info):
+                _forget_objective(self.checkpoint, task, run)
+            # The schedule follows the epochs, which may have had another number of updates.
+            position = run.epoch * task.steps_per_epoch + min(run.step_in_epoch, task.steps_per_epoch)
+            task = replace(task, step_offset=run.step - position)
+            if not task.step_offset:
+                _warn_of_schedule_change(self.checkpoint, task, run)
             # Mid-epoch sums are unusable if the metrics have changed, or if version 0.1.0 did not center R2.
             uncentered = (
                 task.metrics.target_mean_for_r2 is not None and self.checkpoint.get_run_metadata("total_steps") is None
@@ -348,6 +358,15 @@ class StartingPoint:
         prepare_average(run.opt_state, params, run.step, task.training.ema_decay, task.sparse_embeddings is not None)
         writer.prepare_folder(run)
         return task, run, writer
+
+    def has_other_rows(self, info: DataInfo) -> bool:
+        """Return whether the fit resumes a run on rows that differ from those of `info`."""
+        return self.checkpoint is not None and bool(_describe_data_changes(self.known, info))
+
+    def _has_other_objective(self, info: DataInfo) -> bool:
+        saved = (self.checkpoint and self.checkpoint.get_run_metadata("settings")) or {}
+        old, new = ({k: v for k, v in side.items() if k.startswith("loss")} for side in (saved, self.settings))
+        return self.has_other_rows(info) or bool(describe_hyperparameter_changes(old, new))
 
     def check_checkpoint_compatibility(self, changes: Sequence[str]) -> None:
         """Raise ConfigError if the checkpoint's data or hyperparameters differ from the current fit's.
@@ -434,6 +453,17 @@ def find_starting_point(
     return replace(start, known=known and restore_encoders(known, None if saved is None else saved.encoders))
 
 
+def _forget_objective(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:
+    """Reset what describes the rows or the loss of a resumed run, in place. The weights and the optimizer continue."""
+    _require_epochs_left(checkpoint, task.training.epochs)
+    run.step_in_epoch = 0
+    run.stale_epochs = len(run.history)
+    run.opt_state = without_average(run.opt_state)
+    run.strategy_state = {}
+    run.schedule_state = task.schedule.init()
+    run.callback_state = {name: state for name, state in run.callback_state.items() if name == TimeBudget.__name__}
+
+
 def _initialize_output_bias(task: FitSpec, params: Array) -> None:
     """Set the bias of the output layer, in place, if the task has an initial value for it."""
     model = task.model
@@ -506,12 +536,16 @@ def _read_checkpoint_to_resume(folder: str, epochs: int | None, backend: Backend
         raise ConfigError(
             f'checkpoint.resume: there is no checkpoint in {folder}. Use a checkpoint folder, "auto" or "never".'
         )
+    _require_epochs_left(checkpoint, epochs)
+    return checkpoint
+
+
+def _require_epochs_left(checkpoint: Checkpoint, epochs: int | None) -> None:
     if epochs is not None and checkpoint.state["run"]["epoch"] >= epochs:
         raise ConfigError(
             f"Cannot resume from {checkpoint.path}: it has completed {checkpoint.state['run']['epoch']} epochs, and "
             f"training.epochs is {epochs}. Increase epochs, which includes the completed ones."
         )
-    return checkpoint
 
 
 def _is_same_run(checkpoint: Checkpoint, resume_folder: str, settings: Settings) -> bool:

@@ -1,6 +1,7 @@
 """A bounded sample of a fit's rows, collected from the shards in one job.
 
-It takes every k-th row in the order of the row hashes, and is therefore the same for any number of workers.
+It takes every k-th row in the order of the row hashes, and is therefore the same for any number of workers. The first
+rows of that order would be no sample, because the copies of a row, and the rows of a key, follow each other.
 """
 
 from __future__ import annotations
@@ -128,17 +129,23 @@ def _read_spaced_rows(
         return [(handle.part, rows if reduce is None else reduce(rows)) for rows in parts]
 
 
+def space_evenly(rows: int, count: int) -> Array:
+    """Return up to `count` ascending indices, each in the middle of an equal share of the rows."""
+    count = min(rows, count)
+    return (2 * np.arange(count) + 1) * rows // (2 * max(count, 1))
+
+
 def read_first_rows(shards: Shards, backend: Backend, count: int) -> tuple[Array, Array]:
-    """Return the network inputs and the targets of the first training rows, of which there may be fewer."""
+    """Return the network inputs and the targets of `count` evenly spaced training rows, or of all."""
     return read_weighted_rows(shards, backend, count)[:2]
 
 
 def read_weighted_rows(
     shards: Shards, backend: Backend, count: int, *, split: str = "train", info: DataInfo | None = None
 ) -> tuple[Array, Array, Array]:
-    """Return the inputs, targets and sample weights of a split's first rows, encoded as `info` or the shards say."""
+    """Return the inputs, targets and sample weights of evenly spaced rows, encoded as `info` or the shards say."""
     info = info or shards.info
-    read = partial(_read_first_rows, split, getattr(info, f"{split}_counts"), count)
+    read = partial(_read_exact_sample, split, getattr(info, f"{split}_counts"), count)
     by_shard = backend.tree_aggregate(shards, read, operator.add, 1, AdaptiveTimeout(TIMEOUT_S))
     parts = [rows for _, rows in sorted(by_shard, key=lambda part: part[0])]
     x = np.concatenate([encode_out_of_fold(info, rows.x) for rows in parts])
@@ -146,10 +153,11 @@ def read_weighted_rows(
     return x, y, np.concatenate([np.ones(len(rows.y)) if rows.w is None else rows.w for rows in parts])
 
 
-def _read_first_rows(
+def _read_exact_sample(
     split: str, counts: Sequence[int], count: int, handle: ShardHandle
 ) -> list[tuple[int, RawRowArrays]]:
-    index = np.arange(min(count - sum(counts[: handle.part]), counts[handle.part]))
+    index = space_evenly(sum(counts), count) - sum(counts[: handle.part])
+    index = index[(index >= 0) & (index < counts[handle.part])]
     if not len(index):
         return []
     with Shard.open(getattr(handle, split)) as shard:

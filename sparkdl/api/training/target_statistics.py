@@ -39,7 +39,7 @@ Baseline = Callable[[Array], Array]  # predicts the targets (N, C) of encoded ro
 
 
 def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint, is_default: bool) -> None:
-    """Fit the target statistics of a new model, or update those of a fine-tuned one, in `shards.info`.
+    """Fit the target statistics of a new model, or update those of a stored one, in `shards.info`.
 
     `is_default` says whether a new model gets them if `DataSpec.target_statistics` is not set. It then gets them if,
     in some column, values with 2 to 49 rows make up a tenth of the rows and explain 2 % of the label's variance beyond
@@ -50,6 +50,9 @@ def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint
     """
     info = shards.info
     encoder = info.preprocess
+    if isinstance(encoder, TableEncoder) and encoder.statistics is not None and start.has_other_rows(info):
+        recounted = encoder.statistics.with_totals(sum_labels(encoder.statistics, shards, backend))
+        shards.info = replace_statistics(info, recounted)  # type: ignore[misc]
     if not isinstance(encoder, TableEncoder) or encoder.value_counts is None:
         return
     statistics = encoder.statistics

@@ -165,9 +165,10 @@ def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
     settings = flatten_settings(model=task.model.net, optimizer=task.optimizer, schedule=task.schedule)
     selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
     given = {key: value for key, value in loop.checkpoints.about["settings"].items() if not key.startswith("strategy.")}
-    # The digests of 0.5.0 lack these keys. The checksum of the rows covers the first, and the others have no effect.
-    for key in (REVISION, "data.pad", "data.crop_fraction", "training.recipe"):
+    # The digests of 0.5.0 lack these keys. The checksum of the rows covers any effect that they have.
+    for key in (REVISION, "data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "training.recipe"):
         given.pop(key, None)
+    given = {key: value for key, value in given.items() if value or not key.endswith(".amounts")}
     run = [given, settings, int(task.training.epochs), selectors, task.info.checksum]
     return NetworkFiles(loop.checkpoints, run, loop.is_resumed)
 

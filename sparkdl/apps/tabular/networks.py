@@ -20,6 +20,7 @@ from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.api.training.finishing import FinishedLoop
 from sparkdl.api.training.resume import StartingPoint
+from sparkdl.api.training.sample import space_evenly
 from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
 from sparkdl.apps.tabular.variants import Variant
@@ -42,6 +43,7 @@ from sparkdl.train import (
 )
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.exchange import EmbeddingExchange
+from sparkdl.train.step.divisor import Divisor, sum_loss_weights
 from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 
 log = logging.getLogger(__name__)
@@ -162,6 +164,8 @@ def _train_network(work: _Work, job: Job) -> TrainedNetwork:
     train, valid = work.rows.split(job.fold)
     task = _adapt_task(work.task, job, len(train[1]), len(valid[1]))
     task, run, _ = StartingPoint({}).initialize_training_state(task, LocalBackend(), None, work.freeze)
+    if task.is_weighted:
+        task = replace(task, divisor=Divisor.from_total(sum_loss_weights(task.model, *train[1:]), len(train[1])))
     worker = ShardWorker(task, ShardReader.from_batches(task.info, train, valid), RowAssignment(0))
     selectors = [] if job.fold is None else [_stretch(each, job.variant.epochs) for each in work.selectors]
     callbacks = [*selectors, _Stop(work.signals, job.epochs * task.steps_per_epoch)]
@@ -207,7 +211,7 @@ def _has_diverged(model: nn.Model, initial: Array, trained: Array, rows: Batch) 
         return not compute_loss(trained, batch) <= before + max(1.0, abs(before))
 
     # A sample is cheap, but can mislead if a few large labels dominate the loss.
-    return is_worse(take_rows(rows, np.arange(min(SCREENED_ROWS, len(rows[1]))))) and is_worse(rows)
+    return is_worse(take_rows(rows, space_evenly(len(rows[1]), SCREENED_ROWS))) and is_worse(rows)
 
 
 def _adapt_task(task: FitSpec, job: Job, train_rows: int, valid_rows: int) -> FitSpec:

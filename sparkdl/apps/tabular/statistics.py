@@ -76,7 +76,7 @@ def _list_plain_categories(encoder: TableEncoder) -> list[str]:
         column.name
         for column in encoder.columns
         if isinstance(column.kind, Category)
-        and (column.origin or replace(column.kind, dim=0) == Category())
+        and (column.origin or replace(column.kind, dim=0, amounts="") == Category())
         and not isinstance(kinds.get(column.origin), Time)
     ]
 
@@ -121,7 +121,7 @@ def _fit_vocabularies(info: DataInfo, names: list[str]) -> dict[str, Vocabulary]
 
 
 def _read_sample(shards: Shards, backend: Backend) -> tuple[Array, Array, Array]:
-    """Return the inputs, labels and weights of the first training rows that have a weight."""
+    """Return the inputs, labels and weights of the sampled training rows that have a weight."""
     x, y, w = read_weighted_rows(shards, backend, min(SAMPLE_ROWS, 1 + SAMPLE_VALUES // shards.info.shape[0]))
     is_sampled = w > 0 if w.any() else w == 0
     return x[is_sampled], y[is_sampled], w[is_sampled]

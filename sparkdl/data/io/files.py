@@ -28,6 +28,7 @@ from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.periods import PERIOD_KEY, get_period
+from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
 from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResult
 from sparkdl.data.io.unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
 from sparkdl.data.io.warnings import get_reader_logger
@@ -234,7 +235,10 @@ def open_file_dataset(
     folders = [file.partitions for file in files]
     partitions = infer_partition_types(folders, reader._list_text_partitions(folders))
     if file_format == "parquet":
-        dataset = _open_columnar_files(files, columns, partitions, _read_parquet_schema, _read_parquet_file)
+        durations = list_duration_features(spec, info)
+        read_schema = partial(_read_parquet_schema, durations=durations)
+        read_file = partial(_read_parquet_file, durations=durations)
+        dataset = _open_columnar_files(files, columns, partitions, read_schema, read_file)
     elif file_format == "feather":
         dataset = _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file)
     else:
@@ -451,17 +455,21 @@ def _read_feather_file(file: DataFile, names: Sequence[str]) -> Iterator[pa.Reco
                 yield batch.select(names).slice(start, BATCH_ROWS)
 
 
-def _read_parquet_file(file: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+def _read_parquet_file(
+    file: DataFile, names: Sequence[str], durations: Collection[str] = ()
+) -> Iterator[pa.RecordBatch]:
     with file.open_seekable() as stream:
-        yield from read_parquet_batches(stream, names, filesystem=file.filesystem)
+        for batch in read_parquet_batches(stream, names, filesystem=file.filesystem):
+            yield restore_intervals(batch, durations)
 
 
-def _read_parquet_schema(file: DataFile) -> pa.Schema:
+def _read_parquet_schema(file: DataFile, durations: Collection[str] = ()) -> pa.Schema:
     """Read a file's schema. Spark's INT96 timestamps are UTC instants, although PyArrow reports no zone for them."""
     with file.open_seekable() as stream, pq.ParquetFile(stream) as parquet:
         instants = {column.path for column in parquet.schema if column.physical_type == "INT96"}
         utc = pa.timestamp("us", "UTC")
-        fields = add_footer_metadata(map(_to_logical_field, parquet.schema_arrow), parquet.metadata.metadata)
+        schema = restore_intervals(pa.Table.from_batches([], parquet.schema_arrow), durations).schema
+        fields = add_footer_metadata(map(_to_logical_field, schema), parquet.metadata.metadata)
         return pa.schema([field.with_type(utc) if field.name in instants else field for field in fields])
 
 

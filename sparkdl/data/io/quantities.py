@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data.io.values import normalize_number_or_date_strings
 
 SECONDS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0}  # per unit of time
 DAY_S = 86_400.0
 MAX_CLOCK_HOURS = 36  # timetables count the hours after midnight on from 24
-MIN_UNIT_SHARE = 0.5  # of the values, which must have the unit. The others may be plain numbers.
+MIN_UNIT_SHARE = 0.5  # of the values, which must have the unit
 
 _CURRENCY = r"[A-Z]{0,3}[$€£¥₹₩₽₺₪฿₦₫]|USD|EUR|GBP|JPY|CHF|CAD|AUD|CNY|INR|Rs\.?"
 _SPACES = " \u00a0\u202f"
@@ -21,6 +24,13 @@ _AMOUNT = (
     rf"^(?P<sign>[-({_MINUS}]?)(?P<prefix>{_CURRENCY})?[{_SPACES}]?(?P<number>{_NUMBER})[{_SPACES}]?"
     rf"(?P<suffix>{_CURRENCY}|[%°µA-Za-z][A-Za-zčł²³/ ]{{0,11}}\.?)?\)?$"
 )
+# Any text around a first number. A space continues the number only before a group of three digits.
+_AFFIXES = (
+    rf"(?s)^(?P<sign>[-({_MINUS}]?)(?P<before>\D*?)"
+    rf"(?P<number>\B-?\.\d+|(?:\B-)?\d+(?:[.,']\d+|[{_SPACES}]\d{{3}}\b)*)(?P<after>.*)$"
+)
+_QUANTITY = rf"^[^\pL\d]*(?:{_CURRENCY})?[^\pL\d]*\d|\p{{Sc}}|\s\d+[.,]\d|\s\d+ \pL+$"  # unlike "shop 17" and "C85"
+MAX_AFFIX_CHARS = 24
 # "22:20", "1:05 PM", and durations as Python, pandas and Spark print them, such as "1 days 02:00:00".
 _CLOCK = (
     r"(?i)^(?:interval ')?(?P<sign>-?)(?:(?P<days>\d+)(?P<word> days?,?)? \+?)?(?P<first>\d+):(?P<second>[0-5]\d)"
@@ -100,11 +110,49 @@ def remove_unit(texts: pa.Array, unit: str) -> pa.Array:
     return pc.if_else(pc.is_in(units, known), numbers, texts)
 
 
-def find_unit(texts: pa.Array) -> str:
-    """Return the unit of most of these trimmed strings: their own, "h" for times of day, or "s" for other durations."""
+def split_affixes(texts: pa.Array, number_format: str) -> tuple[pa.Array, pa.Array]:
+    """Return the first number of each trimmed string, and the text with "#" in its place, such as 1.2 and "$#B".
+
+    No two meanings get the same pair, whatever their units are. A string without a readable number is its own affix.
+    """
+    sign, before, digits, after = pc.extract_regex(texts, _AFFIXES).flatten()
+    numbers = normalize_number_or_date_strings(digits, number_format).cast(pa.float64())
+    numbers = pc.if_else(pc.is_finite(numbers), pc.if_else(pc.equal(sign, ""), numbers, pc.negate(numbers)), None)
+    affixes = pc.binary_join_element_wise(pc.utf8_trim_whitespace(before), pc.utf8_trim_whitespace(after), "#")
+    return numbers, pc.if_else(numbers.is_valid(), affixes, texts)
+
+
+def count_quantities(texts: pa.Array, number_format: str) -> int:
+    """Count the distinct strings that are one or two numbers with a little text, if that text recurs among them."""
+    numbers, affixes = split_affixes(texts, number_format)
+    is_short = pc.less_equal(pc.utf8_length(affixes), MAX_AFFIX_CHARS)
+    is_simple = pc.and_(is_short, pc.less(pc.count_substring_regex(affixes, r"\d[\d.,]*"), 2))
+    found = affixes.filter(pc.and_(pc.and_(numbers.is_valid(), is_simple), pc.match_substring_regex(texts, _QUANTITY)))
+    return len(found) if 2 * len(found.unique()) <= len(found) else 0
+
+
+def find_bare_numbers(texts: pa.Array) -> pa.Array:
+    """Return a mask of the trimmed strings that are numbers without a unit. Zero needs none."""
+    numbers, units = _split_amounts(texts)
+    return pc.and_(pc.equal(units, ""), pc.match_substring_regex(numbers, "[1-9]")).fill_null(False)
+
+
+def is_currency(unit: str) -> bool:
+    """Return whether a unit is only a currency, which unlike "K" or "$M" cannot change the size of a number."""
+    return re.fullmatch(_CURRENCY, unit) is not None
+
+
+def find_amount_unit(texts: pa.Array) -> tuple[str, int]:
+    """Return the most frequent unit of these trimmed strings with its count, or ("", 0)."""
     units = _split_amounts(texts)[1].drop_null()
     counted = pc.value_counts(units.filter(pc.not_equal(units, ""))).to_pylist()
     count, unit = max(((each["counts"], each["values"]) for each in counted), default=(0, ""))
+    return unit, count
+
+
+def find_unit(texts: pa.Array) -> str:
+    """Return the unit of most of these trimmed strings: their own, "h" for times of day, or "s" for other durations."""
+    unit, count = find_amount_unit(texts)
     hours = parse_durations(texts, "h").drop_null()
     is_common = count > MIN_UNIT_SHARE * len(texts)
     if is_common and (unit in SECONDS or count >= len(hours)):

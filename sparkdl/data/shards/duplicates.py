@@ -1,4 +1,4 @@
-"""Proportional splitting of duplicate rows between training and validation."""
+"""Proportional splitting of duplicate rows between training and validation, and uniform sampling of rows."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.data.schema import RowStorageSpec
-from sparkdl.data.shards.hashing import validation_mask
+from sparkdl.data.shards.hashing import combine_hashes, hash_copies, hash_rows, validation_mask
 from sparkdl.data.shards.pack import to_fixed_binary
 from sparkdl.data.shards.shard import batch_to_columns, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
@@ -58,8 +58,10 @@ class DuplicateRowTrainValidSplitter:
     Rows are first split by a hash of their content, which would put all copies of a row in the same set. This class
     moves some of the copies to the other set. The outcome does not depend on the order of the rows.
 
+    Only here are all copies of a row together and numbered, so the training rows are also sampled here.
+
     Attributes:
-        stats: Corrections to the training statistics for the rows that were moved.
+        stats: Corrections to the training statistics for the rows that were moved, and the samples.
     """
 
     def __init__(self, packing: RowStorageSpec) -> None:
@@ -72,12 +74,18 @@ class DuplicateRowTrainValidSplitter:
         `valid` is true if the block was initially assigned to the validation set.
         """
         spec = self._packing.spec
-        if not spec.valid_fraction or spec.key:
+        splits_copies = spec.valid_fraction and not spec.key
+        is_sampled = self._packing.features.table or spec.target != "classes"
+        if not splits_copies and (valid or not is_sampled):
             yield valid, rows
             return
-        h = rows.column("h").to_numpy()
+        h = _hash_contents(rows) if spec.key else rows.column("h").to_numpy()
         earlier = self._seen.count_earlier_duplicates(h)
-        stays = validation_mask(h, spec.valid_fraction, earlier, moved=self._packing._corrections.moved) == valid
+        stays = np.ones(len(h), bool)
+        if splits_copies:
+            stays = validation_mask(h, spec.valid_fraction, earlier, moved=self._packing._corrections.moved) == valid
+        if is_sampled:
+            self._sample(rows, np.where(earlier, hash_copies(h, earlier), h), stays != valid)
         if stays.all():
             yield valid, rows
             return
@@ -86,6 +94,13 @@ class DuplicateRowTrainValidSplitter:
         yield not valid, moved
         if stays.any():
             yield valid, rows.filter(pa.array(stays))
+
+    def _sample(self, rows: pa.RecordBatch, priorities: Array, is_training: Array) -> None:
+        if is_training.any():
+            rows = rows.filter(pa.array(is_training))
+            columns = batch_to_columns(rows)
+            batch = StatisticsInputBatch(columns["x"], rows.column("y"), columns.get("w"), priorities[is_training])
+            self.stats.add_to_samples(self._packing, batch)
 
     def _add_or_subtract_training_stats(self, rows: pa.RecordBatch, sign: int) -> None:
         """Update the statistics for rows moved into the training set (`sign` = 1) or out of it (`sign` = -1)."""
@@ -97,3 +112,10 @@ class DuplicateRowTrainValidSplitter:
             y = to_fixed_binary(masks.reshape(len(x), -1)) if decoder.mask else y
         training_rows = StatisticsInputBatch(x.reshape(len(x), -1), y, columns.get("w"), columns["h"])
         self.stats.update_from_batch(self._packing, training_rows, np.ones(len(x), bool), sign)
+
+
+def _hash_contents(rows: pa.RecordBatch) -> Array:
+    """Hash keyed rows anew. Their stored hashes sort by key, and have too few other bits to tell all rows apart."""
+    columns = batch_to_columns(rows)
+    arrays = (columns[name] for name in "hxyw" if isinstance(columns.get(name), np.ndarray))
+    return combine_hashes([hash_rows(values.view(np.uint8).reshape(len(values), -1)) for values in arrays])

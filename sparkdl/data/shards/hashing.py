@@ -118,6 +118,11 @@ def combine_key_and_content_hashes(key: Array, content: Array) -> Array:
     return (key & ~rest) | (content & rest)
 
 
+def hash_copies(h: Array, earlier_duplicates: Array) -> Array:
+    """Return unrelated hashes for rows, also if they are copies or share a key."""
+    return mix64(h + earlier_duplicates.astype(np.uint64) * GOLDEN)
+
+
 def assign_shards(h: Array, parts: int) -> Array:
     """Map 64-bit row hashes to shard indices, by dividing the hash space into `parts` equal, consecutive ranges."""
     return (((h >> np.uint64(32)) * np.uint64(parts)) >> np.uint64(32)).astype(np.int64)

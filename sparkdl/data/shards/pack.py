@@ -308,7 +308,8 @@ class _ShardFormatConverter:
             is_validation = bool(self._is_validation)
             preferred = self._packing._corrections.get_label_format(is_validation)
             standardize = partial(self.stats._label_stats.formats[is_validation].standardize, preferred=preferred)
-            batch = pa.record_batch({name: parse_numeric_labels(name, values, missing, problems, standardize)})
+            numbers = parse_numeric_labels(name, values, missing, problems, standardize, unit=self.spec.label_unit)
+            batch = pa.record_batch({name: numbers})
         if markers := self._packing._corrections.missing_labels:
             values = get_decoded_column(batch, name)
             for marker in markers:

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.duplicates import DuplicateRowTrainValidSplitter, OccurrenceCounter
-from sparkdl.data.shards.hashing import GOLDEN, mix64
+from sparkdl.data.shards.hashing import hash_copies
 from sparkdl.data.shards.pack import ShardWriterMessage, group_rows_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, open_shard_file, read_batches
@@ -49,6 +49,6 @@ def _rehash_training_rows(sides: Iterable[tuple[bool, pa.RecordBatch]]) -> Itera
     for valid, rows in sides:
         if not valid:
             h = rows.column("h").to_numpy()
-            copy = seen.count_earlier_duplicates(h).astype(np.uint64)
-            rows = rows.set_column(rows.schema.get_field_index("h"), "h", pa.array(mix64(h + copy * GOLDEN)))
+            unrelated = hash_copies(h, seen.count_earlier_duplicates(h))
+            rows = rows.set_column(rows.schema.get_field_index("h"), "h", pa.array(unrelated))
         yield valid, rows

@@ -202,6 +202,11 @@ class Shard(AbstractContextManager["Shard"]):
             index = np.arange(offset, min(offset + rows, self.rows))
             yield self.gather(index) if is_sorted else self._copy_rows(index)
 
+    def iter_labels(self, rows: int) -> Iterator[RawRowArrays]:
+        """Read the targets and the sample weights in the order of the file, at most `rows` at a time."""
+        for offset in range(0, self.rows, rows):
+            yield self._copy_rows(np.arange(offset, min(offset + rows, self.rows)), without=("x", "v"))
+
     def close(self) -> None:
         """Unmap the file. The shard is empty afterwards."""
         self._batches.clear()
@@ -307,7 +312,7 @@ def _view_column_as_numpy(field: pa.Field, values: pa.Array) -> Any:
     if not pa.types.is_fixed_size_binary(values.type):
         return np.from_dlpack(values)  # to_numpy() would import pandas, half a second of a worker's first step
     dtype, shape = (field.metadata[key].decode() for key in (b"dtype", b"shape"))
-    data = values.buffers()[1].slice(0, len(values) * values.type.byte_width)
+    data = values.buffers()[1].slice(values.offset * values.type.byte_width, len(values) * values.type.byte_width)
     if parse_record_layout(dtype):  # raw bytes: NumPy would copy a record field by field
         return np.frombuffer(data, f"V{values.type.byte_width}")
     return np.frombuffer(data, dtype).reshape(len(values), *json.loads(shape))

@@ -296,9 +296,10 @@ def _read_self_describing_format(
 
 def _check_integer_units(rows: DataFrame, spec: DataSpec | None, info: DataInfo | None) -> None:
     """Check the features that may be durations or periods from pandas. Over Spark Connect, footers are expensive."""
-    kinds = {} if info is None else info.scoring_spec.columns
+    spec = spec if info is None else info.scoring_spec
+    kinds = spec.columns if spec else {}
     integers = [field.name for field in rows.schema if isinstance(field.dataType, T.LongType)]
-    names = resolve_names(kinds or (spec.features if spec else ()), dict.fromkeys(integers))
+    names = resolve_names(spec.features if spec else (), dict.fromkeys(integers))
     units = {name: getattr(kinds.get(name), "unit", "") or getattr(kinds.get(name), "period", "") for name in names}
     if units and (any(units.values()) or not is_connect_session(rows.sparkSession)):
         files = sorted(escape_glob(unquote(uri)) for uri in rows.inputFiles())

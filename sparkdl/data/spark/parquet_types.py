@@ -97,7 +97,7 @@ def check_integer_units(spark: SparkSession, paths: Sequence[str], trained: Mapp
                 units = ((f.name, f.type.unit if pa.types.is_duration(f.type) else get_period(f)) for f in schema)
                 yield from ((path, name, unit) for name, unit in units if unit)
 
-    known = {name: (unit, "the training data") for name, unit in trained.items() if unit}
+    known = {name: (unit, "the training data or data.columns") for name, unit in trained.items() if unit}
     for path, name, unit in list_units(paths if any(list_units(sorted({*paths[:1], *paths[-1:]}))) else ()):
         shown = redact(_unescape_glob(path))
         expected, source = known.setdefault(name, (unit, shown))

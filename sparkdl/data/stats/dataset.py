@@ -103,6 +103,7 @@ class DatasetStats:
         """
         spec, (x, y, w, h, categories) = packing.spec, rows
         counted = train_mask if w is None else train_mask & (w > 0)
+        shares = w[counted] if w is not None and spec.reading.weighs_statistics else None
         self.weighed += sign * int(np.count_nonzero(counted))
         if spec.key and spec.valid_fraction:
             positions = hash_for_validation_split(h) / 2.0**64
@@ -122,21 +123,31 @@ class DatasetStats:
             values = _targets_to_matrix(y)
             if values.shape[1] <= MAX_ENTRIES:
                 self.target = self.target or Moments(values.shape[1])
-                self.target.add(values[counted], sign=sign)
-            if values.shape[1] <= MAX_SAMPLED_TARGETS and sign > 0:
-                self._add_to_target_sample(h[counted], values[counted])
+                self.target.add(values[counted], shares, sign)
         if packing.features.kind == "table":
-            self._add_tabular_stats(packing, StatisticsInputBatch(x[:, 0], y, w, h, categories), counted, sign)
+            self._add_tabular_stats(packing, StatisticsInputBatch(x[:, 0], y, shares, h, categories), counted, sign)
         if spec.standardize:
             weights = None if w is None else w[train_mask]
             train_features = to_numeric_array(packing.features, x[train_mask])
             self.moments = self.moments or Moments(train_features.shape[1])
             self.moments.add(train_features, weights, sign)
 
+    def add_to_samples(self, packing: RowStorageSpec, rows: StatisticsInputBatch) -> None:
+        """Offer training rows to the samples. `rows.h` are their priorities, which must differ between copies."""
+        spec = packing.spec
+        counted = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
+        if spec.target != "classes" and spec.standardize_target and spec.target_mean is None:
+            values = _targets_to_matrix(rows.y)
+            if values.shape[1] <= MAX_SAMPLED_TARGETS:
+                self._add_to_target_sample(rows.h[counted], values[counted])
+        if columns := packing.features.table:
+            w = rows.w[counted] if rows.w is not None and spec.reading.weighs_statistics else None
+            self.table = self.table or TableStats.create_empty(columns)
+            self.table.add_to_samples(columns, rows.x[counted].view(build_record_dtype(columns)), rows.h[counted], w)
+
     def _add_to_target_sample(self, h: Array, values: Array) -> None:
         if self.target_sample is None:
-            self.target_sample = RowSample(values.shape[1])
-            self.target_sample.rows = TARGET_SAMPLE_ROWS
+            self.target_sample = RowSample(values.shape[1], rows=TARGET_SAMPLE_ROWS)
         if values.shape[1] == self.target_sample.feature_matrix.shape[1]:  # differing shapes are reported later
             self.target_sample.add(h, values)
 
@@ -155,12 +166,14 @@ class DatasetStats:
     def _add_tabular_stats(
         self, packing: RowStorageSpec, rows: StatisticsInputBatch, train_mask: Array, sign: int
     ) -> None:
-        columns, (x, _, _, h, categories) = packing.features.table, rows
+        """Add the rows of `train_mask`. `rows.w` holds the weights of only those rows."""
+        columns = packing.features.table
+        x, _, w, _, categories = rows
         if not train_mask.all():
-            x, h = x[train_mask], h[train_mask]
+            x = x[train_mask]
             categories = categories and {name: coded.select_rows(train_mask) for name, coded in categories.items()}
         self.table = self.table or TableStats.create_empty(columns)
-        self.table.add(columns, x.view(build_record_dtype(columns)), categories, h, sign)
+        self.table.add(columns, x.view(build_record_dtype(columns)), categories, None, sign, w=w)
 
     def _update_label_counts(self, y: pa.Array, train_mask: Array, sign: int) -> None:
         """Record the distinct labels in y (N,). Only rows where `train_mask` is True add to the class counts."""
@@ -324,9 +337,11 @@ def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: RowStora
     features = packing.features
     spec = packing.spec
     words = sum(f.rows for (column, why), f in problems.items() if column == spec.label and why.endswith(NOT_A_NUMBER))
+    if words and spec.label_unit:
+        return f'Write all labels in the unit {spec.label_unit!r}, or drop such rows with data.handle_invalid = "skip".'
     if 2 * words > total_rows:
         return (
-            "A regression target must be numeric: write plain numbers such as 1250.5, without units. For "
+            "A regression target must be numeric: write plain numbers such as 1250.5, or use one unit. For "
             "classification, use the loss softmax_cross_entropy."
         )
     if any(reason.startswith(OUTSIDE_DOMAIN) for _, reason in problems):

@@ -1,6 +1,7 @@
 """One-pass quantiles: exact up to at least 10,000 rows, and estimated from a sample beyond that.
 
-The sample consists of the rows with the smallest hashes, so it does not depend on how the data was partitioned.
+The sample consists of the rows with the smallest priorities. These are hashes that differ between the copies of a row,
+so the sample is uniform, and does not depend on how the data was partitioned.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ class RowSample:
     It keeps the rows with the smallest hashes (a bottom-k sketch), so samples of different partitions can be merged.
     """
 
-    def __init__(self, columns: int) -> None:
-        self.rows = int(np.clip(TARGET_BYTES // (8 * max(columns, 1)), MIN_ROWS, MAX_ROWS))
+    def __init__(self, columns: int, *, rows: int | None = None) -> None:
+        self.rows = rows or int(np.clip(TARGET_BYTES // (8 * max(columns, 1)), MIN_ROWS, MAX_ROWS))
         self._h, self._x = [np.empty(0, np.uint64)], [np.empty((0, columns))]
         self._buffered_rows = 0
         self._limit: np.uint64 | None = None  # only smaller hashes count
@@ -71,6 +72,7 @@ class RowSample:
         x = small if np.array_equal(small, x, equal_nan=True) else x
         return {
             "columns": x.shape[1],
+            "rows": self.rows,
             "h": base64.b64encode(self.row_hashes.tobytes()).decode(),
             "type": x.dtype.name,
             "x": base64.b64encode(x.tobytes()).decode(),
@@ -79,11 +81,28 @@ class RowSample:
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> RowSample:
         """Rebuild a sample from the output of `to_json`."""
-        new = cls(data["columns"])
+        new = cls(data["columns"], rows=data.get("rows"))
         h = np.frombuffer(base64.b64decode(data["h"]), np.uint64)
         x = np.frombuffer(base64.b64decode(data["x"]), data["type"]).astype(np.float64)
         new.add(h, x.reshape(len(h), data["columns"]))
         return new
+
+
+def resample_by_weight(w: Array) -> Array:
+    """Return N indices, in which each occurs in proportion to its weight w (N,), rounded up or down."""
+    totals = np.cumsum(w)
+    return np.asarray(np.searchsorted(totals, (np.arange(len(w)) + 0.5) / len(w) * totals[-1:].sum()))
+
+
+def weigh_values(x: Array, w: Array | None) -> Array:
+    """Return as many values as x (N,) has besides NaN, with the quantiles under the weights w and the same extremes."""
+    present = np.flatnonzero(~np.isnan(x))
+    if w is None or not len(present):
+        return x[present]
+    order = present[np.argsort(x[present], kind="stable")]
+    chosen = order[resample_by_weight(w[order])]
+    chosen[[0, -1]] = order[[0, -1]]
+    return np.asarray(x[chosen])
 
 
 def compute_bin_edges(x: Array, bins: int) -> Array:

@@ -2,7 +2,7 @@
 
 A number or time in `DataSpec.ambiguous` is also read as a category, and a category also as a number. The companion
 follows its origin in the stored record. It becomes a network input only if the training rows show that the origin's
-reading loses information.
+reading loses information. A category of amounts has two companions: the number, and the text around it.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import trim_and_mask_missing
+from sparkdl.data.io.quantities import split_affixes
 from sparkdl.data.io.values import DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.column_types import Category, Number, Time
@@ -27,6 +28,7 @@ from sparkdl.data.tabular.kinds.times import NO_TIME
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input
 
+AFFIX = ":affix"
 MIN_REPEATS = 5  # rows from which a value's own embedding can be learned
 MIN_SHARE = 0.1  # of the rows with a value, which must gain from a companion
 MIN_COUNT = 2  # of the categories of an ambiguous column; a quantity that occurs once would be memorized
@@ -56,13 +58,20 @@ def add_companions(
         yield column
         if column.name not in ambiguous:
             continue
-        companion = _build_companion(column, numbers)
-        if companion.name in names:
+        companions = [_build_companion(column, numbers)]
+        if getattr(column.kind, "amounts", ""):
+            companions.append(TableColumn(column.name + AFFIX, Category(), "text", origin=column.name))
+        if taken := [companion.name for companion in companions if companion.name in names]:
             raise ConfigError(
-                f"The second reading of column {column.name!r} needs the name {companion.name!r}, which a feature "
-                "has. Rename that feature."
+                f"The second reading of column {column.name!r} needs the name {taken[0]!r}, which a feature has. "
+                "Rename that feature."
             )
-        yield companion
+        yield from companions
+
+
+def find_origin(columns: Sequence[TableColumn], companion: int) -> int:
+    """Return the position of the column that a companion reads."""
+    return next(i for i in reversed(range(companion)) if not columns[i].origin)
 
 
 def _build_companion(origin: TableColumn, numbers: Number | None) -> TableColumn:
@@ -84,6 +93,10 @@ def read_companion(
 ) -> Any:
     """Read a companion from its origin's raw `values` and `stored` values. Only the origin makes a row invalid."""
     ignored = InvalidRowCollector(len(values))
+    if isinstance(origin.kind, Category) and origin.kind.amounts:
+        coded = trim_and_mask_missing(values, missing).dictionary_encode()
+        parts = split_affixes(coded.dictionary, origin.kind.amounts if is_text(values.type) else DECIMAL_POINT)
+        return companion.kind.read(companion, parts[companion.name.endswith(AFFIX)].take(coded.indices), (), ignored)
     if isinstance(origin.kind, Category):
         return read_floats(companion, values, missing, ignored, value_format=DECIMAL_POINT)
     if isinstance(origin.kind, Number):
@@ -151,6 +164,6 @@ def select_identifying_bytes(columns: Sequence[TableColumn], records: Array) -> 
         stored = np.ascontiguousarray(records[f"f{i}"])
         if not column.origin:
             parts.append(stored)
-        elif isinstance(columns[i - 1].kind, Number):
+        elif isinstance(columns[find_origin(columns, i)].kind, Number):
             parts[-1] = np.where(np.isnan(parts[-1]) & (stored != 0), stored, parts[-1].view(np.uint64))
     return np.hstack([part.view(np.uint8).reshape(len(records), -1) for part in parts])

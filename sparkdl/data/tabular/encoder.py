@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -16,9 +16,9 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_rows
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Kind, has_same_encoding
+from sparkdl.data.tabular.column_types import Category, Kind, has_same_encoding
 from sparkdl.data.tabular.columns import align_column_types, build_record_dtype
-from sparkdl.data.tabular.companions import MIN_COUNT, UnusedCompanion, fit_companion
+from sparkdl.data.tabular.companions import MIN_COUNT, UnusedCompanion, find_origin, fit_companion
 from sparkdl.data.tabular.features import feature_from_json, feature_to_json
 from sparkdl.data.tabular.frequencies import Frequencies, summarize_frequencies
 from sparkdl.data.tabular.kinds.base import Feature, TableColumn
@@ -101,7 +101,8 @@ class TableEncoder:
             )
             if previous is None and column.origin:
                 keeps_rare = spec is not None and spec.reading.embeds_rare_codes
-                features.append(fit_companion(column, own, features[-1], by_column[i - 1], keeps_rare=keeps_rare))
+                at = find_origin(columns, i)
+                features.append(fit_companion(column, own, features[at], by_column[at], keeps_rare=keeps_rare))
             elif previous is None:
                 features.append(column.kind.fit(column, own))
             elif column.kind.is_refitted and not isinstance(previous, UnusedCompanion):
@@ -244,6 +245,9 @@ class TableEncoder:
                     "change a column's encoding, so remove it from data.columns."
                 )
         bounds = {name: kind for name, kind in spec.columns.items() if kind.is_refitted}
+        for name, kind in bounds.items():
+            if isinstance(kind, Category):
+                bounds[name] = replace(kind, amounts=cast(Category, self.column_kinds[name]).amounts)
         return {**self.column_kinds, **bounds}
 
     def _encode_variable_length_rows(self, x: Array) -> Array:

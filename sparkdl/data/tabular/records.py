@@ -6,19 +6,25 @@ time. No fitted vocabulary or scaling is needed, so statistics can be collected 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
+from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, record_unparsable_rows
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.tabular.companions import read_companion
+from sparkdl.data.tabular.companions import find_origin, read_companion
 from sparkdl.data.tabular.kinds.base import EncodedCategories, TableColumn
+from sparkdl.data.tabular.kinds.numeric import ANY_WORD
 from sparkdl.data.tabular.vocabulary import hash_categories
+
+log = logging.getLogger(__name__)
 
 
 def columns_to_structured_array(
@@ -37,9 +43,12 @@ def columns_to_structured_array(
         if column.is_variable_length:  # filled by `serialize_variable_length_columns`
             continue
         if column.origin:
-            origin = columns[i - 1]
+            at = find_origin(columns, i)
+            origin = columns[at]
             values = pa.nulls(len(values)) if origin.source == "nothing" else values
-            stored = read_companion(column, origin, values, x[f"f{i - 1}"], missing)
+            stored = read_companion(column, origin, values, x[f"f{at}"], missing)
+        elif column.is_lenient or (ANY_WORD in getattr(column.kind, "markers", ()) and is_text(values.type)):
+            stored = _read_leniently(column, values, missing)
         else:
             stored = column.kind.read(column, values, missing, invalid_rows)
         if isinstance(stored, EncodedCategories):
@@ -47,6 +56,18 @@ def columns_to_structured_array(
             stored = np.append(hash_categories(stored.values), np.uint64(0)).take(stored.which)
         x[f"f{i}"] = stored
     return x, categories
+
+
+def _read_leniently(column: TableColumn, values: pa.Array, missing: Sequence[str]) -> Any:
+    """Read a column with missing values in place of those that its kind rejects, and warn of them."""
+    problems = InvalidRowCollector(len(values))
+    stored = column.kind.read(column, values, missing, problems)
+    if problems.bad.any():
+        example = str(values[int(problems.bad.argmax())])[:40]
+        _, reason = next(iter(problems.found))
+        log.warning("column %r: unreadable values, such as %r, are read as missing (%s)", column.name, example, reason)
+        return column.kind.read(column, pc.if_else(problems.bad, None, values), missing, problems)
+    return stored
 
 
 def _record_non_null_values_as_invalid(

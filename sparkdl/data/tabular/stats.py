@@ -26,6 +26,7 @@ class TableStats:
         moments: Moments of the numeric columns.
         times: Row sample of each time column, in microseconds.
         sample: Row sample of the numeric columns, for quantiles.
+        weights: The sample weights of the rows in `sample`, if the statistics are weighted.
         steps: Moments of each sequence column, and of each frozen encoder's outputs.
         counts: Value counts of each categorical column.
         codes: Corrections to `counts` by hash code, for duplicate rows that moved between training and validation.
@@ -36,6 +37,7 @@ class TableStats:
     def __init__(self, numbers: int = 0) -> None:
         self.rows = 0
         self.moments, self.sample = Moments(numbers), RowSample(numbers)
+        self.weights = RowSample(1, rows=self.sample.rows)
         self.steps: dict[str, Moments] = {}
         self.times: dict[str, RowSample] = {}
         self.counts: dict[str, ValueCounts] = {}
@@ -53,20 +55,21 @@ class TableStats:
         columns: Sequence[TableColumn],
         x: Array,
         categories: Mapping[str, EncodedCategories] | None,
-        h: Array,
+        h: Array | None,
         sign: int = 1,
+        *,
+        w: Array | None = None,
     ) -> None:
         """Update the column statistics with a batch of rows, or subtract the rows if `sign` is -1.
 
-        x (N,) is a structured array of the rows, and h (N,) holds their hashes. `categories` holds the original
-        category values. If `categories` is None, the hashes of those values are counted instead.
+        x (N,) is a structured array of the rows, and w (N,) weights their numbers. `categories` holds the original
+        category values. If `categories` is None, the hashes of those values are counted instead. With priorities h
+        (N,), the rows are also sampled.
         """
         self.rows += sign * len(x)
-        numbers = [x[f"f{i}"] for i, column in enumerate(columns) if column.kind.statistic == "joint"]
-        table = np.stack(numbers, axis=1) if numbers else np.empty((len(x), 0))
-        self.moments.add(table, sign=sign)
-        if sign > 0:
-            self.sample.add(h, table)  # a removed row has duplicates that remain
+        self.moments.add(_stack_numbers(columns, x), w, sign)
+        if h is not None and sign > 0:
+            self.add_to_samples(columns, x, h, w)
         for i, column in enumerate(columns):
             kind = column.kind
             stored = x[f"f{i}"]
@@ -78,12 +81,20 @@ class TableStats:
                 counts.setdefault(column.name, ValueCounts()).add(values, sign * rows)
             if kind.statistic == "moments":
                 self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), sign=sign)
-            if kind.statistic == "sample" and sign > 0:
-                self.times.setdefault(column.name, RowSample(1)).add(h[~is_missing], stored[~is_missing, None] * 1.0)
             if column.is_variable_length:
                 self.truncated[column.name] += sign * int(stored[:, TRUNCATED].sum())
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
             self.missing[column.name] += sign * int(np.count_nonzero(empty))
+
+    def add_to_samples(self, columns: Sequence[TableColumn], x: Array, priorities: Array, w: Array | None) -> None:
+        """Offer the rows of a structured array x (N,) to the samples of the numbers and the times."""
+        self.sample.add(priorities, _stack_numbers(columns, x))
+        if w is not None:
+            self.weights.add(priorities, w[:, None])
+        for i, column in enumerate(columns):
+            if column.kind.statistic == "sample":
+                kept = ~column.kind.find_missing(x[f"f{i}"])
+                self.times.setdefault(column.name, RowSample(1)).add(priorities[kept], x[f"f{i}"][kept, None] * 1.0)
 
     def update_embedding_moments(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
         """Update the running means and variances of text and image embeddings from frozen pretrained encoders.
@@ -103,13 +114,15 @@ class TableStats:
         """Yield the statistics of each column."""
         joint = zip(*(v[:, None] for v in self.moments.mean_std()), self.sample.feature_matrix.T, strict=True)
         for column in columns:
+            weights = None
             if column.kind.statistic == "joint":
                 mean, std, sample = next(joint)
+                weights = self.weights.feature_matrix[:, 0] if len(self.weights.row_hashes) else None
             else:
                 mean, std = self.steps.get(column.name, Moments(0)).mean_std()
                 sample = self.times.get(column.name, RowSample(1)).feature_matrix[:, 0]
             counts = self.get_value_counts(column.name) if column.kind.has_vocabulary else None
-            yield ColumnStats(mean, std, sample, counts, self.truncated[column.name])
+            yield ColumnStats(mean, std, sample, counts, self.truncated[column.name], weights=weights)
 
     def merge(self, other: TableStats) -> None:
         """Add the statistics of `other`, in place."""
@@ -117,6 +130,7 @@ class TableStats:
         self.truncated.update(other.truncated)
         self.moments.merge(other.moments)
         self.sample.merge(other.sample)
+        self.weights.merge(other.weights)
         for name, moments in other.steps.items():
             self.steps.setdefault(name, Moments(moments.columns)).merge(moments)
         for name, sample in other.times.items():
@@ -132,6 +146,7 @@ class TableStats:
             "rows": self.rows,
             "moments": self.moments.to_json(),
             "sample": self.sample.to_json(),
+            "weights": self.weights.to_json(),
             "steps": {name: moments.to_json() for name, moments in self.steps.items()},
             "times": {name: sample.to_json() for name, sample in self.times.items()},
             "counts": {name: counts.to_json() for name, counts in self.counts.items()},
@@ -147,12 +162,18 @@ class TableStats:
         new.truncated = Counter(data["truncated"])
         new.rows, new.missing = data["rows"], Counter(data["missing"])
         new.moments, new.sample = Moments.from_json(data["moments"]), RowSample.from_json(data["sample"])
+        new.weights = RowSample.from_json(data["weights"])
         new.steps = {name: Moments.from_json(moments) for name, moments in data["steps"].items()}
         new.times = {name: RowSample.from_json(sample) for name, sample in data["times"].items()}
         new.counts, new.codes = (
             {name: ValueCounts.from_json(counts) for name, counts in data[key].items()} for key in ("counts", "codes")
         )
         return new
+
+
+def _stack_numbers(columns: Sequence[TableColumn], x: Array) -> Array:
+    numbers = [x[f"f{i}"] for i, column in enumerate(columns) if column.kind.statistic == "joint"]
+    return np.stack(numbers, axis=1) if numbers else np.empty((len(x), 0))
 
 
 def _dictionary_encode_hashes(category_hashes: Array) -> EncodedCategories:

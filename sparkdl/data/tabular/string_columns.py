@@ -18,7 +18,17 @@ import pyarrow.compute as pc
 from sparkdl.data.io import values as formats
 from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.io.periods import convert_periods
-from sparkdl.data.io.quantities import find_unit, parse_durations, remove_unit
+from sparkdl.data.io.quantities import (
+    MAX_CLOCK_HOURS,
+    MIN_UNIT_SHARE,
+    count_quantities,
+    find_bare_numbers,
+    find_unit,
+    is_currency,
+    parse_durations,
+    remove_unit,
+    split_affixes,
+)
 from sparkdl.data.tabular.column_types import Kind, Number, Time, infer_column_kind
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
 
@@ -40,7 +50,10 @@ PERIOD = "<period>"
 LEVELS = "<levels>"
 MIN_LEVELS = 5
 MAX_STRAY_SHARE = 0.01  # of the rows
-CLOCKS = {"two fields": r"^\d+:\d\d$", "three fields": r"^\d+:\d\d:\d\d(\.\d+)?$"}
+CLOCKS = {"two fields": r"^(?P<first>\d{1,9}):\d\d$", "three fields": r"^(?P<first>\d{1,9}):\d\d:\d\d(?:\.\d+)?$"}
+# Periods of different lengths may start on the same day.
+PERIOD_FORMS = (r"(?i)Q", r"(?i)W", r"(?i)^[^QW]*$")
+LIKELY_YEAR = r"^(1[6-9]|2[01])\d\d-"  # other years belong to codes, such as the account 4100-02
 
 Finding = tuple[str, ...]  # a keyword and its arguments
 Findings = Counter[Finding]  # the counts of "word" and "numbers" are rows, and the others only show presence
@@ -90,9 +103,7 @@ def examine_strings(values: pa.Array, missing: Sequence[str], *, unit: str = "")
     texts, rows = _count_distinct(values, missing)
     if not len(texts):
         return Counter()
-    shapes = [
-        (key,) for key, regex in CLOCKS.items() if unit == "h" and pc.match_substring_regex(texts, regex).true_count
-    ]
+    shapes = list(_describe_forms(texts, unit))
     if unit == PERIOD:
         texts = pc.coalesce(convert_periods(texts), texts)
     elif unit:
@@ -100,16 +111,30 @@ def examine_strings(values: pa.Array, missing: Sequence[str], *, unit: str = "")
     readings = [formats.normalize_number_or_date_strings(texts, each) for each in formats.NUMBER_FORMATS[1:]]
     is_word = pc.ends_with(pc.coalesce(*readings), "inf").fill_null(True)
     numbers = texts.filter(pc.invert(is_word))
-    findings = Counter(_try_formats(texts, formats.TIME_FORMATS))
+    findings = Counter([*_try_formats(texts, formats.TIME_FORMATS), *shapes])
     words = zip(*(each.filter(is_word)[: MAX_WORDS + 1].to_pylist() for each in (texts, rows)), strict=True)
     for word, count in words:
         findings["word", word] += count
     if len(numbers):
         findings.update(_try_formats(numbers, formats.NUMBER_FORMATS))
         findings.update(_describe_numbers(numbers))
-        findings.update([("formatted",), *shapes] if unit else [])
+        findings.update([("formatted",)] if unit else [])
         findings[("numbers",)] = pc.sum(rows.filter(pc.invert(is_word))).as_py()
     return findings
+
+
+def _describe_forms(texts: pa.Array, unit: str) -> Iterator[Finding]:
+    """Yield the ways of writing a value that would be lost with the unit."""
+    if unit == PERIOD:
+        yield from (("form", form) for form in PERIOD_FORMS if pc.match_substring_regex(texts, form).true_count)
+        if not _matches_all(convert_periods(texts), LIKELY_YEAR):
+            yield ("mixed",)
+    elif unit not in ("", LEVELS) and not is_currency(unit) and find_bare_numbers(texts).true_count:
+        yield ("mixed",)  # as "500" beside "500K"
+    for key, regex in CLOCKS.items() if unit in ("h", "s") else ():
+        yield from (
+            (key, first) for first in pc.extract_regex(texts, regex).flatten()[0].drop_null().unique().to_pylist()
+        )
 
 
 def _try_formats(texts: pa.Array, names: Sequence[str]) -> Iterator[Finding]:
@@ -182,6 +207,8 @@ def choose_kind(name: str, findings: Findings, numbers: Number | None) -> Kind |
 
 def apply_unit(kind: Kind | None, unit: str, findings: Findings) -> Kind | None:
     """Complete the result of `choose_kind` with that of `choose_unit`, or return None if not all rows agree."""
+    if ("mixed",) in findings or len(_list_arguments(findings, "form")) > 1:
+        return None
     if unit == PERIOD:
         return kind and Time(("yearday",), trend=True)
     words = _list_arguments(findings, "word")
@@ -191,8 +218,37 @@ def apply_unit(kind: Kind | None, unit: str, findings: Findings) -> Kind | None:
     if unit == LEVELS:
         strays = sum(findings["word", word] for word in words)
         return kind if 0 < strays <= max(1, MAX_STRAY_SHARE * findings[("numbers",)]) else None
-    has_races = all((key,) in findings for key in CLOCKS)  # beside "1:02:10", "12:10" has no hours
-    return replace(kind, unit="s" if has_races else unit)
+    short, long = (_list_arguments(findings, key) for key in CLOCKS)
+    if short and long:
+        # Races omit hours of 0, as in "12:10" beside "1:02:10". Clocks omit seconds of 0, as in "22:15".
+        has_few_hours = all(len(hours) == 1 and hours != "0" for hours in long)
+        most = max(map(int, short))
+        unit = "s" if most > max(map(int, long)) and (has_few_hours or most > MAX_CLOCK_HOURS) else "h"
+    return replace(kind, unit=unit)
+
+
+def choose_amounts(name: str, sample: pa.Array, missing: Sequence[str], findings: Findings, preferred: str) -> str:
+    """Return the number format of strings that are quantities in several units or none that is known, or else ""."""
+    texts, _ = _count_distinct(sample, missing)
+    if len(texts) <= MAX_CODES or IDENTIFIER_NAME.search(name):
+        return ""
+    counts = {each: count_quantities(texts, each) for each in (preferred, formats.DECIMAL_POINT, formats.DECIMAL_COMMA)}
+    best = max(counts, key=counts.__getitem__)
+    texts = pa.concat_arrays([texts, pa.array(_list_arguments(findings, "word"), texts.type)])
+    numbers, affixes = split_affixes(texts, best)
+    has_affixes = not _matches_all(affixes.filter(numbers.is_valid()), r"^\+?#$")
+    return best if has_affixes and counts[best] > MIN_UNIT_SHARE * len(texts.unique()) else ""
+
+
+def list_clock_warnings(name: str, findings: Findings, kind: Number) -> Iterator[str]:
+    """Yield a warning if the values leave open what a clock of two fields means beside those of three."""
+    short, long = (_list_arguments(findings, key) for key in CLOCKS)
+    if short and long and max(map(int, long)) < max(map(int, short)) <= MAX_CLOCK_HOURS:
+        meaning, other = ("hours and minutes", "s") if kind.unit == "h" else ("minutes and seconds", "h")
+        yield (
+            f'column {name!r} has times with two and with three fields, and "12:10" is read as {meaning}. If that is '
+            f'wrong, set the kind to "number" and unit to "{other}" in data.columns.'
+        )
 
 
 def has_ambiguous_commas(name: str, findings: Findings) -> bool:

@@ -21,6 +21,7 @@ from sparkdl.distributed.context import WorkerContext
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.train import StepVector
+from sparkdl.train.step.divisor import Divisor
 
 HIERARCHICAL = ("hierarchical", "hierarchical_sliced")
 NAMES = ("auto", "fastest", *ALLREDUCE_ALGORITHMS, *HIERARCHICAL)
@@ -163,7 +164,7 @@ class CompressedGradientReducer:
             self._sent += traffic.sent
             self._dense += traffic.dense
 
-    def average_gradients(self, sums: StepVector, step: int) -> Array:
+    def average_gradients(self, sums: StepVector, step: int, *, divisor: Divisor | None = None) -> Array:
         """Average the gradients over all ranks with compression, in place, and return the mean gradient.
 
         The loss and the total sample weight in `sums` must already be summed over the ranks. If the sample weight is
@@ -172,7 +173,7 @@ class CompressedGradientReducer:
         if not math.isfinite(sums.loss):
             sums.gradient.fill(np.nan)
         elif sums.sample_weight_sum > 0:
-            self.sum_over_ranks(sums.average_gradient_in_place(), step)
+            self.sum_over_ranks(sums.average_gradient_in_place(divisor=divisor), step)
         return sums.gradient
 
     def collect_traffic_metrics(self) -> dict[str, Any]:

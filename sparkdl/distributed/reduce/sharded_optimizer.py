@@ -57,7 +57,8 @@ class ShardedOptimizerStep:
         """Reduce-scatter the gradients, update the local shard and allgather the parameters, in place."""
         gradient = reduce_scatter(self._comm, sums.gradient, bounds=self._bounds)
         self._allreduce(sums.buffers_and_totals)
-        summary = apply_update(self._task, self._run, sums, sums.average_gradient_in_place(gradient), self._own)
+        mean = sums.average_gradient_in_place(gradient, divisor=self._task.divisor)
+        summary = apply_update(self._task, self._run, sums, mean, self._own)
         allgather(self._comm, self._run.params[: self._bounds[-1]], self._bounds)
         return summary
 

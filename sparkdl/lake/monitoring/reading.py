@@ -63,7 +63,7 @@ def create_reader(data: DataInfo, name: str, histogram: ColumnHistogram) -> Colu
     features = tuple(each for each in encoder.features if name in (each.column.name, each.column.origin))
     if type(kind) is Category:
         # A request log cannot tell 10.0 from "10.0". Both get the category that the model gives the number.
-        own = DataSpec((name,), columns={name: kind}, ambiguous=(name,) * (len(features) - 1))
+        own = DataSpec((name,), columns={name: kind}, ambiguous=(name,) * (len(features) > 1))
         storage = resolve_column_storage(own, pa.schema({name: ANY_NUMBER}))
         column = match_training_types(storage, TableEncoder(features)).features.table[0]
     elif not isinstance(kind, Number | Time):

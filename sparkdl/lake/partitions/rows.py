@@ -14,12 +14,13 @@ from pyspark.sql import functions as F
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.lake.sources.expressions import cast_partition_column, row_hash
+from sparkdl.lake.sources.expressions import cast_partition_column, row_hash, separate_copies
 from sparkdl.tasks.groups import Frame, collect
 
 PARTITION = "__partition"  # column with each row's partition value, as the manifest spells it
 SOURCE = "__source"
 TIMESTAMP_LENGTH = len("2013-02-01 05:00:00.000001")
+_HASH = "__sparkdl_hash"
 RESOLUTION = 1 << 30
 
 
@@ -43,8 +44,12 @@ def sample_partitions(rows: Frame, fractions: Mapping[str, float], salt: str = "
     if not partial:
         return rows
     by_value = F.create_map(*(F.lit(item) for pair in partial.items() for item in pair))
-    hashes = F.pmod(F.xxhash64(row_hash(rows, rounded=True), F.lit(salt)), F.lit(RESOLUTION)) / RESOLUTION
-    return rows.where(hashes < F.coalesce(F.try_element_at(by_value, F.col(PARTITION)), F.lit(1.0)))
+    is_sampled = F.col(PARTITION).isin(*partial)
+    hashed = rows.where(is_sampled).withColumn(_HASH, row_hash(rows, rounded=True))
+    hashed = hashed.withColumn(_HASH, separate_copies(F.col(_HASH)))
+    share = F.pmod(F.xxhash64(_HASH, F.lit(salt)), F.lit(RESOLUTION)) / RESOLUTION
+    sampled = hashed.where(share < F.try_element_at(by_value, F.col(PARTITION))).drop(_HASH)
+    return sampled if len(partial) == len(fractions) else rows.where(~is_sampled).union(sampled)
 
 
 def split_by_partition(rows: pa.Table) -> dict[str, pa.Table]:

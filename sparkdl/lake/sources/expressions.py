@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
@@ -75,6 +75,12 @@ def content_hash(df: DataFrame, names: Iterable[str]) -> Column:
 
 def _is_hashable(data_type: T.DataType) -> bool:
     return "map<" not in data_type.simpleString() and not is_variant(data_type)
+
+
+def separate_copies(hashes: Column) -> Column:
+    """Give the further copies of a row unrelated hashes, so that a sample by hash is uniform. This needs a shuffle."""
+    number = F.row_number().over(Window.partitionBy(hashes).orderBy(hashes))
+    return F.when(number == 1, hashes).otherwise(F.xxhash64(hashes, number))
 
 
 def row_hash(df: DataFrame, rounded: bool = False) -> Column:

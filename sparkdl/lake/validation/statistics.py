@@ -24,7 +24,8 @@ from sparkdl.data.spark.statistics import collect_statistics
 from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.string_columns import LEVELS, choose_unit, is_formatted
 from sparkdl.data.tabular.vocabulary import ValueCounts
-from sparkdl.lake.sources.expressions import row_hash
+from sparkdl.data.text_labels import find_label_unit
+from sparkdl.lake.sources.expressions import row_hash, separate_copies
 from sparkdl.lake.validation._labels import PartitionLabels, summarize_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
@@ -32,6 +33,7 @@ from sparkdl.spark.session import get_default_parallelism
 from sparkdl.versions import try_cast
 
 FORMAT_VERSION = 1
+MAX_DUPLICATES = 0.01  # share of the rows up to which a sample by row hash is uniform enough
 RECENT = 30  # number of partition sizes and drift values to keep
 PARTITION, HASH = 0, 1  # positions of the partition value and row hash in a profiled batch
 
@@ -51,7 +53,8 @@ class DataProfile:
     """A mergeable data profile: row counts, missing values, extremes, category counts and a numeric sample.
 
     NaN and infinities count as missing. The sample holds all rows of a small dataset. It is drawn by row hash, so
-    duplicates are sampled together and their rate can be estimated. A scalar `label` is also summarized by partition.
+    duplicates are sampled together and their rate can be estimated. `repeats` is a lower bound on their
+    number. A scalar `label` is also summarized by partition.
     """
 
     def __init__(self, kinds: ColumnNamesByType, *, label: str | None = None) -> None:
@@ -61,6 +64,7 @@ class DataProfile:
         self.rows = Counter[str]()
         self.missing = Counter[str]()
         self.sample = RowSample(len(kinds.numbers))
+        self.repeats = 0.0
         self.low, self.high = (np.full(len(kinds.numbers), np.nan) for _ in range(2))
         self.counts = {name: ValueCounts() for name in kinds.categories}
 
@@ -85,6 +89,7 @@ class DataProfile:
         if len(x):
             self.low = np.fmin(self.low, np.fmin.reduce(x))
             self.high = np.fmax(self.high, np.fmax.reduce(x))
+        self.repeats += batch.num_rows - len(values[HASH].unique())
         self.sample.add(values[HASH].to_numpy().view(np.uint64), x)
         for name, column in zip((*self.kinds.categories, *self.kinds.others), categories, strict=True):
             if name in self.counts:
@@ -106,6 +111,7 @@ class DataProfile:
         self._add_labels(other.labels)
         self.missing += other.missing
         self.sample.merge(other.sample)
+        self.repeats += other.repeats
         self.low = np.fmin(self.low, other.low)
         self.high = np.fmax(self.high, other.high)
         for name, counts in other.counts.items():
@@ -119,6 +125,7 @@ class DataProfile:
                 "labels": self.labels,
                 "missing": self.missing,
                 "sample": self.sample.to_json(),
+                "repeats": self.repeats,
                 "extremes": [self.low.tolist(), self.high.tolist()],
                 "counts": {name: counts.to_json() for name, counts in self.counts.items()},
             }
@@ -133,6 +140,7 @@ class DataProfile:
         new.labels = {value: PartitionLabels(*fields) for value, fields in data["labels"].items()}
         new.missing = Counter(data["missing"])
         new.sample = RowSample.from_json(data["sample"])
+        new.repeats = data["repeats"]
         new.low, new.high = (np.array(values, np.float64) for values in data["extremes"])
         new.counts = {name: ValueCounts.from_json(counts) for name, counts in data["counts"].items()}
         return new
@@ -140,7 +148,8 @@ class DataProfile:
     @property
     def duplicate_fraction(self) -> float:
         """Estimated fraction of rows that duplicate another row."""
-        return 1.0 - len(np.unique(self.sample.row_hashes)) / max(1, len(self.sample.row_hashes))
+        sampled = 1.0 - len(np.unique(self.sample.row_hashes)) / max(1, len(self.sample.row_hashes))
+        return max(sampled, self.repeats / max(1, self.rows.total()))
 
     def estimate_out_of_range_fraction(self, name: str, low: float, high: float) -> float:
         """Estimate from the sample the fraction of a column's values outside [low, high].
@@ -247,6 +256,9 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tag
             LEVELS,
         ):
             formatted.add(name)
+    if target == "values" and not has_tags and types.get(spec.label_name) == "string":
+        labels = sample_strings(df, [spec.label_name])[spec.label_name]
+        formatted |= {spec.label_name} if spec.label_unit or find_label_unit(labels, spec.missing) else set()
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
         kind = types[name].partition("(")[0]
@@ -264,10 +276,22 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tag
 def profile_rows(
     df: DataFrame, partition: str, kinds: ColumnNamesByType, missing: Iterable[str], *, label: str | None = None
 ) -> DataProfile:
-    """Compute a DataFrame's column statistics in one pass. `missing` lists the strings to treat as null."""
+    """Compute a DataFrame's column statistics. `missing` lists the strings to treat as null.
+
+    One pass suffices, unless duplicates would bias the sample of a large table.
+    """
     columns = [quote_column(partition).cast("string"), row_hash(df), *select_checked_values(df, kinds, missing)]
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
-    slots = get_default_parallelism(df.sparkSession)
+    profile = _profile_columns(selected, kinds, label)
+    if kinds.numbers and profile.rows.total() > profile.sample.rows and profile.duplicate_fraction > MAX_DUPLICATES:
+        profile.repeats = profile.duplicate_fraction * profile.rows.total()
+        separated = selected.withColumn(f"c{HASH}", separate_copies(F.col(f"c{HASH}")))
+        profile.sample = _profile_columns(separated, kinds, None).sample
+    return profile
+
+
+def _profile_columns(selected: DataFrame, kinds: ColumnNamesByType, label: str | None) -> DataProfile:
+    slots = get_default_parallelism(selected.sparkSession)
     try:
         profiles = collect_statistics(
             selected, slots, partial(_profile_partition, kinds, label=label), partial(_merge_json, kinds)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
@@ -190,8 +190,8 @@ class SoftmaxCrossEntropy(Loss):
 
     Args:
         ignore_index: A label whose rows are ignored. `fit` drops them from the data.
-        class_weights: A list in class order, a dict by label such as {"spam": 5.0, "ham": 1.0}, or "balanced" for `c_k
-            = n / (K * n_k)`, where class k has n_k of the n rows. `fit` counts each row by its sample weight.
+        class_weights: A list in class order, a dict or Series by label such as {"spam": 5, "ham": 1}, or "balanced" for
+            `c_k = n / (K * n_k)`, where class k has n_k of the n rows. `fit` counts each row by its sample weight.
         label_smoothing: Weight in [0, 1] of the uniform distribution that is mixed into the targets.
 
     Example:
@@ -207,6 +207,8 @@ class SoftmaxCrossEntropy(Loss):
     ignore_index: int | None = None
     class_weights: ClassWeights | None = None
     label_smoothing: float = 0.0
+    # Whether the loss stands for PyTorch's, whose gradient is divided by the class weights of each minibatch.
+    _is_from_torch: bool = field(default=False, kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
 
     def __post_init__(self) -> None:
         if not 0 <= self.label_smoothing <= 1:

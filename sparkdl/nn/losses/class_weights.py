@@ -23,9 +23,11 @@ def validate_class_weights(loss_name: str, class_weights: Any) -> Any:
     if class_weights is None or (isinstance(class_weights, str) and class_weights == BALANCED):
         return class_weights
     weights: tuple[Any, ...] = ()
+    # A pandas Series has labels, unless its index only counts the positions.
+    is_labeled = hasattr(class_weights, "items") and list(class_weights.keys()) != list(range(len(class_weights)))
     try:
-        if isinstance(class_weights, Mapping):
-            weights = tuple((label, float(c)) for label, c in class_weights.items())
+        if isinstance(class_weights, Mapping) or is_labeled:
+            weights = tuple((_to_python(label), float(c)) for label, c in class_weights.items())
         elif any(isinstance(item, Sequence) for item in class_weights):
             weights = tuple((label, float(c)) for label, c in class_weights)
         else:
@@ -75,6 +77,12 @@ def resolve_class_weights(
     if missing:
         raise InvalidValueError(f"{loss} needs a weight for each class; it has none for {_format_labels(missing)}.")
     return tuple(by_label[label] for label in classes)
+
+
+def _to_python(label: Any) -> Any:
+    """Unwrap a NumPy scalar, or the tuple of one label that `DataFrame.value_counts` gives."""
+    label = label[0] if isinstance(label, tuple) and len(label) == 1 else label
+    return label.item() if hasattr(label, "item") else label
 
 
 def _parse_label(reference_label: Any, label: Any) -> Any:

@@ -106,7 +106,7 @@ def find_equal_loss(loss: Any) -> Loss | None:
     """Return the built-in loss that equals a standard loss on class indices or on targets of the outputs' shape."""
     if isinstance(loss, torch.nn.CrossEntropyLoss):
         weights = None if loss.weight is None else loss.weight.tolist()
-        return SoftmaxCrossEntropy(loss.ignore_index, weights, loss.label_smoothing)
+        return SoftmaxCrossEntropy(loss.ignore_index, weights, loss.label_smoothing, _is_from_torch=True)
     if isinstance(loss, torch.nn.BCEWithLogitsLoss) and loss.weight is None and loss.pos_weight is None:
         return BinaryCrossEntropy()
     if isinstance(loss, torch.nn.HuberLoss):

@@ -234,7 +234,7 @@ class _AllReduceTrainer(LockstepSteps):
             return self._sharded.apply(sums), time.perf_counter() - started
         if self._compressed is not None:
             self.allreduce(sums.buffers_and_totals)  # compression needs the total sample weight first
-            mean = self._compressed.average_gradients(sums, context.run.step)
+            mean = self._compressed.average_gradients(sums, context.run.step, divisor=context.task.divisor)
         elif self._buckets is not None:
             self._buckets.flush_and_wait()
         else:

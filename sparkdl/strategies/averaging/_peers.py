@@ -192,7 +192,7 @@ class PeerAveragingTrainer(ReplicaSteps):
         run = self.context.run
         exchange = None if self._changed is None else self._members
         part, own, _ = self.context.worker.compute_step_gradient(exchange, run.params, epoch, index, self._sums)
-        self._weight += own.sums.sample_weight_sum
+        self._weight += task.divisor(own.sums.sample_weight_sum, own.sums.num_rows)
         if self._changed is not None and own.working is not None:
             self._changed.add(own.working)
         summary = self._members.reduce_gradient(own).apply(task, run)
@@ -249,7 +249,7 @@ class PeerAveragingTrainer(ReplicaSteps):
     def _sync_sample_fraction_and_stop_requests(self) -> tuple[float, float]:
         """Return this rank's coefficient in the parameter average, and the number of ranks that request a stop.
 
-        The coefficient is the rank's fraction of the weighted sample count since the last average. If all rows had
+        The coefficient is the rank's fraction of the gradients' divisors since the last average. If all rows had
         weight 0, the ranks count equally, so that the averaged optimizer state is kept.
         """
         totals = np.array([self._weight[0], self.context.stop_request is not None])

@@ -196,10 +196,11 @@ class DriverAveragingTrainer(StepRunner):
         lr = compute_mean_learning_rate(task, run, steps)
         with state.track_moving_average(task, steps):
             if weight > 0:
-                state.apply_mean_change(change / weight, rounds.outer, lr, len(self._shards.handles))
+                divisor = task.divisor(weight, rows)
+                state.apply_mean_change(change / divisor, rounds.outer, lr, len(self._shards.handles))
                 state.params[...] = state.shared
                 for slot, total in zip(state.slots.values(), slots, strict=True):
-                    slot[...] = total / weight if rounds.average_slots else 0
+                    slot[...] = total / divisor if rounds.average_slots else 0
         if "t" in run.opt_state and rounds.average_slots:
             run.opt_state["t"] += len(steps)
         run.step = steps.stop
@@ -238,8 +239,8 @@ def _run_round(
 def _train_locally(task: FitSpec, start: Array, plan: _Round, shard: ShardHandle) -> PartialResult:
     """Train a copy of the broadcast state on one shard.
 
-    The result's vector holds the change of the weights and the new optimizer state, both times the sum of the sample
-    weights. The sums of the loss, the sample weights, the rows and the skipped steps follow.
+    The result's vector holds the change of the weights and the new optimizer state, both times the sum of the steps'
+    divisors. The sums of the loss, the sample weights, the rows and the skipped steps follow.
     """
     started = time.perf_counter()
     worker = get_cached_shard_worker(task, shard)
@@ -263,7 +264,7 @@ def _train_locally(task: FitSpec, start: Array, plan: _Round, shard: ShardHandle
     ends = ends if working is None else [working.gather_from_full_vector(end) for end in ends]
     ends[0] -= params
     vec = np.concatenate([*ends, totals, [run.skipped - plan.progress["skipped"]]], dtype=start.dtype)
-    vec[: start.size] *= totals[1]
+    vec[: start.size] *= task.divisor(*totals[1:])
     return total._replace(vec=vec, work_s=time.perf_counter() - started)
 
 

@@ -139,7 +139,7 @@ class _StopOnConvergence(Callback):
     """Ends the fit on the driver once the solver reports convergence, including after a resume."""
 
     def begin(self, run: TrainState) -> None:
-        if len(run.history):
+        if len(run.history) > run.stale_epochs:
             self.epoch_end(run, run.history[-1])
 
     def epoch_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:

@@ -32,6 +32,7 @@ class CompressedStageReducer:
         self._size, self._dtype = size, context.run.params.dtype
         summed = [(group.reducer, group.segments) for group in groups]
         self._sum = CompressedGradientReducer(compressor, summed, self._dtype, context.task.training.seed)
+        self._divisor = context.task.divisor
         self.figures = self._sum.collect_traffic_metrics
         self._vectors = compressor.error_feedback_policy.init(0, self._dtype).keys()  # names of the per-parameter state
         # The key identifies the group and its parameters, so either all of its ranks restore the state or none does.
@@ -44,7 +45,7 @@ class CompressedStageReducer:
 
         After a restart with a different worker layout, the saved error-feedback residual is added once.
         """
-        mean = self._sum.average_gradients(sums, step)
+        mean = self._sum.average_gradients(sums, step, divisor=self._divisor)
         if self._leftover is not None and sums.sample_weight_sum > 0 and is_finite(mean):
             mean += self._leftover
             self._leftover = None

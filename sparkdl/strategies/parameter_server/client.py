@@ -17,6 +17,7 @@ from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.factors import GradientFactorCollector
 from sparkdl.train import EmbeddingWorkingSet
+from sparkdl.train.step.divisor import Divisor
 
 TAG = 0
 Dtypes = Mapping[str, np.dtype[np.generic]]  # dtype of each optimizer state vector
@@ -157,7 +158,7 @@ class ContiguousShardClient(ServerClient):
     `bounds` delimits the shards, and the first server also holds the non-trainable buffers. Gradients may be compressed
     or sent as low-rank factors; weights are fetched uncompressed. Error feedback keeps one residual per server, on the
     scale of a mean gradient. If gradients are sums over samples (`sums`), they are therefore first divided by the
-    step's total sample weight.
+    whole step's `divisor`.
     """
 
     def __init__(
@@ -170,8 +171,11 @@ class ContiguousShardClient(ServerClient):
         seed: int,
         factors: GradientFactorCollector | None = None,
         sums: bool = False,
+        *,
+        divisor: Divisor | None = None,
     ) -> None:
         super().__init__(transport, first, len(bounds) - 1)
+        self._divisor = divisor or Divisor()
         self._parts = [slice(a, b) for a, b in pairwise(bounds)]
         self._n, self._compressor, self._seed = bounds[-1], compressor, seed
         self._plain, self._factors = compressor == Uncompressed() and factors is None, factors
@@ -191,7 +195,7 @@ class ContiguousShardClient(ServerClient):
         working: EmbeddingWorkingSet | None = None,
     ) -> None:
         self._sequence += 1
-        pending, divisors = [], self._fetch_gradient_normalizers(clock, weight)
+        pending, divisors = [], self._fetch_gradient_normalizers(clock, weight, rows)
         for k, (rank, part) in enumerate(zip(self._ranks, self._parts, strict=True)):
             body = vec[part] if self._plain else self._encode_payload(k, vec[part], divisors[k])
             rest = np.append(vec[self._n :] if k == 0 else vec[:0], np.array([weight, rows, loss], vec.dtype))
@@ -217,14 +221,15 @@ class ContiguousShardClient(ServerClient):
                 shards[name].append(slot)
         return {name: parts[0] if name in unsharded_names else np.concatenate(parts) for name, parts in shards.items()}
 
-    def _fetch_gradient_normalizers(self, clock: int, sample_weight_sum: float) -> list[float]:
-        """Get the sample weight by which to divide each server's gradient before compression.
+    def _fetch_gradient_normalizers(self, clock: int, sample_weight_sum: float, rows: float) -> list[float]:
+        """Get the number by which to divide each server's gradient before compression.
 
         A value of 0 means that the server will drop the gradient.
         """
         if not self._asks_weight:
             return [float(sample_weight_sum > 0 or not self._error_feedback)] * len(self._ranks)
-        request, own = Request(RequestKind.WEIGHT, clock=clock).to_array(), np.array([sample_weight_sum])
+        request = Request(RequestKind.WEIGHT, clock=clock).to_array()
+        own = np.array([self._divisor(sample_weight_sum, rows)])
         pending = [self.meter.isend(rank, TAG, each) for rank in self._ranks for each in (request, own)]
         totals = np.empty((len(self._ranks), 1))
         for rank, total in zip(self._ranks, totals, strict=True):

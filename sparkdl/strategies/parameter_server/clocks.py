@@ -13,6 +13,7 @@ from sparkdl.optim import Clip
 from sparkdl.optim.blocks import norm
 from sparkdl.optim.clip import clip_by_norm, clip_by_value
 from sparkdl.strategies.parameter_server.weights import WeightShard, WorkerPush
+from sparkdl.train.step.divisor import Divisor
 
 REMEMBERED = 1024  # number of recent clocks whose losses are kept for late observers
 
@@ -33,7 +34,7 @@ class SynchronousShard(WeightShard):
     """A parameter server shard that averages the first `quorum` gradients of each step into one update.
 
     Gradients are summed in worker order. Those for a past step are dropped, and those for a future step are queued.
-    `means` says that workers have already divided them by the total sample weight. With clipping by norm, an update
+    `means` says that workers have already applied the `divisor` of the whole step. With clipping by norm, an update
     waits until all `servers` shards have exchanged their squared gradient norms.
     """
 
@@ -41,6 +42,7 @@ class SynchronousShard(WeightShard):
     means: bool = False
     clip: Clip = field(default_factory=Clip)
     servers: int = 1
+    divisor: Divisor = field(default=Divisor(), kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -121,7 +123,7 @@ class SynchronousShard(WeightShard):
             weight, rows = weight + c.weight, rows + c.rows
         mean = vec if weight > 0 else vec[:0]
         if not self.means and weight > 0:
-            mean /= weight
+            mean /= self.divisor(weight, rows)
         if self.clip.value is not None:
             clip_by_value(mean, self.clip.value)
         if self.clip.norm is not None:

@@ -226,7 +226,14 @@ class ParameterServerSession:
             clip = Clip() if settings.local else self._context.task.training.clip
             means = uses_error_feedback(settings.compressor)
             return SynchronousShard(
-                state, workers, trace, quorum=settings.quorum, means=means, clip=clip, servers=settings.servers
+                state,
+                workers,
+                trace,
+                quorum=settings.quorum,
+                means=means,
+                clip=clip,
+                servers=settings.servers,
+                divisor=self._context.task.divisor,
             )
         return weights.AsynchronousShard(
             state, workers, trace, damping=settings.damping, bounded=settings.lead is not None

@@ -102,7 +102,7 @@ class GradientPusher(EmbeddingExchange):
         change = now - before
         n = layout.num_trainable
         if self.settings.quorum:
-            change[:n] *= window.weight
+            change[:n] *= self.context.task.divisor(window.weight, window.rows)
         change[n:] = now[n:] * window.rows
         self._push(change, window.weight, window.rows, window.loss)
         self.made = 0
@@ -142,7 +142,7 @@ class GradientPusher(EmbeddingExchange):
         loss, weight, rows = sums.loss, sums.sample_weight_sum, sums.num_rows
         if weight > 0 and self.group.leads:
             grad_norm = (
-                self._compute_gradient_norm(sums.gradient) / weight
+                self._compute_gradient_norm(sums.gradient) / task.divisor(weight, rows)
                 if self.settings.quorum
                 else self._normalize_and_clip(sums)
             )
@@ -158,10 +158,11 @@ class GradientPusher(EmbeddingExchange):
     def _normalize_and_clip(self, sums: StepVector) -> float:
         """Turn the summed gradient into a mean and clip it, in place. Return the norm before clipping."""
         clip = self.context.task.training.clip
+        divisor = self.context.task.divisor
         factors = self._factors
         if factors is not None:
-            factors.scale(1 / sums.sample_weight_sum)
-        grad_norm = clip.apply(sums.average_gradient_in_place(), self._compute_gradient_norm)
+            factors.scale(1 / divisor(sums.sample_weight_sum, sums.num_rows))
+        grad_norm = clip.apply(sums.average_gradient_in_place(divisor=divisor), self._compute_gradient_norm)
         if factors is not None and clip.norm is not None and clip.norm < grad_norm < math.inf:
             factors.scale(clip.norm / grad_norm)
         return grad_norm

@@ -86,6 +86,7 @@ class ContiguousSharding:
             seed,
             self.factors,
             bool(settings.quorum),
+            divisor=self._context.task.divisor,
         )
 
     def get_pull_buffer(self, params: Array) -> Array:

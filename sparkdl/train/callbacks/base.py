@@ -308,7 +308,7 @@ class StopAtValue(Callback):
             run.stop(f"{self.monitor} {value:.4g} has reached {self.value:.4g}")
 
     def on_resume(self, run: TrainState) -> None:
-        if run.step_in_epoch == 0 and len(run.history) and self.monitor in run.history[-1]:
+        if run.step_in_epoch == 0 and len(run.history) > run.stale_epochs and self.monitor in run.history[-1]:
             self.epoch_end(run, run.history[-1])
 
 

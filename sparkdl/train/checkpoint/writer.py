@@ -36,7 +36,7 @@ from sparkdl.train.checkpoint.reader import (
     Checkpoint,
     read_latest_checkpoint,
 )
-from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder
+from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder, get_rows_checksum
 from sparkdl.train.checkpoint.warm_start import check_parameter_shapes
 from sparkdl.train.history import History
 from sparkdl.train.state import StateSnapshot, TrainState, split_arrays_from_state
@@ -90,7 +90,14 @@ class CheckpointManager:
                 raise ConfigError(f"{name} must be an integer >= 1; got {value}.")
         if self.keep_best is not None:
             get_metric_direction(self.keep_best, self.mode)
-        self._retention = CheckpointFolder(self.files, self.folder, self.keep_last, self.keep_best, self.mode)
+        self._retention = CheckpointFolder(
+            self.files,
+            self.folder,
+            self.keep_last,
+            self.keep_best,
+            self.mode,
+            rows_checksum=get_rows_checksum(self.about),
+        )
 
     def save_after_step_if_due(self, run: TrainState, updates: int = 1) -> None:
         """Save a mid-epoch checkpoint if the step count has just reached or passed a multiple of `every_steps`.

@@ -11,6 +11,7 @@ from typing_extensions import Self
 from sparkdl._typing import Array
 from sparkdl.nn.layout import Layout
 from sparkdl.ops.scratch import allocate_aligned
+from sparkdl.train.step.divisor import Divisor
 
 LOSS, WEIGHT, ROWS, STOP_REQUESTS, NUM_SCALARS = range(5)
 
@@ -90,7 +91,7 @@ class StepVector:
 
     @property
     def sample_weight_sum(self) -> float:
-        """Sum of the sample weights, which is the divisor of the gradient sums."""
+        """Sum of the sample weights, which is the divisor of the loss."""
         return float(self.values[self.size + WEIGHT])
 
     @property
@@ -121,16 +122,17 @@ class StepVector:
         """
         self.values[self.size + STOP_REQUESTS] = requested
 
-    def average_gradient_in_place(self, sums: Array | None = None) -> Array:
-        """Divide the summed gradient by the total sample weight, in place.
+    def average_gradient_in_place(self, sums: Array | None = None, *, divisor: Divisor | None = None) -> Array:
+        """Divide the summed gradient, in place.
 
         Args:
             sums: Array to divide instead of this vector's gradient.
+            divisor: The fit's `divisor`. By default, the sums are divided by this step's sample weight.
 
         Returns:
             The divided array. It is unchanged if the total sample weight is zero.
         """
         sums = self.gradient if sums is None else sums
         if self.sample_weight_sum > 0:
-            sums /= self.sample_weight_sum
+            sums /= (divisor or Divisor())(self.sample_weight_sum, self.num_rows)
         return sums

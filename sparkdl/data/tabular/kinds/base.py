@@ -73,6 +73,7 @@ class ColumnStats(NamedTuple):
     initial_vocabulary: Vocabulary | None = None  # of a model that is being fine-tuned
     min_category_count: int = 1
     legacy_defaults: bool = False
+    weights: Array | None = None  # of the rows in `sample`
 
 
 class OnnxColumn(Protocol):
@@ -196,6 +197,7 @@ class TableColumn:
     source: ColumnSource
     arrow_type: pa.DataType = field(default=pa.null(), compare=False, repr=False, kw_only=True)
     origin: str = field(default="", repr=False, kw_only=True)
+    is_lenient: bool = field(default=False, kw_only=True, compare=False)  # see `DataSpec.lenient`
     scale: int | None = field(default=None, compare=False, repr=False, kw_only=True)
 
     @property

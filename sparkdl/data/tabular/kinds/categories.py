@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 import pyarrow as pa
@@ -44,12 +44,15 @@ class Category(Kind):
         size: Maximum vocabulary size. 0 means no limit.
         hash: If positive, hash the values into this many buckets instead of learning a vocabulary.
         dim: Embedding dimension. 0 lets the network choose.
+        amounts: For a column in `DataSpec.ambiguous`, the format of a number within each string: "decimal-point" or
+            "decimal-comma". That number and the text around it, such as 1.2 and "$#B", become two further inputs.
     """
 
     min_count: int = field(default=1, metadata=COUNT)
     size: int = field(default=0, metadata=NATURAL)
     hash: int = field(default=0, metadata=NATURAL)
     dim: int = field(default=0, metadata=NATURAL)
+    amounts: Literal["", "decimal-point", "decimal-comma"] = field(default="", kw_only=True)
 
     stored_dtype = "u8"
     drift_group = "categories"
@@ -87,7 +90,7 @@ class Category(Kind):
         return "text" if trained == "text" else "code"
 
     def inherit(self, trained: Self) -> Self:
-        return replace(self, min_count=trained.min_count, size=trained.size)
+        return replace(self, min_count=trained.min_count, size=trained.size, amounts=self.amounts or trained.amounts)
 
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Any:
         """Dictionary-encode the values, as normalized strings if the column holds text, otherwise as integers."""

@@ -21,7 +21,7 @@ from sparkdl.data.io.arrow import is_text
 from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.io.values import DECIMAL_COMMA, DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges
+from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges, weigh_values
 from sparkdl.data.tabular.kinds import base
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, ColumnStats, Feature, Kind, Markers, TableColumn
 from sparkdl.errors import DataError, InvalidValueError
@@ -110,18 +110,9 @@ class Number(Kind):
         return replace(self, markers=markers, unit=self.unit or trained.unit).with_format(trained.format)
 
     def read(self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector) -> Array:
-        if ANY_WORD not in self.markers or not is_text(values.type):
-            return self._read_strictly(column, values, (*missing, *self.markers), problems)
-        words = InvalidRowCollector(len(values))
-        x = self._read_strictly(column, values, (*missing, *self.markers), words)
-        if words.bad.any():
-            example = values[int(words.bad.argmax())].as_py()[:40]
-            log.warning("column %r: strings that are no numbers, such as %r, are read as missing", column.name, example)
-        return x
-
-    def _read_strictly(
-        self, column: TableColumn, values: pa.Array, missing: Markers, problems: InvalidRowCollector
-    ) -> Array:
+        missing = (*missing, *self.markers)
+        if self.guesses_unit and not quantities.is_time_span(values.type):
+            self._warn_of_bare_numbers(column.name, trim_and_mask_missing(values, missing))
         read = partial(base.read_floats, decimal="." if self.format else self.decimal, value_format=self.format)
         if quantities.is_time_span(values.type):
             values = quantities.count_time_units(values, self.unit)
@@ -133,10 +124,25 @@ class Number(Kind):
         x: Array = durations.to_numpy(zero_copy_only=False)
         return np.where(np.isnan(x), read(column, amounts, missing, problems), x)
 
+    @property
+    def guesses_unit(self) -> bool:
+        """Whether the unit was detected, and a number without it might have another size, as 0.55 beside "55%"."""
+        return ANY_WORD in self.markers and bool(self.unit) and not quantities.is_currency(self.unit)
+
+    def _warn_of_bare_numbers(self, name: str, texts: pa.Array) -> None:
+        if len(bare := texts.filter(quantities.find_bare_numbers(texts))):
+            log.warning(
+                "column %r: numbers without a unit, such as %s, are read in the unit of the training data, %r. Write "
+                "the unit, or declare it in data.columns",
+                name,
+                bare[0].as_py()[:40],
+                self.unit,
+            )
+
     def fit(self, column: TableColumn, stats: ColumnStats) -> Feature:
         if self.scale == "asinh":
-            return AsinhFeatureEncoder.fit(column, float(stats.std[0]), stats.sample)
-        return NumberFeatureEncoder.fit(column, stats.mean[0], stats.std[0], stats.sample)
+            return AsinhFeatureEncoder.fit(column, float(stats.std[0]), weigh_values(stats.sample, stats.weights))
+        return NumberFeatureEncoder.fit(column, stats.mean[0], stats.std[0], stats.sample, w=stats.weights)
 
     def restore(self, column: TableColumn, state: base.State) -> Feature:
         if self.scale == "asinh":
@@ -183,15 +189,18 @@ class NumberFeatureEncoder(Feature):
     ranks: Array
 
     @classmethod
-    def fit(cls, column: TableColumn, mean: float, std: float, x: Array) -> NumberFeatureEncoder:
+    def fit(
+        cls, column: TableColumn, mean: float, std: float, x: Array, *, w: Array | None = None
+    ) -> NumberFeatureEncoder:
         kind = cast(Number, column.kind)
-        x = x[~np.isnan(x)]
+        distinct = np.unique(x[~np.isnan(x)])
+        x = weigh_values(x, w)
         fill = {"median": float(np.median(x)) if len(x) else 0.0, "mean": mean, "zero": 0.0}[kind.missing]
         bins = kind.bins if kind.scale in ("bins", "quantile") else 1
-        if kind.adaptive and len(np.unique(x)) > min(bins + 1, len(x) / MIN_ROWS_PER_VALUE):
+        if kind.adaptive and len(distinct) > min(bins + 1, len(x) / MIN_ROWS_PER_VALUE):
             bins = min(bins, base.COARSE_BINS)
         ends = (float(x.min()), float(x.max())) if len(x) else (0.0, 0.0)
-        knots = compute_bin_edges(x, bins)
+        knots = compute_bin_edges(distinct if len(distinct) <= bins + 1 else x, bins)
         ranks = compute_bin_edge_ranks(knots, x) if kind.scale == "quantile" else np.empty(0)
         return cls(column, mean, std if std > 0 else 1.0, fill, *ends, knots, ranks)
 

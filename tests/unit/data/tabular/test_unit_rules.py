@@ -1,0 +1,159 @@
+"""A guess merges no meanings and fails no later row, and a stored unit is converted or refused."""
+
+from __future__ import annotations
+
+import json
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import sparkdl
+from sparkdl.data import Category, features_to_array, resolve_column_storage
+from sparkdl.data.io.quantities import split_affixes
+from sparkdl.errors import DataError
+from tests.support.commands import require_success
+
+pytestmark = pytest.mark.usefixtures("one_core")
+
+N = np.random.default_rng(0).integers(1, 900, 400)
+
+
+def fit(x, y=N, epochs=1, **options):
+    spec = sparkdl.DataSpec(["x"], "y", task="regression", **options)
+    net = {"name": "tabular", "bags": 1, "hidden": 32}
+    rows = x if isinstance(x, str) else pd.DataFrame({"x": x, "y": y})
+    return sparkdl.fit(rows, net, spec, training={"epochs": epochs}, workers=1)
+
+
+def encode(model, *values):
+    batch = pa.record_batch({"x": values})
+    storage = model.data.match_training_column_types(resolve_column_storage(model.data.scoring_spec, batch.schema))
+    return model.data.preprocess(features_to_array(batch, storage)[0])
+
+
+@pytest.mark.parametrize(
+    ("text", "number", "affix"),
+    [
+        ("$1.2B", 1.2, "$#B"),
+        ("500", 500, "#"),
+        ("1,000+", 1000, "#+"),
+        ("-3.5 °F", -3.5, "#°F"),
+        ("$-2k", -2, "$#k"),
+        (".5 oz", 0.5, "#oz"),
+        ("Rs.500", 500, "Rs.#"),
+        ("5 ft 11 in", 5, "#ft 11 in"),
+        ("10-20 years", 10, "#-20 years"),
+        ("1.2.3", None, "1.2.3"),
+        ("varies", None, "varies"),
+        (None, None, None),
+    ],
+)
+def test_a_string_splits_into_its_first_number_and_the_rest(text, number, affix):
+    parts = split_affixes(pa.array([text], pa.string()), "decimal-point")
+    assert [part[0].as_py() for part in parts] == [number, affix]
+
+
+@pytest.mark.parametrize(
+    ("common", "rare"),
+    [("{}K", "{}"), ("{}", "{}k"), ("${}M", "${}B"), ("{} kmpl", "{} km/kg"), ("{}%", "{}"), ("{},5 €", "{},5 $")],
+)
+def test_units_stay_apart_and_new_amounts_keep_their_size(common, rare, tmp_path):
+    fit([(common if i % 8 else rare).format(n) for i, n in enumerate(N)]).save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    low, *_, high = sorted({*range(50, 850)} - {*N})
+    values = [form.format(n) for form in (common, rare) for n in (low, high)]
+    assert len(np.unique(encode(model, *values), axis=0)) == 4
+    single = [model.predict({"x": value})[0] for value in values]
+    np.testing.assert_allclose(single, model.predict({"x": values}), rtol=1e-4)
+
+
+def test_a_model_learns_what_a_suffix_means():
+    is_large = np.arange(len(N)) % 3 > 0
+    model = fit([f"{n}{'K' * k}" for n, k in zip(N, is_large.tolist(), strict=True)], N / 300 + 3 * is_large, 20)
+    predicted = model.predict({"x": ["150.5", "750.5", "150.5K", "750.5K"]}).ravel()
+    np.testing.assert_allclose(predicted, [0.5, 2.5, 3.5, 5.5], atol=0.5)
+
+
+@pytest.mark.parametrize("form", ["shop {}", "C{}", "user{}@example.org", "10.0.{}.7"])
+def test_codes_stay_plain_categories(form):
+    assert fit([form.format(n) for n in N]).data.preprocess.column_kinds["x"] == Category()
+
+
+def test_earlier_defaults_warn_of_several_units(caplog):
+    model = fit([f"{n}{'K' * bool(n % 4)}" for n in N], defaults_version=7)
+    assert model.data.preprocess.column_kinds["x"] == Category()
+    assert "different units" in caplog.text
+
+
+def test_a_quarter_is_not_its_first_month():
+    model = fit([f"{2000 + n % 20}{'Q1' if n % 3 else '-01'}" for n in N])
+    assert len(np.unique(encode(model, "2005Q1", "2005-01"), axis=0)) == 2
+
+
+@pytest.mark.parametrize("width", [1, 2])
+def test_a_clock_may_omit_zero_seconds(width):
+    model = fit([f"{n % 24:0{width}}:{n % 59:02}:{n % 7:02}".removesuffix(":00") for n in N])
+    np.testing.assert_array_equal(*encode(model, "22:15", "22:15:00"))
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        [f"{n}.5" for n in N],
+        [f"{n} kg" for n in N],
+        [f"{2000 + n % 20}-{1 + n % 11:02}" for n in N],
+        [f"{1 + n % 28:02}/{1 + n % 11:02}/2024" for n in N],
+    ],
+    ids=["numbers", "amounts", "months", "dates"],
+)
+def test_a_guess_fails_no_later_row(values, tmp_path, caplog):
+    fit(values).save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    pd.DataFrame({"x": ["2010-20", values[0]], "y": 0}).to_csv(tmp_path / "rows.csv", index=False)
+    expected = model.predict({"x": [None, values[0]]})
+    np.testing.assert_allclose(model.predict(tmp_path / "rows.csv"), expected, rtol=1e-5)
+    np.testing.assert_allclose(model.predict({"x": "2010-20"}), expected[:1], rtol=1e-5)
+    assert "such as '2010-20', are read as missing" in caplog.text
+
+
+def test_a_number_without_the_guessed_unit_is_reported(caplog):
+    model = fit([f"{n}%" for n in N])
+    model.predict({"x": ["55%", "0"]})
+    assert "without a unit" not in caplog.text
+    model.predict({"x": 0.55})
+    assert "such as 0.55, are read in the unit of the training data, '%'" in caplog.text
+
+
+def test_a_label_keeps_its_unit(tmp_path):
+    rows = pd.DataFrame({"x": N, "y": [f"${100 * n:,}" for n in N]})
+    rows.to_csv(tmp_path / "rows.csv", index=False)
+    options = ["--label", "y", "--output", tmp_path / "model", "--set", "training.epochs=1"]
+    require_success("train", "--data", tmp_path / "rows.csv", *options)
+    model = sparkdl.load(tmp_path / "model")
+    assert model.evaluate(rows)["mae"] == pytest.approx(np.abs(model.predict(rows).ravel() - 100 * N).mean(), 1e-4)
+    with pytest.raises(DataError, match=r"in the unit '\$'"):
+        model.evaluate(rows.assign(y="€5"))
+    with pytest.raises(DataError, match="without the unit 'K'"):
+        fit(N, [f"{n}{'K' * bool(n % 4)}" for n in N])
+
+
+def test_the_sidecar_names_the_units(tmp_path):
+    pytest.importorskip("onnx")
+    fit([f"{n} min" for n in N], [f"{n} kg" for n in N]).save_onnx(tmp_path / "model.onnx")
+    sidecar = json.loads((tmp_path / "model.onnx.json").read_text())
+    assert (sidecar["inputs"]["x"]["unit"], sidecar["label_unit"]) == ("min", "kg")
+
+
+@pytest.mark.long
+def test_intervals_in_the_files_of_spark_are_converted(spark, tmp_path):
+    rows = pd.DataFrame({"x": pd.to_timedelta(N, "s").as_unit("ns"), "y": N})
+    path = str(tmp_path / "rows")
+    spark.createDataFrame(rows).coalesce(1).write.parquet(path)
+    for model in (fit(rows.x), fit(path)):
+        for data in (path, pq.read_table(path)):
+            np.testing.assert_allclose(model.predict(data), model.predict(rows), rtol=1e-5)
+    without_unit = fit(N * 10**6)
+    np.testing.assert_allclose(without_unit.predict(path), without_unit.predict({"x": N * 10**6}), rtol=1e-5)
