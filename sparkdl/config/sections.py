@@ -63,7 +63,7 @@ class DataConfig:
         synthetic: Number of random rows to train on instead of reading data, for benchmarks.
     """
 
-    spec: Annotated[DataSpec, FlattenKeysMarker(without=("target", "dtype", "entries", "unlabelled"))]
+    spec: Annotated[DataSpec, FlattenKeysMarker(without=("target", "dtype", "entries"))]
     train: Path | None = None
     valid: Path | None = None
     test: Path | None = None

@@ -38,7 +38,7 @@ def _describe_data(info: DataInfo) -> dict[str, Any]:
     counts = info.class_counts or ()
     return {
         "label": info.spec.label_name,
-        **({"task": info.spec.task_name} if info.spec.task_state else {}),  # the label is its own
+        **({"task": info.spec.task_name} if info.spec.task_state or info.spec.has_masks else {}),
         "features": [*names[:MAX_NAMES]],
         "features_in_all": len(names),
         "training_rows": info.train_rows,

@@ -23,7 +23,7 @@ from sparkdl.tasks.registry import HISTORY_TASKS, choose_task
 
 ORDER = (*HISTORY_TASKS, "data", "model", "loss", "optimizer", "schedule", "training", "strategy")
 COMPONENTS = ("loss", "optimizer", "schedule")  # whoever chooses the class also chooses the arguments
-IMPLIED = ("data.target", "data.dtype", "data.entries", "data.unlabelled")  # no configuration sets these
+IMPLIED = ("data.target", "data.dtype", "data.entries", "data.unlabelled")  # these follow from other settings
 
 
 def attribute_settings(decisions: Iterable[Decision]) -> dict[str, Setting]:

@@ -25,6 +25,7 @@ class ReadingOptions(NamedTuple):
         embeds_rare_codes: Whether a number that is also read as a category keeps its rare values if it has few.
         counts_distinct_ids: Whether sparse updates are chosen from the distinct ids of a batch instead of its rows.
         reduces_jpegs: Whether a JPEG file with at least twice the needed resolution is decoded at a reduced size.
+        hashes_sources: Whether the split of images follows from their files instead of the resized pixels.
         weighs_statistics: Whether sample weights count in the scaling and the bins of numbers and targets.
         splits_amounts: Whether strings with several units are also read as a number and the text around that number.
         forgives_guesses: Whether a string that does not fit a guessed kind is missing instead of invalid.
@@ -42,6 +43,7 @@ class ReadingOptions(NamedTuple):
     embeds_rare_codes: bool = False
     counts_distinct_ids: bool = False
     reduces_jpegs: bool = False
+    hashes_sources: bool = False
     weighs_statistics: bool = False
     splits_amounts: bool = False
     forgives_guesses: bool = False
@@ -65,6 +67,12 @@ READING = VersionTable(
         },
         6: {"embeds_rare_codes": True},
         7: {"counts_distinct_ids": True},
-        8: {"reduces_jpegs": True, "weighs_statistics": True, "splits_amounts": True, "forgives_guesses": True},
+        8: {
+            "reduces_jpegs": True,
+            "hashes_sources": True,
+            "weighs_statistics": True,
+            "splits_amounts": True,
+            "forgives_guesses": True,
+        },
     },
 )

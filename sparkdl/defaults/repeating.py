@@ -113,7 +113,7 @@ def build_sections(record: Mapping[str, Any]) -> dict[str, Any]:
     data = sections["data"]
     if data.get("target") == "values":
         data.setdefault("task", "regression")
-    for name in ("target", "dtype", "unlabelled"):  # the loss and [training] imply them
+    for name in ("target", "dtype"):  # the loss and [training] imply them
         data.pop(name, None)
     if "valid" in record["missing"]:
         data["valid"] = ""  # no path, so that the file is rejected until the user fills it in

@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.api.training.sample import MAX_VALUES, Rows
 from sparkdl.data import DataInfo
-from sparkdl.nn import GraphLoss, Loss, Model, SoftmaxCrossEntropy, unwrap_loss
+from sparkdl.nn import GraphLoss, Loss, Model, PerPixel, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import FitSpec
 
@@ -84,6 +84,8 @@ def find_constant_outputs(model: Model, prediction: Array) -> Array | None:
     target = prediction.reshape(shape)
 
     def expand(z: Array) -> Array:
+        if isinstance(loss, PerPixel) and loss.channels_first:
+            z = np.moveaxis(z, 2, 0)
         return np.broadcast_to(z, (1, *model.out_shape)).copy()  # the members of an ensemble get the same outputs
 
     def convert(z: Array) -> Array:

@@ -102,10 +102,12 @@ def _find_equal_loss(loss: Any) -> Loss | None:
 
 
 def _demands_tensors(function: Any) -> bool:
-    """Return whether a function passes its arguments to PyTorch, which rejects arrays."""
+    """Return whether a function calls methods of tensors, or passes its arguments to PyTorch, which rejects arrays."""
     try:
         with np.errstate(all="ignore"):
             function(draw_outputs((2,)), np.zeros(ROWS, int))
+    except AttributeError as error:
+        return isinstance(error.obj, np.ndarray) and hasattr(sys.modules["torch"].Tensor, str(error.name))
     except Exception as error:  # the user's code may raise anything
         return isinstance(error, TypeError) and "Tensor" in str(error)
     return False

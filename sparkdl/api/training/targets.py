@@ -24,7 +24,7 @@ from sparkdl.data.spec import SEGMENTATION
 from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text_labels import collect_tags
 from sparkdl.data.vision.values import is_file_struct_type
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn import Layer, Loss, PerPixel, SoftmaxCrossEntropy
 from sparkdl.nn.torch_types import is_torch_module
@@ -44,17 +44,19 @@ def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple
     """Choose segmentation if the label column holds masks. Return the spec, and the loss of one pixel.
 
     Raises:
-        ConfigError: If a PyTorch loss has no built-in equivalent.
+        ConfigError: If a PyTorch loss has no built-in equivalent, or the loss does not suit the masks.
     """
     if isinstance(loss, PerPixel):
         return resolve_mask_target(data, replace(spec, task=SEGMENTATION), loss.loss, net)
     is_foreign = is_foreign_loss(loss)
-    is_open = spec.task_name is None and not rules_out_classes(spec) and (is_foreign or takes_classes(loss))
+    if name_network(net) in PIXEL_NETWORKS and is_torch_module(loss):
+        return resolve_mask_target(data, spec, convert_pixel_loss(loss), net)
+    is_open = spec.task_name is None and not rules_out_classes(spec)
     if is_open and len(spec.features) == len(spec.label_columns) == 1:
         kind = _find_label_type(data, spec)
         has_files = is_binary_type(kind) or is_file_struct_type(kind)
         # A function receives nested lists as they are, and so does a module that computes its own loss.
-        takes_lists = is_foreign or (loss is None and _may_take_labels(net))
+        takes_lists = is_foreign or not takes_classes(loss) or (loss is None and _may_take_labels(net))
         if has_files or (not takes_lists and (unnest(kind)[0] > 1 or name_network(net) in PIXEL_NETWORKS)):
             spec = replace(spec, task=SEGMENTATION)
     if not spec.has_masks:
@@ -62,7 +64,17 @@ def resolve_mask_target(data: Any, spec: DataSpec, loss: Any, net: Any) -> tuple
     if is_foreign:
         loss = convert_pixel_loss(loss)
     loss = loss or SoftmaxCrossEntropy()
-    if spec.unlabelled is not None and getattr(loss, "ignore_index", 0) in (None, LABEL_PADDING):
+    if loss.target != "classes":
+        raise ConfigError(
+            f"Masks hold classes, which {type(loss).__name__} does not take. Use cross-entropy with one output per "
+            "class, also for two classes. Or pass the masks as nested lists, without data.task."
+        )
+    if spec.unlabelled is not None and (ignored := getattr(loss, "ignore_index", spec.unlabelled)) != spec.unlabelled:
+        if ignored not in (None, LABEL_PADDING):
+            raise ConfigError(
+                f"Masks have one ignored value; got ignore_index={ignored} and data.unlabelled = {spec.unlabelled}. "
+                "Remove one of them."
+            )
         loss = replace(loss, ignore_index=spec.unlabelled)
     return spec, loss
 

@@ -16,7 +16,8 @@ import pyarrow as pa
 from sparkdl._typing import Shape
 from sparkdl.api.sources import Source
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.io.arrow import is_spark_image_type, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_spark_image_type, is_text
+from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
 from sparkdl.errors import ConfigError
@@ -58,7 +59,8 @@ def describe_images(
         rows = source.sample_rows(spec.features, max(count, FIRST_IMAGES))
         spaced = (row[0] for row in rows[:: math.ceil(len(rows) / SAMPLE_IMAGES)])
         shape = _choose_shape(list(_measure_images(spaced, None)) or shapes, max_side or MAX_SIDE, spec.channels)
-    resize = _choose_resize(spec, known)
+    has_arrays = any(unnest(get_logical_type(field.type))[0] for field in source.get_fields(spec.label_columns))
+    resize = _choose_resize(spec, known, spec.has_masks or (has_arrays and not spec.tags))
     log.info("column %r holds images, which are fitted to %s. Set data.shape to change that", spec.features[0], shape)
     return replace(spec, image="spark" if is_spark else "encoded", shape=shape, resize=resize)
 
@@ -81,14 +83,15 @@ def choose_cropping(spec: DataSpec, known: DataInfo | None) -> DataSpec:
     if fraction is None and spec.crop_area and is_classifier:
         # Random crops enlarge the objects, so the scored region is enlarged too, but by no more than they are.
         fraction = max(CROP_FRACTION, round(math.sqrt(spec.crop_area), 3))
-    return replace(spec, resize=_choose_resize(spec, known), crop_fraction=fraction)
+    return replace(spec, resize=_choose_resize(spec, known, spec.has_masks), crop_fraction=fraction)
 
 
-def _choose_resize(spec: DataSpec, known: DataInfo | None) -> Literal["crop", "stretch"]:
+def _choose_resize(spec: DataSpec, known: DataInfo | None, needs_whole_image: bool) -> Literal["crop", "stretch"]:
+    """Return the declared or stored mode. Otherwise crop, unless the label, such as a mask, covers the whole image."""
     for each in (spec, known.spec if known else spec):
         if each.resize != "none":
             return each.resize
-    return "stretch" if spec.has_masks else "crop"  # a predicted mask should cover the whole image
+    return "stretch" if needs_whole_image else "crop"
 
 
 def _measure_images(values: Iterable[Any], declared: Shape | None) -> Iterator[Shape]:

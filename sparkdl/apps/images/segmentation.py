@@ -52,8 +52,8 @@ class Segmentation(Classification):
         marks = [label for label in data.classes if label == VOID or int(label) < 0]
         if marks and len(data.classes) > 2 and data.spec.unlabelled is None:
             log.warning(
-                "the masks have %d classes, including %d. If that value marks unlabeled pixels, make it the loss's "
-                "ignore_index. If the masks have smoothed edges, round them to their classes",
+                "the masks have %d classes, including %d. If that value marks unlabeled pixels, set data.unlabelled "
+                "to that value. If the masks have smoothed edges, round them to their classes",
                 len(data.classes),
                 marks[0],
             )

@@ -43,7 +43,7 @@ function formatDuration(seconds) {
   return `${Math.floor(hours / 24)} ${hours < 48 ? "day" : "days"} ${hours % 24} h`;
 }
 
-const capitalize = (text) => (/^(auc|r?mse|mae|r2)$/.test(text) ? text.toUpperCase() : text.charAt(0).toUpperCase() + text.slice(1));
+const capitalize = (text) => (/^(auc|r?mse|mae|r2)$/.test(text) ? text.toUpperCase() : text.charAt(0).toUpperCase() + text.slice(1).replace(/ iou$/, " IoU"));
 
 /** Turn a metric name into a label: val_top_5 -> validation top 5. */
 const title = (name) => name.replace(/^val_/, "validation ").replaceAll("_", " ");

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from hashlib import blake2b
 from typing import NamedTuple
 
 import numpy as np
@@ -16,11 +17,12 @@ from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_list
 from sparkdl.data.io.normalize import null_mask
 from sparkdl.data.schema import StorageField
+from sparkdl.data.shards.hashing import hash_rows
 from sparkdl.data.stats.invalid_rows import NOT_A_MASK, NOT_AN_IMAGE, InvalidRowCollector
 from sparkdl.data.vision import payloads
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import describe_image_value, load_image_value
-from sparkdl.data.vision.views import get_size
+from sparkdl.data.vision.views import Box, get_size
 from sparkdl.errors import InvalidValueError
 
 
@@ -32,28 +34,35 @@ class DecodedColumn(NamedTuple):
         field: The field, with an undeclared shape taken from the first valid row.
         payloads: What the shards store for each row (N,), if they do not store `pixels`.
         sizes: The size of each valid row's source.
+        hashes: A hash (N,) of each source for the shards, which does not depend on the cropping.
     """
 
     pixels: Array
     field: StorageField
     payloads: Array
     sizes: dict[int, Size]
+    hashes: Array
 
 
 def read_images(field: StorageField, values: pa.Array, problems: InvalidRowCollector) -> DecodedColumn:
     """Decode files, paths or structs, and add the invalid rows to `problems`."""
     view = field.view
 
-    def read(row: int) -> tuple[Array, bytes, Size]:
+    def read(row: int) -> tuple[Array, bytes, Size, int]:
         content = load_image_value(values[row].as_py()) or b""
         source = content if isinstance(content, bytes) else spark_image_to_array(content, None)
         pixels, size = view.render(source)
-        if field.payloads == "originals":
-            return pixels, payloads.pack_original(source, size, view), size
         if field.payloads == "none":
-            return pixels, b"", size
+            return pixels, b"", size, 0
+        if size == get_size(pixels):  # such files train the same model as arrays
+            whole = pixels if field.crop_fraction == 1 else view.render(source, lambda _: Box())[0]
+            identity = int(hash_rows(whole.reshape(1, -1))[0])
+        else:
+            identity = _hash_bytes(source if isinstance(source, bytes) else source.tobytes())
+        if field.payloads == "originals":
+            return pixels, payloads.pack_original(source, size, view), size, identity
         is_kept = payloads.keeps_file(source, size, pixels.shape)
-        return pixels, content if is_kept else payloads.pack_pixels(pixels), size
+        return pixels, content if is_kept else payloads.pack_pixels(pixels), size, identity
 
     return _read_rows(field, values, problems, read, NOT_AN_IMAGE)
 
@@ -64,7 +73,7 @@ def read_masks(
     """Read files, paths or lists of classes, and fit them to the network as their images are fitted."""
     view = field.view
 
-    def read(row: int) -> tuple[Array, bytes, Size]:
+    def read(row: int) -> tuple[Array, bytes, Size, int]:
         if is_list(values.type):
             mask = _convert_lists(values[row].values, image_sizes.get(row))
         else:
@@ -76,9 +85,14 @@ def read_masks(
             raise InvalidValueError(f"its size {size} lacks the proportions of the upright image, {(height, width)}")
         whole = payloads.reduce_mask(mask, view) if field.payloads == "originals" else mask
         classes = view.render_mask(whole)
-        return classes, payloads.pack_mask(whole if field.payloads == "originals" else classes), size
+        stored = payloads.pack_mask(whole if field.payloads == "originals" else classes)
+        return classes, stored, size, _hash_bytes(mask.astype(payloads.MASK_DTYPE).tobytes())
 
     return _read_rows(field, values, problems, read, NOT_A_MASK)
+
+
+def _hash_bytes(content: bytes) -> int:
+    return int.from_bytes(blake2b(content, digest_size=8).digest(), "little")
 
 
 def _convert_lists(elements: pa.Array, image_size: Size | None) -> Array:
@@ -108,7 +122,7 @@ def _read_rows(
     field: StorageField,
     values: pa.Array,
     problems: InvalidRowCollector,
-    read: Callable[[int], tuple[Array, bytes, Size]],
+    read: Callable[[int], tuple[Array, bytes, Size, int]],
     reason: str,
 ) -> DecodedColumn:
     problems.add(field.name, "null", np.flatnonzero(null_mask(values)), "null")
@@ -116,9 +130,10 @@ def _read_rows(
     x = np.zeros((len(values), math.prod(shape or (0,))), field.dtype)
     stored = np.full(len(values), b"", object)
     sizes = {}
+    hashes = np.zeros(len(values), np.uint64)
     for row in map(int, np.flatnonzero(~problems.bad)):
         try:
-            pixels, stored[row], sizes[row] = read(row)
+            pixels, stored[row], sizes[row], hashes[row] = read(row)
         except (TypeError, ValueError) as e:
             name = "a list" if is_list(values.type) else describe_image_value(values[row].as_py())
             problems.add(field.name, reason, np.array([row]), f"{name}: {e}")
@@ -135,4 +150,4 @@ def _read_rows(
         else:
             text = f"height, width, channels {pixels.shape}, expected {shape}"
             problems.add(field.name, "wrong size", np.array([row]), text)
-    return DecodedColumn(x, replace(field, shape=shape, learnt=not field.has_declared_shape), stored, sizes)
+    return DecodedColumn(x, replace(field, shape=shape, learnt=not field.has_declared_shape), stored, sizes, hashes)

@@ -265,11 +265,13 @@ class _ShardFormatConverter:
             x, self.features = read_columns_as_matrix(self.features, batch, problems)
             return x
         values = get_decoded_column(batch, self.features.name)
-        x, self.features, payloads, self._image_sizes = read_images(self.features, values, problems)
+        x, self.features, payloads, self._image_sizes, hashes = read_images(self.features, values, problems)
         form = self.features.payloads
         if form == "originals" or (form == "files" and x.shape[1] > SMALL_VALUES):
             digests = b"".join(blake2b(payload, digest_size=DIGEST.row_bytes).digest() for payload in payloads)
             self._stored = {"x": np.frombuffer(digests, np.uint8).reshape(len(x), -1), "v": payloads}
+        if form == "originals" or self.spec.reading.hashes_sources:
+            self._stored["x_hash"] = hashes
         return x
 
     def _read_table(self, table: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
@@ -293,7 +295,8 @@ class _ShardFormatConverter:
             batch = task.make_targets(batch, self.spec)
         if self.label.kind == "mask":
             masks = get_decoded_column(batch, name)
-            y, self.label, self._stored["y"], _ = read_masks(self.label, masks, problems, self._image_sizes)
+            y, self.label, payloads, _, hashes = read_masks(self.label, masks, problems, self._image_sizes)
+            self._stored |= {"y": payloads, "y_hash": hashes}
             return to_fixed_binary(y)
         if self.label.kind == "tags":
             return to_fixed_binary(encode_multi_hot_labels(batch, name, self.spec.tags, problems, missing=missing))
@@ -343,12 +346,14 @@ class _ShardFormatConverter:
         # A label that only the metrics read must affect neither the split nor the minibatches.
         is_label_unused = spec._target_maker is not None and spec._target_maker.evaluates_label
         decoder = self._describe_payloads()
-        content = self._stored["x"] if decoder.has_originals else x
+        content = x
         if spec.ambiguous:
             content = select_identifying_bytes(
                 self.features.table, x[:, 0].view(build_record_dtype(self.features.table))
             )
-        h = _compute_row_hashes([keys[name] for name in spec.key], content, None if is_label_unused else y, w)
+        x_hash = self._stored["x_hash"] if "x_hash" in self._stored else hash_rows(content.view(np.uint8))
+        label = pa.array(self._stored["y_hash"]) if "y_hash" in self._stored else y
+        h = _compute_row_hashes([keys[name] for name in spec.key], x_hash, None if is_label_unused else label, w)
         if self._is_validation is not None:
             valid = np.full(len(x), self._is_validation)
         elif spec.valid_column is not None:
@@ -418,8 +423,8 @@ def _read_sample_weights(name: str, dtype: str, batch: pa.RecordBatch, problems:
     return w
 
 
-def _compute_row_hashes(key: list[pa.Array], x: Array, y: pa.Array | None, w: pa.Array | None) -> Array:
-    content = [hash_rows(x.view(np.uint8)), *(hash_column(column) for column in (y, w) if column is not None)]
+def _compute_row_hashes(key: list[pa.Array], x_hash: Array, y: pa.Array | None, w: pa.Array | None) -> Array:
+    content = [x_hash, *(hash_column(column) for column in (y, w) if column is not None)]
     if not key:
         return combine_hashes(content)
     return combine_key_and_content_hashes(combine_hashes(list(map(hash_column, key))), combine_hashes(content))

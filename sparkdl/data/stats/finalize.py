@@ -221,8 +221,8 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
             f"column {spec.label!r} has more than {MAX_LABELS:,} distinct labels. For a regression "
             'use a loss such as "mse".'
         )
-    if labels is None and spec.has_masks:
-        return LabelMap.fit(stats.labels)
+    if spec.has_masks:
+        return _fit_mask_classes(stats.labels, labels, spec.label_name)
     if labels is None:
         rows = stats.labels | {label: extent.rows for label, extent in stats._label_stats.extents.items()}
         check_class_labels(spec, rows)
@@ -230,6 +230,21 @@ def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None)
             log.warning("column %r: %s", spec.label, typo)
         return LabelMap.fit(stats.labels)
     return labels.extend(stats.labels)
+
+
+def _fit_mask_classes(pixels: Mapping[Any, int], labels: LabelMap | None, name: str) -> LabelMap:
+    """Return the classes of masks with these counts of pixels. `labels` are the declared or stored classes."""
+    if not pixels:
+        raise DataError(f"column {name!r} must have labeled pixels, but all have the ignored value. Check that value.")
+    if labels is None:
+        return LabelMap.fit(pixels)
+    if not labels.grows and (unknown := sorted(pixels.keys() - set(labels.classes))):
+        raise DataError(
+            f"column {name!r}: the value {unknown[0]} of {pixels[unknown[0]]:,} pixels is not one of the classes "
+            f"{labels.label_preview}. If the value marks unlabeled pixels, set data.unlabelled = {unknown[0]}. "
+            "Otherwise list the masks' values in `classes`, one for each output of the network."
+        )
+    return labels.extend(pixels)
 
 
 def _settle_label_format(stats: DatasetStats, packing: RowStorageSpec) -> str:

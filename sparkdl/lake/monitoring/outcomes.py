@@ -47,6 +47,7 @@ class OutcomeScorer:
         shape: Shape of one row's prediction.
         class_weights: The weights (K,) by which the loss has distorted the probabilities, if any.
         has_tags: Whether a prediction holds independent probabilities, instead of those of classes.
+        mask_values: The value of each class, if a prediction is a mask.
     """
 
     metrics: MetricSet
@@ -54,6 +55,7 @@ class OutcomeScorer:
     shape: Shape
     class_weights: Array | None = None
     has_tags: bool = False
+    mask_values: Array | None = None
 
     @property
     def name(self) -> str:
@@ -71,7 +73,8 @@ class OutcomeScorer:
         folds = rng.integers(FOLDS, size=len(predictions))
         for fold in np.unique(folds):
             own = folds == fold
-            self.metrics.update_from_predictions(sums["folds"][fold], predictions[own], targets.y[own], targets.w[own])
+            chances = predictions[own] if self.mask_values is None else predictions[own, ..., None] == self.mask_values
+            self.metrics.update_from_predictions(sums["folds"][fold], chances, targets.y[own], targets.w[own])
         if self.can_estimate:
             calibrated = (self._calibrate(predictions, t) for t in LOG_TEMPERATURES)
             sums["losses"] = np.array([targets.w @ self._compute_log_losses(p, targets.y) for p in calibrated])

@@ -23,6 +23,7 @@ from sparkdl.nn import unwrap_loss
 from sparkdl.tasks.label_reader import LabelReader
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import MetricSet
+from sparkdl.train.metrics import MeanIoU
 
 MIN_CLASS_WEIGHT = 1e-9
 
@@ -108,10 +109,14 @@ def create_label_scorer(model: TrainedModel, config: Config) -> OutcomeScorer | 
     if not task.needs_label_column:
         return None
     shape = model.model.out_shape
+    labels = LabelReader.from_training_data(task, model.data)
+    if model.data.spec.has_masks:  # stored masks have no probabilities, which another metric may need
+        metrics = MetricSet(loss, (MeanIoU(),), shape)
+        return OutcomeScorer(metrics, labels, model.data.target_shape, mask_values=np.array(model.classes))
     weights = getattr(unwrap_loss(loss), "class_weights", None)
     return OutcomeScorer(
         MetricSet(loss, (choose_metric(model, config.evaluation),), shape),
-        LabelReader.from_training_data(task, model.data),
+        labels,
         loss.infer_prediction_shape(shape) or (1,),
         None if weights is None else np.maximum(weights, MIN_CLASS_WEIGHT),
         has_tags=task.is_classification and not Scorer(model.model, model.params, model.data).classes,

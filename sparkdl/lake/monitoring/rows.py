@@ -60,6 +60,8 @@ def add_prediction_values(rows: DataFrame, name: str) -> DataFrame:
     if isinstance(kind, ArrayType) and isinstance(kind.elementType, StructType):
         best = F.array_max(column.getField("score")).cast("double")
         return rows.withColumn(VALUES, F.when(column.isNotNull(), F.array(best)))
+    if isinstance(kind, ArrayType) and isinstance(kind.elementType, ArrayType):  # a mask
+        return rows.withColumn(VALUES, F.flatten(column).cast("array<double>"))
     is_stored_vector = isinstance(kind, StructType) and kind.names == ["type", "size", "indices", "values"]
     if isinstance(kind, ArrayType | UserDefinedType) or is_stored_vector:
         values = column.getField("values") if is_stored_vector else _unwrap_vector(rows, name)

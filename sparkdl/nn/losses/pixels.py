@@ -66,10 +66,18 @@ class PerPixel(Loss):
         shape = tuple(self.infer_prediction_shape(out_shape))
         expected = (*(shape[:2] if target_shape is None else target_shape), classes or shape[-1])
         if len(shape) != 3 or shape != expected:
+            remedy = 'Use the network "unet", or keep the resolution and end in Conv2D(classes, 1).'
+            if len(shape) == 3 and shape[:2] == expected[:2]:
+                remedy = "Change the last layer, or set data.unlabelled if a value marks unlabeled pixels."
+            elif len(shape) == 3:
+                remedy = (
+                    "Keep the resolution, and give sparkdl's layers images (height, width, channels). Masks of another "
+                    "size than their images need image files and data.resize."
+                )
+            needed = (expected[-1], *expected[:-1]) if self.channels_first else expected
             raise InvalidValueError(
-                f"Segmentation needs one output per pixel and class, {expected}; the net gives {tuple(out_shape)}. Use "
-                'the network "unet", or keep the resolution and end in Conv2D(classes, 1). If a value marks unlabeled '
-                "pixels, make it the loss's ignore_index."
+                f"Segmentation needs one output per pixel and class, {needed}; the net gives {tuple(out_shape)}. "
+                f"{remedy}"
             )
         self.loss.check_shapes(shape[2:], classes)
 

@@ -242,6 +242,8 @@ class MetricSet:
         """
         acc[1] += w.sum()
         acc[2] += len(pred)
+        if isinstance(self.loss, PerPixel):
+            pred, y, w = PerPixel().select_pixels(pred, y, w)  # predictions have their classes last
         self._update_metrics(acc, pred, pred, y, w)
 
     def _update_metrics(self, acc: Array, z: Array, pred: Array, y: Array, weights: Array) -> None:

@@ -14,6 +14,7 @@ import sparkdl
 from sparkdl import DataSpec, nn
 from sparkdl._images import decode_mask
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.tuning import distill
 from tests.support.commands import require_success
 from tests.support.pictures import draw_squares, encode, to_files
@@ -193,3 +194,51 @@ def test_spark_trains_the_same_model_and_outputs_masks(spark, rows):
     for scorer, trained in ((model, model), (fitted, fitted.trained)):
         masks = np.array([row.prediction for row in scorer.transform(df).collect()])
         assert (masks == trained.predict_labels(rows)).mean() > 0.999
+
+
+@pytest.mark.parametrize("shape", [(16, 10), (16, 10, 1)])
+def test_real_values_per_pixel_cover_the_whole_image(rows, shape):
+    depths = PIXELS[:, :, ::2, 0].reshape(-1, *shape) / 255
+    table = pa.table({"x": rows["x"], "y": depths.tolist()})
+    model = fit(table, spec=DataSpec("x", "y", shape=(16, 10, 3)), loss="mse")
+    assert model.data.spec.resize == "stretch"
+    assert model.predict(table).size == depths.size
+
+
+def test_a_configuration_keeps_the_ignored_value(rows, tmp_path):
+    (tmp_path / "fit.toml").write_text(fit(rows, loss="focal").settings.to_toml())
+    assert sparkdl.config.load(tmp_path / "fit.toml").data.spec.unlabelled == 255
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"loss": "binary_cross_entropy"}, "also for two classes"),
+        ({"loss": nn.SoftmaxCrossEntropy(ignore_index=3)}, "one ignored value"),
+        ({"classes": [3, 10]}, "value 20 of .* pixels"),
+        ({"net": [nn.Conv2D(3, 3, 2)]}, "Keep the resolution"),
+        ({"net": [nn.Conv2D(2, 3)]}, "Change the last layer"),
+    ],
+)
+def test_errors_name_the_fix(rows, options, message):
+    with pytest.raises((ConfigError, DataError), match=message):
+        fit(rows, **options)
+
+
+def test_only_the_built_in_overlaps_are_maximized():
+    assert get_metric_direction("val_iou_micro") == 1
+    with pytest.raises(ConfigError, match="minimize or maximize"):
+        get_metric_direction("val_iou_loss")
+
+
+@pytest.mark.long
+def test_stored_masks_are_monitored(spark, model, rows):
+    from sparkdl.lake.monitoring.reference import create_label_scorer
+    from sparkdl.lake.monitoring.rows import VALUES, add_prediction_values
+
+    stored = add_prediction_values(model.transform(spark.createDataFrame(rows)), "prediction")
+    scorer = create_label_scorer(model, None)
+    masks = np.reshape([row[VALUES] for row in stored.collect()], (-1, *scorer.shape))
+    measured = scorer.measure(scorer.add_up_realized(masks, scorer.labels.read(rows), np.random.default_rng(0)))
+    assert measured["labeled"] == 48
+    assert measured["realized"] == pytest.approx(model.evaluate(rows)["mean_iou"], abs=1e-3)

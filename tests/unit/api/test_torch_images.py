@@ -48,8 +48,16 @@ def test_a_step_on_mask_files_is_that_of_pytorch(tmp_path):
     torch.optim.SGD(module.parameters(), 0.1).step()
     expected = module(x).softmax(1).permute(0, 2, 3, 1).detach()
     np.testing.assert_allclose(sparkdl.load(tmp_path / "model").predict(rows), expected, atol=1e-5)
-    with pytest.raises(ConfigError, match="nested lists"):
-        fit(rows, module, loss=torch.nn.NLLLoss())
+    assert sparkdl.load(tmp_path / "model").verdict.baseline["mean_iou"] > 0
+    for other in (torch.nn.NLLLoss(), torch.nn.BCEWithLogitsLoss(), lambda z, y: z.softmax(1).mean()):
+        with pytest.raises(ConfigError, match="nested lists"):
+            fit(rows, module, loss=other)
+
+
+def test_a_u_net_takes_list_masks_with_a_pytorch_loss():
+    pixels, masks = draw_squares(8)
+    rows = pa.table({"x": pixels.tolist(), "y": masks.tolist()})
+    assert fit(rows, {"name": "unet", "filters": [4]}, loss=torch.nn.CrossEntropyLoss()).classes == (0, 1, 2)
 
 
 def test_a_module_takes_random_crops_of_photos():

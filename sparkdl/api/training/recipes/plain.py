@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Any
@@ -72,8 +73,10 @@ class PlainRecipe(Recipe):
         return choose_input_recipe(info).fill_defaults(build_network(self.net, info, 1), info, given)
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
-        if self.name in PIXEL_NETWORKS and len(info.target_shape) == 3:  # the outputs are counted per pixel
-            return lambda shape, _: self.net(shape, info.target_shape[2])
+        if (
+            self.name in PIXEL_NETWORKS and len(info.target_shape) > 1 and not info.classes
+        ):  # the outputs are counted per pixel
+            return lambda shape, _: self.net(shape, math.prod(info.target_shape[2:]))
         return self.net
 
     def choose(

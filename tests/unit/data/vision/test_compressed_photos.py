@@ -180,3 +180,13 @@ def test_invalid_ranges_are_refused(options):
 def test_crop_fraction_needs_image_files():
     with pytest.raises(ConfigError, match="applies to image files"):
         sparkdl.fit(pa.table({"x": [1.0, 2.0], "y": [0, 1]}), "mlp", DataSpec("x", "y", crop_fraction=0.5))
+
+
+@pytest.mark.parametrize("size", [(72, 72), (150, 200)])
+def test_the_validation_rows_do_not_depend_on_the_cropping(size, tmp_path):
+    rows = make_photos(12, *size).set_column(1, "y", pa.array(2.0 ** np.arange(12)))  # a mean identifies its rows
+    spec = replace(SPEC, task="regression", valid_fraction=0.4)
+    plain = store(rows, spec, tmp_path)[1]
+    cropped = store(rows, replace(spec, crop_fraction=0.8), tmp_path, (CROP,))[1]
+    assert plain.valid_rows > 0
+    np.testing.assert_array_equal(plain.target_scale, cropped.target_scale)
