@@ -21,6 +21,7 @@ from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 NOT_A_NUMBER = "not a number"
 MAX_NAMED = 5  # words that a message names
 NUMBERS_PER_WORD = 4  # a column with at least this many distinct numbers for each distinct word is numeric
+LETTERED_CODE = r"^\d+(\pL|st|nd|rd|th)?$"  # such as the seat 13A, or 21st
 MAX_AMOUNT_CLASSES = 20  # up to this many labels such as "$9.99" or "1.5 L" are classes
 SEPARATORS = "|;,"  # of tags, in order of precedence
 _QUOTED = r"""'(?:[^'\\]|\\[\\'nt]|\\x[0-9a-f]{2}|\\u[0-9a-f]{4})*'|"(?:[^"\\]|\\.)*\""""
@@ -61,7 +62,7 @@ def split_numbers_and_words(labels: Iterable[str]) -> tuple[list[float], list[st
     texts = trim_and_mask_missing(pa.array(labels, pa.string()), MISSING_MARKERS).drop_null()
     if pc.match_substring_regex(texts, r"^0\d").true_count:  # leading zeros mark codes
         return None
-    if len(texts) > MAX_AMOUNT_CLASSES:
+    if len(texts) > MAX_AMOUNT_CLASSES and pc.match_substring_regex(texts, LETTERED_CODE).false_count:
         # Prices are no classes, even if their units differ, as "$450M" and "$1.2B" do. Reading them reports that.
         texts = quantities.remove_unit(texts, find_label_unit(texts))
         texts = pc.replace_substring_regex(texts, r"^\p{Sc}(\d[\d.,]*) ?\pL*$", r"\1")

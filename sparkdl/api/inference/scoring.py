@@ -20,6 +20,7 @@ from sparkdl.data.info import get_statistics
 from sparkdl.data.ml_attributes import check_ml_attributes
 from sparkdl.data.names import match_batch
 from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
+from sparkdl.data.tabular.companions import AFFIX, has_amounts
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.data.tabular.warnings import MIN_EMPTY_ROWS, count_missing_values, warn_of_empty_features
 from sparkdl.errors import ConfigError, DataError
@@ -168,10 +169,11 @@ class Scorer:
         encoder = self.data.preprocess
         if not isinstance(encoder, TableEncoder):
             return {}
-        return {
+        return {  # of an amount, only the text around the number can be unseen
             feature.column.name: position
             for feature, position in encoder.iter_slices()
-            if feature.index_vocabulary is not None and not feature.column.origin
+            if feature.index_vocabulary is not None and not has_amounts(feature.column)
+            if not feature.column.origin or feature.column.name.endswith(AFFIX)
         }
 
     def score(self, batch: pa.RecordBatch) -> pa.StructArray:

@@ -21,6 +21,7 @@ from sparkdl.api.inference.scoring import log_unseen_categories
 from sparkdl.data import DataInfo, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.io.python_times import convert_numpy_time
 from sparkdl.data.schema import RowStorageSpec
+from sparkdl.data.tabular.companions import has_amounts
 from sparkdl.data.tabular.kinds.base import Feature
 from sparkdl.data.tabular.kinds.numeric import is_plain_number
 from sparkdl.data.tabular.vocabulary import UNSEEN
@@ -123,7 +124,10 @@ class RawColumnValueEncoder:
         if cacheable and (cached := self._cache.get((type(value), value))) is not None:
             return cached
         x: list[float] = self.encode_batch([convert_numpy_time(value)])[0].tolist()
-        if self._logs_unseen and UNSEEN in x[: self._feature.input_spec.width]:
+        indices = (
+            x[-1:] if has_amounts(self._feature.column) else x[: self._feature.input_spec.width]
+        )  # the affix is last
+        if self._logs_unseen and UNSEEN in indices:
             log_unseen_categories({self._name: 1}, 1)
         if cacheable and len(self._cache) < MAX_CACHED:
             self._cache[type(value), value] = x

@@ -17,6 +17,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.training.finishing import FinishedLoop
+from sparkdl.api.training.sample import space_evenly
 from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.network_files import TrainedNetwork
 from sparkdl.apps.tabular.networks import Job, NetworkTrainer, copy_epoch_selectors
@@ -82,7 +83,7 @@ def _build_scorer(
     model = loop.planned.model
     most = max(1, MAX_OUTPUTS // math.prod(model.out_shape))
     folds = [rows.split(fold if rotates else 0)[1] for fold in range(FOLDS)]
-    folds = [take_rows(batch, np.arange(min(most, len(batch[1])))) for batch in folds]
+    folds = [take_rows(batch, space_evenly(len(batch[1]), most)) for batch in folds]
     outputs: list[list[Array]] = [
         [model.predict_raw(networks[fold].params, x) for networks in candidates] for fold, (x, _, _) in enumerate(folds)
     ]

@@ -10,7 +10,7 @@ from sparkdl._typing import Array
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.data.info import get_statistics
 from sparkdl.data.shards.hashing import GOLDEN, mix64
-from sparkdl.data.tabular.companions import AFFIX
+from sparkdl.data.tabular.companions import AFFIX, has_amounts
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.tabular.vocabulary import UNSEEN
@@ -47,10 +47,11 @@ class CategoryDropout:
             if feature.column.name in keyed and strength:
                 values = max(values, 1)
                 self._keyed[feature.column.name] = len(rates)
-            repeats_origin = bool(feature.column.origin) and not feature.column.name.endswith(AFFIX)
-            if values and (strength or repeats_origin):
+            is_redundant = bool(feature.column.origin) and not feature.column.name.endswith(AFFIX)
+            is_redundant |= has_amounts(feature.column)
+            if values and (strength or is_redundant):
                 rate = strength / (strength + info.train_rows / values) if strength else 0.0
-                lowest = MIN_COMPANION_RATE if repeats_origin else MIN_RATE
+                lowest = MIN_COMPANION_RATE if is_redundant else MIN_RATE
                 rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, lowest), MAX_RATE))
         self._seed = seed
         self._columns = np.array(list(rates), np.intp)

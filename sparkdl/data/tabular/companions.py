@@ -57,9 +57,13 @@ def add_companions(
     for column in columns:
         yield column
         if column.name not in ambiguous:
+            if has_amounts(column):
+                raise ConfigError(
+                    f"`amounts` needs a second reading of column {column.name!r}. Add it to data.ambiguous."
+                )
             continue
         companions = [_build_companion(column, numbers)]
-        if getattr(column.kind, "amounts", ""):
+        if has_amounts(column):
             companions.append(TableColumn(column.name + AFFIX, Category(), "text", origin=column.name))
         if taken := [companion.name for companion in companions if companion.name in names]:
             raise ConfigError(
@@ -67,6 +71,11 @@ def add_companions(
                 "Rename that feature."
             )
         yield from companions
+
+
+def has_amounts(column: TableColumn) -> bool:
+    """Return whether a category column is also read as a number and the text around that number."""
+    return isinstance(column.kind, Category) and bool(column.kind.amounts)
 
 
 def find_origin(columns: Sequence[TableColumn], companion: int) -> int:
@@ -125,7 +134,9 @@ def fit_companion(
 
     With `keeps_rare`, a companion with few values embeds every repeated one, whatever `min_category_count` is.
     """
-    if origin_stats.counts is not None:
+    if has_amounts(origin.column):
+        is_useful = True  # later rows have new amounts, however often the known ones repeat
+    elif origin_stats.counts is not None:
         counts = origin_stats.counts
         is_useful = _compute_share(counts, pc.invert(_is_learnable(counts, origin))) >= MIN_SHARE
     elif stats.counts is not None:

@@ -51,6 +51,7 @@ LEVELS = "<levels>"
 MIN_LEVELS = 5
 MAX_STRAY_SHARE = 0.01  # of the rows
 CLOCKS = {"two fields": r"^(?P<first>\d{1,9}):\d\d$", "three fields": r"^(?P<first>\d{1,9}):\d\d:\d\d(?:\.\d+)?$"}
+MAX_RACE_HOURS = 3
 # Periods of different lengths may start on the same day.
 PERIOD_FORMS = (r"(?i)Q", r"(?i)W", r"(?i)^[^QW]*$")
 LIKELY_YEAR = r"^(1[6-9]|2[01])\d\d-"  # other years belong to codes, such as the account 4100-02
@@ -221,9 +222,9 @@ def apply_unit(kind: Kind | None, unit: str, findings: Findings) -> Kind | None:
     short, long = (_list_arguments(findings, key) for key in CLOCKS)
     if short and long:
         # Races omit hours of 0, as in "12:10" beside "1:02:10". Clocks omit seconds of 0, as in "22:15".
-        has_few_hours = all(len(hours) == 1 and hours != "0" for hours in long)
-        most = max(map(int, short))
-        unit = "s" if most > max(map(int, long)) and (has_few_hours or most > MAX_CLOCK_HOURS) else "h"
+        minutes, hours = (max(map(int, fields)) for fields in (short, long))
+        has_few_hours = hours <= MAX_RACE_HOURS or all(len(field) == 1 for field in long)
+        unit = "s" if minutes > MAX_CLOCK_HOURS or (minutes > hours and has_few_hours) else "h"
     return replace(kind, unit=unit)
 
 
@@ -243,7 +244,8 @@ def choose_amounts(name: str, sample: pa.Array, missing: Sequence[str], findings
 def list_clock_warnings(name: str, findings: Findings, kind: Number) -> Iterator[str]:
     """Yield a warning if the values leave open what a clock of two fields means beside those of three."""
     short, long = (_list_arguments(findings, key) for key in CLOCKS)
-    if short and long and max(map(int, long)) < max(map(int, short)) <= MAX_CLOCK_HOURS:
+    most = max(map(int, short), default=0)
+    if short and long and (most > max(map(int, long))) != (most > MAX_CLOCK_HOURS):  # the two signs of minutes disagree
         meaning, other = ("hours and minutes", "s") if kind.unit == "h" else ("minutes and seconds", "h")
         yield (
             f'column {name!r} has times with two and with three fields, and "12:10" is read as {meaning}. If that is '

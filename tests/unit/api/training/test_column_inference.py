@@ -170,8 +170,8 @@ def test_words_among_numbers_are_missing_values_of_that_column(tmp_path, strings
     expected = model.predict(numbers)
     np.testing.assert_array_equal(model.predict(data), expected)
     np.testing.assert_allclose(model.predict({"c": "on request", "kind": "on request"}), expected[:1], rtol=1e-5)
-    with pytest.raises(DataError, match="not a number"):
-        model.predict({"c": "$5", "kind": "a"})
+    np.testing.assert_array_equal(*(model.predict({"c": value, "kind": "a"}) for value in ("$5", None)))
+    assert "such as '$5', are read as missing" in caplog.text
     more = replace(get_kinds(model)["c"], markers=("ask", "on request"))
     with pytest.raises(ConfigError, match="cannot change a column's encoding"):
         fit(data, features=["c", "kind"], weights=tmp_path / "m", columns={"c": more})

@@ -120,7 +120,7 @@ def test_quality_stays(net):
 
 def test_importance_is_that_of_the_distinct_rows():
     rows = make_rows(0).drop_duplicates()
-    model = fit(rows, SPEC, "mlp")
+    model = fit(make_rows(0), SPEC, "mlp")
     plain, repeated = (
         {name: mean for name, mean, _ in model.importance(data, rows=600).list_feature_importances()}
         for data in (rows[:100], pd.concat([rows[:100]] * 400))

@@ -13,7 +13,8 @@ import pytest
 import sparkdl
 from sparkdl.data import Category, features_to_array, resolve_column_storage
 from sparkdl.data.io.quantities import split_affixes
-from sparkdl.errors import DataError
+from sparkdl.data.text_labels import split_numbers_and_words
+from sparkdl.errors import ConfigError, DataError
 from tests.support.commands import require_success
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -157,3 +158,30 @@ def test_intervals_in_the_files_of_spark_are_converted(spark, tmp_path):
             np.testing.assert_allclose(model.predict(data), model.predict(rows), rtol=1e-5)
     without_unit = fit(N * 10**6)
     np.testing.assert_allclose(without_unit.predict(path), without_unit.predict({"x": N * 10**6}), rtol=1e-5)
+
+
+def test_repeated_amounts_keep_their_size_and_only_a_new_unit_is_unseen(caplog):
+    degrees = np.tile(np.arange(40), 30)
+    model = fit([f"{n}{' °F' * (i != 7)}" for i, n in enumerate(degrees)], degrees, 10)
+    caplog.clear()
+    np.testing.assert_allclose(model.predict({"x": ["5.5 °F", "33.5 °F"]}).ravel(), [5.5, 33.5], atol=3)
+    model.predict({"x": "5.5 °F"})
+    assert not caplog.text
+    assert model.measure_unseen_categories(pd.DataFrame({"x": ["5.5 °F", "5.5 °C"]})) == {"x:affix": 0.5}
+
+
+@pytest.mark.parametrize(("minutes", "longest"), [(60, "72:00:05"), (20, "0:12:01"), (30, "01:02:01")])
+def test_durations_may_omit_zero_hours(minutes, longest, caplog):
+    model = fit([f"{n % minutes}:{n % 59:02}" if n % 9 else longest for n in N])
+    np.testing.assert_array_equal(*encode(model, "12:10", "0:12:10"))
+    assert "read as minutes and seconds" in caplog.text
+
+
+def test_labels_with_one_letter_are_codes():
+    assert split_numbers_and_words([f"{n}A" for n in range(13, 60)]) is None
+    assert split_numbers_and_words([f"{n} A" for n in range(13, 60)]) is not None
+
+
+def test_declared_amounts_need_a_second_reading():
+    with pytest.raises(ConfigError, match=r"data\.ambiguous"):
+        fit([f"{n}K" for n in N], columns={"x": Category(amounts="decimal-point")})
