@@ -92,7 +92,7 @@ def apply_update(
     """Update the parameters, optimizer state and step counter of `run`, in place.
 
     The mean gradient is clipped and passed to the optimizer. Buffers are set to their sums divided by the row count. If
-    all sample weights are zero, only the step counter and the moving average of the weights advance.
+    the step's divisor is zero, only the step counter and the moving average of the weights advance.
 
     Args:
         task: Model, optimizer and hyperparameters.
@@ -114,11 +114,11 @@ def apply_update(
     grad_norm = 0.0
     own = own or ParameterShard(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
     accepted = False
-    if sums.sample_weight_sum > 0:
+    if (divisor := task.divisor(sums.sample_weight_sum, sums.num_rows)) > 0:
         known_norm = None
         if mean is None and own.norm is norm:  # saves a pass over the gradient
             mean = sums.gradient
-            known_norm = divide_and_compute_norm(sums.gradient, task.divisor(sums.sample_weight_sum, sums.num_rows))
+            known_norm = divide_and_compute_norm(sums.gradient, divisor)
         mean = sums.average_gradient_in_place(divisor=task.divisor) if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm, current_norm=known_norm)
         accepted = check_finite_or_record_skip(task, run, sums.loss, grad_norm)

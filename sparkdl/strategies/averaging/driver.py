@@ -195,8 +195,7 @@ class DriverAveragingTrainer(StepRunner):
         loss, weight, rows, skipped = totals.tolist()
         lr = compute_mean_learning_rate(task, run, steps)
         with state.track_moving_average(task, steps):
-            if weight > 0:
-                divisor = task.divisor(weight, rows)
+            if (divisor := task.divisor(weight, rows)) > 0:
                 state.apply_mean_change(change / divisor, rounds.outer, lr, len(self._shards.handles))
                 state.params[...] = state.shared
                 for slot, total in zip(state.slots.values(), slots, strict=True):

@@ -121,9 +121,10 @@ class SynchronousShard(WeightShard):
         for c in others:
             buffers += c.buffers
             weight, rows = weight + c.weight, rows + c.rows
-        mean = vec if weight > 0 else vec[:0]
-        if not self.means and weight > 0:
-            mean /= self.divisor(weight, rows)
+        divisor = self.divisor(weight, rows)
+        mean = vec if divisor > 0 else vec[:0]
+        if not self.means and divisor > 0:
+            mean /= divisor
         if self.clip.value is not None:
             clip_by_value(mean, self.clip.value)
         if self.clip.norm is not None:

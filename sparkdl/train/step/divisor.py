@@ -1,7 +1,8 @@
 """The number by which a step's gradient sums are divided.
 
 Dividing by a minibatch's own weight cancels a heavy row: the row raises the divisor as much as the sum. A divisor that
-depends only on the number of rows gives, in expectation, the gradient of the weighted mean loss of all rows.
+depends only on the number of rows gives, in expectation, the gradient of the weighted mean loss of all rows. A
+minibatch without weight is then an ordinary step with a gradient of zero, so that replicas agree with a single worker.
 """
 
 from __future__ import annotations

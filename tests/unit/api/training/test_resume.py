@@ -296,18 +296,18 @@ class TestTabular:
 
 @pytest.mark.parametrize("strategy", ["tree_aggregate", "allreduce", "parameter_server"])
 def test_resume_past_the_end_of_a_shorter_epoch(strategy: str, tmp_path: Path) -> None:
-    """Stop after 5 of 6 updates, then resume on data with only 2 updates per epoch."""
+    """Stop after 5 of 6 updates, then resume on data with only 2 updates per epoch. That epoch starts again."""
 
     class Stop(Callback):
         def step_end(self, run: TrainState, logs: Any) -> None:
             if run.step == 5:
                 run.stop("enough")
 
-    fit(callbacks=[Stop()], checkpoints=CheckpointPlan(str(tmp_path / "a")), strategy=strategy)
+    first = fit(callbacks=[Stop()], checkpoints=CheckpointPlan(str(tmp_path / "a")), strategy=strategy)
     plan = CheckpointPlan(str(tmp_path / "b"), resume=str(tmp_path / "a"))
     result = fit(blobs(rows=20), checkpoints=plan, strategy=strategy)
     assert result.history["epoch"] == [1, 2, 3]
-    assert result.updates == 4
+    assert result.updates == 2 * (3 - len(first.history))  # peers may finish the epoch before they hear of the stop
 
 
 @pytest.mark.parametrize("changes", [{"lr": 0.5}, {"weight_decay": 0.1}], ids=str)
