@@ -739,7 +739,7 @@ NETWORKS = [
         3,
         (5 + 1 + 1 + 5) * 16 + 4 * 32 + (32 + 1 + 128 + 1) * 128 + 4 * (128 + 1) * 3,
     ),
-    NetworkCase("unet", (96, 128, 3), 11, 452_059),
+    NetworkCase("unet", (96, 128, 3), 11, 450_651),
     NetworkCase("vgg11", _LARGE, 1000, 132_863_336),
     NetworkCase("vgg11_bn", _LARGE, 1000, 132_868_840),
     NetworkCase("vgg13", _LARGE, 1000, 133_047_848),

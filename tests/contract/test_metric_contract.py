@@ -124,7 +124,7 @@ def test_perfect_and_wrong_predictions_score_differently(case: MetricCase) -> No
     """Every metric distinguishes perfect predictions from inverted ones."""
     z, y, w = batch(case)
     if case.loss.target == "classes":
-        good = np.where(np.arange(case.out_shape[0]) == y[:, None], 20.0, -20.0)
+        good = np.where(np.arange(case.out_shape[-1]) == y[..., None], 20.0, -20.0)
     else:
         good = y.reshape(z.shape) * 40.0 - (20.0 if case.loss.from_logits else 39.0 * y.reshape(z.shape))
     best, worst = (figures(case, sums(case, s * good, y, w))[case.metric.name] for s in (1, -1))

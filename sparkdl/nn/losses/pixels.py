@@ -76,8 +76,7 @@ class PerPixel(Loss):
                 )
             needed = (expected[-1], *expected[:-1]) if self.channels_first else expected
             raise InvalidValueError(
-                f"Segmentation needs one output per pixel and class, {needed}; the net gives {tuple(out_shape)}. "
-                f"{remedy}"
+                f"PerPixel needs one output per pixel and class, {needed}; the net gives {tuple(out_shape)}. {remedy}"
             )
         self.loss.check_shapes(shape[2:], classes)
 

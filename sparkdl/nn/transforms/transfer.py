@@ -16,6 +16,7 @@ from sparkdl.nn.containers.graph import Graph
 from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.batch_ensemble import MemberDense
+from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layout import FrozenParameters, Layout
 from sparkdl.nn.model import Model
@@ -107,7 +108,7 @@ def replace_head(net: Layer, head: Layer | int) -> Layer:
     """Replace the last dense layer of a network. Any layers without parameters after it are kept.
 
     Args:
-        net: A network whose last layer with parameters is dense.
+        net: A network whose last layer with parameters is dense, or a 1x1 convolution.
         head: The new layer, or an integer to change only the dense layer's number of outputs.
 
     Returns:
@@ -222,6 +223,8 @@ def _swap_head(layer: Layer, head: Layer | int) -> Layer | None:
     """Replace the last dense layer. Return None if the last layer with parameters is of another type."""
     if isinstance(layer, Dense | MemberDense):
         return replace(layer, units=head) if isinstance(head, int) else head
+    if isinstance(layer, Conv2D) and layer.kernel in (1, (1, 1)):  # a dense layer at each pixel
+        return replace(layer, filters=head) if isinstance(head, int) else head
     if isinstance(layer, Sequential):
         last = max((i for i, part in enumerate(layer.layers) if _has_parameters(part)), default=-1)
         replaced = _swap_head(layer.layers[last], head) if last >= 0 else None

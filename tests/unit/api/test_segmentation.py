@@ -207,7 +207,7 @@ def test_real_values_per_pixel_cover_the_whole_image(rows, shape):
 
 def test_a_configuration_keeps_the_ignored_value(rows, tmp_path):
     (tmp_path / "fit.toml").write_text(fit(rows, loss="focal").settings.to_toml())
-    assert sparkdl.config.load(tmp_path / "fit.toml").data.spec.unlabelled == 255
+    assert sparkdl.config.load(tmp_path / "fit.toml", ["data.train=rows.parquet"]).data.spec.unlabelled == 255
 
 
 @pytest.mark.parametrize(

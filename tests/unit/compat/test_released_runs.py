@@ -12,6 +12,7 @@ import pytest
 from sparkdl.apps.tabular import networks
 from sparkdl.tasks.registry import BUILT_IN
 from tests.support import released_runs
+from tests.support.quality import UNRELEASED_PROGRAMS
 from tests.support.releases import GOLDEN, read_records
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -30,7 +31,7 @@ def restore(release, name, tmp_path, monkeypatch):
 
 
 def test_every_task_has_a_case_and_every_case_its_records():
-    assert released_runs.TASKS.keys() >= BUILT_IN
+    assert released_runs.TASKS.keys() >= BUILT_IN - UNRELEASED_PROGRAMS.keys()  # no release has records of those
     assert {name for _, name in JOURNALS} == released_runs.TASKS.keys()
     assert {name for _, name in CHECKPOINTS} == {*released_runs.FITS, released_runs.COMMAND}
 

@@ -22,7 +22,7 @@ REGISTRIES |= {"Schedule": SCHEDULES, "Distribution": DISTRIBUTIONS, "Zoo": ZOO,
 # For each registry: its page in docs/, and the section of the reference configuration that lists its names, if any.
 PLACES = {
     "Allreduce": ("modes/allreduce.md", None),
-    "Augmentation": ("data.md", "training"),
+    "Augmentation": ("images.md", "training"),
     "Callback": ("python.md", None),
     "Compressor": ("modes/README.md", None),
     "Distribution": ("tuning.md", "tune"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Any
@@ -21,7 +20,7 @@ from sparkdl.defaults import networks, scaling
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.sources import Decision, Source
-from sparkdl.nn import Loss
+from sparkdl.nn import Loss, Reshape, Sequential
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, TABLE_NETWORKS
 from sparkdl.train import Metric, Training
 
@@ -73,10 +72,11 @@ class PlainRecipe(Recipe):
         return choose_input_recipe(info).fill_defaults(build_network(self.net, info, 1), info, given)
 
     def build_network(self, info: DataInfo, origin: Origin) -> Any:
-        if (
-            self.name in PIXEL_NETWORKS and len(info.target_shape) > 1 and not info.classes
-        ):  # the outputs are counted per pixel
-            return lambda shape, _: self.net(shape, math.prod(info.target_shape[2:]))
+        target = info.target_shape
+        if self.name in PIXEL_NETWORKS and len(target) == 3:  # the outputs are counted per pixel
+            return lambda shape, _: self.net(shape, target[2])
+        if self.name in PIXEL_NETWORKS and len(target) == 2 and not info.classes:
+            return lambda shape, _: Sequential([self.net(shape, 1), Reshape(shape[:2])])
         return self.net
 
     def choose(

@@ -90,7 +90,7 @@ IMAGE_NETS = [case.id for case in NETWORKS if len(case.in_shape) == 3]
 @within("name", IMAGE_NETS)
 @within("in_shape", [(28, 28, 1), (32, 32, 3), (224, 224, 3)])
 def test_networks_take_small_and_large_images(name: str, in_shape: tuple[int, ...]) -> None:
-    assert ZOO[name](in_shape, 10).out_shape(in_shape) == (10,)
+    assert ZOO[name](in_shape, 10).out_shape(in_shape) == ((*in_shape[:2], 10) if name == "unet" else (10,))
 
 
 @pytest.mark.parametrize(
