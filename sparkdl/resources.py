@@ -19,10 +19,15 @@ BASE_BYTES = 200 << 20  # memory that a worker needs in addition to parameters, 
 
 PROC = "/proc"
 PROCESS_LIMITS = {"VmSize": resource.RLIMIT_AS, "VmData": resource.RLIMIT_DATA}  # by the field that counts their use
-# Limit file, usage file, and the key of the reclaimable page cache in memory.stat: for cgroup v2, then v1.
+# Limit file, usage file, and the keys in memory.stat of the page cache and its unwritten part: cgroup v2, then v1.
 MEMORY_FILES = (
-    ("memory.max", "memory.current", "inactive_file"),
-    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+    ("memory.max", "memory.current", ("active_file", "inactive_file"), ("file_dirty", "file_writeback")),
+    (
+        "memory.limit_in_bytes",
+        "memory.usage_in_bytes",
+        ("total_active_file", "total_inactive_file"),
+        ("total_dirty", "total_writeback"),
+    ),
 )
 CPU_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))
 
@@ -38,11 +43,12 @@ def available_memory() -> int:
     lines = (line.split() for line in Path(PROC, "meminfo").read_text().splitlines())
     limits = [1024 * int(words[1]) for words in lines if words[0] == "MemAvailable:"]
     for group in _find_cgroups("memory"):
-        for limit, usage, cache in MEMORY_FILES:
+        for limit, usage, *keys in MEMORY_FILES:
             with suppress(OSError, ValueError):  # the other cgroup version, or "max" for no limit
                 limits.append(int((group / limit).read_text()) - int((group / usage).read_text()))
                 statistics = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-                limits[-1] += int(statistics.get(cache, 0))
+                cached, unwritten = (sum(int(statistics.get(key, 0)) for key in each) for each in keys)
+                limits[-1] += max(0, cached - unwritten)
     address_space = resource.getrlimit(resource.RLIMIT_AS)[0]
     return max(0, min(limits if address_space == resource.RLIM_INFINITY else [*limits, address_space]))
 

@@ -13,6 +13,7 @@ import pyarrow as pa
 from sparkdl._typing import Array
 
 MAGIC_BYTES = 8  # precede the stream of messages in an Arrow file
+PREFETCH_BYTES = 128 << 10  # the kernel may ignore the rest of a longer request
 FEW_ROWS = 64  # up to this many rows of a column are read one by one, which is faster than their page faults
 
 
@@ -60,6 +61,21 @@ class WindowReader(io.RawIOBase):
             start -= start % mmap.PAGESIZE
             cast(mmap.mmap, self._whole.obj).madvise(mmap.MADV_DONTNEED, start, stop - start)
 
+    def prefetch(self, starts: Array, stops: Array) -> None:
+        """Start reading ascending ranges from the disk, all at once. A page fault would read megabytes around each."""
+        if not hasattr(os, "posix_fadvise"):
+            return
+        starts = starts - starts % mmap.PAGESIZE
+        has_gap = (starts[1:] > stops[:-1]) | (starts[1:] // PREFETCH_BYTES != starts[:-1] // PREFETCH_BYTES)
+        ranges = zip(starts[np.append(True, has_gap)].tolist(), stops[np.append(has_gap, True)].tolist(), strict=True)
+        for first, stop in ranges:
+            for start in range(first, stop, PREFETCH_BYTES):
+                size = min(PREFETCH_BYTES, stop - start)
+                if self._whole is None:
+                    os.posix_fadvise(self._file.fileno(), start, size, os.POSIX_FADV_WILLNEED)
+                else:
+                    cast(mmap.mmap, self._whole.obj).madvise(mmap.MADV_WILLNEED, start, size)
+
     def read_ranges(self, starts: list[int], size: int) -> bytes:
         """Return the concatenation of ranges of equal size. Several threads may call this at once."""
         descriptor = self._file.fileno()
@@ -69,6 +85,25 @@ class WindowReader(io.RawIOBase):
         super().close()
         self._whole = None
         self._file.close()
+
+
+class ColumnExtent:
+    """The place in the file of one column of a record batch. `shift` converts addresses to offsets in the file."""
+
+    def __init__(self, values: pa.Array, shift: int) -> None:
+        _, *index, data = values.buffers()
+        self._start = data.address + shift if data is not None and data.size else 0
+        self._row_bytes = 0 if index else values.type.byte_width
+        self._offsets = None
+        if index:
+            offsets = np.frombuffer(
+                index[0], np.int32 if pa.types.is_string(values.type) else np.int64, len(values) + 1
+            )
+            self._offsets = offsets.astype(np.min_scalar_type(offsets[-1]))
+
+    def locate(self, rows: Array) -> Array:
+        """Return the offsets in the file at which these rows start."""
+        return self._start + (rows * self._row_bytes if self._offsets is None else self._offsets[rows].astype(np.int64))
 
 
 class WindowedColumn:

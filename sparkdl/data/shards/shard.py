@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cached_property
@@ -14,7 +15,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.data.shards._encrypted import EncryptedColumn
-from sparkdl.data.shards._windows import WindowedColumn, WindowReader
+from sparkdl.data.shards._windows import ColumnExtent, WindowedColumn, WindowReader
 from sparkdl.data.shards.memory_limit import is_out_of_memory, limit_cache_bytes
 from sparkdl.data.shards.records import RecordLayout, parse_record_layout
 from sparkdl.data.vision.payloads import PayloadDecoder
@@ -87,7 +88,8 @@ class Shard(AbstractContextManager["Shard"]):
     Rows are indexed in the order of their hashes, so indices do not depend on the order of writing. The file may be
     larger than memory: above RESIDENT_BYTES, pages are released after each read. If it takes too much of a limited
     address space, a read maps one column of one record batch at a time. An encrypted file is decrypted into memory up
-    to RESIDENT_BYTES, and otherwise at each read. Compressed images and masks are decoded at each read.
+    to RESIDENT_BYTES, and otherwise at each read. Compressed images and masks are decoded at each read. Once a read
+    has missed the page cache, the pages of all rows of a read are requested from the disk together.
 
     Args:
         piece: Path, row count and checksum of the file to open.
@@ -101,6 +103,10 @@ class Shard(AbstractContextManager["Shard"]):
         self._file: WindowReader | DecryptingReader | None = None
         self._batches: list[dict[str, Any]] = []
         self._offsets = [0]  # in the file, of each record batch and of the end of the last
+        self._extents: list[
+            dict[str, ColumnExtent]
+        ] = []  # of each record batch, if the file is large and not encrypted
+        self._is_cold = False  # whether a read has had to wait for the disk
         self._record: RecordLayout | None = None  # set if the features have mixed dtypes
         self._decoder = PayloadDecoder()
         hashes = self._open_and_read_hashes(piece) if self.rows else np.empty(0, np.uint64)
@@ -173,13 +179,18 @@ class Shard(AbstractContextManager["Shard"]):
         bounds = np.searchsorted(position[file_order], self._starts)
         names = [name for name in self._batches[0] if name not in ("h", *without)]
         out = {name: _allocate_like(self._batches[0][name], len(position)) for name in names}
-        for i, batch in enumerate(self._batches):
-            destinations = file_order[bounds[i] : bounds[i + 1]]
-            if len(destinations):
-                rows = position[destinations] - self._starts[i]
-                for name, target in out.items():
-                    target[destinations] = _take_rows(batch[name], rows)
-                self._release_memory_pages(i)
+        parts = [(i, file_order[bounds[i] : bounds[i + 1]]) for i in np.flatnonzero(np.diff(bounds)).tolist()]
+        faults = _count_disk_faults() if self._extents else None
+        for done, (i, destinations) in enumerate(parts):
+            if faults is not None and (self._is_cold or _count_disk_faults() > faults):
+                self._is_cold = True
+                faults = None
+                for later, selected in parts[done:]:
+                    self._prefetch(later, position[selected] - self._starts[later], names)
+            rows = position[destinations] - self._starts[i]
+            for name, target in out.items():
+                target[destinations] = _take_rows(self._batches[i][name], rows)
+            self._release_memory_pages(i)
         if "x" in without:
             x, y = self._decoder._replace(image=None).decode(np.empty((len(position), 0)), out["y"])
             return RawRowArrays(x, y, out.get("w"))
@@ -187,6 +198,11 @@ class Shard(AbstractContextManager["Shard"]):
         x = out["v"] if self._decoder.image else attach_variable_length_bytes(x, out.get("v"))
         x, y = (decode or PayloadDecoder.decode)(self._decoder, x, out["y"])
         return RawRowArrays(x, y, out.get("w"))
+
+    def _prefetch(self, batch_index: int, rows: Array, names: Iterable[str]) -> None:
+        assert isinstance(self._file, WindowReader)
+        for extent in map(self._extents[batch_index].__getitem__, names):
+            self._file.prefetch(extent.locate(rows), extent.locate(rows + 1))
 
     def iter_row_batches(self, rows: int, *, is_sorted: bool = True) -> Iterator[RawRowArrays]:
         """Read all rows in batches, sorted by row hash so that the order is reproducible.
@@ -232,6 +248,8 @@ class Shard(AbstractContextManager["Shard"]):
                     columns = {name: on_disk(self._file, batch[name], view, shift) for name, view in columns.items()}
                 if piece.key:
                     columns["h"] = hashes[-1]
+                elif piece.bytes > RESIDENT_BYTES:
+                    self._extents.append({name: ColumnExtent(batch[name], shift) for name in columns})
                 self._batches.append(columns)
                 self._offsets.append(self._file.tell())
                 self._release_memory_pages(len(self._batches) - 1)
@@ -316,6 +334,10 @@ def _view_column_as_numpy(field: pa.Field, values: pa.Array) -> Any:
     if parse_record_layout(dtype):  # raw bytes: NumPy would copy a record field by field
         return np.frombuffer(data, f"V{values.type.byte_width}")
     return np.frombuffer(data, dtype).reshape(len(values), *json.loads(shape))
+
+
+def _count_disk_faults() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_majflt
 
 
 def _allocate_like(column: Any, rows: int) -> Array:

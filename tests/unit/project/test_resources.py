@@ -25,11 +25,18 @@ def set_limits(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyte
 
     def write(group: str, memory: int | None, quota: int | None) -> None:
         if v2:
-            files = {"memory.max": memory or "max", "memory.current": 300, "memory.stat": "inactive_file 100"}
+            files = {
+                "memory.max": memory or "max",
+                "memory.current": 300,
+                "memory.stat": "inactive_file 40\nactive_file 90\nfile_dirty 20\nfile_writeback 10",
+            }
             files["cpu.max"] = f"{quota or 'max'} 100000"
         else:
             files = {"memory.limit_in_bytes": memory or 2**63 - 4096, "memory.usage_in_bytes": 300}
-            files |= {"memory.stat": "total_inactive_file 100", "cpu.cfs_quota_us": quota or -1}
+            files |= {
+                "memory.stat": "total_inactive_file 40\ntotal_active_file 90\ntotal_dirty 30",
+                "cpu.cfs_quota_us": quota or -1,
+            }
             files["cpu.cfs_period_us"] = 100000
         for name, value in files.items():
             (tmp_path / "cgroup" / group / name).write_text(f"{value}\n")
