@@ -165,7 +165,11 @@ def _estimate_exchange_s(nbytes: float, workers: int, exchange: Exchange) -> flo
         return 0.0
     if exchange == "threads":
         return workers * (MESSAGE_S["host"] + nbytes * BYTE_S["host"])
-    return math.log2(workers) * MESSAGE_S[exchange] + 2 * (1 - 1 / workers) * nbytes * BYTE_S[exchange]
+    message_s = math.log2(workers) * MESSAGE_S[exchange]
+    if exchange == "network" and workers.bit_count() > 1:
+        # The ranks beyond a power of two first hand over their whole array, unless the rounds of a ring cost less.
+        message_s = min(message_s + 2 * nbytes * BYTE_S[exchange], 2 * (workers - 1) * MESSAGE_S[exchange])
+    return message_s + 2 * (1 - 1 / workers) * nbytes * BYTE_S[exchange]
 
 
 def find_frozen_parameters(task: FitSpec, freeze: Sequence[str]) -> set[str]:
