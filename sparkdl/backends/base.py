@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Literal, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import DataInfo, Placement, ShardHandle
@@ -338,3 +338,9 @@ def get_job_error(handle: LaunchHandle) -> Exception | None:
     except Exception as e:
         return e
     return None
+
+
+def wait_for_slots(backend: Backend, workers: int) -> TaskSlots:
+    """Return the task slots, after the executors of a backend that has any have arrived."""
+    wait = getattr(backend, "wait_for_slots", None)
+    return backend.slots() if wait is None else cast(TaskSlots, wait(workers))

@@ -50,6 +50,7 @@ class WorkerContext:
         every_steps: Steps between state reports to the driver, or None to report only after each epoch.
         stop_request: The driver's reason for stopping the fit. Only set on rank 0.
         own: Per-rank state from before a restart, indexed by name and then rank. The number of ranks may have changed.
+            For built-in strategies, the values stay on the driver until they are read.
         spent_s: Seconds per time category in the current epoch.
         total_s: Seconds per time category since the launch.
         writes_checkpoints: Whether the driver stores the state that the ranks report.
@@ -92,7 +93,7 @@ class WorkerContext:
         if any(len(self.own.get(n, ())) != size or np.shape(self.own[n][rank]) != a.shape for n, a in arrays.items()):
             return False
         for name, a in arrays.items():
-            a[...] = self.own[name][rank]
+            a[...] = np.asarray(self.own[name][rank])
         return True
 
     def stop_if_requested(self, stop_requests: float) -> None:

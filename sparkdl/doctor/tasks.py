@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -31,8 +30,7 @@ T = TypeVar("T")
 JOB_S = 60.0  # timeout of a probe job
 SCALE_UP_S = 120.0  # extra time for executors to start under dynamic allocation
 OVERHEAD_MB = 384  # Spark's minimum memory overhead per container
-START_TIMEOUT_S, POLL_S = 30.0, 0.25  # for executors to register
-SETTLE_S = 3.0  # with no new executor for this long, assume that all have registered
+START_TIMEOUT_S = 30.0  # for executors to register
 
 
 def run_in_spark_tasks(
@@ -92,20 +90,8 @@ def run_network_probe(context: SparkContext, count: int, options: TransportOptio
 
 
 def wait_for_slots(backend: SparkBackend, wanted: int) -> TaskSlots:
-    """Wait until the cluster can run `wanted` Spark tasks concurrently, or until no more executors register.
-
-    Return a description of the cluster's task capacity at that time.
-    """
-    start = changed = time.monotonic()
-    slots = backend.slots()
-    while slots.within == "cluster" and not slots.dynamic and (slots.tasks or 0) < (wanted or float("inf")):
-        now = time.monotonic()
-        if now - start > START_TIMEOUT_S or (slots.tasks and not wanted and now - changed > SETTLE_S):
-            break
-        time.sleep(POLL_S)
-        before, slots = slots, backend.slots()
-        changed = changed if slots == before else time.monotonic()
-    return slots
+    """Wait for executors as a fit does, but give up soon if there is none. Return the task slots."""
+    return backend.wait_for_slots(wanted, START_TIMEOUT_S)
 
 
 def count_running_tasks(context: SparkContext) -> int:

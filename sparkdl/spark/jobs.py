@@ -41,6 +41,11 @@ def is_connect_session(spark: SparkSession) -> bool:
     return type(spark).__module__.startswith("pyspark.sql.connect")  # importing that package needs grpcio
 
 
+def get_jvm(context: SparkContext) -> Any:
+    """Return the gateway to the classes of the driver's JVM."""
+    return context._jvm
+
+
 def count_task_slots(context: SparkContext) -> int:
     """Return how many tasks the current executors can run concurrently, under the default resource profile.
 
@@ -70,7 +75,7 @@ def locate_cached_partitions(rdd: RDD[Any]) -> list[str | None]:
     This uses internal APIs, so it may raise Py4JError on a vendor's Spark.
     """
     context: Any = rdd.context
-    storage = context._jvm.org.apache.spark.storage
+    storage = get_jvm(context).org.apache.spark.storage
     blocks = context._gateway.new_array(storage.BlockId, rdd.getNumPartitions())
     for index in range(len(blocks)):
         blocks[index] = storage.RDDBlockId(rdd.id(), index)
@@ -138,7 +143,7 @@ class SparkJobTracker:
 
     def list_running_tasks(self) -> list[RunningTask]:
         """Return the worker index, host and executor of each running task in the tracked Spark jobs."""
-        jvm: Any = self._context._jvm
+        jvm = get_jvm(self._context)
         store = self._scala.statusStore()  # there is no public way to learn where tasks run
         status = jvm.java.util.Collections.singletonList(jvm.org.apache.spark.status.api.v1.TaskStatus.RUNNING)
         running = []
@@ -160,6 +165,13 @@ class SparkJobTracker:
         for executor in sorted({task.executor for task in left} - {"driver"}):
             log.warning("executor %s does not answer; replacing it", executor)
             self._scala.killAndReplaceExecutor(executor)
+            # The kill cannot reach a silent host, and tasks would wait for minutes to fetch that executor's blocks.
+            with suppress(Exception):  # these are internal APIs, which a vendor's Spark may change
+                jvm = get_jvm(self._context)
+                reason = jvm.org.apache.spark.scheduler.ExecutorProcessLost(
+                    "no answer", jvm.scala.Option.empty(), False
+                )
+                self._scala.schedulerBackend().removeExecutor(executor, reason)
 
     def iter_stage_infos(self) -> Iterator[tuple[int, Any]]:
         """Yield the id and the JVM's SparkStageInfo of each stage of the tracked Spark jobs."""
@@ -208,7 +220,7 @@ class SparkJobTracker:
 
     def _count_running_tasks_by_stage(self) -> Counter[int]:
         """Ask the scheduler, because the status tracker learns of a started task only with the next heartbeat."""
-        jvm: Any = self._context._jvm
+        jvm = get_jvm(self._context)
         by_task = self._scala.taskScheduler().taskIdToTaskSetManager()
         counts = Counter[int]()
         for task_set in jvm.java.util.HashSet(jvm.java.util.Collections.list(by_task.elements())).toArray():

@@ -8,7 +8,7 @@ import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, Protocol
@@ -21,7 +21,7 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.comm.descriptors import reserve_descriptors
 from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.tls import prepare_for_launch
-from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.context import BY_RANK, OF_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.driver.coordinator import Coordinator
 from sparkdl.distributed.driver.launch import LaunchMonitor
 from sparkdl.distributed.failure import LaunchFailure
@@ -35,7 +35,7 @@ from sparkdl.strategies._advice import CommunicationMonitor, Remedy
 from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies._local_steps import STATE_VECTORS, derive_period, drop_replicas, needs_shared_optimizer_state
 from sparkdl.strategies.base import Strategy
-from sparkdl.strategies.traits import StrategyTraits
+from sparkdl.strategies.traits import StrategyTraits, is_built_in
 from sparkdl.strategies.tree_aggregate import TreeAggregate
 from sparkdl.train import FitSpec, TrainingLoop, TrainState
 
@@ -48,6 +48,7 @@ NETWORK_ADVICE = (
     "Executors must be able to connect to each other and to the driver; see port_range, interface and cidr in "
     "strategy.network"
 )
+TOO_FEW = "The options of the strategy need more, so add executors"
 MARGIN_BYTES = 1 << 20  # allowance in a report beyond the arrays of the training state
 THREAD_DESCRIPTORS = 4  # of a rank inside the driver: both ends of its connection, and its shard files
 OWN_VECTORS = 3  # extra parameter-sized vectors per rank: local weights, and two residuals or gossip copies
@@ -72,8 +73,9 @@ class PeerStrategy(Strategy, ABC):
 
     Args:
         max_restarts: Maximum number of restarts after transient failures, without progress in between.
-        min_workers: Fewest workers to continue with if executors are lost or not granted. 0 leaves the decision to
-            `on_insufficient_slots`. Lost executors that come back rejoin at the next epoch.
+        min_workers: Fewest workers to continue with if executors are lost or not granted. 0 means 1 if the fit
+            chooses the worker count, and otherwise leaves the decision to `on_insufficient_slots`. Lost
+            executors that come back rejoin at the next epoch.
         on_insufficient_slots: What to do if there are fewer task slots than workers. "error" raises, "run" uses the
             available slots, and "tree_aggregate" trains through the driver. The last also applies if the workers cannot
             connect to each other, and warns of any dropped option that affects the weights.
@@ -101,7 +103,8 @@ class PeerStrategy(Strategy, ABC):
 
     @property
     def traits(self) -> StrategyTraits:
-        return StrategyTraits(state="one_optimizer", check=self.check)
+        make_elastic = partial(replace, self, min_workers=self.min_workers or 1)
+        return StrategyTraits(state="one_optimizer", check=self.check, make_elastic=make_elastic)
 
     def check(self, task: FitSpec, workers: int) -> None:  # an optional hook
         """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it.
@@ -214,26 +217,30 @@ class PeerStrategy(Strategy, ABC):
                 if failure is None:
                     budget.record_progress(loop.run.step)
                     if not _is_finished(loop):
-                        shards = self._move_shards(loop.task, shards, backend, stack, wanted)
+                        with loop.save_if_failing():
+                            shards = self._move_shards(loop.task, shards, backend, stack, wanted)
                 elif loop.run.stop_reason is not None:
                     log.info("the workers exited while the fit was being stopped: %s", failure.error)
                 elif isinstance(failure.error, InsufficientSlotsError):
                     if failure.transient:
                         log.warning("another fit of this application holds the task slots; waiting for it")
                         continue
-                    wanted = self._choose_worker_count_after_partial_start(failure.error)
+                    with loop.save_if_failing():
+                        wanted = self._choose_worker_count_after_partial_start(loop.task, failure.error)
+                        shards = self._reshard(loop.task, shards, backend, stack, wanted) if wanted else shards
                     if not wanted:
                         return self._continue_with_fallback(loop, shards, backend, stack)
-                    shards = self._reshard(loop.task, shards, backend, stack, wanted)
                 elif failure.unreachable and attempt == 0 and self.on_insufficient_slots == "tree_aggregate":
                     self._warn_of_fallback(f"{str(failure.error).rstrip('.')}. {NETWORK_ADVICE}")
                     return self._continue_with_fallback(loop, shards, backend, stack)
                 elif not failure.transient:
-                    raise failure.error
+                    with loop.save_if_failing() if attempt else nullcontext():  # keeps the survivors' state
+                        raise failure.error
                 else:
                     attempt += 1
-                    self._restore_state_for_restart(loop, failure, len(shards.handles), budget)
-                    shards = self._recover_shards(failure, shards, backend, stack, loop.task)
+                    with loop.save_if_failing():
+                        self._restore_state_for_restart(loop, failure, len(shards.handles), budget)
+                        shards = self._recover_shards(failure, shards, backend, stack, loop.task)
         return None
 
     def _exchanges_all_to_all(self, task: FitSpec) -> bool:
@@ -281,6 +288,11 @@ class PeerStrategy(Strategy, ABC):
             if parts is not None:
                 fixed = {name: a for name, a in fixed.items() if name == "metrics"}
             coordinator = stack.enter_context(Coordinator(identity, driver_options, limit + MARGIN_BYTES, fixed))
+            remote = {}
+            if parts is None and is_built_in(self):  # a custom strategy may use the state of all ranks as arrays
+                names = [name for name in run.strategy_state if name.startswith((BY_RANK, OF_RANK))]
+                arrays = dict(arrays)
+                remote = {name: arrays.pop(f"strategy/{name}").shape for name in names}
             job = WorkerJob(
                 self,
                 loop.task.with_shard_sizes(shards.info),
@@ -290,6 +302,7 @@ class PeerStrategy(Strategy, ABC):
                 all_to_all=self._exchanges_all_to_all(loop.task),
                 writes_checkpoints=loop.checkpoints is not None,
                 follows_failure=attempt > 0,
+                remote_shapes=remote,
             )
             shared = stack.enter_context(backend.share(job))
             partitions = (
@@ -298,11 +311,12 @@ class PeerStrategy(Strategy, ABC):
                 else [parts.iter_partition_arrays(k, arrays) for k in range(len(parts.parts))]
             )
             states = [{name: stack.enter_context(backend.share(a)) for name, a in part} for part in partitions]
-            driver = DriverAddress(group, (backend.driver_host, coordinator.port), network)
-            peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
+            driver = DriverAddress(group, (backend.driver_host, coordinator.port), network, max_answer_bytes=limit)
+            with loop.save_if_failing():
+                peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
 
             def can_add_workers() -> bool:
-                return self._poll_scale_up_worker_count(backend, size, requested_workers) > size
+                return self._poll_scale_up_worker_count(loop.task, backend, size, requested_workers) > size
 
             communication = CommunicationMonitor(run)
             first_epoch = run.epoch + 1
@@ -339,13 +353,10 @@ class PeerStrategy(Strategy, ABC):
     def _move_shards(self, task: FitSpec, shards: Shards, backend: Backend, stack: ExitStack, wanted: int) -> Shards:
         """Prepare the data shards for the next launch, after the workers have stopped to gain or to leave executors."""
         size = len(shards.handles)
-        workers = self._poll_scale_up_worker_count(backend, size, wanted)
+        workers = self._poll_scale_up_worker_count(task, backend, size, wanted)
         if workers > size:
             return self._reshard(task, shards, backend, stack, workers)
-        error = TrainingError(
-            f"Training on {size} workers requires that many task slots, but a decommissioned executor was not replaced "
-            f"within {SLOTS_S:g} s. Set strategy.min_workers to continue on fewer workers."
-        )
+        error = TrainingError(f"A decommissioned executor was not replaced within {SLOTS_S:g} s")
         return self._recover_shards(LaunchFailure(error, transient=True), shards, backend, stack, task)
 
     def _recover_shards(
@@ -355,39 +366,53 @@ class PeerStrategy(Strategy, ABC):
         wanted = len(shards.handles)
         slots = _wait_for_slots(backend, wanted)
         if 0 < slots < wanted:  # without any executor, rebuilding waits for the first one
-            workers = self.max_workers_for_slots(slots)
+            workers = self._count_valid_workers(task, slots)
             may_shrink = self.min_workers or self.on_insufficient_slots != "error"
             if not may_shrink or workers < max(1, self.min_workers):
+                remedy = f"Set strategy.min_workers = {workers} to continue on fewer" if workers else TOO_FEW
+                cause = str(failure.error).rstrip(".")
+                failure.error.args = (f"{cause}. Task slots remain for {slots} of {wanted} workers. {remedy}.",)
                 raise failure.error
             return self._reshard(task, shards, backend, stack, workers)
         backend.rebuild_shards(shards, failure.missing)
         return shards
 
-    def _poll_scale_up_worker_count(self, backend: Backend, current_workers: int, requested_workers: int) -> int:
+    def _poll_scale_up_worker_count(
+        self, task: FitSpec, backend: Backend, current_workers: int, requested_workers: int
+    ) -> int:
         """Return the number of workers that could run now, between `current_workers` and `requested_workers`."""
         slots = None if current_workers == requested_workers else backend.poll_slot_count()
         return (
             current_workers
             if slots is None
-            else max(current_workers, self.max_workers_for_slots(min(slots, requested_workers)))
+            else max(current_workers, self._count_valid_workers(task, min(slots, requested_workers)))
         )
 
+    def _count_valid_workers(self, task: FitSpec, slots: int) -> int:
+        """Return the most workers that fit the slots and that the strategy's options allow, or 0."""
+        for workers in filter(None, map(self.max_workers_for_slots, range(slots, 0, -1))):
+            with suppress(ConfigError):
+                self.check(task, workers)
+                return workers
+        return 0
+
     def _reshard(self, task: FitSpec, shards: Shards, backend: Backend, stack: ExitStack, workers: int) -> Shards:
-        """Reshard the data for `workers` workers. The new shards are deleted when `stack` closes."""
+        """Reshard the data for `workers` workers. The new shards replace those that `stack` deletes."""
         if workers == len(shards.handles):
             return shards
         log.warning("continuing with %d workers instead of %d", workers, len(shards.handles))
         placement = replace(self.placement(workers), ranges=task.training.virtual_workers)
         shards = backend.spread(shards, placement)
+        stack.close()
         stack.callback(shards.delete)
         return shards
 
-    def _choose_worker_count_after_partial_start(self, error: InsufficientSlotsError) -> int:
+    def _choose_worker_count_after_partial_start(self, task: FitSpec, error: InsufficientSlotsError) -> int:
         """Decide how to continue when only some workers got a task slot.
 
         Return a smaller worker count, or 0 to fall back to tree aggregation. Raise an error if neither is allowed.
         """
-        workers = self.max_workers_for_slots(error.started or 0)
+        workers = self._count_valid_workers(task, error.started or 0)
         if (self.min_workers or self.on_insufficient_slots == "run") and workers >= max(1, self.min_workers):
             return workers
         if self.on_insufficient_slots != "tree_aggregate" or error.started == 0:

@@ -57,7 +57,7 @@ def get_traits(strategy: Strategy | None) -> StrategyTraits:
     # A custom strategy needs no base class that could carry the alias of the hook's former name.
     declared = (getattr(strategy, name, None) for name in ("traits", "_traits"))
     traits = next((each for each in declared if isinstance(each, StrategyTraits)), StrategyTraits())
-    return traits if is_built_in(strategy) else traits._replace(is_resizable=False, simulate=None)
+    return traits if is_built_in(strategy) else traits._replace(is_resizable=False, make_elastic=None, simulate=None)
 
 
 def is_built_in(strategy: Strategy | None) -> bool:

@@ -112,7 +112,7 @@ class _TreeAggregateTrainer(StepRunner):
     def step(self, epoch: int, index: int) -> StepResult:
         loop = self.loop
         started = time.perf_counter()
-        with loop.time_phase("job"), ExitStack() as stack:
+        with loop.time_phase("job"), loop.save_if_failing(), ExitStack() as stack:
             with loop.time_phase("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from sparkdl._stopping import get_stop_request, shield_from_stop
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.train.callbacks.base import Callback, Callbacks
 from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.config import FitSpec
@@ -107,9 +107,7 @@ class TrainingLoop:
                 raise
             finally:
                 allocator.release_freed_memory()
-            if self.checkpoints is not None:
-                self.callbacks.store_callback_states(self.run)
-                self.checkpoints.save_final(self.run)
+            self._save_final_checkpoint()
             self._adopt_averaged_weights()
             with _ignore_errors_when_stopping(), shield_from_stop():
                 self.callbacks.end(self.run)
@@ -173,6 +171,21 @@ class TrainingLoop:
                 if self.run.step_in_epoch
                 else self.checkpoints.save_after_epoch_if_due
             )(self.run, self._last_step_updates)
+
+    @contextmanager
+    def save_if_failing(self) -> Iterator[None]:
+        """Write a checkpoint if the block fails. Use this for work on the cluster that leaves the state consistent."""
+        try:
+            yield
+        except TrainingError:
+            if self.run.step:
+                self._save_final_checkpoint()
+            raise
+
+    def _save_final_checkpoint(self) -> None:
+        if self.checkpoints is not None:
+            self.callbacks.store_callback_states(self.run)
+            self.checkpoints.save_final(self.run)
 
     def _adopt_averaged_weights(self) -> None:
         """Make the moving average of the weights, if there is one, the result of the fit."""

@@ -28,6 +28,7 @@ from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
 from sparkdl.backends import Backend, ProcessBackend
+from sparkdl.backends.base import wait_for_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
@@ -254,6 +255,7 @@ def run_search(
         warn_of_lost_omissions(settings.data, settings.training.settings, settings.strategy)
         settings, request = resolve_search(settings, tune, data, valid, classes)
         backend = create_backend(data, tune.workers, master)
+        free = wait_for_slots(backend, tune.slots * tune.workers)
         start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
         files = backend.files(tune.folder) if tune.folder else open_temporary_files()
         if tune.folder:
@@ -291,7 +293,7 @@ def run_search(
         )
         stack.enter_context(shard_cache)
         patterns = (freeze,) if isinstance(freeze, str) else tuple(freeze)
-        trials = TrialFactory(settings, tune, shard_cache, start, backend.slots(), patterns, follows_fit=follows_fit)
+        trials = TrialFactory(settings, tune, shard_cache, start, free, patterns, follows_fit=follows_fit)
         info = _prepare_data(trials)
         journal = TrialJournal(files, folder, _collect_settings_for_resume_check(trials, info))
         slots = _create_trial_executor(trials, backend, stack)

@@ -19,6 +19,7 @@ from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.backends.spark.watchdog import JobTracker
 from sparkdl.data import DataSpec, LocalShards, ShardFileInfo, ShardHandle
+from sparkdl.data.shards.shard import open_shard_file
 from sparkdl.data.spark.materialize import SparkShards, exclude_modules_from_gc, resolve_scratch_folder
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS
@@ -46,7 +47,7 @@ class SparkTrialExecutor(AbstractContextManager["SparkTrialExecutor"]):
         self._lock = threading.Lock()
         self._sending = threading.Lock()
         self._stack = ExitStack()
-        self._parts: dict[str, BroadcastChunks] = {}
+        self._parts: dict[SparkShards, tuple[ShardHandle, BroadcastChunks]] = {}
         self._running = set[JobTracker]()
         self._stopped = False
 
@@ -54,7 +55,7 @@ class SparkTrialExecutor(AbstractContextManager["SparkTrialExecutor"]):
         """Run a trial as a Spark job, and cancel the job if it hangs."""
         _, shards = self._shard_cache.get_or_materialize(spec, job.shard_placement)
         assert isinstance(shards, SparkShards)
-        parts = self._broadcast_shard(shards)
+        handle, parts = self._broadcast_shard(shards)
         jobs = self._backend.create_job_tracker()
         limit = 2 * job.timeout_s + GRACE_S
         timed_out = threading.Event()
@@ -65,7 +66,7 @@ class SparkTrialExecutor(AbstractContextManager["SparkTrialExecutor"]):
 
         timer = threading.Timer(min(limit, threading.TIMEOUT_MAX), cancel_on_timeout)
         timer.daemon = True
-        with self._backend.share((job, shards.handles[0]._replace(stats=""))) as shared, jobs:
+        with self._backend.share((job, handle._replace(stats=""))) as shared, jobs:
             with self._lock:
                 if self._stopped:
                     raise TrainingError(NOT_STARTED)
@@ -95,31 +96,37 @@ class SparkTrialExecutor(AbstractContextManager["SparkTrialExecutor"]):
                 for jobs in self._running:
                     jobs.cancel()
 
-    def _broadcast_shard(self, shards: SparkShards) -> BroadcastChunks:
-        """Broadcast the dataset's files to the executors in chunks, and return the cached broadcast variables.
+    def _broadcast_shard(self, shards: SparkShards) -> tuple[ShardHandle, BroadcastChunks]:
+        """Broadcast the dataset's files to the executors in chunks, once. Return their description and the chunks.
 
-        Return () if all executors run on this host and can read the files directly.
+        There are no chunks if all executors run on this host and can read the files directly.
         """
         if self._backend.slots().within != "cluster":
-            return ()
-        train, valid = shards.handles[0][1:3]
+            return shards.handles[0], ()
         with self._sending:
-            if train.path not in self._parts:
-                offsets = [
-                    (i, at) for i, piece in enumerate((train, valid)) for at in range(0, piece.bytes, PART_BYTES)
-                ]
-                reads = (partial(_read_shard_file_chunk, i, at) for i, at in offsets)
-                data = (self._backend.tree_aggregate(shards, read, _fail_if_results_are_merged, 1) for read in reads)
-                self._parts[train.path] = tuple(self._stack.enter_context(self._backend.share(part)) for part in data)
-                folders = {os.path.basename(os.path.dirname(piece.path)) for piece in (train, valid) if piece.path}
-                self._stack.callback(self._delete_shard_copies, folders)
-            return self._parts[train.path]
+            handle = shards.handles[0]
+            while shards not in self._parts:
+                offsets = [(i, at) for i, piece in enumerate(handle[1:3]) for at in range(0, piece.bytes, PART_BYTES)]
+                chunks = []
+                for offset in offsets:
+                    read = partial(_read_shard_file_chunk, *offset)
+                    source, data = self._backend.tree_aggregate(shards, read, _fail_if_results_are_merged, 1)
+                    if source != handle:  # a rewritten file may have its rows in another order
+                        handle = source
+                        break
+                    chunks.append(self._stack.enter_context(self._backend.share(data)))
+                else:
+                    self._parts[shards] = handle, tuple(chunks)
+                    folders = {os.path.basename(os.path.dirname(piece.path)) for piece in handle[1:3] if piece.path}
+                    self._stack.callback(self._delete_shard_copies, folders)
+            return self._parts[shards]
 
     def _delete_shard_copies(self, folders: set[str]) -> None:
         """Run Spark tasks that delete their host's copy of the data. Spark removes other copies at executor exit."""
         if self._backend.is_running:
             with shield_from_stop():
-                self._backend.run_tasks(partial(_remove_folders, folders), self.count)
+                tasks = max(self.count, self._backend.poll_slot_count() or 0)
+                self._backend.run_tasks(partial(_remove_folders, folders), tasks)
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
@@ -164,13 +171,14 @@ def _write_chunks(path: str, chunks: Iterable[Any]) -> None:
     os.replace(draft, path)
 
 
-def _read_shard_file_chunk(file_index: int, start: int, shard: ShardHandle) -> Array:
+def _read_shard_file_chunk(file_index: int, start: int, shard: ShardHandle) -> tuple[ShardHandle, Array]:
     """Read a chunk at byte offset `start` from a data shard's training file (index 0) or validation file (index 1)."""
     piece = (shard.train, shard.valid)[file_index]
-    return np.fromfile(piece.path, np.uint8, PART_BYTES, offset=start)
+    with open_shard_file(piece) as file, file:  # raises ShardMissing on another executor
+        return shard, np.fromfile(piece.path, np.uint8, PART_BYTES, offset=start)
 
 
-def _fail_if_results_are_merged(a: Array, b: Array) -> Array:
+def _fail_if_results_are_merged(a: Any, b: Any) -> Any:
     raise AssertionError(
         "Internal error: the search's dataset must be a single shard, but Spark returned results for several."
     )

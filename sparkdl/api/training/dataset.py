@@ -20,6 +20,7 @@ from sparkdl.api.training.target_statistics import add_target_statistics
 from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.api.training.workers import Cluster, describe_cluster
 from sparkdl.backends import Backend, Shards
+from sparkdl.backends.base import wait_for_slots
 from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
@@ -78,7 +79,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
         request = adapt_to_columns(request)
         prepared = prepare_spec(request)
         backend = create_backend(request.data, request.workers, request.backend)
-        slots = backend.slots()
+        slots = wait_for_slots(backend, request.workers)
         strategy, workers = request.strategy.plan(request.workers, slots)
         get_traits(strategy).check_backend(backend)
         with lock_checkpoint_folder(request.checkpoints, backend) as lock:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -104,8 +105,11 @@ def describe_cluster(request: FitRequest, strategy: Strategy, workers: int, slot
     if request.workers and most < workers:
         log.warning("only %d of %d workers train, since training.virtual_workers = %d", most, workers, most)
     make_elastic = get_traits(strategy).make_elastic
-    if is_automatic and not request.workers and not request.settings.scale_lr and make_elastic:
-        strategy = make_elastic()  # the user asked for no count, so losing executors ends no fit
+    has_no_policy = getattr(strategy, "on_insufficient_slots", "") == "error"
+    may_shrink = is_automatic or (has_no_policy and slots.tasks is not None and slots.within != "process")
+    if may_shrink and not request.workers and not request.settings.scale_lr and make_elastic:
+        with suppress(ConfigError):  # a variant that has no fixed group of workers refuses `min_workers`
+            strategy = make_elastic()  # the user asked for no count, so losing executors ends no fit
     scales_lr = request.settings.scale_lr and training.virtual_workers is None
     return Cluster(strategy, is_automatic, training, slots, most, bool(request.workers), scales_lr)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Callable
 from fractions import Fraction
 from typing import Literal
@@ -23,6 +25,23 @@ def uses_dynamic_allocation(get_setting: GetSetting) -> bool:
 def read_task_cpus(get_setting: GetSetting) -> Fraction:
     """Return spark.task.cpus, which may be fractional. It is exact, so that one core has ten slots of 0.1."""
     return Fraction(str(get_setting("spark.task.cpus", "1") or 1))
+
+
+def count_requested_slots(get_setting: GetSetting) -> float:
+    """Return the task slots of the fixed executors that an application requests: infinity if unknown, 0 if local."""
+    master = str(get_setting("spark.master", ""))
+    task_cpus = read_task_cpus(get_setting)
+    cores = int(get_setting("spark.executor.cores", "0") or 0)
+    if master == "yarn" or master.startswith("k8s://"):
+        executors = int(get_setting("spark.executor.instances", "") or DEFAULT_EXECUTORS)
+        return executors * ((cores or 1) // task_cpus)
+    total = int(get_setting("spark.cores.max", "0") or 0)
+    if simulated := re.match(r"local-cluster\[\s*(\d+)\s*,\s*(\d+)", master):
+        cores = cores or int(simulated[2])
+        total = total or int(simulated[1]) * int(simulated[2])
+    elif master.startswith("local"):
+        return 0
+    return (total // cores * (cores // task_cpus) if cores else total // task_cpus) or math.inf
 
 
 def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskSlots:

@@ -2,28 +2,48 @@
 
 from __future__ import annotations
 
-import functools
 import logging
+import math
+import operator
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
+from functools import partial
+from itertools import islice
+from typing import Any, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from pyspark.sql import SparkSession
 
 from sparkdl._security import read_security
+from sparkdl._stopping import get_stop_request
 from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Shards, TaskSlots
+from sparkdl.backends.spark.allocation import count_requested_slots
 from sparkdl.backends.spark.broadcast import SharedValue
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
+from sparkdl.backends.spark.partial_sums import (
+    Gap,
+    Plus,
+    add_or_defer,
+    compute_fan_in,
+    compute_or_skip,
+    compute_selected,
+    fill_gaps,
+    find_gaps,
+    plan_empty_tree,
+)
 from sparkdl.backends.spark.watchdog import JobTracker, JobWatchdog
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
-from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.errors import TrainingError
+from sparkdl.spark import waits
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS
+from sparkdl.spark.jobs import EXECUTOR_ADVICE
 from sparkdl.spark.session import use_driver_python
 from sparkdl.spark.waits import WaitMonitor
+from sparkdl.spark_settings import read_setting
 from sparkdl.storage.files import Files
 
 log = logging.getLogger(__name__)
@@ -32,6 +52,11 @@ T = TypeVar("T")
 
 REBUILDS = 2  # times that lost shards are rewritten within one job
 RETRIES = 3  # retries of a job with a hung worker
+ARRIVAL_S = 30.0
+SETTLE_S = 10.0
+POLL_S = 0.5
+
+_settled = WeakKeyDictionary[SparkSession, int]()  # the slots with which a wait ended, so that later fits skip it
 
 
 class BaseSparkBackend(ABC):
@@ -74,6 +99,49 @@ class BaseSparkBackend(ABC):
     def is_running(self) -> bool:
         """Whether the Spark application is still running."""
 
+    def wait_for_slots(self, workers: int = 0, limit_s: float | None = None) -> TaskSlots:
+        """Wait for the executors that the application has requested, or until `workers` tasks can run at once.
+
+        The wait ends after ARRIVAL_S without a further executor. If the size of the request is unknown, it ends when
+        the newest executor is SETTLE_S old. Without any executor, it ends after `limit_s`.
+
+        Raises:
+            TrainingError: If `limit_s` is None, and no executor arrives within an hour.
+        """
+        slots = self.slots()
+        requested = count_requested_slots(partial(read_setting, self._spark))
+        wanted = min(workers or math.inf, requested)
+        start = changed = time.monotonic()
+        notice_s = 0.0
+        while not slots.dynamic and (tasks := slots.tasks or 0) < wanted and _settled.get(self._spark) != tasks:
+            now = time.monotonic()
+            if tasks and wanted == math.inf and self._measure_quiet_s() > SETTLE_S:
+                break
+            if tasks and now - changed > ARRIVAL_S:
+                log.warning(
+                    "continuing with %d of %g task slots: no executor has arrived for %g s", tasks, wanted, ARRIVAL_S
+                )
+                _settled[self._spark] = tasks
+                break
+            if not tasks and now - start > (limit_s or waits.NO_EXECUTORS_S):
+                if limit_s:
+                    break
+                raise TrainingError(f"The cluster granted no executor for {waits.NO_EXECUTORS_S} s. {EXECUTOR_ADVICE}")
+            if now - start >= notice_s:
+                level = logging.INFO if tasks and wanted == math.inf else logging.WARNING
+                advice = f" {EXECUTOR_ADVICE}" if notice_s else ""
+                log.log(level, "waiting for executors: the application has %d task slots so far.%s", tasks, advice)
+                notice_s += waits.REPEAT_S
+            get_stop_request().raise_if_aborted()
+            time.sleep(POLL_S)
+            slots = self.slots()
+            changed = time.monotonic() if (slots.tasks or 0) > tasks else changed
+        return slots
+
+    def _measure_quiet_s(self) -> float:
+        """Return the seconds since an executor last registered, or infinity if that is unknown."""
+        return math.inf
+
     def files(self, path: str) -> Files:
         """Return the file system with which the driver accesses `path`."""
         return get_session_filesystem(path, self._spark)
@@ -103,13 +171,45 @@ class BaseSparkBackend(ABC):
     ) -> T:
         """Apply `fn` to every shard and reduce the results, with retries. See `Backend.tree_aggregate`."""
         assert isinstance(shards, SparkShards)
-        pace, rebuilds, retries = pace or AdaptiveTimeout(), 0, 0
+        pace = pace or AdaptiveTimeout()
+        count = len(shards.handles)
+        try:
+            total = self._run_with_retries(
+                shards, partial(compute_or_skip, fn), partial(add_or_defer, plus), depth, pace
+            )
+        except TrainingError as error:
+            if depth == 1 or "spark.driver.maxResultSize" not in str(error):  # deferred terms may exceed that limit
+                raise
+            total = plan_empty_tree(count, depth)
+        while gaps := list(islice(find_gaps(total), compute_fan_in(count, depth))):
+            parts = [gap.part for gap in gaps]
+            repeat = partial(self._run_with_retries, shards, partial(compute_selected, fn, parts), operator.or_, 1)
+            values = repeat(pace)  # the other tasks no longer hold the slots of these shards' executors
+            rewrites = 0
+            while all(isinstance(value, Gap) for value in values.values()):
+                if rewrites == REBUILDS:
+                    raise TrainingError(
+                        f"A rewritten shard is still unreadable: {gaps[0].reason}. Check the executor's disk."
+                    )
+                rewrites += 1
+                log.info("shards %s are lost or on busy executors; writing them where their tasks run", parts)
+                with translate_spark_errors():
+                    shards.kept.evict(parts)
+                values = repeat(AdaptiveTimeout(pace.timeout_s))
+                self.rebuild_shards(shards, missing=False)  # checks the rows, and deletes the replaced files
+            total = fill_gaps(total, values, plus)
+        return cast(T, total)
+
+    def _run_with_retries(
+        self, shards: SparkShards, fn: Callable[[ShardHandle], Any], plus: Plus, depth: int, pace: AdaptiveTimeout
+    ) -> Any:
+        rebuilds = retries = 0
         while True:
             jobs = self.create_job_tracker()
             watch = JobWatchdog(jobs, pace, pace.timeout_s if retries else pace.get_timeout_s())
             try:
                 with watch, WaitMonitor(jobs, "run a job over the data shards", long_tasks=True):
-                    return self.run_aggregation_job(shards, functools.partial(_call_then_freeze_gc, fn), plus, depth)
+                    return self.run_aggregation_job(shards, fn, plus, depth)
             except SPARK_ERRORS as e:
                 if watch.frozen is not None and retries < RETRIES:
                     retries += 1
@@ -150,10 +250,3 @@ class BaseSparkBackend(ABC):
 
 def _describe_timeout(watchdog: JobWatchdog) -> str:
     return f"{watchdog.frozen} did not finish its task within {watchdog.patience_s:.0f} s"
-
-
-def _call_then_freeze_gc(fn: Callable[[ShardHandle], T], shard: ShardHandle) -> T:
-    """Call `fn` on a data shard and return the result, excluding imported modules from later GC passes."""
-    value = fn(shard)
-    exclude_modules_from_gc()
-    return value

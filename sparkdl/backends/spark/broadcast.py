@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import threading
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 import numpy as np
@@ -49,6 +49,7 @@ class BroadcastValue(Generic[T]):
 
     def __init__(self, broadcast: Broadcast[Any], key: int | None) -> None:
         self._broadcast, self._key = broadcast, key
+        self._obsolete = () if key is None else tuple(_destroyed)  # Spark does not tell the Python workers
 
     @property
     def value(self) -> T:
@@ -56,6 +57,8 @@ class BroadcastValue(Generic[T]):
         if self._key is None:
             return self._broadcast.value  # type: ignore[no-any-return]
         if self._key not in _worker_cache:
+            for key in self._obsolete:
+                _worker_cache.pop(key, None)
             _worker_cache[self._key] = _deserialize_broadcast(self._broadcast)
             while len(_worker_cache) > MAX_KEPT:
                 _worker_cache.popitem(last=False)
@@ -69,6 +72,8 @@ class BroadcastValue(Generic[T]):
 
     def destroy(self) -> None:
         """Remove the broadcast from all executors and from the driver's disk."""
+        if self._key is not None:
+            _destroyed.append(self._key)
         self._broadcast.destroy()
 
 
@@ -83,6 +88,7 @@ class _ArrayAsBytes:
 
 
 _worker_cache: OrderedDict[int, Any] = OrderedDict()
+_destroyed = deque[int](maxlen=8 * MAX_KEPT)  # on the driver
 _driver_cache: OrderedDict[tuple[str, str], SharedValue[Any]] = OrderedDict()  # on the driver, by session and content
 _driver_cache_lock = threading.Lock()
 

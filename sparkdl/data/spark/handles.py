@@ -13,7 +13,9 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -30,6 +32,13 @@ from sparkdl.data.spark.statistics import NODES, create_tree_node, get_direct_li
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
 from sparkdl.spark.errors import SPARK_ERRORS
+from sparkdl.spark.executors import (
+    assign_executors,
+    evict_partitions,
+    list_usable_executors,
+    prefer_executors,
+    visit_executors,
+)
 from sparkdl.spark.jobs import SparkJobTracker, count_task_slots, is_connect_session, locate_cached_partitions
 from sparkdl.spark.session import fail_if_no_executors
 from sparkdl.spark.waits import WaitMonitor, watch_jobs
@@ -65,7 +74,10 @@ class CachedShardLocations(Protocol):
         """Return the file locations of all shards, in shard order, rewriting lost shards if Spark can."""
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
-        """Call `fn` with each shard's file description (ShardHandle), on the executor that stores the shard."""
+        """Call `fn` on the executors that store shards, with a shard's description or with an empty one."""
+
+    def evict(self, parts: Sequence[int]) -> None:
+        """Discard at least these shards' locations, so that the next job writes those shards where its tasks run."""
 
     def invalidate_cache(self) -> None:
         """Discard the cached shard locations, so that the next Spark job writes the shard files again."""
@@ -96,6 +108,8 @@ class ShardLocationRdd:
             with fail_if_no_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
                 written = written.rdd.mapPartitions(_shard_handles_from_rows)
         self._written = written
+        self._lock = threading.Lock()
+        self._writers: dict[ShardHandle, str | None] = {}  # the executor of each known copy that is not yet deleted
         self._stats = written.context.accumulator(dict[int, str](), _StatisticsByShard())
         # Caching the statistics takes a second Python worker per task. A single shard rarely needs that.
         self._cache(keeps_statistics=written.getNumPartitions() > 1)
@@ -114,7 +128,7 @@ class ShardLocationRdd:
         for _ in range(WRITE_ATTEMPTS):
             handles, stats = self.collect(), self._stats.value
             if self._with_statistics is None and "" in stats.values():
-                self.foreach(_remove_shard_files)
+                self._delete_replaced_copies(())
                 self.unpersist()
                 self._cache(keeps_statistics=True)
                 return self.write()
@@ -135,28 +149,67 @@ class ShardLocationRdd:
             return merge_in_tree(leaves, max(parts) + 1, _merge_dataset_statistics)
 
     def collect(self) -> tuple[ShardHandle, ...]:
+        """Write missing shards on the executors that have the fewest, and delete the copies that they replace."""
+        with self._lock:  # the trials of a search share their shards
+            return self._place_shards()
+
+    def _place_shards(self) -> tuple[ShardHandle, ...]:
+        placed = self.rdd
+        with suppress(*SPARK_ERRORS):
+            # Spark would put all shards next to the shuffle's input, which may be on one executor.
+            if executors := list_usable_executors(self.rdd.context):
+                placed = prefer_executors(placed, assign_executors(self._locate(), executors), executors)
         with fail_if_no_executors(self.rdd.context):
-            return tuple(sorted(self.rdd.collect()))
+            handles = tuple(sorted(placed.collect()))
+        holders = zip(handles, self._locate(), strict=True)
+        # A decommissioned executor may migrate its cached locations, but not the files.
+        migrated = [handle.part for handle, name in holders if self._writers.setdefault(handle, name) != name]
+        self._delete_replaced_copies(handles)
+        if not migrated:
+            return handles
+        self._writers = {handle: name for handle, name in self._writers.items() if handle.part not in migrated}
+        self.evict(migrated)
+        return self._place_shards()
+
+    def _locate(self) -> list[str | None]:
+        with suppress(*SPARK_ERRORS):
+            return locate_cached_partitions(self.rdd)
+        return [None] * self.rdd.getNumPartitions()
+
+    def _delete_replaced_copies(self, current: Sequence[ShardHandle]) -> None:
+        if replaced := self._writers.keys() - set(current):
+            with suppress(TrainingError, *SPARK_ERRORS):  # the shards' folder is deleted later anyway
+                busy = self._visit({self._writers[each] for each in replaced}, partial(_remove_shard_files, *replaced))
+                self._writers = {each: name for each, name in self._writers.items() if each in current or name in busy}
+
+    def _visit(self, names: Collection[str | None], fn: Callable[[], None]) -> set[str]:
+        """Call `fn` on the named executors, where None means all. Return those that were too busy."""
+        context = self.rdd.context
+        usable = {}
+        with suppress(*SPARK_ERRORS):
+            usable = list_usable_executors(context)
+        with SparkJobTracker(context) as jobs, WaitMonitor(jobs, CLEANUP, limit_s=CLEANUP_S):
+            if chosen := {name: each for name, each in usable.items() if name in names or None in names}:
+                return chosen.keys() - visit_executors(context, chosen, fn)
+            if not usable and (slots := count_task_slots(context)):
+                context.parallelize(range(slots), slots).foreach(lambda _: fn())
+        return set()
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
-        """Call `fn` with each cached shard's file description (ShardHandle), on the executor that stores the shard.
+        """Call `fn` with an empty description on each executor that may have shard files. No shard is written."""
+        deadline = time.monotonic() + CLEANUP_S
+        holders = {*self._writers.values(), *self._locate()}
+        names: Collection[str | None] = holders
+        while names := self._visit(names, partial(fn, NOWHERE)) & holders:
+            if time.monotonic() > deadline:
+                raise TrainingError(f"Executor {min(map(str, names))} had no free task slot for {CLEANUP_S:g} s.")
 
-        The other shards are not written again. Their files may still exist, so one task per slot then passes an empty
-        description.
-        """
-        context = self.rdd.context
-        slots = count_task_slots(context)
-        if not slots:  # without executors there are no shards to visit
-            return
-        shards = self.rdd.getNumPartitions()
-        cached = list(range(shards))
-        with suppress(*SPARK_ERRORS):
-            cached = [shard for shard, executor in enumerate(locate_cached_partitions(self.rdd)) if executor]
-        with SparkJobTracker(context) as jobs, WaitMonitor(jobs, CLEANUP, limit_s=CLEANUP_S):
-            if cached:
-                context.runJob(self.rdd.map(fn), list, cached)
-            if len(cached) < shards:
-                context.parallelize([NOWHERE] * slots, slots).foreach(fn)
+    def evict(self, parts: Sequence[int]) -> None:
+        try:
+            for rdd in filter(None, (self._with_statistics, self.rdd)):
+                evict_partitions(rdd, parts)
+        except Exception:  # internal APIs, which a vendor's Spark may change
+            self.invalidate_cache()
 
     def invalidate_cache(self) -> None:
         if self._with_statistics is not None:
@@ -183,6 +236,7 @@ class ShardLocationDataFrame:
     def __init__(self, written: DataFrame, *, shards: int = 1) -> None:
         self.written = written
         self._shards = shards
+        self._is_rewritten = False
         self._checkpoint: DataFrame | None = None
         self._on_client: tuple[ShardHandle, ...] = ()  # with their statistics, if the server has no checkpoints
 
@@ -240,13 +294,19 @@ class ShardLocationDataFrame:
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         """Call `fn` with each shard's file description (ShardHandle), on the executor that stores the shard.
 
-        If writing the shards failed, run one task per core and pass an empty description instead.
+        If shards may be elsewhere too, run one task per core and pass an empty description instead.
         """
-        frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self.frame
+        is_located = self._checkpoint is not None and not self._is_rewritten
+        frame = self.frame if is_located else self.written.sparkSession.range(SWEPT)
         with watch_jobs(frame.sparkSession, CLEANUP, limit_s=CLEANUP_S):
-            frame.mapInArrow(partial(_call_for_each_shard, fn, self._checkpoint is not None), HANDLES).toArrow()
+            frame.mapInArrow(partial(_call_for_each_shard, fn, is_located), HANDLES).toArrow()
+
+    def evict(self, parts: Sequence[int]) -> None:
+        log.warning("a task did not find its data shard; rewriting all of them")
+        self.invalidate_cache()
 
     def invalidate_cache(self) -> None:
+        self._is_rewritten = True
         self._checkpoint = None
 
     def unpersist(self) -> None:
@@ -300,8 +360,8 @@ def _call_for_each_shard(
     return iter(())
 
 
-def _remove_shard_files(handle: ShardHandle) -> None:
-    for file in (handle.train, handle.valid):
+def _remove_shard_files(*handles: ShardHandle) -> None:
+    for file in (file for handle in handles for file in (handle.train, handle.valid)):
         with suppress(OSError):  # the shards' folder is deleted later anyway
             os.remove(file.path)
 

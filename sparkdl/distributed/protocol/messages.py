@@ -29,6 +29,7 @@ class MessageKind(StrEnum):
     EPOCH = "epoch"  # the same after an epoch; record: the epoch's metrics
     PART = "part"  # a rank's share of a partitioned state; from every rank
     SURVIVOR = "survivor"  # run: counters; sent when another rank was lost (`recovery`)
+    FETCH = "fetch"  # name, index: a request for saved per-rank state; the answer has the array "values"
     FAILED = "failed"  # the fields of a `RankFailure`
     END = "end"  # profile: the rank has finished
     GO = "go"  # stop: why the fit is to end, or None; the driver's answer to a state
@@ -70,6 +71,7 @@ ANSWERS: Mapping[str, MessageSchema] = {
     ALIVE: MessageSchema(),
     GATHER: MessageSchema({"texts": [str]}),
     ABORT: MessageSchema({"culprit": int | None, "reason": str}),
+    MessageKind.FETCH: MessageSchema(),
     MessageKind.GO: MessageSchema({"stop": str | None}),
     MessageKind.STOP: MessageSchema({"stop": str}),
 }
@@ -88,6 +90,7 @@ def build_rank_message_schemas(state: Mapping[str, Array]) -> dict[str, MessageS
         MessageKind.USAGE: MessageSchema(dict.fromkeys(ResourceUsage._fields, float) | {"profile": _PROFILE}),
         MessageKind.STATE: MessageSchema(_STATE, state),
         MessageKind.EPOCH: MessageSchema(_STATE | {"record": _RECORD}, state),
+        MessageKind.FETCH: MessageSchema({"name": str, "index": [int]}),
         MessageKind.PART: MessageSchema(),
         MessageKind.END: MessageSchema({"profile": _PROFILE}),
         MessageKind.SURVIVOR: MessageSchema({"run": _RUN}, metrics),

@@ -96,17 +96,18 @@ def restore_compressor_states(
     for name, a in context.own.items():
         if name.startswith(FORMAT_1_PREFIX):
             name = name.removeprefix(FORMAT_1_PREFIX)
+            a = np.asarray(a)
             saved[name if "/" in name else f"0/{name}"] = a / legacy_residual_divisor if a.dtype.kind == "f" else a
     slots = {f"{k}/{name}": slot for k, state in enumerate(states) for name, slot in state.items()}
     if {name: a.shape[1:] for name, a in saved.items()} == {name: slot.shape for name, slot in slots.items()} and all(
         len(a) == context.comm.size for a in saved.values()
     ):
         for name, slot in slots.items():
-            slot[...] = saved[name][context.comm.rank]
+            slot[...] = np.asarray(saved[name][context.comm.rank])
         return
-    residuals = [saved[f"{k}/residual"].sum(axis=0) for k in range(len(saved)) if f"{k}/residual" in saved]
+    residuals = [saved[f"{k}/residual"] for k in range(len(saved)) if f"{k}/residual" in saved]
     if residuals and context.comm.rank == residual_rank:
-        whole, at = np.concatenate(residuals), 0
+        whole, at = np.concatenate([sum(map(np.asarray, by_rank)) for by_rank in residuals]), 0
         for state in states:
             if "residual" in state:
                 size = state["residual"].size

@@ -26,7 +26,7 @@ from sparkdl.errors import ConfigError, TrainingError
 DRIVER_HEARTBEATS = 3  # heartbeats per timeout_s, in each direction
 REPORTS_PER_S = 100  # cap on the usage reports of all ranks together
 RETRY_S = 0.3
-MAX_ANSWER_BYTES = 1 << 20  # arrays go to the driver, not from it
+MAX_ANSWER_BYTES = 1 << 20
 
 
 class DriverConnection(AbstractContextManager["DriverConnection"]):
@@ -42,7 +42,7 @@ class DriverConnection(AbstractContextManager["DriverConnection"]):
         self._wire, self._rank, self._timeout_s = wire, rank, timeout_s
         self._report_s = max(1.0, size / REPORTS_PER_S)
         self._lock = threading.Lock()
-        self._deferred: list[Message] = []  # stop requests that arrived during an allgather
+        self._deferred: list[Message] = []  # stop requests that arrived during a request
         self._closed = threading.Event()
         self.usage: Callable[[], Mapping[str, Any]] | None = None
         self._heartbeat_thread = threading.Thread(
@@ -110,11 +110,15 @@ class DriverConnection(AbstractContextManager["DriverConnection"]):
 
     def allgather(self, text: str) -> list[str]:
         """Exchange one string with all ranks through the driver, and return the strings in rank order."""
-        self.send(GATHER, {"text": text})
-        while (message := self.receive()).kind != GATHER:
-            self._deferred.append(message)
-        texts: list[str] = message.data["texts"]
+        texts: list[str] = self.request(GATHER, {"text": text}).data["texts"]
         return texts
+
+    def request(self, kind: str, data: Mapping[str, Any]) -> Message:
+        """Send a message, and wait for the driver's answer of the same kind."""
+        self.send(kind, data)
+        while (message := self.receive()).kind != kind:
+            self._deferred.append(message)
+        return message
 
     def close(self) -> None:
         """Close the connection and stop the heartbeat thread."""

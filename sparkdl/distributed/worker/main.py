@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._security import Security, get_security, inherit_security
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Shape
 from sparkdl.backends.base import BroadcastRef, GroupMembership, LaunchedRank, ProcessGroupCredentials
 from sparkdl.comm import CommError, Transport, TransportOptions, barrier
 from sparkdl.comm.transport.auth import RankCredentials
@@ -31,6 +31,7 @@ from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.recovery import send_survivor_state
 from sparkdl.distributed.worker.groups import NewGroup, create_group_factory
 from sparkdl.distributed.worker.link import DriverConnection
+from sparkdl.distributed.worker.remote_state import RemoteArray
 from sparkdl.distributed.worker.snapshots import SnapshotTimer
 from sparkdl.errors import TrainingError
 from sparkdl.train import Callback, FitSpec, ShardWorker, TrainingLoop, TrainState
@@ -57,12 +58,14 @@ class DriverAddress:
         address: Host and port of the `Coordinator`.
         network: Options for every transport.
         security: What the Spark application's settings require of the ranks.
+        max_answer_bytes: Size of the largest array that the driver may send.
     """
 
     group: ProcessGroupCredentials
     address: tuple[str, int]
     network: TransportOptions
     security: Security = field(default_factory=get_security, kw_only=True)
+    max_answer_bytes: int = field(default=0, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -78,6 +81,7 @@ class WorkerJob:
         all_to_all: Whether every rank exchanges messages with every other, so that all pairs connect at the start.
         writes_checkpoints: Whether the driver stores the state that the ranks report.
         follows_failure: Whether an earlier launch of this fit has failed.
+        remote_shapes: Shapes of the per-rank state arrays that stay on the driver, by name.
     """
 
     mode: WorkerStepsFactory
@@ -88,6 +92,7 @@ class WorkerJob:
     all_to_all: bool = field(default=False, kw_only=True)
     writes_checkpoints: bool = field(default=True, kw_only=True)
     follows_failure: bool = field(default=False, kw_only=True)
+    remote_shapes: Mapping[str, Shape] = field(default_factory=dict, kw_only=True)
 
     def should_send_partition_to_driver(self, rank: int) -> bool:
         """Return whether a rank must send its share of a split model to the driver.
@@ -113,7 +118,7 @@ def run_rank(
     identity = RankCredentials.from_job_credentials(
         member.rank, member.size + 1, group.job_id, group.attempt, group.secret
     )
-    with DriverConnection.connect(driver.address, identity, network) as link:
+    with DriverConnection.connect(driver.address, identity, network, max_bytes=driver.max_answer_bytes) as link:
         try:
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})
             worker_job, handle = job.value, member.handle
@@ -146,7 +151,8 @@ def _train(
     run = _restore_train_state(
         StateSnapshot({name: np.array(shared.read_once()) for name, shared in arrays.items()}, job.values), comm.rank
     )
-    rank_state, run.strategy_state = split_rank_state(run.strategy_state)
+    remote = {name: RemoteArray(driver, name, shape) for name, shape in job.remote_shapes.items()}
+    rank_state, run.strategy_state = split_rank_state(run.strategy_state | remote)
     with ExitStack() as stack:
         worker = ShardWorker(job.task, ShardReader(shard, job.task.info))
         stack.callback(worker.close)

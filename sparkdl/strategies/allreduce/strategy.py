@@ -134,7 +134,6 @@ class AllReduce(PeerStrategy):
             is_resizable=not is_sharded,
             suits_large_batches=not (is_sharded or self.sync_batch_norm) and self.compressor == Uncompressed(),
             state="one_optimizer" if self.shard_optimizer else "replicated",
-            make_elastic=lambda: replace(self, min_workers=1),
             synchronize_batch_norm=lambda: replace(self, sync_batch_norm=True),
         )
 

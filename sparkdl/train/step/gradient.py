@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -36,6 +37,7 @@ DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, sh
 # when updates are profiled for the dashboard
 PROFILE_DELAY_S = 1.0
 PROFILE_INTERVAL_S = 5.0
+RELEASE_S = 2.0
 MAX_OPEN = 2 * max(4, available_cpus())  # enough for two fits with one shard per core
 _PRELOAD_BYTES = 24 << 20  # of float64 network inputs and targets, per worker
 _SEEDED_STEPS = 16  # seeding generators together is several times faster, because the code stays in the CPU's caches
@@ -364,6 +366,9 @@ def get_cached_shard_worker(task: FitSpec, handle: ShardHandle) -> ShardWorker:
         handle: Location of the shard.
     """
     key = (task.fit_id, handle.part)
+    if key not in _open and "SPARK_REUSE_WORKER" in os.environ:  # such a process idles between fits
+        _drop_deleted_shards()
+        _watch_for_deleted_shards()
     with _lock:
         worker = _open.pop(key, None)
         if worker is None or worker.reader.handle != handle:
@@ -372,6 +377,25 @@ def get_cached_shard_worker(task: FitSpec, handle: ShardHandle) -> ShardWorker:
         while len(_open) > MAX_OPEN:
             _open.popitem(last=False)  # the shard is unmapped once it is no longer referenced
         return worker
+
+
+@cache
+def _watch_for_deleted_shards() -> None:
+    """Start the thread that unmaps deleted shards, which would otherwise keep their disk space."""
+
+    def watch() -> None:
+        while True:
+            time.sleep(RELEASE_S)
+            _drop_deleted_shards()
+
+    threading.Thread(target=watch, name="sparkdl-shard-cache", daemon=True).start()
+
+
+def _drop_deleted_shards() -> None:
+    with _lock:
+        for key, worker in list(_open.items()):
+            if not any(os.path.exists(file.path) for file in worker.reader.handle[1:3]):
+                del _open[key]
 
 
 def drop_cached_shard_workers(task: FitSpec) -> None:

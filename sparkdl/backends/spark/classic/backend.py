@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import logging
 import math
-from collections import Counter
+import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from operator import itemgetter
 from typing import Any, TypeVar
 
@@ -21,12 +21,14 @@ from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
 from sparkdl.backends.spark.classic._worker_jobs import open_worker_launcher
 from sparkdl.backends.spark.classic.peers import ClassicTrainingJob
 from sparkdl.backends.spark.classic.task_input import avoid_task_input_delay
+from sparkdl.backends.spark.partial_sums import compute_fan_in
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
-from sparkdl.spark.jobs import SparkJobTracker, count_task_slots, list_excluded_executors, locate_cached_partitions
+from sparkdl.spark.executors import assign_executors, list_usable_executors
+from sparkdl.spark.jobs import SparkJobTracker, count_task_slots, locate_cached_partitions
 from sparkdl.spark.session import get_startup_conf
 from sparkdl.spark.waits import watch_jobs
 
@@ -92,40 +94,44 @@ class SparkBackend(BaseSparkBackend):
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ClassicTrainingJob:
         """Start one training worker per data shard, as the concurrent tasks of one Spark stage.
 
-        If some workers cannot run on the executor that stores their shard, every task rewrites its shard from Spark's
-        shuffle files.
+        If the shards cannot be moved to executors with enough slots, every task rewrites its shard from Spark's shuffle
+        files.
         """
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, ShardLocationRdd)
         rdd, local = shards.kept.rdd, self._context._jsc.sc().isLocal()
-        writes_shards = not local and (self._rebuild_shards_and_detect_overload(shards, rdd) or self._missed_shard)
+        writes_shards = not local and (self._missed_shard or not self._move_shards_to_slots(shards, rdd))
         if writes_shards:
             shards.kept.invalidate_cache()
         barrier = not uses_dynamic_allocation(self._conf.get)
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
-        # A decommissioned executor still serves its cached shard locations, or migrates them without the shard files.
-        return ClassicTrainingJob(rdd, task, writes_shards, on_decommission=shards.kept.invalidate_cache)
+        return ClassicTrainingJob(rdd, task, writes_shards)
 
     def open_worker_launcher(self) -> AbstractContextManager[_WorkerLauncher]:
         return open_worker_launcher(self._context, uses_dynamic_allocation(self._conf.get))
 
-    def _rebuild_shards_and_detect_overload(self, shards: Shards, rdd: RDD[ShardHandle]) -> bool:
-        """Return whether each training task must write its data shard again from Spark's shuffle files.
+    def _measure_quiet_s(self) -> float:
+        with suppress(*SPARK_ERRORS):
+            return time.time() - max(
+                (each.added_at for each in list_usable_executors(self._context).values()), default=time.time()
+            )
+        return math.inf
 
-        That is necessary if an executor holds more shards than it has task slots, or is excluded, because some tasks
-        then run on executors that lack their shard. Lost shards are rebuilt first.
-        """
+    def _move_shards_to_slots(self, shards: SparkShards, rdd: RDD[ShardHandle]) -> bool:
+        """Rewrite the shards that are lost or lack a task slot on their executor. Return whether all have one now."""
         try:
-            if None in (counts := Counter(locate_cached_partitions(rdd))):  # an idle executor was released
+            executors = list_usable_executors(self._context)
+            holders = locate_cached_partitions(rdd)
+            if sum(each.slots for each in executors.values()) < len(holders):  # the launch requests more executors
+                return False
+            if moved := [i for i, name in enumerate(assign_executors(holders, executors)) if name != holders[i]]:
+                shards.kept.evict(moved)
                 self.rebuild_shards(shards, missing=False)
-                counts = Counter(locate_cached_partitions(rdd))
-            if not counts.keys().isdisjoint(list_excluded_executors(self._context)):
-                return True
-            store = self._context._jsc.sc().statusStore()
-            return any(name is None or count > store.executorSummary(name).maxTasks() for name, count in counts.items())
+                holders = locate_cached_partitions(rdd)
+            return assign_executors(holders, executors) == holders
         except SPARK_ERRORS as error:  # these are internal APIs, which a vendor's Spark may change
             log.warning("cannot locate the data shards, so each worker rewrites its own: %s", summarize_error(error))
-            return True
+            return False
 
 
 def tree_sum(values: RDD[T], plus: Callable[[T, T], T], depth: int) -> T:
@@ -134,7 +140,7 @@ def tree_sum(values: RDD[T], plus: Callable[[T, T], T], depth: int) -> T:
     Unlike `RDD.treeAggregate`, each node adds its inputs in partition order, which makes the result deterministic.
     """
     count = values.getNumPartitions()
-    fan_in = max(2, math.ceil(count ** (1 / depth)))
+    fan_in = compute_fan_in(count, depth)
     keyed: RDD[Any] = values.mapPartitionsWithIndex(_key_by_partition_index)
     while count > fan_in:
         count = math.ceil(count / fan_in)

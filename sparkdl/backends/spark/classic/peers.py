@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -19,19 +18,11 @@ from sparkdl.spark.jobs import SparkJobTracker, count_task_slots
 class ClassicTrainingJob(SparkTrainingJob):
     """A Spark job that runs one training rank per data shard, in a classic (non-Connect) session.
 
-    It implements `DecommissionMonitor`, and calls `on_decommission` when it finds a worker that has to move.
+    It implements `DecommissionMonitor`.
     """
 
-    def __init__(
-        self,
-        rdd: RDD[ShardHandle],
-        task: RankTask,
-        writes_shards: bool,
-        *,
-        on_decommission: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, rdd: RDD[ShardHandle], task: RankTask, writes_shards: bool) -> None:
         super().__init__(task, writes_shards, InheritableThread)
-        self._on_decommission = on_decommission
         self._scala: Any = rdd.context._jsc.sc()  # `SparkContext.stop` discards `_jsc`
         self._context = rdd.context
         self._jobs = SparkJobTracker(rdd.context)
@@ -60,7 +51,6 @@ class ClassicTrainingJob(SparkTrainingJob):
                 return None
             for task in self._jobs.list_running_tasks():
                 if scheduler.getExecutorDecommissionState(task.executor).isDefined():
-                    self._on_decommission()
                     return str(task)
         return None
 
@@ -79,7 +69,8 @@ class ClassicTrainingJob(SparkTrainingJob):
             self._context.setInterruptOnCancel(True)
             with self._jobs, self._watch_startup(self._jobs):
                 return self._job.collect()
-        finally:
-            if self._cancelled:
-                with suppress(*SPARK_ENDED):
+        except Exception:
+            with suppress(*SPARK_ENDED):
+                if self._cancelled or not self._scala.isLocal():
                     self._jobs.replace_hung_executors()
+            raise

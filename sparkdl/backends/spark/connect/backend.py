@@ -31,6 +31,7 @@ from sparkdl.backends.spark.connect.values import (
     unpickle_from_arrow_batches,
 )
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error
+from sparkdl.backends.spark.partial_sums import compute_fan_in
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.addresses import listen, local_address
@@ -98,7 +99,7 @@ class ConnectBackend(BaseSparkBackend):
         """Run one tree aggregation job, in the same reduction order as a classic session."""
         assert isinstance(shards.kept, ShardLocationDataFrame)
         count = len(shards.handles)
-        fan_in = max(2, math.ceil(count ** (1 / depth)))
+        fan_in = compute_fan_in(count, depth)
         values = shards.kept.frame.mapInArrow(partial(_compute_shard_results, fn, fan_in), VALUES)
         while count > fan_in:
             count = math.ceil(count / fan_in)
@@ -164,9 +165,10 @@ class ConnectBackend(BaseSparkBackend):
                 raise translate_spark_error(e) from e
             self.rebuild_shards(shards, missing=True)
         # Spark refuses a barrier stage under dynamic allocation, so a hidden setting counts as enabled.
-        barrier = not uses_dynamic_allocation(partial(read_setting, self._spark, hidden="true"))
+        is_dynamic = uses_dynamic_allocation(partial(read_setting, self._spark, hidden="true"))
+        writes_shards = self._missed_shard  # which only the tasks of an ordinary stage can do
+        barrier = not (is_dynamic or writes_shards)
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
-        writes_shards = self._missed_shard and not barrier
         frame = shards.kept.written if writes_shards else shards.kept.frame
         return ConnectTrainingJob(frame, task, writes_shards, jobs.reported)
 
