@@ -2,7 +2,7 @@
 
 python bench/shared_cluster.py [resuming] [cold] [scratch] [silent]
 
-resuming  The peak memory of the largest of 16 averaging workers on resuming, against starting. The target is 1.2.
+resuming  The peak memory of 16 averaging workers except rank 0 on resuming, against starting. The target is 1.2.
 cold      An epoch of a CNN whose shard leaves the page cache after every step, against a cached one. The target is 1.5.
 scratch   The shard files on two executors during five hand-overs, against the number of shards. The target is 2.
 silent    The stall after all processes of a host are stopped, with the default timeouts.
@@ -64,7 +64,7 @@ def draw_rows(count: int, width: int) -> pa.Table:
 def read_peak_mb(run: TrainState) -> float:
     """Return the highest peak memory of the workers other than rank 0, which gathers all replicas for checkpoints."""
     assert run.workers is not None
-    pids = [place.split()[-1] for rank, place in run.workers.places.items() if rank]
+    pids = [place.split()[-1] for place in run.workers.places[1:]]
     return max(int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) for pid in pids) / 1000
 
 

@@ -51,18 +51,19 @@ def table(rows: int, weightless: int = 0) -> pa.Table:
     return pa.table({"x": list(x), "y": list(y), "w": w})
 
 
-def mean(batch: tuple[Array, Array, Array]) -> Array:
-    """Compute a minibatch's mean gradient [W | b], which is zero if its total weight is zero."""
+def mean(batch: tuple[Array, Array, Array], row_weight: float) -> Array:
+    """Compute a minibatch's mean gradient [W | b], given the mean weight of all rows."""
     x, y, w = batch
     if not w.sum():
         return np.zeros(7 * OUTPUTS)
-    dz = y * w[:, None] / w.sum() / OUTPUTS
+    dz = y * w[:, None] / (len(w) * row_weight) / OUTPUTS
     return np.concatenate([(x.T @ dz).ravel(), dz.sum(axis=0)])
 
 
 def means(data: pa.Table, batch_size: int, workers: int, folder: Path, whole: bool) -> Array:
     """Sum the mean gradients of all minibatches, taken globally or per worker."""
     total = np.zeros(7 * OUTPUTS)
+    row_weight = float(f"{np.mean(data['w']):.12g}")  # a fit keeps this many digits
     parts = 1 if whole else workers
     with write_local_shards(iter(data.to_batches()), SPEC, parts, folder) as shards:
         plan = BatchPlan(data.num_rows, batch_size, 3)
@@ -71,7 +72,7 @@ def means(data: pa.Table, batch_size: int, workers: int, folder: Path, whole: bo
             for epoch in range(EPOCHS):
                 for index in plan.select_batch_rows(start, start + handle.train.rows, epoch):
                     x, y, w = reader.read_training_batch(index)
-                    total += mean((x.astype(float), y.astype(float), np.ones(len(x)) if w is None else w))
+                    total += mean((x.astype(float), y.astype(float), np.ones(len(x)) if w is None else w), row_weight)
             reader.close()
     return total
 

@@ -30,6 +30,7 @@ def mlp(hidden: int = 8, classes: int = 3) -> nn.Sequential:
 
 def sgd_by_hand(params: Array, batches: list[tuple[Array, Array, Array]], lr: float, momentum: float) -> Array:
     """Train `mlp` with momentum SGD on minibatches (x, y, w), using explicit formulas."""
+    row_weight = np.concatenate([w for _, _, w in batches]).mean()
     d, h = batches[0][0].shape[1], 8
     w1, b1, w2, b2 = np.split(params.copy(), np.cumsum([d * h, h, h * 3]))
     theta, velocity = [w1.reshape(d, h), b1, w2.reshape(h, 3), b2], [0.0] * 4
@@ -39,7 +40,7 @@ def sgd_by_hand(params: Array, batches: list[tuple[Array, Array, Array]], lr: fl
         p = np.exp(z - z.max(1, keepdims=True))
         p /= p.sum(1, keepdims=True)
         p[np.arange(len(y)), y] -= 1
-        dz = p * w[:, None] / w.sum()
+        dz = p * w[:, None] / (len(w) * row_weight)
         da = dz @ theta[2].T * (1 - a * a)
         grads = [x.T @ da, da.sum(0), a.T @ dz, dz.sum(0)]
         for i, g in enumerate(grads):
