@@ -52,6 +52,8 @@ MIN_LEVELS = 5
 MAX_STRAY_SHARE = 0.01  # of the rows
 CLOCKS = {"two fields": r"^(?P<first>\d{1,9}):\d\d$", "three fields": r"^(?P<first>\d{1,9}):\d\d:\d\d(?:\.\d+)?$"}
 MAX_RACE_HOURS = 3
+LETTERED_CODE = r"^(?P<digits>\d{4,})\pL{0,2}$"  # such as 85123A
+MIN_CODE_SHARE = 0.95  # of the values, whose digits must have one length
 # Periods of different lengths may start on the same day.
 PERIOD_FORMS = (r"(?i)Q", r"(?i)W", r"(?i)^[^QW]*$")
 LIKELY_YEAR = r"^(1[6-9]|2[01])\d\d-"  # other years belong to codes, such as the account 4100-02
@@ -232,6 +234,9 @@ def choose_amounts(name: str, sample: pa.Array, missing: Sequence[str], findings
     """Return the number format of strings that are quantities in several units or none that is known, or else ""."""
     texts, _ = _count_distinct(sample, missing)
     if len(texts) <= MAX_CODES or IDENTIFIER_NAME.search(name):
+        return ""
+    lengths = pc.utf8_length(pc.extract_regex(texts, LETTERED_CODE).flatten()[0]).drop_null()
+    if max(Counter(lengths.to_pylist()).values(), default=0) > MIN_CODE_SHARE * len(texts):
         return ""
     counts = {each: count_quantities(texts, each) for each in (preferred, formats.DECIMAL_POINT, formats.DECIMAL_COMMA)}
     best = max(counts, key=counts.__getitem__)

@@ -75,7 +75,8 @@ def model():
 def test_different_strings_that_repeat_get_different_embeddings(spell):
     values = list(map(spell, range(30)))
     model = fit(pd.DataFrame({"c": np.array(values)[CODES], "y": EFFECTS[CODES]}))
-    (vocabulary,) = [each.vocabulary for each in model.data.preprocess.features if hasattr(each, "vocabulary")]
+    readings = [each for each in model.data.preprocess.features if each.column.name != "c:affix"]
+    (vocabulary,) = [each.vocabulary for each in readings if hasattr(each, "vocabulary")]
     assert len(vocabulary.values) == 30
     assert len(np.unique(model.predict({"c": values}))) == 30
 

@@ -185,3 +185,7 @@ def test_labels_with_one_letter_are_codes():
 def test_declared_amounts_need_a_second_reading():
     with pytest.raises(ConfigError, match=r"data\.ambiguous"):
         fit([f"{n}K" for n in N], columns={"x": Category(amounts="decimal-point")})
+
+
+def test_codes_of_one_length_with_a_letter_are_no_amounts():
+    assert not fit([f"{85000 + n}{'A' * bool(n % 5 == 0)}" for n in N]).data.preprocess.column_kinds["x"].amounts
