@@ -341,6 +341,6 @@ def get_job_error(handle: LaunchHandle) -> Exception | None:
 
 
 def wait_for_slots(backend: Backend, workers: int) -> TaskSlots:
-    """Return the task slots, after the executors of a backend that has any have arrived."""
+    """Wait for the requested Spark executors, and return the task slots. Local backends return at once."""
     wait = getattr(backend, "wait_for_slots", None)
     return backend.slots() if wait is None else cast(TaskSlots, wait(workers))
