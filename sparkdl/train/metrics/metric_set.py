@@ -224,7 +224,7 @@ class MetricSet:
         weights = np.ones(len(z)) if w is None else w.astype(np.float64, copy=False)
         row_loss = self.loss
         if isinstance(row_loss, PerPixel):
-            z, y, weights = row_loss.select_pixels(z, y, weights)
+            z, y, weights = _select_pixels(row_loss, z, y, weights)
             row_loss = row_loss.loss
         ignored = getattr(row_loss, "ignore_index", None)
         if ignored is not None:
@@ -243,7 +243,7 @@ class MetricSet:
         acc[1] += w.sum()
         acc[2] += len(pred)
         if isinstance(self.loss, PerPixel):
-            pred, y, w = PerPixel().select_pixels(pred, y, w)  # predictions have their classes last
+            pred, y, w = _select_pixels(PerPixel(), pred, y, w)  # predictions have their classes last
         self._update_metrics(acc, pred, pred, y, w)
 
     def _update_metrics(self, acc: Array, z: Array, pred: Array, y: Array, weights: Array) -> None:
@@ -388,3 +388,8 @@ def _unwrap_loss(loss: Loss) -> Loss:
     """Return the user's loss, without ensemble or standardization wrappers."""
     inner = getattr(loss, "loss", None)
     return _unwrap_loss(inner) if isinstance(inner, Loss) else loss
+
+
+def _select_pixels(loss: PerPixel, z: Array, y: Array, w: Array) -> tuple[Array, Array, Array]:
+    """Select the labeled pixels. Each gets the whole weight of its row, so that a confusion matrix counts pixels."""
+    return loss.select_pixels(z, y, w * math.prod(y.shape[1:]))

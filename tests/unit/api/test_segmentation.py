@@ -67,6 +67,11 @@ def test_metrics_count_the_labeled_pixels_of_all_images(model):
     assert model.evaluate(to_files(PIXELS, actual), 3) == pytest.approx(expected, rel=1e-3)
 
 
+def test_a_confusion_matrix_counts_pixels(rows):
+    model = fit(rows, metrics=["confusion_matrix"])
+    assert tuple(np.sum(model.evaluate(rows)["confusion_matrix"], axis=1)) == model.data.class_counts
+
+
 @pytest.mark.parametrize("form", [MASKS, MASKS[..., None], MASKS * 1.0, MASKS.reshape(48, -1)], ids=range(4))
 def test_lists_train_the_same_model_as_files(form, rows):
     np.testing.assert_array_equal(fit(pa.table({"x": rows["x"], "y": form.tolist()})).params, fit(rows).params)
