@@ -174,7 +174,10 @@ class TrainingLoop:
 
     @contextmanager
     def save_if_failing(self) -> Iterator[None]:
-        """Write a checkpoint if the block fails. Use this for work on the cluster that leaves the state consistent."""
+        """Write a checkpoint if the block fails. Use this for work on the cluster that leaves the state consistent.
+
+        Do not use it in `StepRunner.evaluate`, during which the state may hold the moving average of the weights.
+        """
         try:
             yield
         except TrainingError:
@@ -256,7 +259,7 @@ class TrainingLoop:
         record |= task.metrics.results(steps.reduce_metric_sums(run.epoch_metrics))
         last = run.epoch + 1 == task.training.epochs
         if task.info.valid_rows and (last or (run.epoch + 1) % task.training.validate_every == 0):
-            with self.time_phase("evaluate"):
+            with self.time_phase("evaluate"), self.save_if_failing():
                 sums = steps._evaluate_moving_average(run) if run.ema_decay else steps.evaluate(run.params)
             record |= {f"val_{name}": value for name, value in task.metrics.results(sums).items()}
         record["lr"] = learning_rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update

@@ -210,8 +210,7 @@ class WorkerPool:
                 request = "copying a part of a shard" if member.work is None else "its share"
                 self._lose(job, TrainingError(f"{job.name} has not finished {request} within {limit_s:g} s"))
         if orphans := self._list_orphans():
-            with self._loop.save_if_failing():
-                self._request_shards(orphans, now)
+            self._request_shards(orphans, now)
             return
         self._progress_at = now
         for rank in jobs.list_vacant_ranks():

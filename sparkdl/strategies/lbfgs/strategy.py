@@ -181,7 +181,7 @@ class _DriverLbfgsTrainer(StepRunner):
     def __init__(
         self, options: LBFGS, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
     ) -> None:
-        self._run = loop.run
+        self._loop = loop
         self._shards = shards
         self._backend = backend
         self._task = task
@@ -193,7 +193,8 @@ class _DriverLbfgsTrainer(StepRunner):
         )
 
     def step(self, epoch: int, index: int) -> StepResult:
-        return self._solver.iterate()
+        with self._loop.save_if_failing():  # the weights change only after the line search
+            return self._solver.iterate()
 
     def evaluate(self, params: Array) -> Array:
         return self._aggregate_over_shards(evaluate_shard, params, self._validation_pace).metrics
@@ -204,7 +205,7 @@ class _DriverLbfgsTrainer(StepRunner):
     def _sum_full_gradient(self, params: Array) -> PartialResult:
         started = time.perf_counter()
         part = self._aggregate_over_shards(_compute_shard_gradient, params, self._pace)
-        self._run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
+        self._loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         return part
 
     def _aggregate_over_shards(

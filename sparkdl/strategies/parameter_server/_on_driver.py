@@ -36,6 +36,7 @@ def count_elastic_shares(run: TrainState, workers: int) -> int:
 
 class _PoolSteps(StepRunner):
     def __init__(self, loop: TrainingLoop, pool: WorkerPool) -> None:
+        self._loop = loop
         self._task = loop.task
         self._run = loop.run
         self._pool = pool
@@ -65,9 +66,10 @@ class RedundantSteps(_PoolSteps):
     def step(self, epoch: int, index: int) -> StepResult:
         total = TreeSum(self._pool.shares)
         profile = None
-        for result in self._compute_all_shares(GRADIENT, self._run.params, epoch, index):
-            total.add((0, result.work.share), (result.part.vec, result.part.metrics))
-            profile = _merge_profiles(profile, result.part.profile)
+        with self._loop.save_if_failing():
+            for result in self._compute_all_shares(GRADIENT, self._run.params, epoch, index):
+                total.add((0, result.work.share), (result.part.vec, result.part.metrics))
+                profile = _merge_profiles(profile, result.part.profile)
         vec, metrics = total.total
         sums = StepVector.wrap_array(self._task.model.layout, vec)
         return StepResult(apply_update(self._task, self._run, sums), metrics, profile)
@@ -104,7 +106,8 @@ class ElasticSteps(_PoolSteps):
         events = []
         while self._version < (run.step + 1) * pool.shares:
             pool.publish(run.params, self._version)
-            result = pool.receive()
+            with self._loop.save_if_failing():
+                result = pool.receive()
             events.append(self._describe_push(result))
             stats.append(self._apply_push(result))
             metrics += result.part.metrics
