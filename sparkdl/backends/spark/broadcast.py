@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import threading
+import uuid
 from collections import OrderedDict, deque
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
@@ -102,8 +103,8 @@ def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
     if isinstance(value, np.ndarray):
         sent: Any = _ArrayAsBytes(value) if read_security(spark).encrypts_disks else value
         return BroadcastValue(context.broadcast(sent), None)
-    broadcast: Broadcast[Any] = context.broadcast(to_bytes(value))
-    return BroadcastValue(broadcast, int(broadcast._jbroadcast.id()))
+    # Spark's ids start anew in each application, so a destroyed one would later stand for a live value.
+    return BroadcastValue(context.broadcast(to_bytes(value)), uuid.uuid4().int)
 
 
 def broadcast_cached(spark: SparkSession, value: T) -> SharedValue[T]:

@@ -103,9 +103,7 @@ class Shard(AbstractContextManager["Shard"]):
         self._file: WindowReader | DecryptingReader | None = None
         self._batches: list[dict[str, Any]] = []
         self._offsets = [0]  # in the file, of each record batch and of the end of the last
-        self._extents: list[
-            dict[str, ColumnExtent]
-        ] = []  # of each record batch, if the file is large and not encrypted
+        self._extents: list[dict[str, ColumnExtent]] = []  # by record batch, if the file is large and not encrypted
         self._is_cold = False  # whether a read has had to wait for the disk
         self._record: RecordLayout | None = None  # set if the features have mixed dtypes
         self._decoder = PayloadDecoder()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import Counter
+from collections import Counter, OrderedDict, deque
 
 import numpy as np
 import pytest
@@ -90,6 +90,17 @@ def test_a_worker_drops_destroyed_broadcasts(spark):
         for name in "abcd":
             with backend.share(name) as shared:
                 assert list_cached(lasting, shared) == [["lasting", name]] * 2
+
+
+@pytest.mark.long
+def test_a_broadcast_of_an_earlier_application_evicts_no_live_value(spark, monkeypatch):
+    monkeypatch.setattr(broadcast, "_worker_cache", OrderedDict())
+    monkeypatch.setattr(broadcast, "_destroyed", deque(range(100_000)))  # each application counts from 0
+    backend = SparkBackend(spark)
+    with backend.share(["first"]) as first, backend.share(["second"]) as second:
+        value = first.value
+        assert second.value == ["second"]
+        assert first.value is value
 
 
 @pytest.mark.parametrize("strategy", ["model_averaging", "gossip", {"name": "allreduce", "compressor": "top_k"}])
