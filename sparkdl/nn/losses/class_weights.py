@@ -23,10 +23,8 @@ def validate_class_weights(loss_name: str, class_weights: Any) -> Any:
     if class_weights is None or (isinstance(class_weights, str) and class_weights == BALANCED):
         return class_weights
     weights: tuple[Any, ...] = ()
-    # A pandas Series has labels, unless its index only counts the positions.
-    is_labeled = hasattr(class_weights, "items") and list(class_weights.keys()) != list(range(len(class_weights)))
     try:
-        if isinstance(class_weights, Mapping) or is_labeled:
+        if hasattr(class_weights, "items") and not _has_default_index(class_weights):
             weights = tuple((_to_python(label), float(c)) for label, c in class_weights.items())
         elif any(isinstance(item, Sequence) for item in class_weights):
             weights = tuple((label, float(c)) for label, c in class_weights)
@@ -77,6 +75,12 @@ def resolve_class_weights(
     if missing:
         raise InvalidValueError(f"{loss} needs a weight for each class; it has none for {_format_labels(missing)}.")
     return tuple(by_label[label] for label in classes)
+
+
+def _has_default_index(weights: Any) -> bool:
+    """Return whether a pandas Series was built without labels. Those of `value_counts` may also be 0, 1, ..."""
+    index = weights.keys()
+    return type(index).__name__ == "RangeIndex" and index.name is None and list(index) == list(range(len(index)))
 
 
 def _to_python(label: Any) -> Any:

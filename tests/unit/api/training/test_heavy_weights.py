@@ -99,3 +99,9 @@ def test_a_series_of_class_weights_applies_by_label(labels):
     for counts in (pd.Series(labels).value_counts(), pd.DataFrame(labels).value_counts(), pd.Series([1, 2])):
         loss = nn.SoftmaxCrossEntropy(class_weights=2 / counts)
         assert loss.with_resolved_class_weights(sorted(set(labels))).class_weights == (2, 1)
+
+
+@pytest.mark.parametrize("labels", [[0, 0, 1], [False, False, True]])
+def test_a_series_whose_labels_look_like_positions_applies_by_label(labels):
+    loss = nn.SoftmaxCrossEntropy(class_weights=2 / pd.Series(labels).value_counts())
+    assert loss.with_resolved_class_weights([labels[-1], labels[0]]).class_weights == (2, 1)
