@@ -294,7 +294,9 @@ class StartingPoint:
         if self.checkpoint is not None:
             net_changes = describe_hyperparameter_changes(self.checkpoint.get_run_metadata("net"), net)
             batch_changes = describe_hyperparameter_changes(self.checkpoint.get_run_metadata("batches"), batches)
-            self.check_checkpoint_compatibility(
+            # A run that resumes from its own folder keeps its settings each time that it moves on to other rows.
+            is_explicit = self.plan is not None and self.plan.resume == self.plan.folder
+            replace(self, same=self.same and not is_explicit).check_checkpoint_compatibility(
                 [*net_changes, *batch_changes, *_describe_data_changes(self.known, info)]
             )
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
@@ -338,6 +340,8 @@ class StartingPoint:
             about["resolved"] = build_record(self.given, values)
         if task.model.net.is_imported:
             about |= save_frozen_weights(task.model, backend, self.plan.folder)
+        if stale_steps := self._count_stale_steps(info):
+            about["stale_steps"] = stale_steps
         writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:
             writer.restore(run, self.checkpoint, self.same)
@@ -367,6 +371,14 @@ class StartingPoint:
         saved = (self.checkpoint and self.checkpoint.get_run_metadata("settings")) or {}
         old, new = ({k: v for k, v in side.items() if k.startswith("loss")} for side in (saved, self.settings))
         return self.has_other_rows(info) or bool(describe_hyperparameter_changes(old, new))
+
+    def _count_stale_steps(self, info: DataInfo) -> int:
+        """Count the steps that the run took before it last changed its rows or its loss."""
+        if self.checkpoint is None:
+            return 0
+        if self._has_other_objective(info):
+            return int(self.checkpoint.state["run"]["step"])
+        return int(self.checkpoint.get_run_metadata("stale_steps") or 0)
 
     def check_checkpoint_compatibility(self, changes: Sequence[str]) -> None:
         """Raise ConfigError if the checkpoint's data or hyperparameters differ from the current fit's.

@@ -36,19 +36,14 @@ class _CheckpointSummary(NamedTuple):
     own: bool = True
 
 
-def get_rows_checksum(about: Mapping[str, Any]) -> str:
-    """Return the checksum of a run's data from its metadata, or "" if there is none."""
-    data = about.get("data")
-    return str(data.get("checksum", "")) if isinstance(data, Mapping) else ""
-
-
 @dataclass
 class CheckpointFolder:
     """Writes checkpoints to a folder and deletes expired ones.
 
     It keeps the last `keep_last` checkpoints, the last `keep_last` full checkpoints, the best checkpoint by the metric
     `keep_best`, and every full checkpoint that a kept incremental checkpoint depends on. With `keep_last` >= 2,
-    training can resume even if any one file is corrupt. Only checkpoints of the data with `rows_checksum` can be best.
+    training can resume even if any one file is corrupt. The checkpoints of the first `stale_steps` steps were scored on
+    other rows or with another loss, and cannot be the best.
     """
 
     files: Files
@@ -56,7 +51,7 @@ class CheckpointFolder:
     keep_last: int
     keep_best: str | None
     mode: MonitorMode
-    rows_checksum: str = field(default="", kw_only=True)
+    stale_steps: int = field(default=0, kw_only=True)
     _summaries: dict[str, _CheckpointSummary] = field(default_factory=dict, init=False, repr=False)
 
     def list_checkpoints(self) -> list[str]:
@@ -164,7 +159,7 @@ class CheckpointFolder:
     def _summarize_checkpoint(self, state: Mapping[str, Any]) -> _CheckpointSummary:
         base = state.get("builds_on")
         score = -math.inf
-        is_comparable = self.rows_checksum in ("", get_rows_checksum(state.get("about", {})) or self.rows_checksum)
+        is_comparable = state["run"]["step"] > self.stale_steps
         if self.keep_best is not None and is_comparable and not state["run"]["step_in_epoch"] and state["history"]:
             value = state["history"][-1].get(self.keep_best, math.nan) * get_metric_direction(self.keep_best, self.mode)
             score = -math.inf if math.isnan(value) else value

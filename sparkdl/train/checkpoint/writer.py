@@ -36,7 +36,7 @@ from sparkdl.train.checkpoint.reader import (
     Checkpoint,
     read_latest_checkpoint,
 )
-from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder, get_rows_checksum
+from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder
 from sparkdl.train.checkpoint.warm_start import check_parameter_shapes
 from sparkdl.train.history import History
 from sparkdl.train.state import StateSnapshot, TrainState, split_arrays_from_state
@@ -96,7 +96,7 @@ class CheckpointManager:
             self.keep_last,
             self.keep_best,
             self.mode,
-            rows_checksum=get_rows_checksum(self.about),
+            stale_steps=self.about.get("stale_steps", 0),
         )
 
     def save_after_step_if_due(self, run: TrainState, updates: int = 1) -> None:

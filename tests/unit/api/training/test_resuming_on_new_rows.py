@@ -71,6 +71,27 @@ def test_the_best_checkpoint_is_one_of_the_new_rows(tmp_path):
     assert {int(path.name.removeprefix("step-")) for path in tmp_path.glob("step-*")} == kept
 
 
+def test_the_best_checkpoint_is_one_of_the_new_loss_also_after_another_interruption(tmp_path):
+    keep = {"keep_last": 1, "keep_best": "val_loss"}
+    fit(OLD, CheckpointPlan(tmp_path, **keep), 2)
+    loss = nn.SoftmaxCrossEntropy(label_smoothing=0.5)
+    for epochs in (3, 6):
+        records = fit(OLD, CheckpointPlan(tmp_path, resume=tmp_path, **keep), epochs, loss=loss).history.records[2:]
+    kept = {min(records, key=lambda record: record["val_loss"])["step"], records[-1]["step"]}
+    assert {int(path.name.removeprefix("step-")) for path in tmp_path.glob("step-*")} == kept
+
+
+def test_a_folder_resumes_on_new_rows_more_than_once(tmp_path):
+    options = {"callbacks": [BestModel()]}
+    plan = CheckpointPlan(tmp_path, resume=tmp_path)
+    fit(NEW, tmp_path, 1, **options)
+    fit(OLD, plan, 3, **options)
+    with pytest.raises(ConfigError, match="Increase epochs"):
+        fit(NEW, plan, 3, **options)
+    assert fit(NEW, plan, 12, **options).evaluate(NEW)["accuracy"] > 0.8
+    assert fit(NEW, plan, 12, **options).updates == 0
+
+
 def test_another_loss_forgets_the_best_score(tmp_path):
     fit(OLD, tmp_path, 2, callbacks=[BestModel()])
     loss = nn.SoftmaxCrossEntropy(label_smoothing=0.5)
