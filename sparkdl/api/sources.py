@@ -26,7 +26,6 @@ from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.options import SavedReaderSettings
 from sparkdl.data.io.spark_intervals import list_duration_features, restore_intervals
-from sparkdl.data.io.values import DECIMAL_COMMA
 from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries, record_ml_attributes
 from sparkdl.data.shards.memory_limit import name_memory_limit
@@ -281,11 +280,11 @@ class _SparkSource:
         return {name: self._sample[name] for name in names}
 
     @property
-    def has_decimal_commas(self) -> bool:
-        """Whether the rows come from text files in which some column has decimal commas."""
+    def file_formats(self) -> Mapping[str, str]:
+        """The value format of each column, if the rows come from text files."""
         from sparkdl.data.spark.files import get_saved_reader_settings
 
-        return _has_decimal_commas(get_saved_reader_settings(self.rows))
+        return _get_value_formats(get_saved_reader_settings(self.rows))
 
     def examine_strings(
         self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str] | None = None
@@ -403,8 +402,8 @@ class _LocalSource:
         }
 
     @property
-    def has_decimal_commas(self) -> bool:
-        return _has_decimal_commas(getattr(self.rows, "choices", None))
+    def file_formats(self) -> Mapping[str, str]:
+        return _get_value_formats(getattr(self.rows, "choices", None))
 
     def examine_strings(
         self, names: Sequence[str], missing_markers: Sequence[str], units: Mapping[str, str] | None = None
@@ -446,8 +445,8 @@ def _measure_lists(batch: pa.RecordBatch, name: str) -> pa.Array:
     return pc.list_value_length(values) if is_list(values.type) else pa.nulls(len(values), pa.int64())
 
 
-def _has_decimal_commas(files: SavedReaderSettings | None) -> bool:
-    return files is not None and DECIMAL_COMMA in files.detected.get("columns", {}).values()
+def _get_value_formats(files: SavedReaderSettings | None) -> Mapping[str, str]:
+    return {} if files is None else files.detected.get("columns", {})
 
 
 def _find_label_format(spec: DataSpec, files: SavedReaderSettings | None, info: DataInfo | None) -> str:

@@ -16,6 +16,7 @@ from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.data import Category, DataSpec, Number, Time
 from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
 from sparkdl.data.io.periods import find_period_starts, get_period
+from sparkdl.data.io.values import DECIMAL_COMMA, TIME_FORMATS
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
@@ -86,9 +87,11 @@ def infer_column_kinds(
         guessed.add(name)
         kinds |= {} if kind is None else {name: kind}
     ambiguous = [name for name in spec.features if name in spec.ambiguous or (marks_ambiguous and name in guessed)]
-    lenient = [
-        name for name in spec.features if name in spec.lenient or (spec.reading.forgives_guesses and name in kinds)
-    ]
+    # The reader of a text file has already guessed which of its strings are times.
+    formats = source.file_formats
+    times = [f.name for f in fields if formats.get(f.name) in TIME_FORMATS]
+    forgiven = {*kinds, *times} if spec.reading.forgives_guesses else set()
+    lenient = [name for name in spec.features if name in spec.lenient or name in forgiven]
     return replace(spec, columns={**spec.columns, **kinds}, ambiguous=tuple(ambiguous), lenient=tuple(lenient))
 
 
@@ -100,7 +103,7 @@ def _guess_string_kinds(
     others = [name for name in sample if reads_units and name not in plain]
     units = {name: unit for name in others if (unit := choose_unit(name, sample[name], spec.missing))}
     numbers = spec.numbers
-    if reads_units and source.has_decimal_commas and not (numbers and numbers.format):
+    if reads_units and DECIMAL_COMMA in source.file_formats.values() and not (numbers and numbers.format):
         numbers = replace(numbers or Number(), format="decimal-comma")
     examined = source.examine_strings([*plain, *units], spec.missing, units) if plain or units else {}
     for name in sample:

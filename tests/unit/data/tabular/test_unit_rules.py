@@ -120,6 +120,18 @@ def test_a_guess_fails_no_later_row(values, tmp_path, caplog):
     assert "such as '2010-20', are read as missing" in caplog.text
 
 
+@pytest.mark.parametrize("form", ["2024-{1:02}-{0:02}", "{0}/{1}/2024 8:15"])
+def test_a_time_that_the_file_reader_guessed_fails_no_later_row(form, tmp_path, caplog):
+    values = [form.format(1 + n % 28, 1 + n % 11) for n in N]
+    pd.DataFrame({"x": values, "y": N}).to_csv(tmp_path / "train.csv", index=False)
+    pd.DataFrame({"x": ["unknown", values[0]], "y": 0}).to_csv(tmp_path / "rows.csv", index=False)
+    model = fit(str(tmp_path / "train.csv"))
+    np.testing.assert_allclose(model.predict(tmp_path / "rows.csv"), model.predict({"x": [None, values[0]]}), rtol=1e-5)
+    assert "such as 'unknown', are read as missing" in caplog.text
+    with pytest.raises(DataError, match="unknown"):
+        fit(str(tmp_path / "train.csv"), columns={"x": "time"}).predict(tmp_path / "rows.csv")
+
+
 def test_a_number_without_the_guessed_unit_is_reported(caplog):
     model = fit([f"{n}%" for n in N])
     model.predict({"x": ["55%", "0"]})
