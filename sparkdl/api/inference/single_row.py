@@ -124,9 +124,8 @@ class RawColumnValueEncoder:
         if cacheable and (cached := self._cache.get((type(value), value))) is not None:
             return cached
         x: list[float] = self.encode_batch([convert_numpy_time(value)])[0].tolist()
-        indices = (
-            x[-1:] if has_amounts(self._feature.column) else x[: self._feature.input_spec.width]
-        )  # the affix is last
+        # Of an amount, only the affix can be unseen, which is the last input.
+        indices = x[-1:] if has_amounts(self._feature.column) else x[: self._feature.input_spec.width]
         if self._logs_unseen and UNSEEN in indices:
             log_unseen_categories({self._name: 1}, 1)
         if cacheable and len(self._cache) < MAX_CACHED:
