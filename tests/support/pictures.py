@@ -6,6 +6,7 @@ import io
 
 import numpy as np
 import pyarrow as pa
+from pyarrow import csv
 
 
 def encode(pixels, form="PNG", mode=None, **options):
@@ -25,6 +26,23 @@ def draw_ramps(height, width, blue=0):
 def make_photos(count=12, height=150, width=200):
     files = [encode(draw_ramps(height, width + i, blue=5 * i), "JPEG", quality=95) for i in range(count)]
     return pa.table({"x": files, "y": np.arange(count) % 2})
+
+
+def write_photos(folder):
+    """Write `make_photos` to one subfolder per class, and a table of their paths. Return the sources by name."""
+    rows = make_photos().to_pylist()
+    names = [f"photos/{'ab'[row['y']]}/{i}.jpg" for i, row in enumerate(rows)]
+    for name, row in zip(names, rows, strict=True):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(row["x"])
+    labels = ["ab"[row["y"]] for row in rows]
+    csv.write_csv(pa.table({"image": names, "label": labels}), folder / "photos.csv")
+    return {
+        "files": pa.table({"image": [row["x"] for row in rows], "label": labels}),
+        "paths": pa.table({"image": [str(folder / name) for name in names], "label": labels}),
+        "table": folder / "photos.csv",
+        "folder": folder / "photos",
+    }
 
 
 def draw_squares(count, seed=0, size=(16, 20)):

@@ -121,6 +121,11 @@ def test_folder_trains_a_network_from_scratch(without_spark):
     assert len(predict("pictures")) == 24
 
 
+def test_a_network_for_images_replaces_the_encoder(without_spark):
+    run("train --data pictures --set model.name=cnn --set training.epochs=1 --output model")
+    assert sparkdl.load("model").data.shape == (25, 30, 3)
+
+
 @pytest.mark.long
 def test_init_writes_the_encoder():
     run("init --data pictures")

@@ -47,7 +47,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
     is_filled = bool(getattr(x, "ndim", 1) and len(x))
-    if is_filled and info.spec.image == "encoded" and isinstance(x[0], bytes):
+    if is_filled and info.spec.image == "encoded" and isinstance(x[0], bytes | str):
         return convert_prediction_input({info.spec.features[0]: list(x)}, info)
     if is_filled and info.spec.pad and getattr(x, "shape", ())[1:] != info.shape:
         lists = [row.tolist() if isinstance(row, np.ndarray) else row for row in x]

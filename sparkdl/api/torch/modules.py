@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from sparkdl._typing import Label, Shape
 from sparkdl.api.sources import _open_source
+from sparkdl.api.training.arrays import expect_image_files
 from sparkdl.api.training.columns import Column, describe_columns, has_positions, read_unscaled_rows, scales_arrays
 from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
@@ -27,6 +28,7 @@ from sparkdl.nn.imported import ImportRecord, get_import_record
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.channel_order import takes_channels_first
+from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
 from sparkdl.tasks.registry import choose_task, predicts_probabilities, takes_classes
 from sparkdl.train.metrics import AUC, Accuracy
 
@@ -133,12 +135,12 @@ def _adapt_to_graph(
 
 def _recognize_images(data: Any, spec: DataSpec) -> DataSpec:
     """Return the spec with the options that a single feature column of image files needs."""
-    if len(spec.features) != 1 or spec.columns or spec.numbers or spec.image != "none":
+    if (expected := expect_image_files(spec)) is spec:
         return spec
     examples = choose_task(spec, None).make_examples(data, spec)
-    source = _open_source(examples, None, spec, info=None, labels=None, preprocess=None)
+    source = _open_source(examples, None, expected, info=None, labels=None, preprocess=None)
     for field in source.get_fields(spec.features):
-        spec = IMAGE_RULES["files"](spec, source, get_logical_type(field.type), None, None)
+        spec = IMAGE_RULES["files"](spec, source, get_logical_type(field.type), None, MAX_IMAGE_SIDE)
     return spec
 
 

@@ -32,6 +32,16 @@ PROFILE_IMAGES = 2048
 PROFILE_SIDE = 32
 
 
+def expect_image_files(spec: DataSpec) -> DataSpec:
+    """Return the spec with which to open the data of a network that may take images.
+
+    The readers accept a folder of images, and complete the relative paths in a table, only for a declared image column.
+    `describe_arrays` then finds out what the column holds.
+    """
+    is_open = len(spec.features) == 1 and not spec.columns and not spec.numbers and spec.image == "none"
+    return replace(spec, image="encoded", shape=None) if is_open else spec
+
+
 def describe_arrays(
     spec: DataSpec, source: Source, known: DataInfo | None, network: str | None, reads_tokens: bool
 ) -> DataSpec:

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 from sparkdl._typing import Label
 from sparkdl.api.sources import Source, _open_source, create_backend
+from sparkdl.api.training.arrays import expect_image_files
 from sparkdl.api.training.column_kinds import INFERRED, adapt_spec_to_text_columns, infer_column_kinds, infer_label_unit
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.recipes.base import Recipe
@@ -239,7 +240,7 @@ def open_examples(
     source = _open_source(
         fitted.make_fit_examples(rows, spec),
         None if valid is None else fitted.make_examples(valid, spec),
-        spec,
+        expect_image_files(spec) if recipe is not None and recipe.takes_images(spec) else spec,
         info=encoding or start.known,
         labels=encoding.labels if encoding else start.merge_class_labels(classes),
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 
 from sparkdl.api.sources import _open_source, is_spark_frame
+from sparkdl.api.training.arrays import expect_image_files
 from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss
 from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.data import DataSpec
@@ -189,5 +190,6 @@ def _read_label_column(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterab
         return ()
     if file_format in TEXT_FORMATS and not parse_text:
         return ()
-    files = open_file_dataset(data, spec=spec, columns=spec.label_columns)
+    # The labels of a folder of images can be read before the encoding of its images is known.
+    files = open_file_dataset(data, spec=expect_image_files(spec), columns=spec.label_columns)
     return files.batches() if spec.label in files.schema.names else ()

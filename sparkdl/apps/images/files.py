@@ -21,6 +21,7 @@ from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.data.vision.values import IMAGE_NAME, IMAGE_SIGNATURE, holds_image_files, load_image_value
 from sparkdl.errors import ConfigError
+from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +30,6 @@ SAMPLE_IMAGES = 128
 SAMPLE_BYTES = 1 << 25
 MAX_SAMPLE_ROWS = 100_000
 CROP_FRACTION = 224 / 256
-MAX_SIDE = 224  # pixels; for networks other than the image networks of the zoo
 
 
 def describe_images(
@@ -37,13 +37,14 @@ def describe_images(
 ) -> DataSpec:
     """Return the spec with the image options that its only feature, of the type `kind`, needs.
 
-    `known` describes the data of a stored model. `max_side` is set if the network takes only images.
+    `known` describes the data of a stored model. `max_side` is set if the network takes files only as images.
     """
     is_declared = spec.image != "none"
     is_spark = is_spark_image_type(kind)
     if not (is_spark or holds_image_files(kind)) or (known is not None and len(known.shape) != 3):
         return spec
-    if max_side is None and (is_declared or (is_text(kind) and not spec.has_masks)):  # file names may be categories
+    may_be_categories = is_text(kind) and not spec.has_masks and spec.shape is None
+    if max_side is None and (is_declared or may_be_categories):
         return spec
     if spec.shape is not None and (is_declared or len(spec.shape) != 3):
         return spec
@@ -58,7 +59,7 @@ def describe_images(
         count = min(SAMPLE_BYTES * len(values) // len(pickle.dumps(values)), MAX_SAMPLE_ROWS)
         rows = source.sample_rows(spec.features, max(count, FIRST_IMAGES))
         spaced = (row[0] for row in rows[:: math.ceil(len(rows) / SAMPLE_IMAGES)])
-        shape = _choose_shape(list(_measure_images(spaced, None)) or shapes, max_side or MAX_SIDE, spec.channels)
+        shape = _choose_shape(list(_measure_images(spaced, None)) or shapes, max_side or MAX_IMAGE_SIDE, spec.channels)
     has_arrays = any(unnest(get_logical_type(field.type))[0] for field in source.get_fields(spec.label_columns))
     resize = _choose_resize(spec, known, spec.has_masks or (has_arrays and not spec.tags))
     log.info("column %r holds images, which are fitted to %s. Set data.shape to change that", spec.features[0], shape)

@@ -33,6 +33,7 @@ from sparkdl.compiled.background import compile_in_background
 from sparkdl.config import CheckpointConfig, Config, load
 from sparkdl.config.settings import NEWEST_REVISION, get_revision
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.nn.zoo.families import get_image_side
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.checkpoint.reader import read_latest_settings
@@ -129,9 +130,10 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
     check_output_paths(draft.output)
     inferred = infer_config(args, spark, draft.data, earlier_features=_read_earlier_features(draft.checkpoint))
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
-    keys = {override.partition("=")[0].strip() for override in args.set}
+    keys = {key.strip(): value.strip(" \"'") for key, _, value in (override.partition("=") for override in args.set)}
     images = [name for name, column in inferred.features.items() if column["kind"] == "image"]
-    if images and "data.image" in keys and not inferred.task:  # the network reads the pixels, without an encoder
+    reads_pixels = "data.image" in keys or get_image_side(keys.get("model.name")) is not None
+    if images and reads_pixels and not inferred.task:  # the network needs no encoder
         defaults["data"].pop("columns", None)
         defaults["model"]["name"] = "cnn"
     if "data.task" in keys:

@@ -10,6 +10,7 @@ SEQUENCE_NETWORKS = ("lstm_classifier", "transformer_classifier")
 SMALL_IMAGE_NETWORKS = ("cnn", "fast_cnn", "lenet5", "resnet20", "resnet32", "resnet44", "resnet56", "resnet110")
 PIXEL_NETWORKS = ("unet",)  # with outputs for each pixel
 IMAGENET_FAMILIES = ("alexnet", "densenet", "googlenet", "inception", "mobilenet", "resnet", "vgg")
+MAX_IMAGE_SIDE = 224  # pixels; of those families, and of networks from outside the zoo
 
 
 def get_image_side(network: str | None) -> int | None:
@@ -18,4 +19,4 @@ def get_image_side(network: str | None) -> int | None:
         return 64
     if network in PIXEL_NETWORKS:
         return 128
-    return 224 if network is not None and network.startswith(IMAGENET_FAMILIES) else None
+    return MAX_IMAGE_SIDE if network is not None and network.startswith(IMAGENET_FAMILIES) else None

@@ -10,7 +10,7 @@ import sparkdl
 from sparkdl import DataSpec
 from sparkdl.data import Flip
 from sparkdl.errors import ConfigError
-from tests.support.pictures import draw_squares, make_photos, to_files
+from tests.support.pictures import draw_squares, make_photos, to_files, write_photos
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.long
@@ -65,3 +65,11 @@ def test_a_module_takes_random_crops_of_photos():
     model = fit(make_photos(), module, DataSpec("x", "y", shape=(24, 24, 3), scale=1 / 255), ["random_resized_crop"])
     assert (model.data.spec.image, model.data.spec.crop_fraction) == ("encoded", 0.875)
     assert model.predict(make_photos(3)).shape == (3, 2)
+
+
+@pytest.mark.parametrize("form", ["paths", "table", "folder"])
+def test_a_module_finds_the_files_of_every_source(form, tmp_path):
+    sources = write_photos(tmp_path)
+    module = torch.nn.Sequential(torch.nn.Conv2d(3, 2, 3, 8), torch.nn.AdaptiveAvgPool2d(1), torch.nn.Flatten())
+    spec = DataSpec("image", "label", scale=1 / 255)
+    np.testing.assert_array_equal(fit(sources[form], module, spec).params, fit(sources["files"], module, spec).params)

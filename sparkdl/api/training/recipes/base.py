@@ -145,6 +145,10 @@ class Recipe(ABC):
         """Add the network's default preprocessing and validation split."""
         return spec
 
+    def takes_images(self, spec: DataSpec) -> bool:
+        """Return whether the network's inputs are known to be images before the data is opened."""
+        return False
+
     def describe_arrays(self, spec: DataSpec, source: sources.Source, known: DataInfo | None) -> DataSpec:
         """Infer the shape and decoding of an image or list column. `known` describes the data of a stored model."""
         return spec

@@ -21,7 +21,7 @@ from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import Loss, Reshape, Sequential
-from sparkdl.nn.zoo.families import PIXEL_NETWORKS, TABLE_NETWORKS
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS, TABLE_NETWORKS, get_image_side
 from sparkdl.train import Metric, Training
 
 
@@ -53,6 +53,9 @@ class PlainRecipe(Recipe):
 
     def name_rule(self, spec: DataSpec) -> Source:
         return choose_input_recipe(spec).name_rule(spec)
+
+    def takes_images(self, spec: DataSpec) -> bool:
+        return get_image_side(self.name) is not None or len(spec.shape or ()) == 3
 
     def describe_arrays(self, spec: DataSpec, source: sources.Source, known: DataInfo | None) -> DataSpec:
         if getattr(self.net, "is_imported", False):  # the import has fixed the inputs

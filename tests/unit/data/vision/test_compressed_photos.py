@@ -20,7 +20,7 @@ from sparkdl.data.vision.augment import sample_uniform_per_row
 from sparkdl.data.vision.augmenter import Augmenter
 from sparkdl.data.vision.views import ImageView
 from sparkdl.errors import ConfigError, DataError
-from tests.support.pictures import draw_ramps, encode, make_photos
+from tests.support.pictures import draw_ramps, encode, make_photos, write_photos
 from tests.support.pretrained import GOLDEN
 
 Image = pytest.importorskip("PIL.Image")
@@ -190,3 +190,25 @@ def test_the_validation_rows_do_not_depend_on_the_cropping(size, tmp_path):
     cropped = store(rows, replace(spec, crop_fraction=0.8), tmp_path, (CROP,))[1]
     assert plain.valid_rows > 0
     np.testing.assert_array_equal(plain.target_scale, cropped.target_scale)
+
+
+@pytest.mark.parametrize("form", ["paths", "table", "folder"])
+@pytest.mark.parametrize(("net", "shape"), [("cnn", None), (NET, (16, 16, 3))], ids=["named", "layers"])
+def test_a_network_for_images_finds_the_files_of_every_source(net, shape, form, tmp_path):
+    sources = write_photos(tmp_path)
+    spec = DataSpec("image", "label", shape=shape)
+    found, expected = (
+        sparkdl.fit(sources[name], net, spec, valid=sources[name], training={"epochs": 1}, workers=1)
+        for name in (form, "files")
+    )
+    np.testing.assert_array_equal(found.params, expected.params)
+
+
+def test_a_list_holds_paths_only_if_the_training_rows_did(tmp_path):
+    sources = write_photos(tmp_path)
+    spec = replace(SPEC, features=("image",), label="label")
+    paths = sources["paths"]["image"].to_pylist()
+    model = fit(sources["paths"], spec, epochs=1)
+    np.testing.assert_array_equal(model.predict(paths), model.predict(sources["files"]))
+    with pytest.raises(DataError, match="SPARKDL_IMAGE_PATHS"):
+        fit(sources["files"], spec, epochs=1).predict(paths)
