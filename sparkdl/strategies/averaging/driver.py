@@ -136,12 +136,13 @@ class DriverAveragingTrainer(StepRunner):
         loop = self._loop
         run = loop.run
         started = time.perf_counter()
-        plan = self._plan_round(epoch, index)
+        with loop.save_if_failing():
+            plan = self._plan_round(epoch, index)
         steps = range(run.step, run.step + len(plan.steps.indices))
         working = _select_rows(loop.task, plan.rows)
         with self._state.restrict_to_embedding_rows(working) as state:
             start = np.concatenate([state.shared, *state.slots.values()])
-            with loop.time_phase("job"), self._backend.share(start) as shared:
+            with loop.time_phase("job"), loop.save_if_failing(), self._backend.share(start) as shared:
                 part = self._aggregate(functools.partial(_run_round, self._task, shared, plan), start.nbytes)
             job_s = time.perf_counter() - started
             with loop.time_phase("update"):

@@ -13,6 +13,7 @@ from tests.support.reference import blobs
 
 SPEC = sparkdl.DataSpec(["features"], "label", valid_fraction=0.25)
 REDUNDANT = {"name": "parameter_server", "consistency": "bsp", "redundant": True}
+DRIVER_AVERAGING = {"name": "model_averaging", "through": "driver", "period": 2}
 DRIVER_LBFGS = {"name": "lbfgs", "through": "driver"}
 
 
@@ -40,13 +41,16 @@ class LoseCluster(sparkdl.Callback):
 def fit(strategy, valid_every, **options):
     training = {"epochs": 3, "validate_every": valid_every, "dashboard": False}
     if strategy != DRIVER_LBFGS:
-        training |= {"batch_size": 16, "steps_per_epoch": 2, "ema_decay": 0.5, "virtual_workers": 2}
+        training |= {"batch_size": 16, "steps_per_epoch": 2, "ema_decay": 0.5}
+        training["virtual_workers"] = 2 if strategy == REDUNDANT else None
         options["optimizer"] = "sgd"
     options |= {"strategy": strategy, "workers": 2, "training": training}
     return sparkdl.fit(blobs(96), [sparkdl.nn.Dense(3)], SPEC, **options)
 
 
-@pytest.mark.parametrize("strategy", ["tree_aggregate", REDUNDANT, DRIVER_LBFGS], ids=["tree", "pool", "lbfgs"])
+@pytest.mark.parametrize(
+    "strategy", ["tree_aggregate", REDUNDANT, DRIVER_LBFGS, DRIVER_AVERAGING], ids=["tree", "pool", "lbfgs", "rounds"]
+)
 @pytest.mark.parametrize("valid_every", [1, 3], ids=["in_validation", "in_a_step"])
 def test_a_failing_fit_saves_the_trained_weights(strategy, valid_every, tmp_path):
     checkpoints = {"folder": tmp_path, "every_epochs": 100}
