@@ -157,6 +157,7 @@ def find_unit(texts: pa.Array) -> str:
     is_common = count > MIN_UNIT_SHARE * len(texts)
     if is_common and (unit in SECONDS or count >= len(hours)):
         return unit
-    if len(hours) <= MIN_UNIT_SHARE * len(texts):
+    has_capital_m = pc.any(pc.match_substring_regex(texts, rf"^-?{_COUNT} ?M$")).as_py()  # millions or months
+    if has_capital_m or len(hours) <= MIN_UNIT_SHARE * len(texts):
         return ""
     return "h" if pc.max(hours).as_py() <= MAX_CLOCK_HOURS else "s"

@@ -71,6 +71,12 @@ def test_units_stay_apart_and_new_amounts_keep_their_size(common, rare, tmp_path
     np.testing.assert_allclose(single, model.predict({"x": values}), rtol=1e-4)
 
 
+@pytest.mark.parametrize(("capital", "other"), [("5M", "5m"), ("60M", "1H"), ("1440M", "1D")])
+def test_a_capital_m_is_not_guessed_to_mean_minutes(capital, other):
+    model = fit([f"{n}{('M', other[-1], 'D')[i % 3]}" for i, n in enumerate(N)])
+    assert len(np.unique(encode(model, capital, other), axis=0)) == 2
+
+
 def test_a_model_learns_what_a_suffix_means():
     is_large = np.arange(len(N)) % 3 > 0
     model = fit([f"{n}{'K' * k}" for n, k in zip(N, is_large.tolist(), strict=True)], N / 300 + 3 * is_large, 20)
