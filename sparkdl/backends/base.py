@@ -344,3 +344,9 @@ def wait_for_slots(backend: Backend, workers: int) -> TaskSlots:
     """Wait for the requested Spark executors, and return the task slots. Local backends return at once."""
     wait = getattr(backend, "wait_for_slots", None)
     return backend.slots() if wait is None else cast(TaskSlots, wait(workers))
+
+
+def count_hosts(backend: Backend) -> int:
+    """Return the number of hosts that have task slots, or 0 if the backend cannot tell."""
+    count = getattr(backend, "count_hosts", None)
+    return 0 if count is None else cast(int, count())

@@ -91,6 +91,12 @@ class SparkBackend(BaseSparkBackend):
     def poll_slot_count(self) -> int | None:
         return self.slots().tasks
 
+    def count_hosts(self) -> int:
+        """Return the number of hosts that have executors, or 0 in local mode and if the platform hides them."""
+        with suppress(*SPARK_ERRORS):
+            return len({each.host for each in list_usable_executors(self._context).values()})
+        return 0
+
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ClassicTrainingJob:
         """Start one training worker per data shard, as the concurrent tasks of one Spark stage.
 
