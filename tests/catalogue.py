@@ -893,8 +893,10 @@ STRATEGIES = [
 # Modes whose workers have weights of their own: no plain loop gives their bits.
 RELAXED = [
     StrategyCase("model_averaging-4", ModelAveraging(4)),
+    StrategyCase("model_averaging-quantized", ModelAveraging(4, optimizer_state="average", bits=4)),
     StrategyCase("model_parallel-asynchronous", ModelParallel(2, asynchronous=True)),
     StrategyCase("gossip", Gossip()),
+    StrategyCase("gossip-bfloat16", Gossip(bits=16)),
     StrategyCase("multi_site", MultiSite()),
     StrategyCase("gossip-combine", Gossip(gossip.Ring(), order="combine_then_adapt")),
     StrategyCase("gossip-push_sum", Gossip(gossip.RandomOut(), push_sum=True)),

@@ -62,10 +62,9 @@ def find_constraints(
     """Derive the constraints from the user's components and spec, the final `spec` and the strategy."""
     support = SUPPORT.select(spec)
     training = given.training
-    limits = (type(each).__name__ for each in given.callbacks if isinstance(each, TimeBudget | StopAtValue))
     return Constraints(
         given,
-        budget=name_length_setting(training) or next(limits, None),
+        budget=name_budget(given),
         batch_setting=small_batch_setting if is_omitted(training.batch_size) else "training.batch_size",
         fixes_length=given.schedule is not None or not is_omitted(training.epochs),
         has_default_split=not has_validation_set and is_omitted(given_spec.valid_fraction),
@@ -73,6 +72,17 @@ def find_constraints(
         synchronizes_batch_norm=support.synchronizes_batch_norm,
         allows_average=explain_conflict(strategy, Training(ema_decay=0.5), "ema_decay") is None,
     )
+
+
+def name_budget(given: FitComponents) -> str | None:
+    """Name the option or the callback with which the user has limited the work of a fit, if any."""
+    limits = (type(each).__name__ for each in given.callbacks if isinstance(each, TimeBudget | StopAtValue))
+    return name_length_setting(given.training) or next(limits, None)
+
+
+def fixes_batches(given: FitComponents) -> bool:
+    """Return whether the user has set the size of the minibatches or limited their number."""
+    return not is_omitted(given.training.batch_size) or name_budget(given) is not None
 
 
 def name_length_setting(training: Training) -> str | None:

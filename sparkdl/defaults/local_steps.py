@@ -8,11 +8,13 @@ from __future__ import annotations
 import math
 from typing import Any, Literal, NamedTuple
 
-from sparkdl.defaults.omissions import apply_default
+from sparkdl.defaults.omissions import apply_default, is_omitted
 from sparkdl.defaults.sources import Source
 from sparkdl.defaults.versions import VersionTable
 
 SOURCE = Source("local steps, by replicas and updates", __name__)
+BATCH_SOURCE = Source("a useful batch for each replica", __name__)
+EXACT_BITS = 32
 
 
 class LocalStepPolicy(NamedTuple):
@@ -29,6 +31,16 @@ class LocalStepPolicy(NamedTuple):
         memories: An outer momentum m spans 1 / (1 - m) rounds, and a fit should last this many times as long.
         replicas: The meaning of `ModelAveraging(replicas="auto")` on several hosts.
         embedding_updates: The meaning of `Training(embedding_updates="auto")` in gossip and through the driver.
+        useful_rows: The batch of a default Muon grows until each replica has this many rows, and at least doubles.
+        ample_rows: The batch stays if each replica already has this many rows.
+        max_batch_factor: Largest factor on the batch size.
+        min_steps_per_epoch: The grown batch leaves at least this many updates per epoch.
+        max_batch_rate: Largest factor on the rate of a grown batch.
+        batch_factor: The factor on the batch size, or 0 until the fit is planned. A resumed fit keeps the factor.
+        epoch_factor: The factor on the epochs that goes with `batch_factor`.
+        keeps_state: Whether replicas keep their own state of the default optimizer where that costs no accuracy.
+        quantizes: Whether model averaging quantizes its exchanges, and gossip always derives its period.
+        gossip_bits: Bits per value in an exchange of gossip.
     """
 
     derives_options: bool = False
@@ -41,6 +53,37 @@ class LocalStepPolicy(NamedTuple):
     memories: float = 20
     replicas: Literal["hosts", "workers"] = "workers"
     embedding_updates: Literal["auto", "dense"] = "dense"
+    useful_rows: int = 0
+    ample_rows: int = 0
+    max_batch_factor: int = 16
+    min_steps_per_epoch: int = 4
+    max_batch_rate: float = 4.0
+    batch_factor: int = 0
+    epoch_factor: float = 1.0
+    keeps_state: bool = False
+    quantizes: bool = False
+    gossip_bits: int = EXACT_BITS
+
+    def plan_batches(self, batch_size: int, steps_per_epoch: int, replicas: int) -> LocalStepPolicy:
+        """Return the policy with the factors that give each replica a useful batch, unless it has its factors.
+
+        Muon scales every update to the same size. The update from a few rows is then mostly noise, and the model
+        underfits at any period. No replica gets more than the whole batch of a synchronous step.
+        """
+        if self.batch_factor:
+            return self
+        useful = max(replicas * self.useful_rows // batch_size, 2)
+        factor = min(useful, replicas, self.max_batch_factor, steps_per_epoch // self.min_steps_per_epoch)
+        if factor <= 1 or batch_size >= replicas * self.ample_rows:
+            return self._replace(batch_factor=1)
+        # The second term is for embeddings, whose rows each replica rarely sees at any batch size.
+        stretch = max(factor, math.sqrt(min(replicas, self.max_batch_factor)))
+        return self._replace(batch_factor=factor, epoch_factor=math.sqrt(stretch))
+
+    def derive_batch_rate(self, batch_size: int) -> float:
+        """Return the factor on the rate if `batch_size` grows. The rates of large batches are near their limit."""
+        factor = self.batch_factor if batch_size <= self.useful_rows else math.sqrt(self.batch_factor)
+        return min(factor, self.max_batch_rate)
 
     def derive_period(self, steps: int, replicas: int) -> int:
         """Return the number of local steps between two averages that costs little accuracy."""
@@ -55,16 +98,33 @@ class LocalStepPolicy(NamedTuple):
         """Return the period of model averaging."""
         return apply_default(given, self.derive_period(steps, replicas)) if self.derives_options else given
 
-    def choose_gossip_period(self, given: int, steps: int, replicas: int, mixes_state: bool) -> int:
-        """Return the period of gossip, which is derived only if the optimizer state adds to the traffic."""
-        return apply_default(given, self.derive_gossip_period(steps, replicas)) if mixes_state else given
+    def choose_gossip_period(
+        self, given: int, steps: int, replicas: int, mixes_state: bool, is_default_optimizer: bool
+    ) -> int:
+        """Return the period of gossip. For a user's optimizer, it is derived only if the state adds to the traffic."""
+        is_derived = mixes_state or (self.quantizes and is_default_optimizer)
+        return apply_default(given, self.derive_gossip_period(steps, replicas)) if is_derived else given
 
-    def needs_shared_state(self, replicas: int, is_muon: bool, is_default_optimizer: bool) -> bool:
+    def derive_bits(self, is_default_optimizer: bool) -> int:
+        """Return the bits per weight change in a round of model averaging.
+
+        The default optimizers give all changes a similar size, so few levels suffice. Those of SGD have heavy tails.
+        """
+        if not self.quantizes:
+            return EXACT_BITS
+        return 4 if is_default_optimizer else 8
+
+    def needs_shared_state(
+        self, replicas: int, batch_size: int, *, is_muon: bool, is_default_optimizer: bool, is_sparse: bool
+    ) -> bool:
         """Return whether replicas should average their optimizer state, which triples the traffic.
 
         Muon normalizes its momentum, so the noise in a replica's own momentum would crowd out the signal. Adam needs
-        the other replicas' second moments once each replica sees few rows.
+        the other replicas' second moments once each replica sees few rows, except in sparse embedding tables.
         """
+        has_useful_batch = self.batch_factor > 1 and 2 * batch_size >= replicas * self.useful_rows
+        if self.keeps_state and is_default_optimizer and (has_useful_batch or (is_sparse and not is_muon)):
+            return False
         return self.derives_options and (is_muon or (is_default_optimizer and replicas > self.few_replicas))
 
     def choose_optimizer_state(self, given: str, is_shared: bool) -> Any:
@@ -87,10 +147,24 @@ class LocalStepPolicy(NamedTuple):
 
 POLICIES = VersionTable(
     LocalStepPolicy(),
-    {6: {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"}},
+    {
+        6: {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"},
+        8: {"useful_rows": 256, "ample_rows": 2048, "keeps_state": True, "quantizes": True, "gossip_bits": 16},
+    },
 )
 
 
-def choose_policy(spec: Any) -> LocalStepPolicy:
-    """Return the policy for the `DataSpec` of a fit."""
-    return POLICIES.select(spec)
+def is_algorithm_specified(period: int, is_default_optimizer: bool) -> bool:
+    """Return whether the user has set both the period and the optimizer, and so expects exactly that algorithm."""
+    return not is_default_optimizer and not is_omitted(period)
+
+
+def choose_policy(spec: Any, *, fixes_batches: bool = False, is_warm_start: bool = False) -> LocalStepPolicy:
+    """Return the policy for the `DataSpec` of a fit. `fixes_batches` says that the user has set their size or number.
+
+    A warm start keeps its batches too, and its changes are too small for bfloat16 weights.
+    """
+    policy = POLICIES.select(spec)
+    if is_warm_start:
+        policy = policy._replace(gossip_bits=EXACT_BITS)
+    return policy._replace(batch_factor=1) if fixes_batches or is_warm_start else policy

@@ -34,6 +34,8 @@ from sparkdl.planner.task import _ConfiguredFit, _describe_fit
 from sparkdl.resources import BASE_BYTES, available_cpus
 from sparkdl.strategies import STRATEGIES, ModelParallel, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
+from sparkdl.strategies.replica_batches import grow_batches
+from sparkdl.strategies.traits import get_traits
 from sparkdl.train import FitSpec, Training
 
 if TYPE_CHECKING:
@@ -280,10 +282,13 @@ def plan(
         raise ConfigError(_explain_memory_shortage(task, memory_bytes, conditions.slots, parts))
     bottlenecks = find_bottlenecks(rows, fixed_global_batch=not config.simulate.compute_s)
     stages = {part.row.workers: part.stages for part in parts}
-    chosen, best = _recommend_strategy_and_workers(rows, conditions.slots)
+    progress = {
+        name: [_discount_epochs(row, strategies.get(name), task) for row in each] for name, each in rows.items()
+    }
+    chosen, best = _recommend_strategy_and_workers(progress, conditions.slots)
     samples = _count_samples(config, task)
     if planned is not None:
-        chosen, best = _prefer_plan_of_fit(planned, rows, (chosen, best), samples * task.training.epochs)
+        chosen, best = _prefer_plan_of_fit(planned, progress, (chosen, best), samples * task.training.epochs)
     batches = list[batch_planning.BatchSizeEstimate]()
     if chosen != MODE and not config.simulate.compute_s:  # a fixed compute time cannot be scaled to larger batches
         recommended = replace(config, strategy=strategies[chosen])
@@ -304,6 +309,15 @@ def plan(
         candidates=candidates,
         settings=None if planned is None else planned.describe_settings(),
     )
+
+
+def _discount_epochs(row: ScalingEstimate, strategy: Strategy | None, task: FitSpec) -> ScalingEstimate:
+    """Divide the throughput by the factor on the epochs that local steps take by default."""
+    count_replicas = get_traits(strategy).count_replicas
+    if count_replicas is None:
+        return row
+    grown = grow_batches(task, count_replicas(task, row.workers, 0))
+    return row._replace(samples_per_s=row.samples_per_s / grown.local_steps.epoch_factor)
 
 
 def _plan_as_fit(fit: _ConfiguredFit, config: Config, data: Any, hypothetical_slots: int) -> FitPlan | None:

@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.gossip import BipartitePairing, Ring, Topology
 from sparkdl.comm.schedules import tree_broadcast
-from sparkdl.fields import COUNT, NATURAL
+from sparkdl.fields import COUNT, NATURAL, POSITIVE
 from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.collective import CollectiveScheduleSimulator
 from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
@@ -31,14 +31,14 @@ class SimulatedGossip(SimulatedStrategy):
         period: Local steps between exchanges.
         compressor: The compressor for the exchanged vectors.
         listen: Steps between rank 0's broadcasts of the stop flag. 0 disables them.
-        vectors: Vectors of the model's size in a message, which are several if it has the optimizer state.
+        vectors: Size of a message in copies of the weights. The optimizer state adds to it, and bfloat16 halves it.
     """
 
     topology: Topology = field(default_factory=Ring)
     period: int = field(default=1, metadata=COUNT)
     compressor: Compressor = field(default_factory=Uncompressed)
     listen: int = field(default=0, metadata=NATURAL)
-    vectors: int = field(default=1, metadata=COUNT, kw_only=True)
+    vectors: float = field(default=1, metadata=POSITIVE, kw_only=True)
 
     def run(self, setting: SimulationInputs) -> RawSimulationResult:
         size, decision = setting.cluster.workers, None
@@ -87,12 +87,12 @@ class SimulatedAsyncGossip(SimulatedStrategy):
     Args:
         pairs: The rule that decides which workers are active and draws their partners.
         period: Local steps between an active worker's exchanges.
-        vectors: Vectors of the model's size in a message, which are several if it has the optimizer state.
+        vectors: Size of a message in copies of the weights. The optimizer state adds to it, and bfloat16 halves it.
     """
 
     pairs: BipartitePairing = field(default_factory=BipartitePairing)
     period: int = field(default=1, metadata=COUNT)
-    vectors: int = field(default=1, metadata=COUNT, kw_only=True)
+    vectors: float = field(default=1, metadata=POSITIVE, kw_only=True)
 
     def run(self, setting: SimulationInputs) -> RawSimulationResult:
         size, period, steps = setting.cluster.workers, self.period, -(-setting.steps // self.period)

@@ -20,11 +20,12 @@ WARN_AFTER_S = 15.0  # advice about less overhead than this is logged as informa
 
 
 class Remedy(NamedTuple):
-    """A setting that would leave only the share `kept` of a fit's overhead, and whether it keeps the accuracy."""
+    """A setting that would leave only the share `kept` of a fit's overhead, and multiply its computation by `work`."""
 
     setting: str
     kept: float
     keeps_accuracy: bool = False
+    work: float = 1.0
 
 
 ALLREDUCE = Remedy('strategy = "allreduce"', 0.0, keeps_accuracy=True)
@@ -100,15 +101,55 @@ class CommunicationMonitor:
         self._has_advised = _advise(finding, share, total_s, remedies)
 
 
+def advise_on_local_steps(task: FitSpec, record: Mapping[str, Any], traffic: float) -> None:
+    """Say if model averaging or gossip cannot help, and name the strategy that would.
+
+    Args:
+        task: The fit.
+        record: The history record of a typical epoch.
+        traffic: The bytes per step relative to allreduce's.
+    """
+    work = task.local_steps.epoch_factor
+    traffic *= work / (task.local_steps.batch_factor or 1)
+    epoch_s = record["seconds"]
+    waiting_s = max(record["waiting_s"])
+    # This overestimates allreduce's time, because latency and quantizing do not grow with the bytes.
+    allreduce_s = (epoch_s - record["communication_s"]) / work + record["communication_s"] / traffic
+    if traffic >= 1:
+        log.warning(
+            "Local steps save no traffic here: the fit sends about %.1f times the bytes of allreduce. Set strategy = "
+            '"allreduce", or raise strategy.period.',
+            traffic,
+        )
+    elif waiting_s > epoch_s / 2:
+        _log_advice(
+            f"Workers wait for rank {record['slowest_rank']} for up to {100 * waiting_s / epoch_s:.0f} % of an epoch, "
+            'and local steps do not shorten that wait. Set strategy = { name = "gossip", asynchronous = true }.',
+            waiting_s * task.training.epochs,
+        )
+    elif allreduce_s < epoch_s:
+        _log_advice(
+            f"The network is fast enough for allreduce: this fit computes {work:.1f} times as much to save "
+            f'communication, and would be about {epoch_s / allreduce_s:.1f} times as fast with strategy = "allreduce".',
+            (epoch_s - allreduce_s) * task.training.epochs,
+        )
+
+
+def _log_advice(message: str, lost_s: float) -> None:
+    log.log(logging.WARNING if lost_s > WARN_AFTER_S else logging.INFO, "%s", message)
+
+
 def _advise(finding: str, share: float, overhead_s: float, remedies: Sequence[Remedy]) -> bool:
     """Log the finding and the remedies if the overhead's `share` of the time exceeds half. Return whether it does."""
     if share <= 0.5 or not remedies:
         return False
     sentences = [finding]
-    for setting, kept, keeps_accuracy in remedies:
-        speedup = 1 / max(1 - share + share * kept, 1e-3)
+    for setting, kept, keeps_accuracy, work in remedies:
+        speedup = 1 / max((1 - share) * work + share * kept, 1e-3)
+        if speedup <= 1:
+            continue
         cost = "" if keeps_accuracy else ", at some cost in accuracy"
         sentences.append(f"With {setting}, training would be up to {speedup:.1f} times as fast{cost}.")
     sentences.append("A larger batch_size also helps.")
-    log.log(logging.WARNING if overhead_s > WARN_AFTER_S else logging.INFO, "%s", " ".join(sentences))
+    _log_advice(" ".join(sentences), overhead_s)
     return True

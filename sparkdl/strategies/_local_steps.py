@@ -10,10 +10,12 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from sparkdl._typing import Array
+from sparkdl.defaults.local_steps import EXACT_BITS, is_algorithm_specified
 from sparkdl.distributed.context import WorkerContext, WorkerSteps, split_rank_state
 from sparkdl.distributed.reduce.reduction import MEMORY, create_reducer
 from sparkdl.optim import Adam, AdamW, Muon
 from sparkdl.optim.muon import Ranks
+from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.train import FitSpec, StepVector, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
@@ -23,7 +25,8 @@ log = logging.getLogger(__name__)
 
 EMBEDDINGS = "*/E"
 SHARED_WEIGHTS = "shared"  # in the strategy state of model averaging: the weights after the last round
-STATE_VECTORS = 3  # the weights and two moments
+MOMENTS = 2  # vectors of optimizer state
+STATE_BITS = 16  # in a quantized exchange. A second moment needs an exponent, or small values would become 0
 COSTLY_PERIOD = 3  # times the derived one
 MANY_REPLICAS = 16  # the most that the rules were measured with
 
@@ -35,14 +38,41 @@ def derive_period(task: FitSpec, replicas: int) -> int:
 
 def needs_shared_optimizer_state(task: FitSpec, replicas: int) -> bool:
     """Return whether replicas should average their optimizer state by default."""
-    return task.local_steps.needs_shared_state(replicas, isinstance(task.optimizer, Muon), task.has_default_optimizer)
+    return task.local_steps.needs_shared_state(
+        replicas,
+        task.training.batch_size * task.training.accumulate,
+        is_muon=isinstance(task.optimizer, Muon),
+        is_default_optimizer=task.has_default_optimizer,
+        is_sparse=task.sparse_embeddings is not None,
+    )
+
+
+def may_quantize(task: FitSpec, replicas: int, period: int) -> bool:
+    """Return whether exchanges are quantized by default. `period` is the strategy's, which may be omitted."""
+    is_specified = is_algorithm_specified(period, task.has_default_optimizer)
+    return replicas > 1 and task.training.dtype == "float32" and not is_specified
+
+
+def count_vectors(bits: int, shares_state: bool) -> float:
+    """Return the size of an exchange, in uncompressed copies of the weights."""
+    state_bits = max(bits, STATE_BITS) if shares_state else 0
+    return (bits + MOMENTS * state_bits) / EXACT_BITS
+
+
+def estimate_default_averaging(task: FitSpec, replicas: int) -> tuple[float, float]:
+    """Return the traffic and the computation of model averaging with its defaults, relative to a synchronous fit's."""
+    grown = grow_batches(task, replicas) if task.has_default_optimizer else task
+    policy = grown.local_steps
+    bits = policy.derive_bits(task.has_default_optimizer) if task.training.dtype == "float32" else EXACT_BITS
+    per_step = count_vectors(bits, needs_shared_optimizer_state(grown, replicas)) / derive_period(grown, replicas)
+    return per_step * grown.total_steps / task.total_steps, policy.epoch_factor
 
 
 def adapt_to_replicas(task: FitSpec, replicas: int, members: Ranks | None = None) -> FitSpec:
     """Return the fit as one of several replicas runs it. `members` are the ranks that share the replica.
 
-    The default optimizer gets higher rates. Muon's rate is already as high as its dense layers can take, so only its
-    embeddings get a higher one.
+    The default optimizer gets higher rates. Muon's dense layers take a higher rate only with a larger batch
+    (`grow_batches`), so here only its embeddings get one.
     """
     optimizer = task.optimizer
     if not (task.has_default_optimizer and task.local_steps.derives_options):

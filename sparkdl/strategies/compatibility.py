@@ -114,6 +114,8 @@ _ON_DRIVER = Option("redundant or elastic", lambda s: s.strategy.redundant or s.
 _NOT_BSP = Option('a consistency other than "bsp"', lambda s: not s.strategy.is_bulk_synchronous)
 
 _PER_WORKER = "the result depends on the number of workers"
+_BITS = Option("bits below 32", lambda s: s.strategy.bits not in (None, 32))
+_OWN_MESSAGES = "those algorithms have their own messages"
 _WHOLE_VECTOR = "the parameters are exchanged as one dense vector"
 _TENSOR_NORM = "the optimizer needs the norm of each whole tensor"
 _WHOLE_MATRIX = "the optimizer orthogonalizes whole matrices"
@@ -148,9 +150,11 @@ CONFLICTS = (
             _make_choice_option("replicas", "hosts"),
             _make_boolean_option("elastic"),
             COMPRESSOR,
+            _BITS,
         ),
         "workers keep no state between rounds, and have no connections",
     ),
+    Conflict("ModelAveraging", _BITS, (_make_boolean_option("elastic"), COMPRESSOR), _OWN_MESSAGES),
     Conflict(
         "ModelAveraging",
         SPARSE,
@@ -158,6 +162,7 @@ CONFLICTS = (
         _WHOLE_VECTOR,
     ),
     Conflict("Gossip", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("Gossip", _BITS, (_make_boolean_option("push_sum"), COMPRESSOR), _OWN_MESSAGES),
     Conflict("Gossip", SPARSE, (_make_boolean_option("push_sum"), COMPRESSOR), _WHOLE_VECTOR),
     Conflict(
         "Gossip",

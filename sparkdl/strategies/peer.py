@@ -31,9 +31,9 @@ from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.fields import NATURAL, check_fields
-from sparkdl.strategies._advice import CommunicationMonitor, Remedy
+from sparkdl.strategies._advice import CommunicationMonitor, Remedy, advise_on_local_steps
 from sparkdl.strategies._deprecated import add_spare_property
-from sparkdl.strategies._local_steps import STATE_VECTORS, derive_period, drop_replicas, needs_shared_optimizer_state
+from sparkdl.strategies._local_steps import drop_replicas, estimate_default_averaging
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.traits import StrategyTraits, is_built_in
 from sparkdl.strategies.tree_aggregate import TreeAggregate
@@ -252,15 +252,18 @@ class PeerStrategy(Strategy, ABC):
         traits = self.traits
         if task.training.virtual_workers is not None or traits.is_full_batch or traits.state == "partitioned":
             return []
-        vectors = STATE_VECTORS if needs_shared_optimizer_state(task, workers) else 1
-        kept = vectors / derive_period(task, workers)
-        remedies = [Remedy('strategy = "model_averaging"', kept)] if kept < 1 else []
+        kept, work = estimate_default_averaging(task, workers)
+        remedies = [Remedy('strategy = "model_averaging"', kept, work=work)] if kept < 1 else []
         if getattr(self, "compressor", None) == Uncompressed() and task.sparse_embeddings is None:
             remedies.append(Remedy('strategy.compressor = "int8"', 0.25))
         return remedies
 
     def _warn_of_costly_options(self, task: FitSpec, replicas: int) -> None:
         """Warn of options that are known to cost accuracy with this many separately trained replicas."""
+
+    def _estimate_traffic(self, task: FitSpec, replicas: int) -> float | None:
+        """Estimate the bytes per synchronous local step relative to allreduce's. None rules out advice on them."""
+        return None
 
     def _launch_workers(
         self, loop: TrainingLoop, shards: Shards, backend: Backend, attempt: int, requested_workers: int
@@ -320,11 +323,15 @@ class PeerStrategy(Strategy, ABC):
 
             communication = CommunicationMonitor(run)
             first_epoch = run.epoch + 1
+            timed_epoch = min(first_epoch + 1, run.epochs)  # the first one also loads the kernels
 
             def on_epoch(record: Mapping[str, Any]) -> None:
                 replicas = record.get("replicas", size)  # only the ranks know which of them share a host
                 if record["epoch"] == first_epoch and not attempt:
                     self._warn_of_costly_options(loop.task, replicas)
+                is_timed = record["epoch"] == timed_epoch and not attempt and replicas > 1
+                if is_timed and (traffic := self._estimate_traffic(loop.task, replicas)):
+                    advise_on_local_steps(loop.task, record, traffic)
                 communication.record_epoch(record, self._list_remedies(loop.task, replicas))
 
             monitor = LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers, on_epoch=on_epoch)

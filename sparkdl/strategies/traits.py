@@ -33,6 +33,8 @@ class StrategyTraits(NamedTuple):
         make_elastic: Returns a variant that continues with fewer workers after losing executors.
         synchronize_batch_norm: Returns a variant whose workers share batch normalization statistics.
         derive_options: Returns the options, and the replicas' optimizer, for a fit and its number of replicas.
+        count_replicas: Returns the number of replicas for which the default batch grows, from a fit, its workers and
+            its hosts, which are 0 if unknown.
     """
 
     is_automatic: bool = False
@@ -50,6 +52,7 @@ class StrategyTraits(NamedTuple):
     make_elastic: Callable[[], Strategy] | None = None
     synchronize_batch_norm: Callable[[], Strategy] | None = None
     derive_options: Callable[[FitSpec, int], tuple[dict[str, Any], Optimizer]] | None = None
+    count_replicas: Callable[[FitSpec, int, int], int] | None = None
 
 
 def get_traits(strategy: Strategy | None) -> StrategyTraits:

@@ -347,7 +347,9 @@ def test_only_omitted_options_of_a_new_model_are_derived():
     assert fit_blobs(ModelAveraging()).history["period"] == [2, 2]
     assert fit_blobs(ModelAveraging(8)).history["period"] == [8, 8]
     assert fit_blobs(ModelAveraging(), spec={"defaults_version": 5}).history["period"] == [8, 8]
-    assert fit_blobs(Gossip(), 2).history["period"] == [1, 1]
+    assert fit_blobs(Gossip(), 2).history["period"] == [2, 2]
+    assert fit_blobs(Gossip(), 2, optimizer="adam").history["period"] == [1, 1]
+    assert fit_blobs(Gossip(), 2, spec={"defaults_version": 7}).history["period"] == [1, 1]
     assert fit_blobs(Gossip(), 2, optimizer="muon").history["period"] == [2, 2]
     assert fit_blobs(Gossip(period=1), 2, optimizer="muon").history["period"] == [1, 1]
 

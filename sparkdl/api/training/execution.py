@@ -151,7 +151,7 @@ def finish(
     outcome.keep(replace(model, stop_reason=INTERRUPTED))
     count_tasks = partial(choose_task_count, dataset.cluster, plan.workload, plan.workers)
     loop = FinishedLoop(
-        plan.fit_spec,
+        plan.synchronous or plan.fit_spec,
         fit_spec,
         plan.callbacks,
         plan.freeze,

@@ -16,7 +16,7 @@ class FinishedLoop(NamedTuple):
     """A fit whose training loop has ended.
 
     Attributes:
-        planned: The network and the hyperparameters, before any parameter was frozen.
+        planned: The network and the hyperparameters of one worker, before any parameter was frozen.
         fit_spec: The same as the loop has trained them.
         callbacks: The user's callbacks and the default ones.
         freeze: Patterns of the parameters that are not trained.

@@ -13,19 +13,22 @@ from sparkdl.api.training.column_kinds import INFERRED
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import Finisher
 from sparkdl.api.training.hyperparameters import Departure, choose_hyperparameters, find_constraints
+from sparkdl.api.training.recipes.base import Choice
 from sparkdl.api.training.recipes.selection import choose_recipe, describe_network
 from sparkdl.api.training.request import FitRequest
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.sample import read_first_rows
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.workers import SOURCE as CLUSTER
-from sparkdl.api.training.workers import Cluster, choose_workers, warn_of_waste
+from sparkdl.api.training.workers import Cluster, choose_workers, protect_batch_norm, warn_of_waste
 from sparkdl.api.training.workload import Workload, measure_workload
+from sparkdl.backends.base import count_hosts
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, Placement
 from sparkdl.data.info import get_statistics
 from sparkdl.defaults import local_steps
 from sparkdl.defaults.attribution import attribute_settings
+from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
 from sparkdl.defaults.resolved import ResolvedSettings
 from sparkdl.defaults.resuming import RuleValues
@@ -33,6 +36,7 @@ from sparkdl.defaults.sources import DEFAULT, Decision, Source
 from sparkdl.nn import OperatorGraph
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.auto import format_workers
+from sparkdl.strategies.replica_batches import grow_batches, stretch_patience
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Callback, FitSpec, Training
@@ -48,7 +52,7 @@ class FitPlan:
     """Everything that a fit has decided before its first step. Its string form is one line with the reason.
 
     Attributes:
-        fit_spec: The network and the hyperparameters, which follow from the data and the model alone.
+        fit_spec: The network and the hyperparameters, which depend on the cluster only with local steps.
         callbacks: The user's callbacks and the default ones.
         strategy: How the workers combine gradients.
         placement: The assignment of rows to workers.
@@ -61,6 +65,7 @@ class FitPlan:
         decisions: The settings after each of their sources.
         rule_values: What the rules have chosen, for the checkpoints.
         arguments: The recorded arguments that repeat the fit, if any.
+        synchronous: The fit with the batch size of synchronous training, if local steps have enlarged the batches.
     """
 
     fit_spec: FitSpec = field(repr=False)
@@ -76,6 +81,7 @@ class FitPlan:
     decisions: Sequence[Decision] = field(default=(), repr=False, kw_only=True)
     rule_values: RuleValues | None = field(default=None, repr=False, kw_only=True)
     arguments: Mapping[str, Any] | None = field(default=None, repr=False, kw_only=True)
+    synchronous: FitSpec | None = field(default=None, repr=False, kw_only=True)
 
     @property
     def workers(self) -> int:
@@ -136,7 +142,10 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
         log.warning("the checkpoint is from an earlier release, so the fit averages all buffers and keeps one branch")
         settings = replace(request.settings, net=module.plain_net)
         request = replace(request, settings=settings, recipe=choose_recipe(module.plain_net))
-    plan = plan_for_data(request, dataset.shards.info, dataset.cluster, dataset.count_bytes(), dataset.start)
+    cluster = dataset.cluster
+    if get_traits(cluster.strategy).count_replicas is not None:
+        cluster = replace(cluster, hosts=count_hosts(dataset.backend))
+    plan = plan_for_data(request, dataset.shards.info, cluster, dataset.count_bytes(), dataset.start)
     fit_spec = plan.fit_spec
     if isinstance(fit_spec.model.net, OperatorGraph):
         check_buffer_rules(fit_spec.model.net, plan.strategy, plan.workers)
@@ -166,16 +175,24 @@ def plan_for_data(
     settings = request.settings
     constraints = find_constraints(request, info, cluster.strategy)
     choice, rule_values, departures = choose_hyperparameters(request, info, cluster.strategy, start, constraints)
-    fit_spec = choice.fit_spec
     cluster = replace(cluster, synchronizes_batch_norm=constraints.synchronizes_batch_norm)
-    workload = measure_workload(fit_spec, request.freeze, shard_bytes)
-    strategy, workers, reason = choose_workers(cluster, fit_spec, workload)
+    workload = measure_workload(choice.fit_spec, request.freeze, shard_bytes)
+    wanted = choose_workers(cluster, choice.fit_spec, workload)
+    synchronous = choice.fit_spec
+    actual = workload
+    if (count_replicas := get_traits(cluster.strategy).count_replicas) is not None:
+        choice = _adapt_to_replicas(choice, count_replicas(synchronous, wanted.workers, cluster.hosts), constraints)
+        stored = replace(rule_values.fit_spec, _local_steps=choice.fit_spec.local_steps)
+        rule_values = replace(rule_values, fit_spec=stored)
+        actual = measure_workload(choice.fit_spec, request.freeze, shard_bytes)
+    fit_spec = choice.fit_spec
+    strategy, workers, reason = protect_batch_norm(wanted, cluster, fit_spec, actual)
     placement = cluster.place(workers)
     warn_of_waste(
-        cluster, fit_spec, workload, workers, constraints.batch_setting if info.train_rows > MANY_ROWS else None
+        cluster, fit_spec, actual, workers, constraints.batch_setting if info.train_rows > MANY_ROWS else None
     )
     _warn_of_empty_virtual_workers(fit_spec.training)
-    departures = [*departures, *_object_to_augmentation(fit_spec, info)]
+    departures = [*departures, *_object_to_augmentation(fit_spec, info), *_explain_batches(synchronous, fit_spec)]
     scaled = settings._scale_learning_rate(fit_spec, len(placement.rank_by_partition))
     adapted = get_traits(strategy).adapt_task(scaled)
     has_statistics = get_statistics(info) is not None
@@ -201,7 +218,31 @@ def plan_for_data(
         departures=departures,
         decisions=decisions,
         rule_values=rule_values,
+        synchronous=synchronous if fit_spec.local_steps.batch_factor > 1 else None,
     )
+
+
+def _adapt_to_replicas(choice: Choice, replicas: int, constraints: Constraints) -> Choice:
+    """Give each replica a useful batch. A resumed fit keeps its larger batch, also if the user now sets the epochs."""
+    fit_spec = choice.fit_spec
+    grown = grow_batches(fit_spec, replicas, adds_epochs=not constraints.fixes_length)
+    stretch = grown.training.epochs / fit_spec.training.epochs
+    callbacks = stretch_patience(choice.callbacks, constraints.given.callbacks, stretch)
+    changed = {name: getattr(grown, name) for name in ("optimizer", "schedule", "training")} | {"callbacks": callbacks}
+    decisions = [*choice.decisions, Decision(local_steps.BATCH_SOURCE, changed)]
+    return choice._replace(fit_spec=grown, callbacks=callbacks, decisions=decisions)
+
+
+def _explain_batches(synchronous: FitSpec, fit_spec: FitSpec) -> list[Departure]:
+    """Say how much computation local steps add."""
+    if fit_spec.training.epochs == synchronous.training.epochs:
+        return []
+    message = (
+        f"to give each replica a useful batch, the fit takes {fit_spec.training.epochs} epochs instead of "
+        f"{synchronous.training.epochs}, with {fit_spec.local_steps.batch_factor} times the batch size. Set "
+        "training.epochs or training.batch_size to keep the batches of allreduce"
+    )
+    return [Departure(logging.INFO, message)]
 
 
 def _list_default_arguments(request: FitRequest) -> dict[str, Any]:

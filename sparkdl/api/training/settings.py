@@ -26,6 +26,7 @@ from sparkdl.data import DataInfo, DataSpec
 from sparkdl.defaults import components as plain
 from sparkdl.defaults import networks
 from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.constraints import fixes_batches
 from sparkdl.defaults.large_batch import scale_to_large_batches
 from sparkdl.defaults.local_steps import choose_policy
 from sparkdl.defaults.sources import Decision
@@ -197,6 +198,7 @@ class FitSettings:
         assert schedule is not None
         check_groups(training, model.loss)
         is_default = isinstance(self.optimizer, Mapping | None) and not self.scale_lr
+        is_fixed = fixes_batches(given) or self._small_batch_setting is not None
         fit_spec = FitSpec(
             uuid.uuid4().hex,
             model,
@@ -206,7 +208,7 @@ class FitSettings:
             metric_set,
             schedule,
             has_default_optimizer=is_default,
-            _local_steps=choose_policy(info.spec),
+            _local_steps=choose_policy(info.spec, fixes_batches=is_fixed, is_warm_start=origin.is_warm_start),
         )
         return Choice(record_schedule(fit_spec), callbacks, decisions=decisions)
 

@@ -44,6 +44,7 @@ class Cluster:
         is_explicit: Whether the user set the worker count.
         scales_lr: Whether the learning rate is multiplied by the worker count, which the planner must then not choose.
         synchronizes_batch_norm: Whether `Auto` shares the statistics of batch normalization among any workers.
+        hosts: The number of hosts that have task slots, or 0 if that is unknown.
     """
 
     strategy: Strategy
@@ -54,6 +55,7 @@ class Cluster:
     is_explicit: bool
     scales_lr: bool = False
     synchronizes_batch_norm: bool = True
+    hosts: int = 0
 
     @property
     def is_fixed(self) -> bool:
@@ -115,11 +117,7 @@ def describe_cluster(request: FitRequest, strategy: Strategy, workers: int, slot
 
 
 def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> WorkerChoice:
-    """Choose the worker count, and synchronize batch normalization or lower the count where it needs more rows.
-
-    Raises:
-        ConfigError: If no worker count of the strategy gives batch normalization enough rows.
-    """
+    """Choose the worker count, regardless of batch normalization."""
     if cluster.is_explicit:
         workers = cluster.most
         reason = "as training.workers says"
@@ -129,8 +127,7 @@ def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> Worke
         reason = f"{cause} uses every task slot that it can"
     else:
         workers, reason = _choose_paying_count(cluster, task, workload)
-    choice = WorkerChoice(cluster.strategy, workers, reason)
-    return _protect_batch_norm(choice, cluster, task, workload) if workload.batch_norms else choice
+    return WorkerChoice(cluster.strategy, workers, reason)
 
 
 def choose_task_count(cluster: Cluster, workload: Workload, workers: int, fits: int) -> int:
@@ -209,7 +206,14 @@ def _can_synchronize(cluster: Cluster, task: FitSpec) -> bool:
     return bool(on_threads or get_traits(cluster.strategy).synchronize_batch_norm) and not in_fixed_groups
 
 
-def _protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, workload: Workload) -> WorkerChoice:
+def protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, workload: Workload) -> WorkerChoice:
+    """Synchronize batch normalization, or lower the worker count, where its statistics need more rows.
+
+    Raises:
+        ConfigError: If no worker count of the strategy gives batch normalization enough rows.
+    """
+    if not workload.batch_norms:
+        return choice
     strategy = choice.strategy
     readers = cluster.count_readers(choice.workers)
     most_readers = max(1, workload.batch_size // MIN_BATCH_NORM_ROWS)

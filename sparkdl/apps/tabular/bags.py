@@ -6,6 +6,7 @@ The fit itself trains the first network, with the user's strategy, callbacks and
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import cycle, islice
@@ -154,7 +155,8 @@ class Bagging(Finisher):
         needs_validation = loop.planned.schedule.monitored_metric is not None
         may_take_all = self.rotates_folds and self.uses_all_rows and not needs_validation
         if may_take_all and first.saved_epoch and number % 2 == 0:
-            return job._replace(fold=None, epochs=first.saved_epoch)
+            share = loop.planned.training.epochs / loop.fit_spec.training.epochs  # local steps take more epochs
+            return job._replace(fold=None, epochs=math.ceil(share * first.saved_epoch))
         return job
 
 

@@ -85,12 +85,10 @@ class BFloat16(OptionalFeedbackCompressor):
         return 2 * size
 
     def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        bits = round_to_bfloat16(np.clip(v, -BFLOAT16_MAX, BFLOAT16_MAX)).view(np.uint32)
-        return concat_bytes((bits >> np.uint32(16)).astype(np.uint16))
+        return pack_bfloat16(v)
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
-        values = (message.view(np.uint16).astype(np.uint32) << np.uint32(16)).view(np.float32)
-        out += values.astype(out.dtype, copy=False) * out.dtype.type(scale)
+        out += unpack_bfloat16(message).astype(out.dtype, copy=False) * out.dtype.type(scale)
 
 
 @dataclass(frozen=True)
@@ -130,6 +128,17 @@ class Int8(OptionalFeedbackCompressor):
         rows *= (width / 2)[:, None]
         rows += (lo / 2)[:, None]
         out += rows.reshape(-1)[: out.size] * out.dtype.type(2 * scale)
+
+
+def pack_bfloat16(v: Array) -> Array:
+    """Return the bytes of the nearest finite bfloat16 values."""
+    bits = round_to_bfloat16(np.clip(v, -BFLOAT16_MAX, BFLOAT16_MAX)).view(np.uint32)
+    return (bits >> np.uint32(16)).astype(np.uint16).view(np.uint8)
+
+
+def unpack_bfloat16(message: Array) -> Array:
+    """Return the float32 values of the bytes from `pack_bfloat16`."""
+    return (message.view(np.uint16).astype(np.uint32) << np.uint32(16)).view(np.float32)
 
 
 def _scale_by_power_of_two(v: Array, exponent: int) -> Array:

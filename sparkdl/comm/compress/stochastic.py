@@ -59,6 +59,12 @@ class QSGD(Compressor):
         _dequantize_and_add(out, message, scale, self.block, self.levels, self.bits)
 
 
+class ScatteredQSGD(QSGD):
+    """QSGD whose sum is quantized once more, so that the traffic of a rank does not grow with the number of ranks."""
+
+    route: ClassVar[Route] = "two_phase"
+
+
 @dataclass(frozen=True)
 class TernGrad(Compressor):
     """Quantize gradients stochastically to -m, 0 or m (Wen et al. 2017, arXiv:1705.07878).

@@ -13,9 +13,11 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import Transport, allgatherv, allreduce
-from sparkdl.comm.compress import Compressor, Uncompressed
+from sparkdl.comm.compress import BFloat16, Compressor, Uncompressed, compressed_allreduce
+from sparkdl.comm.compress.stochastic import ScatteredQSGD
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.subgroup import Subgroup
+from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import (
     CompressedGradientReducer,
@@ -24,7 +26,7 @@ from sparkdl.distributed.reduce.reduction import (
 )
 from sparkdl.optim import Elastic, OuterOptimizer
 from sparkdl.optim.muon import Ranks
-from sparkdl.strategies._local_steps import SHARED_WEIGHTS, ReplicaSteps, adapt_to_replicas
+from sparkdl.strategies._local_steps import SHARED_WEIGHTS, STATE_BITS, ReplicaSteps, adapt_to_replicas
 from sparkdl.strategies.averaging.driver import get_outer_optimizer_state
 from sparkdl.strategies.averaging.rounds import (
     AveragingRoundState,
@@ -35,6 +37,9 @@ from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepResult, StepSt
 from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.exchange import EmbeddingExchange, StepGradient
 from sparkdl.train.weight_average import select_average, without_average
+
+# By bits per value. None of them keeps state, so a message may cover any embedding rows, and each leaves a 0 exact.
+QUANTIZERS = {4: ScatteredQSGD(7, 128), 8: ScatteredQSGD(127), 16: BFloat16(), EXACT_BITS: Uncompressed()}
 
 
 class RoundOptions(NamedTuple):
@@ -48,6 +53,7 @@ class RoundOptions(NamedTuple):
     start_step: int
     compressor: Compressor
     algorithm: str
+    bits: int
 
 
 class _Members(EmbeddingExchange):
@@ -57,12 +63,15 @@ class _Members(EmbeddingExchange):
         rank = context.comm.rank
         members = replicas.get_colocated_ranks(rank)
         self._comm: Transport | None = None
+        self._leaders: Transport | None = context.comm  # the first rank of each replica
         self.ranks = Ranks()
         if len(replicas.ranks_by_host) < context.comm.size:
             others = tuple(member for member in members if member != rank)
             (joined,) = context.new_group("replica", [GroupMembership(rank, context.comm.size, others)])
             self._comm = Subgroup(joined, members)
             self.ranks = Ranks(self._comm.rank, self._comm.size, self._sum)
+            leaders = [ranks[0] for ranks in replicas.ranks_by_host]
+            self._leaders = Subgroup(context.comm, leaders) if rank in leaders else None
 
     def pull_rows(self, needed: EmbeddingWorkingSet) -> tuple[EmbeddingWorkingSet, None]:
         return needed if self._comm is None else needed.union_with_rows(allgatherv(self._comm, needed.rows)), None
@@ -70,6 +79,15 @@ class _Members(EmbeddingExchange):
     def reduce_gradient(self, own: StepGradient) -> StepGradient:
         self._sum(own.sums.values)
         return own
+
+    def sum_quantized(self, vec: Array, quantizer: Compressor, seed: int, step: int) -> None:
+        """Sum vec over the ranks of all replicas, in place. Only one rank of each replica sends quantized values."""
+        self._sum(vec)
+        if self._leaders is None:
+            vec.fill(0)
+        else:
+            compressed_allreduce(self._leaders, quantizer, vec, {}, seed, step)
+        self._sum(vec)
 
     def _sum(self, vec: Array) -> None:
         if self._comm is not None:
@@ -112,6 +130,8 @@ class PeerAveragingTrainer(ReplicaSteps):
         self._rounds = 0
         self._rounds_made = False
         self._distance = 0.0
+        self._mean: Array = self._shared
+        self._mean_step: int | None = None
         if not context.restore_rank_state(self._get_local_state_arrays()) and strategy.elastic is None:
             self._shared[...] = run.params  # the number of ranks has changed: restart from the average
         self._changed: ChangedEmbeddingRowTracker | None = None
@@ -137,14 +157,19 @@ class PeerAveragingTrainer(ReplicaSteps):
 
     def parameters(self) -> Array:
         """Return the weighted average of all workers' parameters, or the center variable of elastic averaging."""
+        run = self.context.run
+        if self._mean_step == run.step:
+            return self._mean.copy()
         result: Array = self._shared.copy()
         sample_fraction, _ = self._sync_sample_fraction_and_stop_requests()
-        with self._select_changed_rows(AveragingRoundState(self.context.run.params, result, {}, {}, self._m)) as now:
+        with self._select_changed_rows(AveragingRoundState(run.params, result, {}, {}, self._m)) as now:
             mean = (now.params - now.shared) * sample_fraction
             self.allreduce(mean)
             at = slice(now.trainable, None) if self._strategy.elastic is not None else slice(None)
             now.shared[at] += mean[at]
-        return result
+        self._mean = result
+        self._mean_step = run.step
+        return result.copy()
 
     def reports_skipped_updates(self) -> bool:
         return self._members.ranks.rank == 0
@@ -237,6 +262,9 @@ class PeerAveragingTrainer(ReplicaSteps):
             self._rounds_made = True
         self._weight.fill(0)
         self._rounds += 1
+        if strategy.elastic is None and strategy.statistics == "average":
+            self._mean = self._shared
+            self._mean_step = run.step
         return stop_requests, time.perf_counter() - started
 
     def _select_changed_rows(self, whole: AveragingRoundState) -> AbstractContextManager[AveragingRoundState]:
@@ -277,7 +305,7 @@ class PeerAveragingTrainer(ReplicaSteps):
 
     def _average(self, weights: AveragingRoundState, change: Array, steps: range) -> None:
         """Set all workers' weights to their mean, in place. The ranks' weighted changes sum to the mean change."""
-        self._allreduce_parameter_changes(change)
+        self._allreduce_parameter_changes(change, weights.trainable)
         lr = compute_mean_learning_rate(self.context.task, self.context.run, steps)
         weights.apply_mean_change(change, self._strategy.outer, lr, self._replicas)
 
@@ -291,12 +319,22 @@ class PeerAveragingTrainer(ReplicaSteps):
         weights.shared[:m] += pull
         weights.shared[m:] += change[m:]
 
-    def _allreduce_parameter_changes(self, delta: Array) -> None:
-        if self._compressed is None:
+    def _allreduce_parameter_changes(self, delta: Array, trainable: int) -> None:
+        """Sum the changes over all ranks, in place. Buffers are never compressed."""
+        if self._compressed is None and self._strategy.bits == EXACT_BITS:
             self.allreduce(delta)
+            return
+        if self._compressed is None:
+            self._allreduce_in_bits(delta[:trainable], self._strategy.bits)
         else:
-            self._compressed.sum_over_ranks(delta[: self._m], self.context.run.step)
-            self.allreduce(delta[self._m :])
+            self._compressed.sum_over_ranks(delta[:trainable], self.context.run.step)
+        self.allreduce(delta[trainable:])
+
+    def _allreduce_in_bits(self, vec: Array, bits: int) -> None:
+        if bits == EXACT_BITS:
+            self.allreduce(vec)
+        else:
+            self._members.sum_quantized(vec, QUANTIZERS[bits], self.context.task.training.seed, self.context.run.step)
 
     def _merge_optimizer_state(self, state: Mapping[str, Array], sample_fraction: float) -> None:
         """Reset or average the local optimizer state, in place."""
@@ -306,4 +344,4 @@ class PeerAveragingTrainer(ReplicaSteps):
             return
         for name in sorted(name for name, slot in state.items() if slot.dtype.kind == "f"):
             state[name][...] *= sample_fraction
-            self.allreduce(state[name])
+            self._allreduce_in_bits(state[name], max(self._strategy.bits, STATE_BITS))

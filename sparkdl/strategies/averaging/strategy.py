@@ -14,6 +14,7 @@ from sparkdl import simulate
 from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.topology import RankPlacement
+from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import check_algorithm_suits_hosts, check_allreduce_algorithm_name
@@ -22,16 +23,19 @@ from sparkdl.optim import Average, Elastic, Optimizer, OuterOptimizer
 from sparkdl.strategies._advice import Remedy
 from sparkdl.strategies._local_steps import (
     adapt_to_replicas,
+    count_vectors,
     derive_period,
     keep_stored_embedding_updates,
+    may_quantize,
     needs_shared_optimizer_state,
     warn_of_drift,
 )
-from sparkdl.strategies.averaging._peers import PeerAveragingTrainer, RoundOptions
+from sparkdl.strategies.averaging._peers import QUANTIZERS, PeerAveragingTrainer, RoundOptions
 from sparkdl.strategies.averaging.driver import DriverAveragingTrainer, LocalSgdConfig
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.peer import PeerStrategy
+from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.strategies.tree_aggregate import DRIVER_BYTES_PER_S, STAGE_S
 from sparkdl.train import FitSpec, TrainingLoop
@@ -49,22 +53,28 @@ class ModelAveraging(PeerStrategy):
     Each replica is weighted by the samples that it processed in the round, so period 1 with plain SGD equals
     synchronous SGD. Validation, checkpoints and the final model use the average.
 
+    Unless the batch size or the length of the fit is set, a default Muon trains with a larger batch, a higher rate and
+    more epochs, so that each replica has a useful batch.
+
     Args:
         period: Local steps between two averages. If omitted, it follows from the numbers of replicas and updates, and
             is 2 to 8.
         outer: Optimizer applied to the average: plain averaging, SlowMo, BMUF or DiLoCo.
         elastic: Use elastic averaging (EASGD, or EAMSGD with momentum) instead of `outer`.
         optimizer_state: Whether each replica's optimizer state is kept, averaged or reset after a round. If omitted, it
-            is averaged through the driver, with Muon, and with a default optimizer on more than 4 replicas.
+            is averaged through the driver, and where one replica's state would be too noisy.
         statistics: Whether batch normalization statistics are averaged or kept per replica.
         start_step: Number of synchronous steps before local training starts (post-local SGD).
         compressor: Compressor for the weight changes. Not used with `elastic`.
-        algorithm: Allreduce algorithm, as in `AllReduce`.
+        algorithm: Allreduce algorithm for the values that are not quantized, as in `AllReduce`.
         through: "peers" averages by allreduce. "driver" runs each round as one Spark job, which needs neither
             concurrent task slots nor connections between executors, and relies on Spark's retries.
         replicas: "workers" gives each worker a replica. With "hosts", the workers of a host share one and take
             synchronous steps, which loses less accuracy. "auto" is "hosts" if peers run on several hosts.
             Stored models of earlier releases keep "workers", and the plain defaults of the other options.
+        bits: Bits per weight change among peers; 32 is exact. Below 32, an averaged optimizer state takes 16. None
+            selects 4 for a default optimizer and 8 for another. It selects 32 in float64, with `elastic` or a
+            `compressor`, and if both the optimizer and the period are set.
 
     Raises:
         ConfigError: If two options are incompatible.
@@ -80,6 +90,7 @@ class ModelAveraging(PeerStrategy):
     algorithm: str = "auto"
     through: Literal["peers", "driver"] = "peers"
     replicas: Literal["auto", "hosts", "workers"] = field(default="auto", kw_only=True)
+    bits: Literal[4, 8, 16, 32] | None = field(default=None, kw_only=True)
     _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
@@ -108,8 +119,7 @@ class ModelAveraging(PeerStrategy):
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         hosts = RankPlacement.from_host_names(context.comm.hosts)
-        is_automatic = self.replicas == "auto" and context.task.local_steps.replicas == "hosts"
-        if self.replicas != "hosts" and not (is_automatic and hosts.is_hierarchical):
+        if not self._has_replica_per_host(context.task, len(hosts.ranks_by_host)):
             hosts = RankPlacement(tuple(range(context.comm.size)))
         return PeerAveragingTrainer(self._resolve(context.task, len(hosts.ranks_by_host)), context, hosts)
 
@@ -122,21 +132,53 @@ class ModelAveraging(PeerStrategy):
             state="replicated",
             simulate=self._simulate_fit,
             derive_options=self._derive_options,
+            count_replicas=self._count_replicas,
         )
         return traits._replace(adapt_task=keep_stored_embedding_updates) if self.through == "driver" else traits
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        return self._simulate(self.period, self.optimizer_state)
+        return self._simulate(self.period, self.optimizer_state, self.bits or EXACT_BITS)
 
     def _simulate_fit(self, task: FitSpec, workers: int) -> simulate.SimulatedStrategy:
-        options = self._resolve(task, workers)
-        return self._simulate(options.period, options.optimizer_state)
+        # The simulation counts the smaller batches of a synchronous fit.
+        grown = grow_batches(task, self._count_replicas(task, workers, 0))
+        options = self._resolve(grown, workers)
+        return self._simulate(grown.local_steps.batch_factor * options.period, options.optimizer_state, options.bits)
 
-    def _simulate(self, period: int, optimizer_state: str) -> simulate.SimulatedStrategy:
+    def _simulate(self, period: int, optimizer_state: str, bits: int) -> simulate.SimulatedStrategy:
         # The synchronous warm-up is not modeled.
         if self.through == "driver":
             return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, period, slots=True)
-        return simulate.SimulatedAveraging(period, self.algorithm, self.compressor, slots=optimizer_state == "average")
+        compressor = self.compressor if bits == EXACT_BITS else QUANTIZERS[bits]
+        return simulate.SimulatedAveraging(period, self.algorithm, compressor, slots=optimizer_state == "average")
+
+    @property
+    def _is_plain(self) -> bool:
+        return self.elastic is None and self.compressor == Uncompressed()
+
+    def _has_replica_per_host(self, task: FitSpec, hosts: int) -> bool:
+        is_automatic = self.replicas == "auto" and self.through == "peers" and task.local_steps.replicas == "hosts"
+        return self.replicas == "hosts" or (is_automatic and hosts > 1)
+
+    def _count_replicas(self, task: FitSpec, workers: int, hosts: int) -> int:
+        """Count the replicas that share the batch. If the user has tuned the rounds, 1 keeps its size."""
+        is_long = self.period > 2 * task.local_steps.max_period
+        if is_long or self.start_step or self.outer != Average() or not self._is_plain:
+            return 1
+        is_per_host = hosts and self._has_replica_per_host(task, hosts)
+        return min(workers, hosts) if is_per_host else workers
+
+    def _choose_bits(self, task: FitSpec, replicas: int) -> int:
+        is_free = self._is_plain and self.through == "peers" and may_quantize(task, replicas, self.period)
+        return self.bits or (task.local_steps.derive_bits(task.has_default_optimizer) if is_free else EXACT_BITS)
+
+    def _exchanges_all_to_all(self, task: FitSpec) -> bool:
+        return self._choose_bits(task, replicas=2) != EXACT_BITS or self.compressor.route == "two_phase"
+
+    def _estimate_traffic(self, task: FitSpec, replicas: int) -> float | None:
+        options = self._resolve(task, replicas)
+        vectors = count_vectors(options.bits, options.optimizer_state == "average")
+        return vectors / options.period if self._is_plain else None
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
         return [Remedy(f"strategy.period = {2 * self._resolve(task, workers).period}", 0.5)]
@@ -145,19 +187,19 @@ class ModelAveraging(PeerStrategy):
         """Return the options of the rounds, with values for the omitted ones."""
         policy = task.local_steps
         period = policy.choose_period(self.period, task.total_steps, replicas)
-        is_plain = self.elastic is None and self.compressor == Uncompressed()
-        is_shared = self.through == "driver" or (is_plain and needs_shared_optimizer_state(task, replicas))
+        is_shared = self.through == "driver" or (self._is_plain and needs_shared_optimizer_state(task, replicas))
         state = policy.choose_optimizer_state(self.optimizer_state, is_shared)
         outer = self.outer
         if policy.derives_options and task.has_default_optimizer:
             outer = outer.fill_momentum(policy.derive_outer_momentum(period, task.total_steps, replicas))
+        bits = self._choose_bits(task, replicas)
         return RoundOptions(
-            period, outer, self.elastic, state, self.statistics, self.start_step, self.compressor, self.algorithm
+            period, outer, self.elastic, state, self.statistics, self.start_step, self.compressor, self.algorithm, bits
         )
 
     def _derive_options(self, task: FitSpec, replicas: int) -> tuple[dict[str, Any], Optimizer]:
         options = self._resolve(task, replicas)
-        values = {"period": options.period, "optimizer_state": options.optimizer_state, "outer": options.outer}
+        values = {name: getattr(options, name) for name in ("period", "optimizer_state", "outer", "bits")}
         return values, adapt_to_replicas(task, replicas).optimizer
 
     def _warn_of_costly_options(self, task: FitSpec, replicas: int) -> None:

@@ -16,6 +16,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
+from sparkdl.comm.compress.cast import pack_bfloat16, unpack_bfloat16
+from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.strategies._local_steps import adapt_to_replicas
 from sparkdl.train import EmbeddingWorkingSet, StepStats
@@ -34,14 +36,21 @@ class Replica(EmbeddingExchange):
         allreduce: Sums a vector over all ranks, in place.
         mixes_optimizer_state: Whether exchanges include the optimizer state.
         hops: For how many exchanges a changed embedding row spreads, or None to exchange whole tables.
+        bits: Bits per value in an exchange: 16 for bfloat16, or else all.
 
     Attributes:
         vectors: What an exchange mixes.
         lock: Guards `vectors`.
+        is_rounded: Whether exchanges are in bfloat16.
     """
 
     def __init__(
-        self, context: WorkerContext, allreduce: Callable[[Array], None], mixes_optimizer_state: bool, hops: int | None
+        self,
+        context: WorkerContext,
+        allreduce: Callable[[Array], None],
+        mixes_optimizer_state: bool,
+        hops: int | None,
+        bits: int = EXACT_BITS,
     ) -> None:
         run = context.run
         tables = context.task.sparse_embeddings
@@ -51,6 +60,7 @@ class Replica(EmbeddingExchange):
         slots = [slot for _, slot in sorted(without_average(run.opt_state).items()) if slot.dtype.kind == "f"]
         self.vectors = [run.params, *slots] if mixes_optimizer_state else [run.params]
         self.lock = threading.Lock()
+        self.is_rounded = bits != EXACT_BITS
         self._mean = run.params.copy()
         self._mean_step: int | None = None
         self._hops = hops or 0
@@ -89,7 +99,7 @@ class Replica(EmbeddingExchange):
         """Send this rank's vectors to `targets`, and move them toward those of each source by its weight, in place.
 
         For the weights, both sides use the values that they have sent. Two ranks that mix with each other therefore
-        change by opposite amounts, even if they train meanwhile.
+        change by opposite amounts, even if they train meanwhile, and rounding the messages does not change the mean.
         """
         selections = self._agree_on_rows(t, sorted({*targets, *weights}), list(weights))
         with self.lock:
@@ -97,8 +107,9 @@ class Replica(EmbeddingExchange):
         sends = [t.isend(peer, TAG, own[peer]) for peer in targets]
         for source, weight in weights.items():
             t.recv(source, TAG, theirs := np.empty_like(own[source]))
+            values, sent = map(self._unpack, (theirs, own[source]))
             with self.lock:
-                self._move_toward(selections[source], theirs, own[source], weight)
+                self._move_toward(selections[source], values, sent, weight)
         for send in sends:
             send.wait()
 
@@ -164,9 +175,13 @@ class Replica(EmbeddingExchange):
         return selections
 
     def _gather(self, working: EmbeddingWorkingSet | None) -> Array:
-        if working is None:
-            return np.concatenate(self.vectors)
-        return np.concatenate([working.gather_from_full_vector(vec) for vec in self.vectors])
+        """Return a message with the replica's vectors, or with the part of each that `working` selects."""
+        parts = self.vectors if working is None else [working.gather_from_full_vector(vec) for vec in self.vectors]
+        values = np.concatenate(parts)
+        return pack_bfloat16(values) if self.is_rounded else values
+
+    def _unpack(self, message: Array) -> Array:
+        return unpack_bfloat16(message).astype(self.vectors[0].dtype, copy=False) if self.is_rounded else message
 
     def _move_toward(self, working: EmbeddingWorkingSet | None, theirs: Array, sent: Array, weight: float) -> None:
         """Move the replica's vectors toward a peer's, in place. `theirs` and `sent` have the layout of `_gather`."""

@@ -29,14 +29,14 @@ class AsyncGossipTrainer(ReplicaSteps, AsyncWorkerTrainer):
     Each gradient is computed on a copy of the weights, because a peer may change them during the computation.
     """
 
-    def __init__(self, period: int, pairs: BipartitePairing, context: WorkerContext) -> None:
+    def __init__(self, period: int, bits: int, pairs: BipartitePairing, context: WorkerContext) -> None:
         super().__init__(context)
         rank = context.comm.rank
         size = context.comm.size
         self._period = period
         self._pairs = pairs
         hops = 2 * math.ceil(math.log2(size))  # random pairs may meet again before they meet others
-        self._replica = Replica(context, self.allreduce, needs_shared_optimizer_state(context.task, size), hops)
+        self._replica = Replica(context, self.allreduce, needs_shared_optimizer_state(context.task, size), hops, bits)
         self._updates = self._sent = 0
         self._active = pairs.initiates_exchanges(rank)
         self._peers = list(pairs.peers(rank, size))

@@ -18,6 +18,7 @@ from sparkdl._typing import Array
 from sparkdl.comm import gossip
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.transport.metered import MeteredTransport
+from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
@@ -31,6 +32,7 @@ from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.gossip._replica import NO_ROWS, Replica
 from sparkdl.strategies.gossip.asynchronous import AsyncGossipTrainer
 from sparkdl.strategies.peer import PeerStrategy
+from sparkdl.strategies.replica_batches import grow_batches
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, StepResult, TrainState
 from sparkdl.train.read_ahead import read_ahead
@@ -45,9 +47,9 @@ EVEN = 0.5  # a change has spread once the norm of the ranks' deviations is this
 class Gossip(PeerStrategy):
     """Average each worker's weights with its neighbors in a communication graph (decentralized SGD).
 
-    The trained model is the mean over all workers. The optimizer state is averaged with the weights for Muon, and for
-    a default optimizer on more than 4 workers. Of sparse embedding tables, only recently changed rows are exchanged.
-    `push_sum` and `compressor` exchange the whole weights and nothing else.
+    The trained model is the mean over all workers. The batch size, the rate and the epochs grow as in `ModelAveraging`,
+    and the optimizer state is exchanged too where one worker's state would be too noisy. Of sparse embedding tables,
+    only recently changed rows are exchanged. `push_sum` and `compressor` exchange the whole weights and nothing else.
 
     The history records `consensus_distance`, the root mean square distance of the workers from their mean. After a
     failure, surviving workers keep their weights and a replacement starts from their mean; if the worker count changes,
@@ -58,14 +60,17 @@ class Gossip(PeerStrategy):
         order: "adapt_then_combine" applies the update before mixing. "combine_then_adapt" mixes between computing the
             gradient and applying it.
         push_sum: Use stochastic gradient push, which unbalanced directed graphs require.
-        period: Local steps between two exchanges. If it is omitted and the optimizer state is averaged, it follows
-            from the numbers of workers and updates.
+        period: Local steps between two exchanges. If it is omitted, it follows from the numbers of workers and updates,
+            unless you pass an optimizer whose state is not exchanged.
         compressor: Compressor for weight changes (CHOCO-SGD). Requires a static topology.
         rate: Consensus step size of compressed gossip.
         listen: Steps between checks for a stop request.
         asynchronous: Average random pairs of workers without synchronization (AD-PSGD; Lian et al. 2018,
             arXiv:1710.06952). A work queue assigns minibatches to idle workers.
         seed: Seed for choosing the asynchronous pairs.
+        bits: Bits per exchanged value: 16 for bfloat16, which keeps the workers' mean, or 32 for exact values. None
+            selects 32 in float64, with `push_sum` or a `compressor`, when fine-tuning, and if both the optimizer and
+            the period are set. Otherwise it selects 16.
 
     Raises:
         ConfigError: If two options are incompatible.
@@ -80,6 +85,7 @@ class Gossip(PeerStrategy):
     listen: int = field(default=16, metadata=COUNT)
     asynchronous: bool = False
     seed: int = field(default=0, metadata=NATURAL)
+    bits: Literal[16, 32] | None = field(default=None, kw_only=True)
     _omitted: tuple[str, ...] = declare_omitted_names()
 
     def __post_init__(self) -> None:
@@ -114,16 +120,19 @@ class Gossip(PeerStrategy):
             adapt_task=_local_steps.keep_stored_embedding_updates,
             simulate=self._simulate_fit,
             derive_options=self._derive_options,
+            count_replicas=self._count_replicas,
         )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
-        return self._simulate(self.period, vectors=1)
+        return self._simulate(self.period, _local_steps.count_vectors(self.bits or EXACT_BITS, shares_state=False))
 
     def _simulate_fit(self, task: FitSpec, workers: int) -> simulate.SimulatedStrategy:
-        vectors = _local_steps.STATE_VECTORS if self._mixes_optimizer_state(task, workers) else 1
-        return self._simulate(self._choose_period(task, workers), vectors)
+        # The simulation counts the smaller batches of a synchronous fit.
+        grown = grow_batches(task, self._count_replicas(task, workers, 0))
+        period = grown.local_steps.batch_factor * self._choose_period(grown, workers)
+        return self._simulate(period, self._count_vectors(grown, workers))
 
-    def _simulate(self, period: int, vectors: int) -> simulate.SimulatedStrategy:
+    def _simulate(self, period: int, vectors: float) -> simulate.SimulatedStrategy:
         if self.asynchronous:
             return simulate.SimulatedAsyncGossip(gossip.BipartitePairing(self.seed), period, vectors=vectors)
         return simulate.SimulatedGossip(self.topology, period, self.compressor, self.listen, vectors=vectors)
@@ -140,7 +149,8 @@ class Gossip(PeerStrategy):
         if not self.asynchronous:
             return _GossipTrainer(self, context)
         period = self._choose_period(context.task, context.comm.size)
-        return AsyncGossipTrainer(period, gossip.BipartitePairing(self.seed), context)
+        bits = self._choose_bits(context.task, context.comm.size)
+        return AsyncGossipTrainer(period, bits, gossip.BipartitePairing(self.seed), context)
 
     @property
     def _is_plain(self) -> bool:
@@ -151,10 +161,31 @@ class Gossip(PeerStrategy):
 
     def _choose_period(self, task: FitSpec, workers: int) -> int:
         mixes_state = self._mixes_optimizer_state(task, workers)
-        return task.local_steps.choose_gossip_period(self.period, task.total_steps, workers, mixes_state)
+        is_default = self._is_plain and task.has_default_optimizer
+        return task.local_steps.choose_gossip_period(self.period, task.total_steps, workers, mixes_state, is_default)
+
+    def _count_replicas(self, task: FitSpec, workers: int, hosts: int) -> int:
+        """Count the replicas that share the batch. If the user has tuned the exchanges, 1 keeps its size."""
+        is_free = self._is_plain and self.period <= task.local_steps.max_period
+        return workers if is_free else 1
+
+    def _choose_bits(self, task: FitSpec, workers: int) -> int:
+        is_free = self._is_plain and _local_steps.may_quantize(task, workers, self.period)
+        return self.bits or (task.local_steps.gossip_bits if is_free else EXACT_BITS)
+
+    def _count_vectors(self, task: FitSpec, workers: int) -> float:
+        return _local_steps.count_vectors(self._choose_bits(task, workers), self._mixes_optimizer_state(task, workers))
+
+    def _estimate_traffic(self, task: FitSpec, replicas: int) -> float | None:
+        if self.asynchronous or self.compressor != Uncompressed():
+            return None
+        neighbors = len(self.topology(0, 0, replicas).targets)
+        sent = neighbors * self._count_vectors(task, replicas) / self._choose_period(task, replicas)
+        return sent / (2 * (replicas - 1) / replicas)
 
     def _derive_options(self, task: FitSpec, workers: int) -> tuple[dict[str, Any], Optimizer]:
-        return {"period": self._choose_period(task, workers)}, _local_steps.adapt_to_replicas(task, workers).optimizer
+        values = {"period": self._choose_period(task, workers), "bits": self._choose_bits(task, workers)}
+        return values, _local_steps.adapt_to_replicas(task, workers).optimizer
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
         return [Remedy(f"strategy.period = {2 * self._choose_period(task, workers)}", 0.5)]
@@ -187,7 +218,9 @@ class _GossipTrainer(_local_steps.ReplicaSteps):
         self._meter = MeteredTransport(context.comm)
         is_sparse = strategy._is_plain and task.sparse_embeddings is not None
         hops = _count_hops(strategy.topology, context.comm.size) if is_sparse else None
-        self._replica = Replica(context, self.allreduce, strategy._mixes_optimizer_state(task, context.comm.size), hops)
+        mixes_state = strategy._mixes_optimizer_state(task, context.comm.size)
+        bits = strategy._choose_bits(task, context.comm.size)
+        self._replica = Replica(context, self.allreduce, mixes_state, hops, bits)
         self._weight = np.ones(1)
         self._memory: dict[str, Array] = {}
         if strategy.compressor != Uncompressed():
@@ -265,7 +298,7 @@ class _GossipTrainer(_local_steps.ReplicaSteps):
             gossip.compressed_gossip_average(
                 t, topology, strategy.compressor, run.params, self._memory, seed, turn, strategy.rate
             )
-        elif self._replica.is_sparse:
+        elif self._replica.is_sparse or self._replica.is_rounded:
             targets, sources = topology(turn, t.rank, t.size)
             weights = gossip.mixing_weights(topology, turn, t.rank, t.size).sources
             self._replica.mix(t, targets, dict(zip(sources, weights, strict=True)))

@@ -11,7 +11,7 @@ from sparkdl.backends import TaskSlots
 from sparkdl.data import DataSpec
 from sparkdl.defaults.local_steps import choose_policy
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
-from sparkdl.strategies._advice import TIMED_STEPS, CommunicationMonitor, JobOverheadMonitor
+from sparkdl.strategies._advice import TIMED_STEPS, CommunicationMonitor, JobOverheadMonitor, advise_on_local_steps
 from sparkdl.train import Training, TrainState
 from sparkdl.train.profiling.usage import ResourceUsageByRank
 
@@ -69,4 +69,21 @@ def test_peers_that_mostly_communicate_are_told_once(strategy, training, communi
     remedies = strategy._list_remedies(describe_fit(**training), 4)
     for _ in range(run.epochs):
         monitor.record_epoch({"seconds": 10.0, "communication_s": communication_s}, remedies)
+    assert [advice in record.getMessage() for record in caplog.records] == [True] * (advice is not None)
+
+
+@pytest.mark.parametrize(
+    ("communication_s", "waiting_s", "advice"),
+    [
+        (0.02, 0.0, '1.7 times as fast with strategy = "allreduce"'),
+        (1.0, 6.0, 'name = "gossip", asynchronous = true'),
+        (1.0, 1.0, None),
+    ],
+    ids=["fast-network", "straggler", "slow-network"],
+)
+def test_local_steps_that_cannot_help_name_the_strategy_that_would(communication_s, waiting_s, advice, caplog):
+    task = describe_fit()
+    task.local_steps = task.local_steps._replace(batch_factor=4, epoch_factor=2.0)
+    record = {"seconds": 10.0, "communication_s": communication_s, "waiting_s": [waiting_s, 0.0], "slowest_rank": 1}
+    advise_on_local_steps(task, record, traffic=0.04)
     assert [advice in record.getMessage() for record in caplog.records] == [True] * (advice is not None)
