@@ -39,7 +39,8 @@ class LocalStepPolicy(NamedTuple):
         batch_factor: The factor on the batch size, or 0 until the fit is planned. A resumed fit keeps the factor.
         epoch_factor: The factor on the epochs that goes with `batch_factor`.
         keeps_state: Whether replicas keep their own state of the default optimizer where that costs no accuracy.
-        quantizes: Whether model averaging quantizes its exchanges, and gossip always derives its period.
+        quantizes: Whether model averaging quantizes its exchanges.
+        spaces_gossip: Whether gossip derives its period for any default optimizer.
         gossip_bits: Bits per value in an exchange of gossip.
     """
 
@@ -62,6 +63,7 @@ class LocalStepPolicy(NamedTuple):
     epoch_factor: float = 1.0
     keeps_state: bool = False
     quantizes: bool = False
+    spaces_gossip: bool = False
     gossip_bits: int = EXACT_BITS
 
     def plan_batches(self, batch_size: int, steps_per_epoch: int, replicas: int) -> LocalStepPolicy:
@@ -102,7 +104,7 @@ class LocalStepPolicy(NamedTuple):
         self, given: int, steps: int, replicas: int, mixes_state: bool, is_default_optimizer: bool
     ) -> int:
         """Return the period of gossip. For a user's optimizer, it is derived only if the state adds to the traffic."""
-        is_derived = mixes_state or (self.quantizes and is_default_optimizer)
+        is_derived = mixes_state or (self.spaces_gossip and is_default_optimizer)
         return apply_default(given, self.derive_gossip_period(steps, replicas)) if is_derived else given
 
     def derive_bits(self, is_default_optimizer: bool) -> int:
@@ -149,7 +151,14 @@ POLICIES = VersionTable(
     LocalStepPolicy(),
     {
         6: {"derives_options": True, "max_rate_factor": 4.0, "replicas": "hosts", "embedding_updates": "auto"},
-        8: {"useful_rows": 256, "ample_rows": 2048, "keeps_state": True, "quantizes": True, "gossip_bits": 16},
+        8: {
+            "useful_rows": 256,
+            "ample_rows": 2048,
+            "keeps_state": True,
+            "quantizes": True,
+            "spaces_gossip": True,
+            "gossip_bits": 16,
+        },
     },
 )
 

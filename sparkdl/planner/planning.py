@@ -16,7 +16,7 @@ from sparkdl.api.frames import ArrowStream, convert_training_frame
 from sparkdl.api.sources import create_backend
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.workload import estimate_start_s
-from sparkdl.backends.base import TaskSlots
+from sparkdl.backends.base import TaskSlots, count_hosts
 from sparkdl.config import Config, load
 from sparkdl.data import read_path
 from sparkdl.defaults.constraints import drop_conflicting_defaults
@@ -283,7 +283,8 @@ def plan(
     bottlenecks = find_bottlenecks(rows, fixed_global_batch=not config.simulate.compute_s)
     stages = {part.row.workers: part.stages for part in parts}
     progress = {
-        name: [_discount_epochs(row, strategies.get(name), task) for row in each] for name, each in rows.items()
+        name: [_discount_epochs(row, strategies.get(name), task, conditions.per_host) for row in each]
+        for name, each in rows.items()
     }
     chosen, best = _recommend_strategy_and_workers(progress, conditions.slots)
     samples = _count_samples(config, task)
@@ -311,23 +312,26 @@ def plan(
     )
 
 
-def _discount_epochs(row: ScalingEstimate, strategy: Strategy | None, task: FitSpec) -> ScalingEstimate:
+def _discount_epochs(row: ScalingEstimate, strategy: Strategy | None, task: FitSpec, per_host: int) -> ScalingEstimate:
     """Divide the throughput by the factor on the epochs that local steps take by default."""
     count_replicas = get_traits(strategy).count_replicas
     if count_replicas is None:
         return row
-    grown = grow_batches(task, count_replicas(task, row.workers, 0))
+    grown = grow_batches(task, count_replicas(task, row.workers, math.ceil(row.workers / per_host)))
     return row._replace(samples_per_s=row.samples_per_s / grown.local_steps.epoch_factor)
 
 
 def _plan_as_fit(fit: _ConfiguredFit, config: Config, data: Any, hypothetical_slots: int) -> FitPlan | None:
     """Return the plan of `fit` on the DataFrame's cluster, on a local backend or on a hypothetical cluster."""
     if get_session(data) is not None or config.training.backend:
-        slots = create_backend(data, 0, "processes" if config.training.backend == "processes" else "threads").slots()
+        backend = create_backend(data, 0, "processes" if config.training.backend == "processes" else "threads")
+        slots = backend.slots()
+        hosts = count_hosts(backend)
     else:
         slots = TaskSlots(hypothetical_slots)
+        hosts = math.ceil(hypothetical_slots / config.simulate.per_host)
     try:
-        return fit.plan(slots, slots.default or slots.tasks or available_cpus())
+        return fit.plan(slots, slots.default or slots.tasks or available_cpus(), hosts)
     except ConfigError:
         return None
 

@@ -51,12 +51,12 @@ class _ConfiguredFit(NamedTuple):
             self.info, 1, start.saved_network_config, is_warm_start=is_warm_start
         )[0]
 
-    def plan(self, slots: TaskSlots, default_workers: int) -> FitPlan:
+    def plan(self, slots: TaskSlots, default_workers: int, hosts: int = 0) -> FitPlan:
         """Return the plan of `fit` on these task slots. `default_workers` applies if the strategy names no count."""
         request = self.request
         strategy, workers = request.strategy.plan(request.workers, slots)
         cluster = describe_cluster(request, strategy, workers or default_workers, slots)
-        return plan_for_data(request, self.info, cluster, self.shard_bytes, self.start)
+        return plan_for_data(request, self.info, replace(cluster, hosts=hosts), self.shard_bytes, self.start)
 
 
 def _describe_fit(config: Config, data: Any = None, valid: Any = None) -> _ConfiguredFit:

@@ -10,12 +10,14 @@ from typing import Any, NamedTuple
 from typing_extensions import Self
 
 from sparkdl.backends.base import TaskSlots
+from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.strategies._local_steps import derive_period
 from sparkdl.train import FitSpec, TrainState
 
 log = logging.getLogger(__name__)
 
 TIMED_STEPS = 11  # jobs timed to estimate their overhead
+MARGIN = 1.3  # by which allreduce's estimated time must be shorter
 WARN_AFTER_S = 15.0  # advice about less overhead than this is logged as information
 
 
@@ -101,6 +103,14 @@ class CommunicationMonitor:
         self._has_advised = _advise(finding, share, total_s, remedies)
 
 
+def suggest_longer_period(task: FitSpec, period: int, bits: int, max_period: int) -> list[Remedy]:
+    """Suggest twice the period, unless that exceeds `max_period`, above which the batches would not grow."""
+    if task.local_steps.batch_factor > 1 and 2 * period > max_period:
+        return []
+    turns_exact = bits != EXACT_BITS and not task.has_default_optimizer  # once the user sets the period too
+    return [Remedy(f"strategy.period = {2 * period}" + turns_exact * f" and strategy.bits = {bits}", 0.5)]
+
+
 def advise_on_local_steps(task: FitSpec, record: Mapping[str, Any], traffic: float) -> None:
     """Say if model averaging or gossip cannot help, and name the strategy that would.
 
@@ -113,7 +123,7 @@ def advise_on_local_steps(task: FitSpec, record: Mapping[str, Any], traffic: flo
     traffic *= work / (task.local_steps.batch_factor or 1)
     epoch_s = record["seconds"]
     waiting_s = max(record["waiting_s"])
-    # This overestimates allreduce's time, because latency and quantizing do not grow with the bytes.
+    # This ignores the fixed costs of allreduce's more frequent steps, hence the margin below.
     allreduce_s = (epoch_s - record["communication_s"]) / work + record["communication_s"] / traffic
     if traffic >= 1:
         log.warning(
@@ -127,7 +137,7 @@ def advise_on_local_steps(task: FitSpec, record: Mapping[str, Any], traffic: flo
             'and local steps do not shorten that wait. Set strategy = { name = "gossip", asynchronous = true }.',
             waiting_s * task.training.epochs,
         )
-    elif allreduce_s < epoch_s:
+    elif MARGIN * allreduce_s < epoch_s:
         _log_advice(
             f"The network is fast enough for allreduce: this fit computes {work:.1f} times as much to save "
             f'communication, and would be about {epoch_s / allreduce_s:.1f} times as fast with strategy = "allreduce".',

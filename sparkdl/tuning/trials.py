@@ -252,8 +252,8 @@ class TrialFactory:
         trial_settings = self.settings.with_overrides(values)
         tables = dict[str, dict[str, Any]]()
         plan, _ = self._plan(values)
-        # The epochs among the baseline's values would rule out further networks.
-        baseline = self.baseline_hyperparameters if plan.finisher.networks == 1 else {}
+        # The epochs among the baseline's values would rule out further networks, and larger batches for local steps.
+        baseline = self.baseline_hyperparameters if plan.finisher.networks == 1 and plan.synchronous is None else {}
         for key, value in {**baseline, **values}.items():
             section, _, name = key.partition(".")
             tables.setdefault(section, {})[name] = value

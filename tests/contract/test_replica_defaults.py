@@ -14,13 +14,15 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl import nn, optim
+from sparkdl import nn, optim, tuning
 from sparkdl.apps.tabular import networks
 from sparkdl.backends import LocalBackend
 from sparkdl.comm import in_process_group
 from sparkdl.comm.compress import TopK
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.errors import ConfigError
+from sparkdl.planner import planning
+from sparkdl.planner.scaling import ScalingEstimate
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 from sparkdl.strategies.gossip._replica import Replica
 from sparkdl.train import Callback, TimeBudget, TrainState
@@ -156,6 +158,46 @@ def test_resuming_is_bitwise_and_keeps_the_batch_on_other_workers(kind, tmp_path
     batch_size, epochs, lr = describe(plan(kind(), 2))
     assert describe(plan(kind(), 4, checkpoints=tmp_path / "other")) == (batch_size, epochs, lr)
     assert describe(plan(kind(), 2, checkpoints=tmp_path / "same", training={"epochs": 50})) == (batch_size, 50, lr)
+
+
+class TwoSlots(LocalBackend):
+    def slots(self):
+        return super().slots()._replace(tasks=2)
+
+
+@pytest.mark.parametrize("backends", [(LocalBackend, TwoSlots), (TwoSlots, LocalBackend)], ids=["after", "before"])
+def test_resuming_keeps_the_batch_if_one_run_falls_back_to_tree_aggregation(backends, tmp_path):
+    strategy = ModelAveraging(on_insufficient_slots="tree_aggregate")
+    first, second = (backend() for backend in backends)
+    fit(strategy, backend=first, checkpoints=tmp_path, callbacks=[StopAt(5)])
+    assert describe(plan(strategy, backend=second, checkpoints=tmp_path)) == describe(plan(strategy, backend=first))
+    assert describe(plan(strategy, backend=second)) != describe(plan(strategy, backend=first))
+
+
+def test_the_advice_of_a_longer_period_keeps_the_bits_and_the_batch():
+    def advise(strategy, **options):
+        return [remedy.setting for remedy in strategy._list_remedies(plan(strategy, **options), 4)]
+
+    assert advise(Gossip(), optimizer="sgd") == ["strategy.period = 2 and strategy.bits = 16"]
+    assert advise(ModelAveraging(8)) == ["strategy.period = 16"]
+    assert advise(Gossip(period=8)) == []
+
+
+def test_the_planner_counts_the_further_epochs_of_each_host():
+    row = ScalingEstimate("", 16, *[8.0] * 8)
+    task = plan(AllReduce(), 1)
+    cases = (AllReduce(), 4), (ModelAveraging(), 4), (Gossip(), 4)
+    speeds = [planning._discount_epochs(row, strategy, task, per_host).samples_per_s for strategy, per_host in cases]
+    assert speeds == pytest.approx([8, 4, 8 / 7**0.5])  # an epoch has 31 updates, of which 4 must remain
+
+
+def test_the_settings_of_a_search_repeat_its_baseline():
+    options = {"strategy": ModelAveraging(), "workers": 2, "training": {"dashboard": False}}
+    space = {"training.batch_size": [16, 64]}
+    sampler = {"name": "random", "trials": 1}
+    result = tuning.search(ROWS, MLP, SPEC | {"valid_fraction": 0.2}, space, sampler=sampler, slots=2, **options)
+    assert result.given == {"training.batch_size": 64}
+    assert "batch_size" not in result.settings.get("training", {})
 
 
 def test_fine_tuning_keeps_its_batches_and_exact_gossip(tmp_path):

@@ -180,11 +180,15 @@ def plan_for_data(
     wanted = choose_workers(cluster, choice.fit_spec, workload)
     synchronous = choice.fit_spec
     actual = workload
-    if (count_replicas := get_traits(cluster.strategy).count_replicas) is not None:
-        choice = _adapt_to_replicas(choice, count_replicas(synchronous, wanted.workers, cluster.hosts), constraints)
-        stored = replace(rule_values.fit_spec, _local_steps=choice.fit_spec.local_steps)
-        rule_values = replace(rule_values, fit_spec=stored)
+    count_replicas = get_traits(cluster.strategy).count_replicas
+    # A resumed fit keeps its batches, also if only one of its runs falls back to tree aggregation.
+    if count_replicas is not None or synchronous.local_steps.batch_factor > 1:
+        replicas = count_replicas(synchronous, wanted.workers, cluster.hosts) if count_replicas else 1
+        choice = _adapt_to_replicas(choice, replicas, constraints)
         actual = measure_workload(choice.fit_spec, request.freeze, shard_bytes)
+    policy = choice.fit_spec.local_steps
+    decided = policy._replace(batch_factor=policy.batch_factor or 1)
+    rule_values = replace(rule_values, fit_spec=replace(rule_values.fit_spec, _local_steps=decided))
     fit_spec = choice.fit_spec
     strategy, workers, reason = protect_batch_norm(wanted, cluster, fit_spec, actual)
     placement = cluster.place(workers)
@@ -239,8 +243,8 @@ def _explain_batches(synchronous: FitSpec, fit_spec: FitSpec) -> list[Departure]
         return []
     message = (
         f"to give each replica a useful batch, the fit takes {fit_spec.training.epochs} epochs instead of "
-        f"{synchronous.training.epochs}, with {fit_spec.local_steps.batch_factor} times the batch size. Set "
-        "training.epochs or training.batch_size to keep the batches of allreduce"
+        f"{synchronous.training.epochs}, with {fit_spec.local_steps.batch_factor} times the batch size. "
+        "training.epochs limits the computation, at some cost in accuracy"
     )
     return [Departure(logging.INFO, message)]
 

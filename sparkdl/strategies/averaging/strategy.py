@@ -20,7 +20,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import check_algorithm_suits_hosts, check_allreduce_algorithm_name
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, Optimizer, OuterOptimizer
-from sparkdl.strategies._advice import Remedy
+from sparkdl.strategies._advice import Remedy, suggest_longer_period
 from sparkdl.strategies._local_steps import (
     adapt_to_replicas,
     count_vectors,
@@ -53,8 +53,9 @@ class ModelAveraging(PeerStrategy):
     Each replica is weighted by the samples that it processed in the round, so period 1 with plain SGD equals
     synchronous SGD. Validation, checkpoints and the final model use the average.
 
-    Unless the batch size or the length of the fit is set, a default Muon trains with a larger batch, a higher rate and
-    more epochs, so that each replica has a useful batch.
+    A new model with a default Muon trains with a larger batch, a higher rate and more epochs, so that each replica has
+    a useful batch. Setting the batch size, the length of the fit, the schedule, `outer`, `elastic`, `start_step`, a
+    `compressor` or a `period` above 16 prevents that.
 
     Args:
         period: Local steps between two averages. If omitted, it follows from the numbers of replicas and updates, and
@@ -73,8 +74,8 @@ class ModelAveraging(PeerStrategy):
             synchronous steps, which loses less accuracy. "auto" is "hosts" if peers run on several hosts.
             Stored models of earlier releases keep "workers", and the plain defaults of the other options.
         bits: Bits per weight change among peers; 32 is exact. Below 32, an averaged optimizer state takes 16. None
-            selects 4 for a default optimizer and 8 for another. It selects 32 in float64, with `elastic` or a
-            `compressor`, and if both the optimizer and the period are set.
+            selects 4 for a default optimizer and 8 for another. It selects 32 in float64, through the driver, with
+            `elastic` or a `compressor`, and if both the optimizer and the period are set.
 
     Raises:
         ConfigError: If two options are incompatible.
@@ -181,7 +182,8 @@ class ModelAveraging(PeerStrategy):
         return vectors / options.period if self._is_plain else None
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
-        return [Remedy(f"strategy.period = {2 * self._resolve(task, workers).period}", 0.5)]
+        options = self._resolve(task, workers)
+        return suggest_longer_period(task, options.period, options.bits, 2 * task.local_steps.max_period)
 
     def _resolve(self, task: FitSpec, replicas: int) -> RoundOptions:
         """Return the options of the rounds, with values for the omitted ones."""

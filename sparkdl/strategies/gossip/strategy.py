@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from statistics import fmean
 from typing import Any, Literal
 
 import numpy as np
@@ -27,7 +28,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.optim import Optimizer
 from sparkdl.strategies import _local_steps
-from sparkdl.strategies._advice import Remedy
+from sparkdl.strategies._advice import Remedy, suggest_longer_period
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.gossip._replica import NO_ROWS, Replica
 from sparkdl.strategies.gossip.asynchronous import AsyncGossipTrainer
@@ -48,8 +49,9 @@ class Gossip(PeerStrategy):
     """Average each worker's weights with its neighbors in a communication graph (decentralized SGD).
 
     The trained model is the mean over all workers. The batch size, the rate and the epochs grow as in `ModelAveraging`,
-    and the optimizer state is exchanged too where one worker's state would be too noisy. Of sparse embedding tables,
-    only recently changed rows are exchanged. `push_sum` and `compressor` exchange the whole weights and nothing else.
+    up to a `period` of 8. The optimizer state is exchanged too where one worker's state would be too noisy. Of sparse
+    embedding tables, only recently changed rows are exchanged. `push_sum` and `compressor` keep the batch size, and
+    exchange the whole weights and nothing else.
 
     The history records `consensus_distance`, the root mean square distance of the workers from their mean. After a
     failure, surviving workers keep their weights and a replacement starts from their mean; if the worker count changes,
@@ -179,7 +181,7 @@ class Gossip(PeerStrategy):
     def _estimate_traffic(self, task: FitSpec, replicas: int) -> float | None:
         if self.asynchronous or self.compressor != Uncompressed():
             return None
-        neighbors = len(self.topology(0, 0, replicas).targets)
+        neighbors = fmean(len(self.topology(0, rank, replicas).targets) for rank in range(replicas))
         sent = neighbors * self._count_vectors(task, replicas) / self._choose_period(task, replicas)
         return sent / (2 * (replicas - 1) / replicas)
 
@@ -188,7 +190,8 @@ class Gossip(PeerStrategy):
         return values, _local_steps.adapt_to_replicas(task, workers).optimizer
 
     def _list_remedies(self, task: FitSpec, workers: int) -> list[Remedy]:
-        return [Remedy(f"strategy.period = {2 * self._choose_period(task, workers)}", 0.5)]
+        period = self._choose_period(task, workers)
+        return suggest_longer_period(task, period, self._choose_bits(task, workers), task.local_steps.max_period)
 
 
 def _count_hops(topology: gossip.Topology, size: int) -> int:

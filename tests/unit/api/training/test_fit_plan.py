@@ -154,9 +154,14 @@ def test_every_data_parallel_strategy_keeps_the_recipe_and_reports_what_it_drops
     keep_average = ("tree_aggregate", "allreduce", "model_averaging", "gossip", AllReduce(compressor=TopK(0.1)))
     for strategy in (*keep_average, "parameter_server", "hogwild", "multi_site", AllReduce(shard_optimizer=True)):
         planned = plan("table", rows, 2, strategy=strategy)
-        task = planned.fit_spec
+        task = planned.synchronous or planned.fit_spec
         assert (task.optimizer, task.schedule, planned.finisher.networks) == (default.optimizer, default.schedule, bags)
-        if strategy in keep_average:
+        if strategy in ("model_averaging", "gossip") and rows == 30_000:  # the larger table's batches are ample
+            assert task.training == default.training
+            assert planned.fit_spec.training.batch_size == 2 * default.training.batch_size
+            assert planned.fit_spec.training.ema_decay == default.training.ema_decay
+            assert ["2 times the batch size" in message for _, message in planned.departures] == [True]
+        elif strategy in keep_average:
             assert (task.training, planned.departures) == (default.training, [])
         else:
             assert task.training == replace(default.training, ema_decay=None)
