@@ -1,17 +1,19 @@
 """Compare model averaging and gossip with synchronous training, on real data and with default settings.
 
-python bench/local_steps.py PART... [--data NAME...] [--json FILE] [--plot FILE.png]
+python bench/local_steps.py PART... [--data NAME...] [--workers N...] [--json FILE] [--plot FILE.png]
 
 Parts:
-  loss     Test loss on 4 and 16 threads, against one worker, which allreduce equals up to rounding.
-  time     Validation loss against time for the retail table, on four hosts with 100 Mbit/s links. The hosts are network
-           namespaces, which need root and `ip`. Compute is paced: sleeping pads each gradient to --pace seconds, and to
-           three times that on one host. Communication, updates and validation take their real time.
-  jobs     Spark jobs and seconds on local[2] with four partitions, for rounds through the driver and tree aggregation.
-  bytes    What a worker of four sends per epoch in gossip on Banking77, with sparse and with dense embedding updates.
+  loss  Test loss and bytes on 4 and 16 threads. Allreduce's loss is that of one worker, which it equals up to rounding,
+        and its bytes are those of one epoch times the epochs. The bytes include the state that the driver receives.
+  time  Validation loss against time for the smog table, on four hosts with slow links. The hosts are network
+        namespaces, which need root and `ip`. Sleeping pads each gradient to --pace seconds per row. Communication,
+        updates and validation take their real time. Strategies through the driver run on threads that sleep for their
+        transfers, without Spark's overhead.
+  jobs  Spark jobs and seconds on local[2] with four partitions, for rounds through the driver and tree aggregation.
 
-The target of `time` and `jobs` is a validation loss within 2 % of the best one of synchronous training. It counts as
-reached at the end of the first epoch that meets it. The tables and Banking77 use "tabular", and CIFAR-10 "lenet5".
+The target of `time` and `jobs` is a validation loss within 3 % of the best one of synchronous training. It counts as
+reached at the end of the first epoch that meets it. Small tables train one network, because further bags would train
+without the strategy. The defaults were chosen without stores, thyroid and flowers, and without any test rows.
 """
 
 from __future__ import annotations
@@ -22,35 +24,42 @@ import os
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ[_name] = "1"
 
 import numpy as np
 import pandas as pd
-from _paced_gradients import Paced, sent_bytes
+from _paced_gradients import Paced, paced, sent_bytes
 from _throttled_hosts import DRIVER, Enter, throttled_hosts
 from report import DATA
 
 import sparkdl
-from sparkdl.backends import ProcessBackend
+from sparkdl.backends import LocalBackend, ProcessBackend
 from sparkdl.comm import TransportOptions
-from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
+from sparkdl.comm.compress import QSGD, Int8
+from sparkdl.comm.transport.in_process import InProcessTransport
+from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, TreeAggregate
 from sparkdl.train import Callback
 
 WORKERS = 4
-SLOWER = 3
-TOLERANCE = 1.02
+TOLERANCE = 1.03
 OVER_LINKS = TransportOptions(shared_memory=False)
-ON_SLOW_LINKS = {
+AMONG_PEERS = {
     "allreduce": AllReduce(),
+    "allreduce, 8 bits": AllReduce(compressor=Int8()),
+    "allreduce, 4 bits": AllReduce(compressor=QSGD(block=128)),
     "model averaging": ModelAveraging(),
     "gossip": Gossip(),
     "asynchronous gossip": Gossip(asynchronous=True),
 }
+THROUGH_DRIVER = {"tree aggregation": TreeAggregate(), "rounds through the driver": ModelAveraging(through="driver")}
 
 Result = dict[str, Any]
 
@@ -60,7 +69,7 @@ class Problem(NamedTuple):
 
     train: pd.DataFrame
     test: pd.DataFrame
-    net: str
+    net: str | dict[str, Any]
     spec: dict[str, Any]
     metric: str
 
@@ -68,6 +77,18 @@ class Problem(NamedTuple):
         """Train on `data`, or else on the training rows."""
         rows = self.train if data is None else data
         return sparkdl.fit(rows, self.net, self.spec, training={"dashboard": False} | (training or {}), **options)
+
+    def find_batch_size(self, **options: Any) -> int:
+        """Return the batch size that a fit plans, without training."""
+        sizes = []
+
+        def stop(task: Any) -> None:
+            sizes.append(task.training.batch_size)
+            raise StopIteration
+
+        with suppress(StopIteration):
+            self.fit(on_start=stop, **options)
+        return sizes[0]
 
     def score(self, model: sparkdl.TrainedModel) -> float:
         """Return the loss on the test rows."""
@@ -86,16 +107,19 @@ def load_retail() -> Problem:
     }
     rows = pd.DataFrame(columns | {"y": np.log(lines.Quantity)})
     is_test = np.random.default_rng(0).random(len(rows)) < 0.1
-    spec = {"features": list(columns), "label": "y", "task": "regression", "defaults_version": 6}
+    spec = {"features": list(columns), "label": "y", "task": "regression"}
     return Problem(rows[~is_test], rows[is_test], "tabular", spec, "mse")
 
 
-def load_soccer() -> Problem:
-    """Predict whether a pass, duel or shot is accurate."""
-    rows = pd.read_parquet(DATA / "large/soccer.parquet")
-    is_test = rows.pop("_test")
-    spec = {"features": [name for name in rows if name != "y"], "label": "y", "defaults_version": 6}
-    return Problem(rows[~is_test], rows[is_test], "tabular", spec, "log_loss")
+def load_table(file: str, label: str, metric: str) -> Problem:
+    """Predict a column of a small table from the others. A random fifth of the rows is the test set."""
+    rows = pd.read_parquet(DATA / file)
+    is_test = np.random.default_rng(0).random(len(rows)) < 0.2
+    if file.startswith("tables/"):
+        is_test = rows["_test"]
+    features = [name for name in rows if name not in (label, "_test")]
+    spec = {"features": features, "label": label, "task": "regression" if metric == "mse" else "classification"}
+    return Problem(rows[~is_test], rows[is_test], {"name": "tabular", "bags": 1}, spec, metric)
 
 
 def load_banking() -> Problem:
@@ -104,14 +128,43 @@ def load_banking() -> Problem:
     return Problem(train, test, "tabular", {"features": ["text"], "label": "label"}, "log_loss")
 
 
-def load_cifar() -> Problem:
-    """Classify small photographs."""
-    train, test = (pd.read_parquet(DATA / f"cifar10/{split}.parquet") for split in ("train", "test"))
-    spec = {"features": ["image"], "label": "label", "image": "encoded", "shape": [32, 32, 3], "standardize": True}
-    return Problem(train, test, "lenet5", spec, "loss")
+def load_flowers() -> Problem:
+    """Classify photos at 32 x 32 pixels."""
+    rows = pd.read_parquet(DATA / "deep/flowers.parquet")
+    spec = {"features": ["x"], "label": "y", "shape": [32, 32, 3]}
+    return Problem(rows[~rows["_test"]], rows[rows["_test"]], "fast_cnn", spec, "loss")
 
 
-PROBLEMS = {"retail": load_retail, "soccer": load_soccer, "banking": load_banking, "cifar": load_cifar}
+PROBLEMS = {
+    "smog": partial(load_table, "future/smog.parquet", "y", "mse"),
+    "bikes": partial(load_table, "future/bikes.parquet", "y", "mse"),
+    "letter": partial(load_table, "tables/letter.parquet", "letter", "log_loss"),
+    "stores": partial(load_table, "future/stores.parquet", "y", "mse"),
+    "thyroid": partial(load_table, "anomalies/annthyroid.parquet", "anomaly", "log_loss"),
+    "retail": load_retail,
+    "banking": load_banking,
+    "flowers": load_flowers,
+}
+
+
+class SlowLinks(LocalBackend):
+    """Runs jobs on threads, and sleeps while each worker receives the weights and sends its result."""
+
+    def __init__(self, bytes_per_s: float) -> None:
+        super().__init__()
+        self.sent_bytes = 0
+        self._bytes_per_s = bytes_per_s
+
+    def share(self, value: Any) -> Any:
+        time.sleep(getattr(value, "nbytes", 0) / self._bytes_per_s)
+        return super().share(value)
+
+    def tree_aggregate(self, *args: Any, **options: Any) -> Any:
+        total = super().tree_aggregate(*args, **options)
+        nbytes = total.vec.nbytes if hasattr(total, "vec") else 0
+        self.sent_bytes += nbytes
+        time.sleep(nbytes / self._bytes_per_s)
+        return total
 
 
 class Curve(Callback):
@@ -136,33 +189,69 @@ class Curve(Callback):
         self.points.append((seconds, self._count() - self._first_count, logs[f"val_{self._metric}"]))
 
 
-def measure_loss(name: str) -> list[Result]:
-    """Train with each strategy and worker count, and compare the test losses."""
+def fit_and_count_mb(problem: Problem, workers: int, **options: Any) -> tuple[sparkdl.TrainedModel, float]:
+    """Train on threads. Return the model, and the megabytes that a worker sends on average."""
+    sizes = []
+    send = InProcessTransport.isend
+
+    def send_and_count(transport: InProcessTransport, peer: int, tag: int, values: Any) -> Any:
+        sizes.append(values.nbytes)
+        return send(transport, peer, tag, values)
+
+    with mock.patch.object(InProcessTransport, "isend", send_and_count):
+        return problem.fit(workers=workers, **options), sum(sizes) / workers / 1e6
+
+
+def measure_loss(name: str, worker_counts: list[int]) -> list[Result]:
+    """Train with each strategy and worker count, and compare the test losses and the bytes."""
     problem = PROBLEMS[name]()
-    exact = problem.score(problem.fit(workers=1))
-    results = [show({"data": name, "strategy": "allreduce", "loss": exact})]
-    for workers in (4, 16):
+    single = problem.fit(workers=1)
+    exact = problem.score(single)
+    results = [show({"data": name, "strategy": "allreduce", "loss": exact, "epochs": len(single.history)})]
+    for workers in worker_counts:
+        _, epoch_mb = fit_and_count_mb(problem, workers, strategy="allreduce", training={"epochs": 1})
         for strategy in ("model_averaging", "gossip"):
-            model = problem.fit(strategy=strategy, workers=workers)
+            model, sent_mb = fit_and_count_mb(problem, workers, strategy=strategy)
             loss = problem.score(model)
             setting = {"data": name, "strategy": strategy, "workers": workers, "period": model.history[-1]["period"]}
-            results.append(show(setting | {"loss": loss, "percent above": 100 * (loss / exact - 1)}))
+            traffic = {"MB sent": sent_mb, "of allreduce's": sent_mb / (epoch_mb * len(single.history))}
+            quality = {"epochs": len(model.history), "loss": loss, "percent above": 100 * (loss / exact - 1)}
+            results.append(show(setting | quality | traffic))
     return results
 
 
-def measure_time(pace_s: float) -> list[Result]:
-    """Train on throttled hosts, one of which is a straggler."""
-    problem = load_retail()
-    paces = (*[pace_s] * (WORKERS - 1), SLOWER * pace_s)
+def measure_time(row_s: float, mbit: int) -> list[Result]:
+    """Train on throttled hosts, through the driver, and on one worker."""
+    problem = PROBLEMS["smog"]()
     runs = {}
-    with throttled_hosts(WORKERS, "100mbit") as hosts:
-        for name, strategy in ON_SLOW_LINKS.items():
-            curve = Curve(problem.metric)
+
+    def train(name: str, **options: Any) -> sparkdl.TrainedModel:
+        curve = Curve(problem.metric)
+        model = problem.fit(callbacks=[curve], **options)
+        runs[name] = curve, {"loss": problem.score(model), "seconds": curve.points[-1][0]}
+        return model
+
+    def find_pace_s(strategy: Any, workers: int = WORKERS) -> float:
+        return row_s * problem.find_batch_size(strategy=strategy, workers=workers) / workers
+
+    with throttled_hosts(WORKERS, f"{mbit}mbit") as hosts:
+        for name, strategy in AMONG_PEERS.items():
             with tempfile.TemporaryDirectory() as folder:
-                backend = ProcessBackend(WORKERS, Paced(paces, folder, Enter(tuple(hosts))), DRIVER)
-                strategy = replace(strategy, network=OVER_LINKS)
-                model = problem.fit(strategy=strategy, workers=WORKERS, backend=backend, callbacks=[curve])
-                runs[name] = curve, {"loss": problem.score(model), "MB sent": (sent_bytes(folder) or 0) / 1e6}
+                initializer = Paced((find_pace_s(strategy),) * WORKERS, folder, Enter(tuple(hosts)))
+                backend = ProcessBackend(WORKERS, initializer, DRIVER)
+                history = train(
+                    name, strategy=replace(strategy, network=OVER_LINKS), workers=WORKERS, backend=backend
+                ).history
+                computing_s = np.sum(history["compute_s"]) + np.sum(history["data_s"])
+                share = 1 - computing_s / WORKERS / sum(history["seconds"])
+                runs[name][1].update({"MB sent": (sent_bytes(folder) or 0) / 1e6, "share of communication": share})
+    for name, strategy in THROUGH_DRIVER.items():
+        links = SlowLinks(mbit * 1e6 / 8)
+        with paced(find_pace_s(strategy)):
+            train(name, strategy=strategy, workers=WORKERS, backend=links)
+        runs[name][1]["MB sent"] = links.sent_bytes / 1e6
+    with paced(find_pace_s(None, 1)):
+        train("one worker", workers=1)
     return compare_curves(runs)
 
 
@@ -173,30 +262,15 @@ def measure_jobs() -> list[Result]:
     problem = load_retail()
     spark = SparkSession.builder.master("local[2]").config("spark.ui.showConsoleProgress", "false").getOrCreate()
     scheduler = spark.sparkContext._jsc.sc().dagScheduler()
-    strategies = {"tree aggregation": "tree_aggregate", "rounds": ModelAveraging(through="driver")}
     runs = {}
     with tempfile.TemporaryDirectory() as folder:
         problem.train.to_parquet(path := f"{folder}/train.parquet", index=False, coerce_timestamps="us")
-        for name, strategy in strategies.items():
+        for name, strategy in THROUGH_DRIVER.items():
             curve = Curve(problem.metric, scheduler.numTotalJobs)
             model = problem.fit(spark.read.parquet(path), strategy=strategy, workers=WORKERS, callbacks=[curve])
             runs[name] = curve, {"loss": problem.score(model)}
     spark.stop()
     return compare_curves(runs)
-
-
-def measure_bytes() -> list[Result]:
-    """Count all bytes between the workers, including those of validation and of each epoch's state."""
-    problem = load_banking()
-    results = []
-    for training in ({"embedding_updates": "dense", "epochs": 1}, {}):
-        with tempfile.TemporaryDirectory() as folder:
-            backend = ProcessBackend(WORKERS, Paced((0.0,) * WORKERS, folder))
-            model = problem.fit(None, training, strategy=Gossip(network=OVER_LINKS), workers=WORKERS, backend=backend)
-            total_mb = (sent_bytes(folder) or 0) / 1e6 / len(model.history)
-        updates = training.get("embedding_updates", "sparse")
-        results.append(show({"updates": updates, "gossip MB": np.mean(model.history["sent_mb"]), "all MB": total_mb}))
-    return results
 
 
 def compare_curves(runs: dict[str, tuple[Curve, Result]]) -> list[Result]:
@@ -224,9 +298,14 @@ def plot(results: list[Result], path: Path) -> None:
     axes = figure.subplots()
     for result in results:
         seconds, _, losses = zip(*result["curve"], strict=True)
-        axes.plot(seconds, losses, marker="o", label=result["strategy"])
-    axes.axhline(results[0]["target"], color="0.5", linestyle=":", label="2 % above allreduce")
-    axes.set(xlabel="Seconds", ylabel="Validation MSE after each epoch", xlim=(0, None))
+        axes.plot(seconds, losses, label=result["strategy"])
+    axes.axhline(results[0]["target"], color="0.5", linestyle=":", label="3 % above allreduce")
+    axes.set(
+        xlabel="Seconds",
+        ylabel="Validation MSE after each epoch",
+        xlim=(0, None),
+        ylim=(None, 2 * results[0]["target"]),
+    )
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False, loc="upper left", bbox_to_anchor=(1, 1))
     figure.savefig(path, dpi=110)
@@ -235,17 +314,18 @@ def plot(results: list[Result], path: Path) -> None:
 def main() -> None:
     """Run the parts that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("parts", nargs="*", metavar="PART", help="loss, time, jobs or bytes; the default is all")
+    parser.add_argument("parts", nargs="*", metavar="PART", help="loss, time or jobs; the default is all")
     parser.add_argument("--data", nargs="+", choices=PROBLEMS, default=list(PROBLEMS), help="the data of `loss`")
-    parser.add_argument("--pace", type=float, default=0.03, help="seconds per gradient in `time`")
+    parser.add_argument("--workers", nargs="+", type=int, default=[4, 16], help="the worker counts of `loss`")
+    parser.add_argument("--pace", type=float, default=1.5e-4, help="seconds per row of a gradient in `time`")
+    parser.add_argument("--mbit", type=int, default=60, help="Mbit/s of a link in `time`")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="a picture of `time`; needs the extra plot")
     args = parser.parse_args()
     parts: dict[str, Callable[[], list[Result]]] = {
-        "loss": lambda: [result for name in args.data for result in measure_loss(name)],
-        "time": lambda: measure_time(args.pace),
+        "loss": lambda: [result for name in args.data for result in measure_loss(name, args.workers)],
+        "time": lambda: measure_time(args.pace, args.mbit),
         "jobs": measure_jobs,
-        "bytes": measure_bytes,
     }
     if unknown := set(args.parts) - parts.keys():
         parser.error(f"a part must be one of {', '.join(parts)}; got {', '.join(unknown)}")
