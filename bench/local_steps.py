@@ -7,8 +7,8 @@ Parts:
         and its bytes are those of one epoch times the epochs. The bytes include the state that the driver receives.
   time  Validation loss against time for the smog table, on four hosts with slow links. The hosts are network
         namespaces, which need root and `ip`. Sleeping pads each gradient to --pace seconds per row. Communication,
-        updates and validation take their real time. Strategies through the driver run on threads that sleep for their
-        transfers, without Spark's overhead.
+        updates and validation take their real time. Strategies through the driver run in this process, so they
+        give only their loss and bytes.
   jobs  Spark jobs and seconds on local[2] with four partitions, for rounds through the driver and tree aggregation.
 
 The target of `time` and `jobs` is a validation loss within 3 % of the best one of synchronous training. It counts as
@@ -147,23 +147,14 @@ PROBLEMS = {
 }
 
 
-class SlowLinks(LocalBackend):
-    """Runs jobs on threads, and sleeps while each worker receives the weights and sends its result."""
+class CountingBackend(LocalBackend):
+    """Counts the bytes of one worker's results."""
 
-    def __init__(self, bytes_per_s: float) -> None:
-        super().__init__()
-        self.sent_bytes = 0
-        self._bytes_per_s = bytes_per_s
-
-    def share(self, value: Any) -> Any:
-        time.sleep(getattr(value, "nbytes", 0) / self._bytes_per_s)
-        return super().share(value)
+    sent_bytes = 0
 
     def tree_aggregate(self, *args: Any, **options: Any) -> Any:
         total = super().tree_aggregate(*args, **options)
-        nbytes = total.vec.nbytes if hasattr(total, "vec") else 0
-        self.sent_bytes += nbytes
-        time.sleep(nbytes / self._bytes_per_s)
+        self.sent_bytes += total.vec.nbytes if hasattr(total, "vec") else 0
         return total
 
 
@@ -225,11 +216,10 @@ def measure_time(row_s: float, mbit: int) -> list[Result]:
     problem = PROBLEMS["smog"]()
     runs = {}
 
-    def train(name: str, **options: Any) -> sparkdl.TrainedModel:
+    def train(name: str, **options: Any) -> None:
         curve = Curve(problem.metric)
         model = problem.fit(callbacks=[curve], **options)
         runs[name] = curve, {"loss": problem.score(model), "seconds": curve.points[-1][0]}
-        return model
 
     def find_pace_s(strategy: Any, workers: int = WORKERS) -> float:
         return row_s * problem.find_batch_size(strategy=strategy, workers=workers) / workers
@@ -239,17 +229,12 @@ def measure_time(row_s: float, mbit: int) -> list[Result]:
             with tempfile.TemporaryDirectory() as folder:
                 initializer = Paced((find_pace_s(strategy),) * WORKERS, folder, Enter(tuple(hosts)))
                 backend = ProcessBackend(WORKERS, initializer, DRIVER)
-                history = train(
-                    name, strategy=replace(strategy, network=OVER_LINKS), workers=WORKERS, backend=backend
-                ).history
-                computing_s = np.sum(history["compute_s"]) + np.sum(history["data_s"])
-                share = 1 - computing_s / WORKERS / sum(history["seconds"])
-                runs[name][1].update({"MB sent": (sent_bytes(folder) or 0) / 1e6, "share of communication": share})
+                train(name, strategy=replace(strategy, network=OVER_LINKS), workers=WORKERS, backend=backend)
+                runs[name][1]["MB sent"] = (sent_bytes(folder) or 0) / 1e6
     for name, strategy in THROUGH_DRIVER.items():
-        links = SlowLinks(mbit * 1e6 / 8)
-        with paced(find_pace_s(strategy)):
-            train(name, strategy=strategy, workers=WORKERS, backend=links)
-        runs[name][1]["MB sent"] = links.sent_bytes / 1e6
+        counter = CountingBackend()
+        model = problem.fit(strategy=strategy, workers=WORKERS, backend=counter)
+        show({"strategy": name, "loss": problem.score(model), "MB sent": counter.sent_bytes / 1e6})
     with paced(find_pace_s(None, 1)):
         train("one worker", workers=1)
     return compare_curves(runs)
