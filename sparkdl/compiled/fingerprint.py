@@ -20,7 +20,7 @@ DECORATORS = "sparkdl.compiled.kernels"  # sets the compiler options of every ke
 # The modules with code that kernels can call.
 INLINED = (
     "sparkdl.ops.fast.",
-    *(f"sparkdl.compiled.{name}" for name in ("byte_tiles", "emitter", "pairs", "simd", "tiles")),
+    *(f"sparkdl.compiled.{name}" for name in ("amx", "byte_tiles", "emitter", "pairs", "simd", "tiles")),
 )
 _V3 = frozenset({
     "avx", "avx2", "bmi", "bmi2", "cx16", "f16c", "fma", "lzcnt", "movbe", "popcnt", "sahf", "sse3", "sse4.1", "sse4.2",

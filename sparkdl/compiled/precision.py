@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+import ctypes
+import functools
+import os
+import sys
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Literal
 
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled.dispatch import are_kernels_enabled
 from sparkdl.compiled.fingerprint import cpu_features
+from sparkdl.compiled.subnormals import restore_mode, start_flushing
+from sparkdl.errors import InvalidValueError
 
-Precision = Literal["float32", "bfloat16"]
+Precision = Literal["float32", "bfloat16", "auto"]
 PRECISIONS: tuple[Precision, ...] = ("float32", "bfloat16")
+AmxMode = Literal["native", "emulated", "off"]
+
+AMX_FEATURES = frozenset({"amx-bf16", "amx-tile", "avx512bf16", "avx512bw", "avx512f"})
+# The system call arch_prctl(ARCH_REQ_XCOMP_PERM, XFEATURE_XTILEDATA) of Linux 5.16 and later.
+REQUEST_TILES = (158, 0x1023, 18)
 
 
 class _ThreadState(threading.local):
@@ -19,20 +33,65 @@ class _ThreadState(threading.local):
 
 
 _state = _ThreadState()
+_amx_setting = os.environ.get("SPARKDL_AMX") or "auto"
 
 
 class use_precision:
-    """Set the precision of this thread's float32 matrix products inside a `with` block."""
+    """Set the precision of this thread's float32 matrix products inside a `with` block.
 
-    def __init__(self, precision: Precision) -> None:
-        self._is_bfloat16 = precision == "bfloat16"
+    "auto" means bfloat16 if this process has AMX. With `flushes`, all subnormal numbers count as 0 too.
+    """
+
+    def __init__(self, precision: Precision, *, flushes: bool = False) -> None:
+        self._is_bfloat16 = precision == "bfloat16" or (precision == "auto" and get_amx_mode() != "off")
+        self._flushes = flushes
 
     def __enter__(self) -> None:
         self._before = _state.is_bfloat16
         _state.is_bfloat16 = self._is_bfloat16
+        self._mode = start_flushing() if self._flushes else None
 
     def __exit__(self, *_: object) -> None:
+        restore_mode(self._mode)
         _state.is_bfloat16 = self._before
+
+
+@contextmanager
+def use_amx(setting: str) -> Iterator[None]:
+    """Replace the value of SPARKDL_AMX inside a `with` block, for all threads."""
+    global _amx_setting
+    before = _amx_setting
+    _amx_setting = setting
+    try:
+        yield
+    finally:
+        _amx_setting = before
+
+
+def get_amx_mode() -> AmxMode:
+    """Return how this process runs AMX instructions. Raise ValueError if SPARKDL_AMX has an invalid value."""
+    if _amx_setting not in ("auto", "0", "emulate"):
+        raise InvalidValueError(
+            f"SPARKDL_AMX must be auto (use the matrix units if possible), 0 or emulate; got {_amx_setting!r}."
+        )
+    if _amx_setting == "0" or not are_kernels_enabled():
+        return "off"
+    if _amx_setting == "emulate":
+        return "emulated"
+    return "native" if _request_tiles() else "off"
+
+
+@functools.cache
+def _request_tiles() -> bool:
+    """Ask Linux for the tile registers, for all threads and forked children. Without them, AMX ends the process."""
+    if sys.platform != "linux" or not cpu_features() >= AMX_FEATURES:
+        return False
+    return bool(ctypes.CDLL(None).syscall(*map(ctypes.c_long, REQUEST_TILES)) == 0)
+
+
+def uses_amx(dtype: np.dtype[np.generic]) -> bool:
+    """Return whether this thread multiplies matrices of this dtype on AMX tiles."""
+    return uses_bfloat16(dtype) and get_amx_mode() != "off"
 
 
 def uses_bfloat16(dtype: np.dtype[np.generic]) -> bool:

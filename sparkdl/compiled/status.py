@@ -8,9 +8,10 @@ from typing import NamedTuple
 from sparkdl.compiled.dispatch import are_kernels_enabled, are_kernels_requested, diagnose_numba
 from sparkdl.compiled.fingerprint import cpu_name
 from sparkdl.compiled.jit import COMPILE_SECONDS
-from sparkdl.compiled.precision import has_bfloat16_instruction
+from sparkdl.compiled.precision import AmxMode, get_amx_mode, has_bfloat16_instruction
 
 BFLOAT16_SUFFIX = "+bf16"
+AMX_SUFFIX = "+amx"
 
 
 class KernelStatus(NamedTuple):
@@ -18,8 +19,8 @@ class KernelStatus(NamedTuple):
 
     Attributes:
         path: "compiled" or "numpy".
-        cpu: The CPU type that kernels are compiled for, such as "znver3", or "znver5+bf16" if it has bfloat16
-            instructions. Empty on the NumPy path.
+        cpu: The CPU type that kernels are compiled for, such as "znver3". "+bf16" follows if it has bfloat16
+            instructions, and "+amx+bf16" if the process may use matrix units. Empty on the NumPy path.
         problem: Why compiled kernels are unavailable, and the fix. Empty if they are in use or were turned off.
         loaded: Number of compiled kernels loaded so far. A kernel is loaded on its first call.
         compile_s: Seconds spent compiling kernels or waiting for another process to compile them.
@@ -54,11 +55,11 @@ def kernel_status() -> KernelStatus:
     """
     if not are_kernels_enabled():
         return KernelStatus("numpy", problem=diagnose_numba() if are_kernels_requested() else "")
-    return _describe_compiled_kernels(len(COMPILE_SECONDS))
+    return _describe_compiled_kernels(len(COMPILE_SECONDS), get_amx_mode())
 
 
 @functools.lru_cache(maxsize=1)
-def _describe_compiled_kernels(loaded: int) -> KernelStatus:
+def _describe_compiled_kernels(loaded: int, amx: AmxMode) -> KernelStatus:
     """Workers report their status in every step, but it changes only when another kernel is loaded."""
-    cpu = cpu_name() + BFLOAT16_SUFFIX * has_bfloat16_instruction()
+    cpu = cpu_name() + AMX_SUFFIX * (amx == "native") + BFLOAT16_SUFFIX * has_bfloat16_instruction()
     return KernelStatus("compiled", cpu, loaded=loaded, compile_s=sum(list(COMPILE_SECONDS.values()), 0.0))

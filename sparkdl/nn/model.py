@@ -21,15 +21,17 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice
 from sparkdl.inputs import Inputs, concatenate_padded
 from sparkdl.limits import MIN_CHECKED_BYTES
-from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
+from sparkdl.nn.containers.sequential import Sequential, iter_layers, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.imported import drop_imported_values
 from sparkdl.nn.layer import Ctx, Layer
-from sparkdl.nn.layers.activation import Sigmoid, Softmax
+from sparkdl.nn.layers.activation import Log, Sigmoid, Softmax
+from sparkdl.nn.layers.elementwise import Elementwise, Power
 from sparkdl.nn.layout import FrozenParameters, Layout
 from sparkdl.nn.losses.basic import Loss
 from sparkdl.nn.memory import require_memory
 from sparkdl.nn.step_plan import StepPlan
+from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.resources import available_memory
 
 Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  # the signature of Loss.__call__
@@ -68,6 +70,7 @@ class Model:
         in_shape: Shape of one input sample.
         constants: Frozen parameters, which are not part of the vector. See `freeze`.
         precision: With "bfloat16", the matrix products of a float32 network round their operands to that type.
+            With "auto", they do so on processors with AMX.
 
     Raises:
         ValueError: If the network does not accept `in_shape` or its output does not suit the loss.
@@ -88,7 +91,7 @@ class Model:
     precision: Precision = field(default="float32", kw_only=True)
 
     def __post_init__(self) -> None:
-        check_choice("Model", "precision", self.precision, PRECISIONS)
+        check_choice("Model", "precision", self.precision, (*PRECISIONS, "auto"))
         if not isinstance(self.in_shape, Inputs):
             object.__setattr__(self, "in_shape", tuple(self.in_shape))
         self.loss.check_shapes(self.out_shape)
@@ -111,6 +114,23 @@ class Model:
         """Shape of the network's raw output for one sample, without the batch axis."""
         return self.net.out_shape(self.in_shape)
 
+    @cached_property
+    def _flushes_subnormals(self) -> bool:
+        """Whether no layer computes a user's formula. Flushing would make `log(x + 1e-45)` infinite."""
+        return not any(
+            layer.is_imported
+            or isinstance(layer, Elementwise | Log | Power)
+            or not type(layer).__module__.startswith("sparkdl.")
+            for layer, _ in iter_layers(self.net, self.in_shape)
+        )
+
+    def use_arithmetic(self) -> use_precision:
+        """Return the context of a forward or backward pass, which sets the precision and flushes subnormal numbers.
+
+        :meta private:
+        """
+        return use_precision(self.precision, flushes=self._flushes_subnormals)
+
     def with_resized_embeddings(self, rows: Mapping[str, int]) -> Model:
         """Copy the model with resized embedding tables, so that a sparse update can work on only the rows it needs.
 
@@ -122,6 +142,7 @@ class Model:
         """
         model = copy.copy(self)
         vars(model)["layout"] = self.layout.with_resized_embeddings(rows)  # the other cached properties stay valid
+        vars(model)["_flushes_subnormals"] = self._flushes_subnormals
         return model
 
     def without_initial_values(self) -> Model:
@@ -186,7 +207,8 @@ class Model:
         p, ctx = self.layout.view_by_layer(params), Ctx(keep=False)
         step = self.choose_inference_batch_size(params.dtype)
         starts = range(0, len(x), step)
-        with use_precision(self.precision):
+        reused = (params, *(self.constants or {}).values()) if len(starts) > 1 else ()
+        with self.use_arithmetic(), PackedWeights(*reused).reuse():
             if self.net.has_varying_outputs and len(x):
                 return concatenate_padded([self.net.forward(p, x[i : i + step], ctx)[0] for i in starts])
             z = np.empty((len(x), *self.out_shape), params.dtype)
@@ -267,11 +289,11 @@ class Model:
         """Run `accumulate_gradients` for a non-empty batch on the vectors of a plan."""
         self._check_input(x)
         g = plan.start_backward(overwrite=first)
-        with use_precision(self.precision):
+        with self.use_arithmetic():
             z, cache = run_forward(self.net, plan.p, self.cast_input(x, plan.dtype), ctx)
         with ctx.profile_span("loss"):
             loss, weight, dz = (objective or self.loss)(z, y, w)
-        with use_precision(self.precision):
+        with self.use_arithmetic():
             run_backward(self.net, plan.p, cache, dz.astype(plan.dtype, copy=False), g, ctx._replace(dx=False))
         zero_untouched_gradients(g)
         return BatchLossTotals(loss, weight, len(x)), z
@@ -291,7 +313,7 @@ class Model:
             ValueError: If x does not have the shape (N, *in_shape).
         """
         self._check_input(x)
-        with use_precision(self.precision):
+        with self.use_arithmetic():
             return run_forward(self.net, self.layout.view_by_layer(params), self.cast_input(x, params.dtype), ctx)
 
     def backward(self, params: Array, cache: Any, dz: Array, grad: Array, ctx: Ctx, first: bool = False) -> Array:
@@ -310,7 +332,7 @@ class Model:
         """
         g = Gradients(self.layout.view_by_layer(grad), fresh=first)
         dz = dz.astype(params.dtype, copy=False)  # a custom loss may compute in the targets' float64
-        with use_precision(self.precision):
+        with self.use_arithmetic():
             dx = run_backward(self.net, self.layout.view_by_layer(params), cache, dz, g, ctx)
         zero_untouched_gradients(g)
         return dx

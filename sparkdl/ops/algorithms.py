@@ -1,15 +1,15 @@
 """Selection of the convolution algorithm for a layer.
 
-All algorithms agree up to rounding: `im2row` and `fft` (general), `direct` and `unpadded` (no groups), and `winograd2`
-and `winograd4` (3x3 at stride 1).
+All algorithms agree up to rounding: `im2row` and `fft` (general), `direct` and `unpadded` (no groups), `amx` (stride
+1), and `winograd2` and `winograd4` (3x3 at stride 1).
 
 The default, "rule", is a cost heuristic that depends only on the shapes, the CPU type and whether kernels are compiled,
 so runs are bitwise reproducible. "tuned" benchmarks the candidates once per shape and process, and is not reproducible.
 Choose per layer with `Conv2D(algorithm=...)`, or globally with SPARKDL_CONV or
 `use_conv_algorithm`. SPARKDL_CONV_STRICT=1 excludes the less accurate `winograd4` and `fft` from automatic selection.
 
-In bfloat16, `im2row`, `unpadded` and wide `winograd2` layers round their operands. The others stay in float32, and are
-still chosen where they are cheaper.
+In bfloat16, `amx`, `im2row`, `unpadded` and wide `winograd2` layers round their operands. The others stay in float32,
+and are still chosen where they are cheaper.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from sparkdl._text import format_suggestion
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.emitter import has_avx512
-from sparkdl.compiled.precision import use_precision, uses_bfloat16
+from sparkdl.compiled.precision import use_precision, uses_amx, uses_bfloat16
 from sparkdl.errors import InvalidValueError
-from sparkdl.ops import conv, direct, fft, small_images, winograd
+from sparkdl.ops import amx_conv, conv, direct, fft, small_images, winograd
 from sparkdl.ops.window import Pair, Window
 
 REPEATS = 5  # timings per candidate; only one if it is SLOW_FACTOR times slower than the best so far
@@ -46,6 +46,10 @@ TRANSFORM_COST_AVX2 = {2: 14, 4: 16}  # without AVX-512, multiply-adds are relat
 TRANSFORM_COST_NUMPY = 60
 GATHER_COST, GATHER_COST_NUMPY = 16.0, 4.0  # cost of gathering one element for im2row, in multiply-adds
 BFLOAT16_COST = 0.55  # of a multiply-add; also assumed where it is emulated, so that all ranks choose alike
+AMX_COST = 0.17  # of a multiply-add on tiles: 880 GFLOP/s, against 145 in float32
+AMX_COPY_COST = 16  # of copying and packing one input or output value, in multiply-adds
+AMX_CHANNELS = 32  # `amx` rounds the channels and the filters up to a multiple of this
+MAX_AMX_WEIGHTS = 600_000  # the filters must fit the L2 cache in bfloat16
 
 
 class ConvProblem(NamedTuple):
@@ -118,6 +122,12 @@ ALGORITHMS = {
         lambda x, dy, win, groups, buffer=None: small_images.conv2d_skip_padding_grad_weights(x, dy, win, buffer),
         lambda dy, W, size, win, groups: small_images.conv2d_skip_padding_grad_data(dy, W, size, win),
     ),
+    "amx": ConvAlgorithm(
+        amx_conv.supports_convolution,
+        lambda x, W, win, groups, b: amx_conv.amx_conv2d(x, W, win, b),
+        lambda x, dy, win, groups, buffer=None: amx_conv.amx_grad_weights(x, dy, win),
+        lambda dy, W, size, win, groups: amx_conv.amx_grad_data(dy, W, win),
+    ),
 }
 ALGORITHM_CHOICES = ("auto", "rule", "tuned", *ALGORITHMS)
 
@@ -185,12 +195,15 @@ def choose_algorithm_name(wish: str, problem: ConvProblem) -> str:
 
 def choose_by_heuristic(problem: ConvProblem, strict: bool = False) -> str:
     """Return the name of the convolution algorithm with the lowest estimated cost."""
-    product_cost = BFLOAT16_COST if uses_bfloat16(np.dtype(problem.dtype)) else 1.0
-    return _choose_cheapest_algorithm(problem, strict, are_kernels_enabled(problem.dtype), product_cost)
+    dtype = np.dtype(problem.dtype)
+    product_cost = BFLOAT16_COST if uses_bfloat16(dtype) else 1.0
+    return _choose_cheapest_algorithm(problem, strict, are_kernels_enabled(dtype), product_cost, uses_amx(dtype))
 
 
 @functools.lru_cache(maxsize=1024)
-def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: bool, product_cost: float) -> str:
+def _choose_cheapest_algorithm(
+    problem: ConvProblem, strict: bool, compiled: bool, product_cost: float, has_amx: bool
+) -> str:
     win, c, f = problem.win, problem.x[3], problem.filters
     taps = math.prod(win.kernel)
     if (
@@ -217,6 +230,11 @@ def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: boo
     if problem.groups == 1 and 0 < pixels <= MAX_UNPADDED_PIXELS and min(c, f) >= MIN_UNPADDED_CHANNELS:
         products = small_images.count_non_padding_kernel_reads((problem.x[1], problem.x[2]), win)
         work["unpadded"] = products / pixels * (product_cost * c * f + 2 * GATHER_COST * (c + f))
+    fits_tiles = taps > 1 and pixels > 0 and taps * c * f <= MAX_AMX_WEIGHTS
+    if has_amx and fits_tiles and amx_conv.supports_convolution(win, problem.groups):
+        grid = math.prod(amx_conv.measure_grid((problem.x[1], problem.x[2]), win))
+        padded = [-(-count // AMX_CHANNELS) * AMX_CHANNELS for count in (c, f)]
+        work["amx"] = grid / pixels * (AMX_COST * taps * math.prod(padded) + AMX_COPY_COST * sum(padded))
     return min(work, key=lambda name: work[name])
 
 
@@ -250,6 +268,8 @@ def find_fastest_algorithm(problem: ConvProblem, strict: bool, compiled: bool, *
     names = [
         name for name, a in ALGORITHMS.items() if a.applies(problem.win, problem.groups) and not (strict and a.coarse)
     ]
+    if "amx" in names and not uses_amx(np.dtype(problem.dtype)):
+        names.remove("amx")
     if len(names) < 2 or problem.output_pixel_count < 1:
         return "im2row"
     win, kernel = problem.win, (*problem.win.kernel, problem.x[3] // problem.groups, problem.filters)

@@ -15,6 +15,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.matmul import add_matmul, matmul
+from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.ops.scratch import allocate_aligned
 
 
@@ -24,11 +25,12 @@ def rnn(G: Array, U: Array, h0: Array, keep: Array | None) -> Array:
     On entry, G holds the input projections x_t W + b of all T steps. U holds the recurrent weights.
     """
     h, a = _allocate_states(G, h0), np.empty_like(h0)
-    for t in range(len(G)):
-        matmul(h[t], U, a)
-        a += G[t]
-        np.tanh(a, out=h[t + 1])
-        _carry_masked_state(keep, t, h)
+    with PackedWeights(U).reuse():
+        for t in range(len(G)):
+            matmul(h[t], U, a)
+            a += G[t]
+            np.tanh(a, out=h[t + 1])
+            _carry_masked_state(keep, t, h)
     return h
 
 
@@ -39,12 +41,13 @@ def rnn_grad(h: Array, U: Array, dy: Array, dh: Array, keep: Array | None) -> tu
     """
     dG, U_transposed = 1 - h[1:] * h[1:], np.ascontiguousarray(U.T)
     dh = dh.copy()
-    for t in reversed(range(len(dG))):
-        dh += dy[t]
-        carried = _remove_grad_of_masked_samples(keep, t, dh)
-        dG[t] *= dh
-        matmul(dG[t], U_transposed, dh)
-        _restore_masked_grad(carried, dh)
+    with PackedWeights(U_transposed).reuse():
+        for t in reversed(range(len(dG))):
+            dh += dy[t]
+            carried = _remove_grad_of_masked_samples(keep, t, dh)
+            dG[t] *= dh
+            matmul(dG[t], U_transposed, dh)
+            _restore_masked_grad(carried, dh)
     return dG, dh
 
 
@@ -59,11 +62,12 @@ def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> tuple[
     """
     h, c, squashed = _allocate_states(G, h0), _allocate_states(G, c0), allocate_aligned((len(G), *h0.shape), h0.dtype)
     a = allocate_aligned((len(h0), U.shape[1]), h0.dtype)
-    for t in range(len(G)):
-        matmul(h[t], U, a)
-        lstm_step(G[t], a, c[t], c[t + 1], squashed[t], h[t + 1])
-        _carry_masked_state(keep, t, c)
-        _carry_masked_state(keep, t, h)
+    with PackedWeights(U).reuse():
+        for t in range(len(G)):
+            matmul(h[t], U, a)
+            lstm_step(G[t], a, c[t], c[t + 1], squashed[t], h[t + 1])
+            _carry_masked_state(keep, t, c)
+            _carry_masked_state(keep, t, h)
     return h, c, squashed
 
 
@@ -97,13 +101,17 @@ def lstm_grad(
     """
     dG, U_transposed = np.empty(gates.shape, gates.dtype), np.ascontiguousarray(U.T)
     dh, dc = dh.copy(), dc.copy()
-    for t in reversed(range(len(dG))):
-        dh += dy[t]
-        h_carried, c_carried = _remove_grad_of_masked_samples(keep, t, dh), _remove_grad_of_masked_samples(keep, t, dc)
-        lstm_step_grad(gates[t], c[t], squashed[t], dh, dc, dG[t])
-        matmul(dG[t], U_transposed, dh)
-        _restore_masked_grad(h_carried, dh)
-        _restore_masked_grad(c_carried, dc)
+    with PackedWeights(U_transposed).reuse():
+        for t in reversed(range(len(dG))):
+            dh += dy[t]
+            h_carried, c_carried = (
+                _remove_grad_of_masked_samples(keep, t, dh),
+                _remove_grad_of_masked_samples(keep, t, dc),
+            )
+            lstm_step_grad(gates[t], c[t], squashed[t], dh, dc, dG[t])
+            matmul(dG[t], U_transposed, dh)
+            _restore_masked_grad(h_carried, dh)
+            _restore_masked_grad(c_carried, dc)
     return dG, dh, dc
 
 
@@ -140,10 +148,11 @@ def gru(G: Array, U: Array, b: Array | None, h0: Array, keep: Array | None) -> t
     units = h0.shape[1]
     h, q = _allocate_states(G, h0), allocate_aligned((len(G), *h0.shape), h0.dtype)
     a, bias = allocate_aligned((len(h0), 3 * units), h0.dtype), np.zeros(units, h0.dtype) if b is None else b
-    for t in range(len(G)):
-        matmul(h[t], U, a)
-        gru_step(G[t], a, bias, h[t], q[t], h[t + 1])
-        _carry_masked_state(keep, t, h)
+    with PackedWeights(U).reuse():
+        for t in range(len(G)):
+            matmul(h[t], U, a)
+            gru_step(G[t], a, bias, h[t], q[t], h[t + 1])
+            _carry_masked_state(keep, t, h)
     return h, q
 
 
@@ -181,12 +190,13 @@ def gru_grad(
     units = dh.shape[1]
     dG, dq = np.empty(gates.shape, gates.dtype), np.empty(q.shape, q.dtype)
     dh, d, U_transposed = dh.copy(), allocate_aligned((len(dh), 3 * units), dh.dtype), np.ascontiguousarray(U.T)
-    for t in reversed(range(len(dG))):
-        dh += dy[t]
-        carried = _remove_grad_of_masked_samples(keep, t, dh)
-        gru_step_grad(gates[t], h[t], q[t], dh, dG[t], dq[t], d)
-        add_matmul(d, U_transposed, dh)
-        _restore_masked_grad(carried, dh)
+    with PackedWeights(U_transposed).reuse():
+        for t in reversed(range(len(dG))):
+            dh += dy[t]
+            carried = _remove_grad_of_masked_samples(keep, t, dh)
+            gru_step_grad(gates[t], h[t], q[t], dh, dG[t], dq[t], d)
+            add_matmul(d, U_transposed, dh)
+            _restore_masked_grad(carried, dh)
     return dG, dq, dh
 
 

@@ -8,6 +8,7 @@ import logging
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
 from typing import Any, Literal
 
 import numpy as np
@@ -22,6 +23,7 @@ from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
 from sparkdl.nn.transforms.quantize import quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
+from sparkdl.ops.packed_weights import PackedWeights
 from sparkdl.pretrained._sentence_config import build_head, name_prompts
 from sparkdl.pretrained._tokenizer_config import TOKENIZER_CONFIG
 from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
@@ -93,6 +95,13 @@ class Encoder:
         _, head = build_head(self.configs)
         return [mapping._replace(parameter=prefix + mapping.parameter) for mapping in (*mappings, *head)]
 
+    @cached_property
+    def _packed_weights(self) -> PackedWeights:
+        return PackedWeights(*self._require_weights().values())
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_packed_weights"}
+
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
 
@@ -137,7 +146,7 @@ class Encoder:
                 node = node.setdefault(part, {})
             node[leaf] = value
         y, step = np.empty((len(x), self.dim), np.float32), self._rows_per_batch
-        with use_precision(self.precision):
+        with use_precision(self.precision, flushes=True), self._packed_weights.reuse():
             for start in range(0, len(x), step):
                 y[start : start + step] = self.net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
         return y

@@ -5,6 +5,7 @@ import pytest
 EXPECTED = (
     # Hardware and optional data that a CI machine need not have.
     "AVX-512",
+    "AMX",
     "optional data sets",
     # Parameter combinations to which a shared test does not apply.
     "not applicable",

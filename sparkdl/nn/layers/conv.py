@@ -53,7 +53,8 @@ class Conv2D(Layer):
         init: Initializer for the weights.
         padding_mode: "zeros", "reflect", "replicate" or "circular", as in PyTorch.
         algorithm: The implementation. "auto" chooses by shape and "tuned" by timing the candidates once. The candidates
-            are "im2row", "direct" and "unpadded" (no groups), "fft", and "winograd2" and "winograd4" (3x3, stride 1).
+            are "im2row", "direct" and "unpadded" (no groups), "fft", "amx" (stride 1), and "winograd2" and
+            "winograd4" (3x3, stride 1).
 
     Example:
         >>> Conv2D(16, 3, stride=2).out_shape((32, 32, 3))

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array, Shape
+from sparkdl.compiled.subnormals import flush_subnormals
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import POSITIVE, check_fields, check_positive
 from sparkdl.limits import MAX_BLOCKS, check_limit
@@ -102,10 +103,12 @@ class ElmanCell(Cell):
             Cost(work=self.units, depth=1)
         )
 
+    @flush_subnormals()
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
         h = rnn(_project_inputs(x, p), p["U"], state[0], keep)
         return h[1:], _copy_final_state(h), (x, h)
 
+    @flush_subnormals()
     def backward(
         self, p: Params, cache: Any, dy: Array, dstate: CellState, keep: Array | None, g: Grads, dx: bool = True
     ) -> tuple[Array, CellState]:
@@ -130,11 +133,13 @@ class LSTMCell(Cell):
     def declare_biases(self) -> dict[str, ParamSpec]:
         return {"b": ParamSpec((4 * self.units,), _init_lstm_bias)}
 
+    @flush_subnormals()
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
         G = _project_inputs(x, p)
         h, c, tanh_c = lstm(G, p["U"], state[0], state[1], keep)
         return h[1:], _copy_final_state(h, c), (x, G, h, c, tanh_c)
 
+    @flush_subnormals()
     def backward(
         self, p: Params, cache: Any, dy: Array, dstate: CellState, keep: Array | None, g: Grads, dx: bool = True
     ) -> tuple[Array, CellState]:
@@ -162,11 +167,13 @@ class GRUCell(Cell):
     def declare_biases(self) -> dict[str, ParamSpec]:
         return {"b": ParamSpec((3 * self.units,), Zeros()), "bU": ParamSpec((self.units,), Zeros())}
 
+    @flush_subnormals()
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
         G = _project_inputs(x, p)
         h, q = gru(G, p["U"], p.get("bU"), state[0], keep)
         return h[1:], _copy_final_state(h), (x, G, h, q)
 
+    @flush_subnormals()
     def backward(
         self, p: Params, cache: Any, dy: Array, dstate: CellState, keep: Array | None, g: Grads, dx: bool = True
     ) -> tuple[Array, CellState]:

@@ -28,6 +28,7 @@ from sparkdl.compiled import (
     subroutine,
 )
 from sparkdl.compiled.emitter import BYTES
+from sparkdl.compiled.precision import uses_amx
 from sparkdl.compiled.simd import (
     count_lanes,
     fill_vector,
@@ -47,6 +48,7 @@ from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 
 LANES = BYTES // 4
 MAX_UNBLOCKED = 64  # tokens and head size; a multiple of LANES
+MIN_AMX_WORK = 64 * 64 * 32  # multiply-adds per head, which take 16 tile products and the packing of 12 tiles
 MAX_CAUSAL_BLOCKS = 8  # more would repeat the packing of keys and values too often
 
 
@@ -64,7 +66,8 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
     limits = np.arange(scores.shape[1], dtype=q.dtype) + np.float32(0 if causal else np.inf)
     attend = get_entry_point(_compute_attention, q.dtype)
     scratch = scores, zeros, get_matmul_workspace(q.dtype)
-    attend(q, k, v, visible, limits, _choose_block_size(q, k, causal), 1 / math.sqrt(d), transposed, out, *scratch)
+    blocking = _choose_block_size(q, k, causal), _uses_blocked_product(q, k)
+    attend(q, k, v, visible, limits, *blocking, 1 / math.sqrt(d), transposed, out, *scratch)
     return transposed.swapaxes(2, 3)
 
 
@@ -78,9 +81,15 @@ def attention_grad(
     transposed = np.ascontiguousarray(P.swapaxes(2, 3), q.dtype)
     backpropagate = get_entry_point(_compute_attention_grad, q.dtype)
     scratch = *_prepare_scratch(q, k), get_matmul_workspace(q.dtype)
-    return backpropagate(
-        q, k, v, transposed, dy, _choose_block_size(q, k, causal), 1 / math.sqrt(d), dq, dk, dv, *scratch
-    )
+    blocking = _choose_block_size(q, k, causal), _uses_blocked_product(q, k)
+    return backpropagate(q, k, v, transposed, dy, *blocking, 1 / math.sqrt(d), dq, dk, dv, *scratch)
+
+
+def _uses_blocked_product(q: Array, k: Array) -> bool:
+    """Return whether a head is large enough to repay packing. Smaller heads are multiplied in place, in float32."""
+    queries = q.shape[2]
+    keys, d = k.shape[2:]
+    return bool(max(queries, keys, d) > MAX_UNBLOCKED or (queries * keys * d >= MIN_AMX_WORK and uses_amx(q.dtype)))
 
 
 def _choose_block_size(q: Array, k: Array, causal: bool) -> int:
@@ -131,14 +140,14 @@ def _prefetch_next_head(head: Any, tokens: int, d: int) -> None:
 
 @subroutine
 def _score_pairs(
-    a: Operand1, b: Operand1, out: Operand1, keys: int, queries: int, d: int, tokens: int, zeros: Pointer,
+    a: Operand1, b: Operand1, out: Operand1, keys: int, queries: int, d: int, blocked: int, zeros: Pointer,
     workspace: Pointer,
 ) -> None:  # fmt: skip
     """Compute out = a @ b.T for a (keys, d) and b (queries, d). May write to the padding of out's rows.
 
-    `tokens` is the length of the longer sequence, of which a and b may be parts.
+    `blocked` is the result of `_uses_blocked_product`.
     """
-    if max(tokens, d) > MAX_UNBLOCKED:
+    if blocked:
         multiply_matrices((a[0], a[1], 1), (b[0], 1, b[1]), out, (zeros, 0), keys, d, queries, 0, d, workspace)
         return
     lanes = count_lanes(zeros)
@@ -156,11 +165,11 @@ def _score_pairs(
 
 @subroutine
 def _mix_rows(
-    weights: Operand2, b: Operand1, out: Operand1, rows: int, inner: int, d: int, tokens: int, zeros: Pointer,
+    weights: Operand2, b: Operand1, out: Operand1, rows: int, inner: int, d: int, blocked: int, zeros: Pointer,
     workspace: Pointer,
 ) -> None:  # fmt: skip
     """Compute out = weights @ b for weights (rows, inner) and b (inner, d)."""
-    if max(tokens, d) > MAX_UNBLOCKED:
+    if blocked:
         multiply_matrices(weights, (b[0], b[1], 1), out, (zeros, 0), rows, inner, d, 0, d, workspace)
         return
     # The operands fit the L1 cache, where packing and prefetching would take longer than the product.
@@ -171,12 +180,11 @@ def _mix_rows(
 
 @float32_kernel
 def _compute_attention(
-    q: Strided4, k: Strided4, v: Strided4, visible: Byte2, limits: Real1, block: int, scale: Real, P: Real4,
-    out: Strided4, scores: Real2, zeros: Real1, workspace: Real1,
+    q: Strided4, k: Strided4, v: Strided4, visible: Byte2, limits: Real1, block: int, blocked: int, scale: Real,
+    P: Real4, out: Strided4, scores: Real2, zeros: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
     n, heads, keys, queries = P.shape
     d = q.shape[3]
-    tokens = max(keys, queries)
     S = (get_pointer(scores), scores.shape[1])
     no_bias = get_pointer(zeros)
     work = get_pointer(workspace)
@@ -194,7 +202,7 @@ def _compute_attention(
                 count = min(block, queries - first)
                 seen = min(first + block, keys)
                 part = (S[0] + first, S[1])
-                _score_pairs(key, _skip_rows(query, first), part, seen, count, d, tokens, no_bias, work)
+                _score_pairs(key, _skip_rows(query, first), part, seen, count, d, blocked, no_bias, work)
                 _prefetch_next_head(value, keys, d)
                 _prefetch_next_head(y, queries, d)
                 for t in range(first, first + count, LANES):
@@ -207,7 +215,7 @@ def _compute_attention(
                 for j in range(seen, keys):
                     for t in range(first, first + count, LANES):
                         store_vector(p + (j * queries + t), fill_vector(P, 0), queries - t)
-                _mix_rows((part[0], 1, S[1]), value, _skip_rows(y, first), count, seen, d, tokens, no_bias, work)
+                _mix_rows((part[0], 1, S[1]), value, _skip_rows(y, first), count, seen, d, blocked, no_bias, work)
 
 
 @inline
@@ -239,12 +247,11 @@ def _exponentiate_columns(columns: Any, keys: int, visible: Any, limit: Any, sca
 
 @float32_kernel
 def _compute_attention_grad(
-    q: Strided4, k: Strided4, v: Strided4, P: Real4, dy: Strided4, block: int, scale: Real, dq: Strided4,
-    dk: Strided4, dv: Strided4, dscores: Real2, zeros: Real1, workspace: Real1,
+    q: Strided4, k: Strided4, v: Strided4, P: Real4, dy: Strided4, block: int, blocked: int, scale: Real,
+    dq: Strided4, dk: Strided4, dv: Strided4, dscores: Real2, zeros: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
     n, heads, keys, queries = P.shape
     d = q.shape[3]
-    tokens = max(keys, queries)
     dS = (get_pointer(dscores), dscores.shape[1])
     no_bias = get_pointer(zeros)
     work = get_pointer(workspace)
@@ -264,24 +271,24 @@ def _compute_attention_grad(
                 count = min(block, queries - first)
                 seen = min(first + block, keys)
                 part = (dS[0] + first, dS[1])
-                _score_pairs(value, _skip_rows(dout, first), part, seen, count, d, tokens, no_bias, work)
+                _score_pairs(value, _skip_rows(dout, first), part, seen, count, d, blocked, no_bias, work)
                 _prefetch_next_head(key, keys, d)
                 _prefetch_next_head(dquery, queries, d)
                 for t in range(first, first + count, LANES):
                     _backpropagate_softmax((dS[0] + t, dS[1]), (p + t, queries), seen, queries - t, scale)
                 _prefetch_next_head(dvalue, keys, d)
-                _mix_rows((part[0], 1, dS[1]), key, _skip_rows(dquery, first), count, seen, d, tokens, no_bias, work)
+                _mix_rows((part[0], 1, dS[1]), key, _skip_rows(dquery, first), count, seen, d, blocked, no_bias, work)
             for first in range(0, keys, block):  # only the queries from `first` on see these keys
                 count = min(block, keys - first)
                 rest = queries - first
                 _prefetch_next_head(query, queries, d)
                 left = (p + (first * queries + first), queries, 1)
                 target = _skip_rows(dvalue, first)
-                _mix_rows(left, _skip_rows(dout, first), target, count, rest, d, tokens, no_bias, work)
+                _mix_rows(left, _skip_rows(dout, first), target, count, rest, d, blocked, no_bias, work)
                 _prefetch_next_head(dkey, keys, d)
                 left = (dS[0] + (first * dS[1] + first), dS[1], 1)
                 target = _skip_rows(dkey, first)
-                _mix_rows(left, _skip_rows(query, first), target, count, rest, d, tokens, no_bias, work)
+                _mix_rows(left, _skip_rows(query, first), target, count, rest, d, blocked, no_bias, work)
 
 
 @inline

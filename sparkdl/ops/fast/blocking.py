@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sparkdl.compiled import Pointer, inline, subroutine
-from sparkdl.compiled.simd import count_lanes
+from sparkdl.compiled.simd import as_int64_pointer, count_lanes
 from sparkdl.compiled.tiles import build_block_copy_intrinsic
 from sparkdl.ops.fast.products import AVX512, PACKED_STRIDE, QUEUE_ELEMENTS, clear_prefetch_queue, queue_prefetches
 
@@ -17,8 +17,15 @@ PACKED_ROWS = 48  # rows of a that are packed together; a multiple of the tile h
 PACKED_A = QUEUE_ELEMENTS
 PACKED_B = PACKED_A + PACKED_ROWS * PACKED_STRIDE
 SUBSTITUTE = PACKED_B + BLOCK_ELEMENTS  # an int64: the address of a subroutine that replaces `multiply_matrices`, or 0
+PREPACKED = -1  # as both strides of a right operand, says that it consists of AMX tiles
 
 transpose_square = build_block_copy_intrinsic(turned=True)
+
+
+@inline
+def get_substitute(workspace: Any) -> Any:
+    """Return the address of the bfloat16 product that a workspace selects, or 0 for float32."""
+    return as_int64_pointer(workspace + SUBSTITUTE)[0]
 
 
 @inline

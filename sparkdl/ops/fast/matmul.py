@@ -30,10 +30,12 @@ from sparkdl.compiled import (
     supports_dtypes,
 )
 from sparkdl.compiled.blas import get_product_helpers, is_batch_invariant, is_blas_single_threaded
+from sparkdl.compiled.dispatch import import_kernels
 from sparkdl.compiled.fingerprint import cpu_features, cpu_name
 from sparkdl.compiled.kernels import get_subroutine_address
-from sparkdl.compiled.precision import uses_bfloat16
-from sparkdl.compiled.simd import as_int64_pointer, call_by_address, count_lanes, get_pointer, load_vector, store_vector
+from sparkdl.compiled.precision import Precision, get_amx_mode, use_precision, uses_amx, uses_bfloat16
+from sparkdl.compiled.simd import call_by_address, count_lanes, get_pointer, load_vector, store_vector
+from sparkdl.compiled.subnormals import is_flushing
 from sparkdl.ops.fast.bfloat16 import multiply_in_bfloat16
 from sparkdl.ops.fast.blocking import (
     BLOCK_ELEMENTS,
@@ -41,13 +43,16 @@ from sparkdl.ops.fast.blocking import (
     PACKED_A,
     PACKED_B,
     PACKED_ROWS,
+    PREPACKED,
     SUBSTITUTE,
     choose_block_size,
     copy_transposed,
+    get_substitute,
     locate_next_blocks,
     queue_next_rows,
 )
 from sparkdl.ops.fast.products import AVX512, MAX_TERMS, PACKED_STRIDE, TILE_VECTORS, multiply_in_tiles, multiply_packed
+from sparkdl.ops.packed_weights import find_packed
 from sparkdl.ops.scratch import allocate_aligned
 
 HAS_TUNED_TILES = {"avx2", "fma"} <= cpu_features()  # on other CPUs, the BLAS is the safer choice
@@ -60,6 +65,8 @@ MAX_PACKED = 256 * 256 if HAS_SMALL_CACHES else BLOCK_ELEMENTS  # elements in a 
 MIN_WIDE_COLS = 129  # narrower products gain little from the shorter panels
 MIN_PANELS_TO_PACK_ROWS = 8  # from this many panels of b, the faster tiles repay a copy of the rows of a
 MIN_SHARED_WORK = 8_000_000  # multiply-adds per thread; about 0.2 ms, which repays waking the thread
+AMX_SPEEDUP = 4  # a thread needs this many times the work on tiles
+AMX_KERNELS = "sparkdl.ops.fast.amx"  # imported on first use
 PART_MULTIPLE = 64  # rows or columns; a thread's part of a product consists of whole panels
 
 _workspaces = threading.local()
@@ -90,15 +97,29 @@ def get_matmul_workspace(dtype: np.dtype[Any]) -> Array:
 
     The workspace also carries the thread's precision into `multiply_matrices`.
     """
-    key = "bfloat16" if uses_bfloat16(dtype) else dtype.char
+    key = get_amx_mode() if uses_bfloat16(dtype) else dtype.char
     workspace: Array | None = getattr(_workspaces, key, None)
     if workspace is None:
-        workspace = allocate_aligned((SUBSTITUTE + 2,), dtype)
-        # A call by address spares programs that stay in float32 from compiling or loading the substitute.
-        address = get_subroutine_address(multiply_in_bfloat16, "float32") if key == "bfloat16" else 0
-        workspace[SUBSTITUTE:].view(np.int64)[0] = address
+        workspace = _create_workspace(dtype)
         setattr(_workspaces, key, workspace)
     return workspace
+
+
+def _create_workspace(dtype: np.dtype[Any]) -> Array:
+    if uses_amx(dtype):
+        workspace: Array = import_kernels(AMX_KERNELS).create_workspace(get_amx_mode() == "native")
+        return workspace
+    workspace = allocate_aligned((SUBSTITUTE + 2,), dtype)
+    # A call by address spares programs that stay in float32 from compiling or loading the substitute.
+    address = get_subroutine_address(multiply_in_bfloat16, "float32") if uses_bfloat16(dtype) else 0
+    workspace[SUBSTITUTE:].view(np.int64)[0] = address
+    return workspace
+
+
+def pack_for_amx(b: Array) -> Array:
+    """Round a matrix to tiles. As a right operand of `multiply_matrices`, the result has the strides `PREPACKED`."""
+    packed: Array = import_kernels(AMX_KERNELS).pack_right_operand(b, get_matmul_workspace(b.dtype))
+    return packed
 
 
 def _should_use_kernel(a: Array, b: Array) -> bool:
@@ -120,11 +141,17 @@ def _call_matmul_kernel(a: Array, b: Array, out: Array, bias: Array | None) -> A
         return NotImplemented
     a, b, c = (a, b, out) if a.ndim == 3 else (a[None], b[None], out[None])
     multiply = get_entry_point(_multiply_batches, a.dtype)
-    addends, helpers = c if bias is None else bias, get_product_helpers()
-    if helpers is None or c.size * a.shape[2] < 2 * MIN_SHARED_WORK or uses_bfloat16(a.dtype):
-        done = multiply(a, b, c, addends, get_matmul_workspace(a.dtype))
+    addends = c if bias is None else bias
+    helpers = get_product_helpers()
+    has_amx = uses_amx(a.dtype)
+    threads = c.size * a.shape[2] // (MIN_SHARED_WORK * (AMX_SPEEDUP if has_amx else 1))
+    if helpers is not None and threads > 1:
+        pool, most = helpers
+        done = _multiply_in_threads(multiply, a, b, c, np.broadcast_to(addends, c.shape), pool, min(threads, most))
+    elif has_amx and len(b) == 1 and (packed := find_packed(b, lambda: pack_for_amx(b[0]))) is not None:
+        done = multiply(a, packed[None, None], c, addends, get_matmul_workspace(a.dtype), True)
     else:
-        done = _multiply_in_threads(multiply, a, b, c, np.broadcast_to(addends, c.shape), *helpers)
+        done = multiply(a, b, c, addends, get_matmul_workspace(a.dtype), False)
     return out if done else NotImplemented
 
 
@@ -132,7 +159,8 @@ def _multiply_in_threads(
     multiply: Callable[..., bool], a: Array, b: Array, c: Array, addends: Array, pool: Executor, threads: int
 ) -> bool:
     """Divide c = a @ b + addends among threads: by matrices if there are enough, or else along the longer side of c."""
-    threads = min(threads, c.size * a.shape[2] // MIN_SHARED_WORK)
+    precision: Precision = "bfloat16" if uses_bfloat16(a.dtype) else "float32"
+    flushes = is_flushing()
     axis = 0 if len(c) >= threads else 1 if c.shape[1] > c.shape[2] else 2
     multiple = PART_MULTIPLE if axis else 1
     units = c.shape[axis] // multiple
@@ -141,7 +169,9 @@ def _multiply_in_threads(
     def multiply_part(start: int, stop: int) -> bool:
         stack, rows, cols = (slice(start, stop) if i == axis else slice(None) for i in range(3))
         part = stack, rows, cols
-        return multiply(a[stack, rows], b[stack, :, cols], c[part], addends[part], get_matmul_workspace(a.dtype))
+        with use_precision(precision, flushes=flushes):
+            workspace = get_matmul_workspace(a.dtype)
+            return multiply(a[stack, rows], b[stack, :, cols], c[part], addends[part], workspace, False)
 
     own, *others = itertools.pairwise([*cuts, c.shape[axis]])
     futures = [pool.submit(multiply_part, *bounds) for bounds in others]
@@ -160,8 +190,13 @@ def _get_element_strides(x: Any) -> tuple[int, int, int]:
 
 
 @kernel
-def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, addends: Strided3, workspace: Real1) -> bool:
-    """Compute c = a @ b + addends for stacks of matrices. Return False, without computing, for unsupported strides."""
+def _multiply_batches(
+    a: Strided3, b: Strided3, c: Strided3, addends: Strided3, workspace: Real1, is_packed: int
+) -> bool:
+    """Compute c = a @ b + addends for stacks of matrices. Return False, without computing, for unsupported strides.
+
+    With `is_packed`, b holds the result of `pack_for_amx`.
+    """
     (sa, at, ak), (sb, bk, bj) = _get_element_strides(a), _get_element_strides(b)
     (sc, ct, cj), (sd, dt, _) = _get_element_strides(c), _get_element_strides(addends)
     all_strides = 0
@@ -176,20 +211,17 @@ def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, addends: Strided3, 
     ):
         return False
     count, rows, inner = a.shape
-    if _get_substitute(get_pointer(workspace)) and ak != 1 and at != 1 and rows > 1:
+    if get_substitute(get_pointer(workspace)) and ak != 1 and at != 1 and rows > 1:
         return False
+    if is_packed:
+        bk = bj = PREPACKED
     for s in range(count):
         left, right = (get_pointer(a) + s * sa, at, ak), (get_pointer(b) + s * sb, bk, bj)
         out, addend = (get_pointer(c) + s * sc, ct), (get_pointer(addends) + s * sd, dt)
         multiply_matrices(
-            left, right, out, addend, rows, inner, b.shape[2], sa, sb * (s + 1 < count), get_pointer(workspace)
+            left, right, out, addend, rows, inner, c.shape[2], sa, sb * (s + 1 < count), get_pointer(workspace)
         )
     return True
-
-
-@inline
-def _get_substitute(workspace: Any) -> Any:
-    return as_int64_pointer(workspace + SUBSTITUTE)[0]
 
 
 @subroutine
@@ -210,7 +242,7 @@ def multiply_matrices(
     a and b are (pointer, row stride, column stride), where one stride of b is 1. c and d are (pointer, row stride).
     `next_a_offset` and `next_b_offset` locate the operands of the caller's next product for prefetching, or are 0.
     """
-    substitute = _get_substitute(workspace)
+    substitute = get_substitute(workspace)
     if substitute:
         call_by_address(workspace, substitute, a, b, c, d, rows, inner, cols, next_a_offset, next_b_offset, workspace)
         return

@@ -11,8 +11,9 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real1, Real2, Real3, float32_kernel, get_entry_point, inline
-from sparkdl.compiled.precision import uses_bfloat16
+from sparkdl.compiled.precision import use_precision, uses_amx, uses_bfloat16
 from sparkdl.compiled.simd import (
+    call_by_address,
     count_lanes,
     fill_vector,
     get_pointer,
@@ -20,13 +21,14 @@ from sparkdl.compiled.simd import (
     prefer_widest_vectors,
     store_vector,
 )
+from sparkdl.ops.fast.blocking import PREPACKED, get_substitute
 from sparkdl.ops.fast.elementary import sigmoid, tanh
-from sparkdl.ops.fast.matmul import get_matmul_workspace, pack_panels
+from sparkdl.ops.fast.matmul import get_matmul_workspace, pack_for_amx, pack_panels
 from sparkdl.ops.fast.products import TILE_VECTORS, clear_prefetch_queue, multiply_in_tiles, queue_prefetches
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 
 MAX_FUSED_UNITS = 256  # up to this size, the recurrent weights stay in the cache and one kernel runs all time steps
-MAX_FUSED_UNITS_BFLOAT16 = 128  # that kernel is in float32, which separate bfloat16 products outrun only if large
+MAX_FUSED_UNITS_BFLOAT16 = 128  # without AMX, that kernel is in float32, which only large bfloat16 products outrun
 PANEL = 16 * TILE_VECTORS  # columns per panel of the packed recurrent weights
 
 
@@ -39,7 +41,7 @@ def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> Any:
     steps, shape = len(G), (G.shape[1], len(U))
     h, c, squashed = (allocate_aligned((length, *shape), G.dtype) for length in (steps + 1, steps + 1, steps))
     h[0], c[0] = h0, c0
-    _run_lstm_sequence(G, U, h, c, squashed, _get_weight_scratch_buffer(U), get_matmul_workspace(G.dtype))
+    _run_lstm_sequence(G, U, h, c, squashed, *_prepare_products(U))
     return h, c, squashed
 
 
@@ -61,7 +63,7 @@ def lstm_grad(
         return NotImplemented
     dy, dG = np.ascontiguousarray(dy, U.dtype).reshape(squashed.shape), allocate_aligned(gates.shape, U.dtype)
     dh, dc = (np.full(dy.shape[1:], grad, U.dtype) for grad in (dh + dy[-1], dc))
-    buffers = np.zeros(len(U), U.dtype), _get_weight_scratch_buffer(U), get_matmul_workspace(U.dtype)
+    buffers = np.zeros(len(U), U.dtype), *_prepare_products(U.T)
     _backpropagate_lstm_sequence(gates, U, c, squashed, dy, dh, dc, dG, *buffers)
     return dG, dh, dc
 
@@ -103,15 +105,36 @@ def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Ar
 
 
 def _should_fuse_steps(U: Array) -> bool:
-    return len(U) <= (MAX_FUSED_UNITS_BFLOAT16 if uses_bfloat16(U.dtype) else MAX_FUSED_UNITS)
+    is_rounded_apart = uses_bfloat16(U.dtype) and not uses_amx(U.dtype)
+    return len(U) <= (MAX_FUSED_UNITS_BFLOAT16 if is_rounded_apart else MAX_FUSED_UNITS)
 
 
 def _can_use_recurrent_kernel(*arrays: Array) -> bool:
     return all(v.dtype == np.float32 and v.flags.c_contiguous for v in arrays)
 
 
-def _get_weight_scratch_buffer(U: Array) -> Array:
-    return get_scratch_buffer("lstm", (U.shape[1] * (len(U) + PANEL),), U.dtype)
+def _prepare_products(weights: Array) -> tuple[Array, Array]:
+    """Return the weights as AMX tiles or else memory for their float32 panels, and the matching workspace."""
+    if uses_amx(weights.dtype):
+        return pack_for_amx(weights), get_matmul_workspace(weights.dtype)
+    panels = get_scratch_buffer("lstm", (weights.size + max(weights.shape) * PANEL,), weights.dtype)
+    with use_precision("float32"):
+        return panels, get_matmul_workspace(weights.dtype)
+
+
+@inline
+def _multiply_step(a: Any, packed: Any, c: Any, d: Any, rows: int, inner: int, cols: int, workspace: Any) -> None:
+    """Compute c = a @ weights + d for the contiguous matrix at the pointer a, and the packed weights."""
+    substitute = get_substitute(workspace)
+    if substitute:
+        right = (packed, PREPACKED, PREPACKED)
+        call_by_address(workspace, substitute, (a, inner, 1), right, c, d, rows, inner, cols, 0, 0, workspace)
+        return
+    for j in range(0, cols, PANEL):
+        right = (packed + j * inner, 0, PANEL)
+        out = (c[0] + j, c[1])
+        addend = (d[0] + j, d[1])
+        multiply_in_tiles((a, inner, 0, 1), right, out, addend, 1, inner, rows, min(PANEL, cols - j), workspace)
 
 
 @float32_kernel
@@ -120,20 +143,16 @@ def _run_lstm_sequence(
 ) -> None:
     prefer_widest_vectors(projections)
     (steps, rows, width), units, queue = projections.shape, len(U), get_pointer(workspace)
-    pack_panels((get_pointer(U), width, 1), units, width, get_pointer(packed_U))
+    if not get_substitute(queue):
+        pack_panels((get_pointer(U), width, 1), units, width, get_pointer(packed_U))
     for t in range(steps):
         gates, size = get_pointer(projections) + t * rows * width, rows * units
         clear_prefetch_queue(queue)
         for state in (get_pointer(h) + size, get_pointer(c) + size, get_pointer(tanh_c)):
             queue_prefetches(queue, state + t * size, 0, 1, size)
         queue_prefetches(queue, gates + rows * width, 0, 1, rows * width)
-        for j in range(0, width, PANEL):
-            left, right, out = (
-                (get_pointer(h[t]), units, 0, 1),
-                (get_pointer(packed_U) + j * units, 0, PANEL),
-                (gates + j, width),
-            )
-            multiply_in_tiles(left, right, out, out, 1, units, rows, min(PANEL, width - j), queue)
+        out = (gates, width)
+        _multiply_step(get_pointer(h[t]), get_pointer(packed_U), out, out, rows, units, width, queue)
         _apply_lstm_gates(projections[t], c[t], c[t + 1], tanh_c[t], h[t + 1])
 
 
@@ -143,18 +162,16 @@ def _backpropagate_lstm_sequence(
     zeros: Real1, packed_U: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
     (steps, rows, width), units, queue = gates.shape, len(U), get_pointer(workspace)
-    pack_panels((get_pointer(U), 1, width), width, units, get_pointer(packed_U))
+    if not get_substitute(queue):
+        pack_panels((get_pointer(U), 1, width), width, units, get_pointer(packed_U))
     for t in range(steps - 1, -1, -1):
         _backpropagate_lstm_gates(gates[t], c[t], tanh_c[t], dh, dc, dG[t])
         clear_prefetch_queue(queue)
         for sequence in (get_pointer(gates), get_pointer(dG)):
             queue_prefetches(queue, sequence + (t - 1) * rows * width, 0, 1, rows * width)
-        for j in range(0, units, PANEL):
-            left, right = (get_pointer(dG[t]), width, 0, 1), (get_pointer(packed_U) + j * width, 0, PANEL)
-            addend = (get_pointer(dy[t - 1]) + j, units) if t else (get_pointer(zeros), 0)
-            multiply_in_tiles(
-                left, right, (get_pointer(dh) + j, units), addend, 1, width, rows, min(PANEL, units - j), queue
-            )
+        addend = (get_pointer(dy[t - 1]), units) if t else (get_pointer(zeros), 0)
+        out = (get_pointer(dh), units)
+        _multiply_step(get_pointer(dG[t]), get_pointer(packed_U), out, addend, rows, width, units, queue)
 
 
 @float32_kernel

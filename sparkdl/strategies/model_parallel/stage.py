@@ -8,7 +8,6 @@ from functools import cached_property
 from typing import Any
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled.precision import use_precision
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.nn import Container, Ctx, Grads, Layer, Layout, Model, Params
 from sparkdl.nn.containers.sequential import FusedLayerChain, NamedSublayer, run_backward, run_forward
@@ -90,7 +89,7 @@ class Stage:
 
     def forward(self, params: Array, chunk: int, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         """Run one of this stage's layer ranges forward. Return the output and the values saved for backward."""
-        with use_precision(self.model.precision):
+        with self.model.use_arithmetic():
             return run_forward(self.chunks[chunk][0], self.layout.view_by_layer(params), x, ctx)
 
     def backward(self, params: Array, chunk: int, cache: Any, dy: Array, grad: Array, ctx: Ctx, first: bool) -> Array:
@@ -101,7 +100,7 @@ class Stage:
         net = self.chunks[chunk][0]
         tree = self.layout.view_by_layer(grad)
         g = Gradients({name: tree[name] for name, _ in net.named if name in tree}, fresh=first)
-        with use_precision(self.model.precision):
+        with self.model.use_arithmetic():
             dx = run_backward(net, self.layout.view_by_layer(params), cache, dy, g, ctx)
         zero_untouched_gradients(g)
         return dx

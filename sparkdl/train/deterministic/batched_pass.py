@@ -18,7 +18,6 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.blas import batch_invariant_matmul
-from sparkdl.compiled.precision import use_precision
 from sparkdl.nn import Conv2D, Ctx, Dense, Layer, Model, Sequential
 from sparkdl.nn.containers.fusion import EXACT
 from sparkdl.nn.containers.sequential import run_backward, run_forward
@@ -33,7 +32,7 @@ from sparkdl.nn.layers.dense import flatten_leading_axes
 from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum
 
 ROW_WISE_LAYERS = (Dense, Conv2D)  # layers with parameters whose output rows are independent
-BATCH_INVARIANT_ALGORITHMS = ("im2row", "direct", "winograd2", "winograd4", "unpadded")  # of convolutions
+BATCH_INVARIANT_ALGORITHMS = ("im2row", "direct", "winograd2", "winograd4", "unpadded", "amx")  # of convolutions
 BLOCK = 128  # weight rows per block, sized so that partial gradients stay in cache
 
 LossGradientFunction = Callable[[Array], Array]  # maps a virtual worker's outputs to the loss gradient
@@ -157,10 +156,10 @@ class _ForwardBackwardPass:
 
     def run(self) -> None:
         model = self.batched_pass.model
-        with use_precision(model.precision):
+        with model.use_arithmetic():
             z = self._forward(model.cast_input(np.concatenate([part.x for part in self.parts]), self.dtype))
         dz = np.concatenate([part.judge(z[at]) for part, at in zip(self.parts, self.rows, strict=True)])
-        with use_precision(model.precision):
+        with model.use_arithmetic():
             self._backward(dz.astype(self.dtype, copy=False))
 
     def _forward(self, x: Array) -> Array:

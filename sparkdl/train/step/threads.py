@@ -123,7 +123,7 @@ class MinibatchThreadPool:
         """
         if self._pool is None or self._release_blas is not None or model.net.has_varying_outputs:
             return
-        if _can_share_products(model) or self._count_useful_threads(model, max_rows, cost_in_forward_passes=3) > 1:
+        if can_share_products() or self._count_useful_threads(model, max_rows, cost_in_forward_passes=3) > 1:
             limit = ExitStack()
             limit.enter_context(single_threaded_blas())
             self._release_blas = weakref.finalize(self, limit.close)  # a cached worker is dropped without `close`
@@ -148,7 +148,7 @@ class MinibatchThreadPool:
             self._work = model.net.estimate_cost(model.in_shape).work
         work = cost_in_forward_passes * num_rows * self._work
         is_bound_by_weights = work < LEAST_REUSE * model.layout.num_trainable
-        if is_bound_by_weights and _can_share_products(model):
+        if is_bound_by_weights and can_share_products():
             return 1
         counts = range(min(self.count, num_rows // LEAST_ROWS), 1, -1)
         return next((count for count in counts if work >= count * LEAST_WORK), 1)
@@ -281,10 +281,6 @@ class _ThreadedForwardBackward:
         first, *others = (grad[start:stop] for grad in self.grads)
         for other in others:
             first += other
-
-
-def _can_share_products(model: Model) -> bool:
-    return model.precision == "float32" and can_share_products()
 
 
 def _split_evenly(count: int, parts: int) -> list[slice]:

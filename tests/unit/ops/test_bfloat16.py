@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from sparkdl.compiled import use_compiled_kernels
-from sparkdl.compiled.precision import round_to_bfloat16, use_precision
+from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_amx, use_precision
 from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
 from sparkdl.ops.attention import attention
 from sparkdl.ops.matmul import add_matmul, matmul, measure_bfloat16_speedup
@@ -28,10 +28,12 @@ def measure_error(actual, exact):
     return np.linalg.norm(actual - exact) / np.linalg.norm(exact)
 
 
-@pytest.fixture(params=[True, False], ids=["compiled", "numpy"])
+@pytest.fixture(params=["compiled", "amx", "numpy"])
 def bfloat16(request):
-    with use_compiled_kernels(request.param), use_precision("bfloat16"):
-        yield
+    with use_compiled_kernels(request.param != "numpy"), use_precision("bfloat16"):
+        tiles = "auto" if get_amx_mode() == "native" else "emulate"
+        with use_amx(tiles if request.param == "amx" else "0"):
+            yield
 
 
 @within("orders", ["CC", "CF", "FC", "FF"])
@@ -51,6 +53,8 @@ def test_stacks_and_other_strides_are_rounded_too(bfloat16):
     b = draw(3, 20, 9)
     for a in (draw(7, 3, 20).transpose(1, 0, 2), draw(3, 14, 40)[:, ::2, ::2], np.broadcast_to(draw(7, 1), (3, 7, 20))):
         np.testing.assert_allclose(matmul(a, b), round_to_bfloat16(a) @ round_to_bfloat16(b), atol=1e-5)
+    row = draw(1, 40)[:, ::2]
+    np.testing.assert_array_equal(matmul(draw(5, 1), row), round_to_bfloat16(draw(5, 1)) * round_to_bfloat16(row))
 
 
 def test_sums_have_the_bits_that_define_the_instruction():
@@ -62,7 +66,7 @@ def test_sums_have_the_bits_that_define_the_instruction():
         for k in range(block, block + 256):
             total += a[:, k ^ 1, None] * b[k ^ 1]  # the odd term of a pair comes first, and a product is exact
         expected += total
-    with use_compiled_kernels(True), use_precision("bfloat16"):
+    with use_compiled_kernels(True), use_precision("bfloat16"), use_amx("0"):
         np.testing.assert_array_equal(matmul(a, b), expected)
         np.testing.assert_array_equal(matmul(a[5:6], b[:, 70:]), expected[5:6, 70:])
 

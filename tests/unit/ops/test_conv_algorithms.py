@@ -125,6 +125,7 @@ def test_algorithms_report_the_cases_they_support() -> None:
 
 
 BOUNDS = {"im2row": 7e-7, "direct": 3e-6, "fft": 5e-7, "winograd2": 1e-6, "winograd4": 2e-5, "unpadded": 1e-6}
+BOUNDS["amx"] = BOUNDS["im2row"]  # which it uses in float32
 
 
 @each_implementation

@@ -1,0 +1,58 @@
+"""Reuse of the packed form of weights, which AMX would otherwise convert to bfloat16 in every product."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from sparkdl._typing import Array
+
+
+class _ThreadState(threading.local):
+    weights: PackedWeights | None = None
+
+
+_state = _ThreadState()
+
+
+class PackedWeights:
+    """The packed matrices among the views of some arrays, which must not change while this object is in use.
+
+    A matrix is packed in its first product, and then takes half of its size again.
+    """
+
+    def __init__(self, *arrays: Any) -> None:
+        owners = (_find_owner(array) for array in arrays if isinstance(array, np.ndarray))
+        self._owners = {id(owner): owner for owner in owners}
+        self._packed: dict[tuple[Any, ...], Array] = {}
+
+    @contextmanager
+    def reuse(self) -> Iterator[None]:
+        """Let this thread's products read the packed matrices, inside a `with` block."""
+        before = _state.weights
+        _state.weights = self
+        try:
+            yield
+        finally:
+            _state.weights = before
+
+
+def find_packed(b: Array, pack: Callable[[], Array]) -> Array | None:
+    """Return the result of `pack` for a matrix of the weights in use, or None for any other matrix."""
+    weights = _state.weights
+    if weights is None or id(_find_owner(b)) not in weights._owners:
+        return None
+    key = (b.__array_interface__["data"][0], b.shape, b.strides)
+    if key not in weights._packed:
+        weights._packed[key] = pack()
+    return weights._packed[key]
+
+
+def _find_owner(array: Array) -> Array:
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array

@@ -1,0 +1,231 @@
+"""Products, convolutions, recurrences and attention on AMX tiles: emulated everywhere, and native where they exist."""
+
+import os
+import pickle
+import platform
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from sparkdl import nn
+from sparkdl.compiled import kernel_status, precision, use_compiled_kernels
+from sparkdl.compiled.blas import share_products
+from sparkdl.compiled.fingerprint import list_portable_settings
+from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_amx, use_precision
+from sparkdl.ops import amx_conv, recurrent
+from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose_by_heuristic
+from sparkdl.ops.attention import attention, attention_grad
+from sparkdl.ops.fast import amx
+from sparkdl.ops.fast import amx_conv as conv_kernels
+from sparkdl.ops.matmul import add_matmul, matmul
+from sparkdl.ops.packed_weights import PackedWeights
+from sparkdl.ops.window import Window
+from tests.support.case_groups import within
+
+# The results of `multiply_seeded_operands` on an Intel Xeon with AMX.
+RECORDED = Path(__file__).parents[2] / "golden" / "amx_products.npz"
+SAME = Window((3, 3), pads=((1, 1), (1, 1)))
+
+
+def draw(*shape):
+    return np.random.default_rng(shape).standard_normal(shape, np.float32)
+
+
+def measure_error(actual, exact):
+    return np.linalg.norm(actual - exact) / np.linalg.norm(exact)
+
+
+@pytest.fixture(params=["emulate", "auto"], ids=["emulated", "native"])
+def tiles(request):
+    with use_compiled_kernels(True), use_amx(request.param), use_precision("bfloat16"):
+        if get_amx_mode() == "off":
+            pytest.skip("needs AMX")
+        yield
+
+
+@pytest.fixture
+def packed_shapes(monkeypatch):
+    """The shapes of the matrices that are packed for reuse."""
+    shapes = []
+    pack = amx.pack_right_operand
+    monkeypatch.setattr(amx, "pack_right_operand", lambda b, workspace: shapes.append(b.shape) or pack(b, workspace))
+    return shapes
+
+
+def multiply_seeded_operands():
+    rng = np.random.RandomState(0)
+    results = []
+    for shape in [(1, 1, 1), (32, 32, 32), (33, 70, 17), (5, 1100, 40), (2, 31, 800)]:
+        for left_order, right_order in ("CC", "CF", "FC", "FF"):
+            a = rng.randn(*shape[:2]).astype("f4", order=left_order)
+            b = rng.randn(*shape[1:]).astype("f4", order=right_order)
+            results.append(matmul(a, b, bias=rng.randn(shape[2]).astype("f4")).ravel())
+    return np.concatenate(results)
+
+
+def test_products_have_the_bits_of_the_hardware(tiles):
+    np.testing.assert_array_equal(multiply_seeded_operands(), np.load(RECORDED)["results"])
+
+
+@within("order", ["C", "F", "strided"])
+@within("shape", [(1, 1, 1), (33, 70, 17), (5, 1100, 40), (34, 600, 800)])
+def test_packed_weights_give_the_same_bits(shape, order, tiles):
+    a = draw(*shape[:2])
+    b = draw(shape[1], shape[2] + 3)[:, 3:] if order == "strided" else np.asarray(draw(*shape[1:]), order=order)
+
+    def multiply():
+        return matmul(a, b, bias=draw(shape[2])), add_matmul(a, b, draw(shape[0], shape[2])), matmul(a[-1:], b)
+
+    expected = multiply()
+    with PackedWeights(b).reuse():
+        np.testing.assert_equal(multiply(), expected)
+
+
+def test_only_the_weights_are_reused_and_only_inside_the_block(tiles):
+    a, weights, other = draw(3, 40), draw(40, 5), draw(40, 6)
+    with PackedWeights(weights).reuse():
+        before = matmul(a, weights), matmul(a, other)
+        other *= 2
+        np.testing.assert_array_equal(matmul(a, other), 2 * before[1])
+    weights *= 2
+    np.testing.assert_array_equal(matmul(a, weights), 2 * before[0])
+
+
+def test_scoring_packs_each_weight_once(tiles, packed_shapes):
+    model = nn.Model(nn.Sequential([nn.Dense(7), nn.ReLU(), nn.Dense(2)]), nn.MSE(), (5,), precision="auto")
+    params = model.init(np.random.default_rng(0))
+    x = draw(2500, 5)
+    z = model.predict_raw(params, x)
+    assert packed_shapes == [(5, 7), (7, 2)]
+    np.testing.assert_array_equal(z[-9:], model.predict_raw(params, x[-9:]))
+
+
+def test_threads_share_a_product_without_changing_its_bits(tiles):
+    a, b = draw(130, 512), draw(512, 1024)
+    submitted = []
+
+    class Pool(ThreadPoolExecutor):
+        def submit(self, *args):
+            submitted.append(args)
+            return super().submit(*args)
+
+    with Pool(1) as pool, share_products(pool, 2):
+        shared = matmul(a, b)
+    assert submitted
+    np.testing.assert_array_equal(shared, matmul(a, b))
+
+
+@within("block_elements", [1, 1 << 15])
+@within(
+    "case",
+    [
+        ((3, 8, 8, 32), 64, SAME),
+        ((2, 5, 7, 40), 33, SAME),
+        ((1, 21, 70, 3), 5, Window((3, 3))),
+        ((5, 1, 1, 1), 1, Window((5, 5), pads=((2, 2), (2, 2)))),
+        ((2, 6, 5, 17), 9, Window((2, 4), pads=((0, 1), (3, 2)))),
+        ((4, 1, 9, 8), 8, Window((1, 3), pads=((0, 0), (2, 0)))),
+    ],
+)
+def test_a_convolution_is_that_of_the_rounded_operands(case, block_elements, tiles, monkeypatch):
+    shape, filters, win = case
+    monkeypatch.setattr(conv_kernels, "BLOCK_ELEMENTS", block_elements)
+    monkeypatch.setattr(amx_conv, "conv2d", None)
+    monkeypatch.setattr(amx_conv, "conv2d_grad_weights", None)
+    given = draw(*shape), draw(*win.kernel, shape[3], filters), draw(shape[0], *win.out_size(shape[1:3]), filters)
+
+    def run(name, x, W, dy):
+        algorithm = ALGORITHMS[name]
+        y = algorithm.forward(x, W, win, 1, draw(filters).astype(x.dtype))
+        return y, algorithm.grad_weights(x, dy, win, 1), algorithm.grad_data(dy, W, shape[1:3], win, 1)
+
+    with use_compiled_kernels(False):
+        exact = run("im2row", *(round_to_bfloat16(each).astype(np.float64) for each in given))
+    for actual, expected in zip(run("amx", *given), exact, strict=True):
+        np.testing.assert_allclose(actual, expected, atol=2e-4)
+
+
+def test_an_image_does_not_affect_the_others(tiles):
+    x, W = draw(3, 4, 4, 16), draw(3, 3, 16, 8)
+    alone = amx_conv.amx_conv2d(x[1:2], W, SAME)
+    x[::2] = np.nan
+    np.testing.assert_array_equal(amx_conv.amx_conv2d(x, W, SAME)[1:2], alone)
+
+
+def test_narrow_convolutions_move_to_the_tiles_but_no_first_layer_does(tiles):
+    problems = [ConvProblem((64, 16, 16, c), f, SAME, 1, "float32") for c, f in ((3, 32), (32, 64), (128, 128))]
+    assert [choose_by_heuristic(problem) == "amx" for problem in problems] == [False, True, True]
+    with use_amx("0"):
+        assert "amx" not in map(choose_by_heuristic, problems)
+
+
+@within("masked", [False, True])
+def test_an_lstm_rounds_its_steps_and_packs_its_weights_once(masked, tiles, packed_shapes):
+    U, start = draw(20, 80) / 4, draw(35, 20)
+    keep = np.ones((6, 35, 1), bool) if masked else None
+
+    def run():
+        gates = draw(6, 35, 80)
+        h, c, squashed = recurrent.lstm(gates, U, start, start, keep)
+        return h, *recurrent.lstm_grad(gates, U, c, squashed, draw(6, 35, 20), start, start, keep)
+
+    packed_shapes.clear()
+    rounded = run()
+    assert packed_shapes == [(20, 80), (80, 20)]
+    with use_precision("float32"):
+        for actual, exact in zip(rounded, run(), strict=True):
+            assert 1e-4 < measure_error(actual, exact) < 1e-2
+
+
+@pytest.mark.parametrize(("tokens", "low", "high"), [(16, 0, 1e-6), (63, 1e-3, 1e-2)])
+def test_attention_uses_the_tiles_for_heads_that_repay_packing(tokens, low, high, tiles):
+    q, k, v, dy = draw(4, 2, 2, tokens, 48)
+
+    def run():
+        y, *grads = np.empty((4, *q.shape), np.float32)
+        attention_grad(q, k, v, attention(q, k, v, None, True, y), dy, *grads, causal=True)
+        return y, *grads
+
+    rounded = run()
+    with use_precision("float32"):
+        for actual, exact in zip(rounded, run(), strict=True):
+            assert low <= measure_error(actual, exact) < high
+
+
+def test_a_processor_that_only_claims_amx_falls_back(monkeypatch):
+    with use_compiled_kernels(True), use_amx("auto"):
+        if get_amx_mode() == "native":
+            pytest.skip("not applicable: the processor has AMX")
+        monkeypatch.setattr(precision, "cpu_features", lambda: precision.AMX_FEATURES)
+        assert not precision._request_tiles.__wrapped__()
+        assert "+amx" not in kernel_status().cpu
+
+
+def test_an_unknown_setting_is_refused():
+    with use_amx("yes"), pytest.raises(ValueError, match=r"SPARKDL_AMX.*'yes'"):
+        get_amx_mode()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="not applicable: compiles for x86")
+def test_portable_code_for_avx512_holds_the_instructions(tmp_path):
+    program = """
+import pickle, sys
+from sparkdl.compiled.kernels import KERNELS
+from sparkdl.ops.fast import amx
+code = {}
+for kernel in KERNELS:
+    if kernel.function.__name__ in ("pack_tiles", "multiply_tiles", "multiply_on_tiles"):
+        kernel.load_or_compile("float32")
+        code[kernel.function.__name__] = kernel.numba_dispatcher.inspect_asm(kernel.signature("float32"))
+pickle.dump(code, sys.stdout.buffer)
+"""
+    target = list_portable_settings()[-1] | {"NUMBA_CACHE_DIR": str(tmp_path), "SPARKDL_COMPILED": "auto"}
+    code = pickle.loads(subprocess.check_output([sys.executable, "-c", program], env=os.environ | target))
+    assert code["multiply_tiles"].count("tdpbf16ps") >= 4
+    assert "vcvtne2ps2bf16" in code["pack_tiles"]
+    assert "ldtilecfg" in code["multiply_on_tiles"]
