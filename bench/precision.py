@@ -2,9 +2,10 @@
 
 python bench/precision.py [SET ...] [--seeds 3] [--json FILE]
 
-Reads mnist/, cifar10/ and banking77/ from SPARKDL_DATA. The networks are chosen so that all their products are rounded.
-Emulated bfloat16 gives the bits of the instruction, so any CPU measures the same. The target is a difference of the
-means within the range of the seeds.
+Reads mnist/, cifar10/, banking77/ and tables/ from SPARKDL_DATA. The first three networks are chosen so that all their
+products are rounded, and the others are default models. Emulation gives the bits of the instructions, so any CPU
+measures the same; SPARKDL_AMX=emulate selects those of the matrix units. The target is a difference of the means within
+the range of the seeds.
 """
 
 from __future__ import annotations
@@ -35,11 +36,12 @@ CONVOLUTIONS = [
 
 
 class Problem(NamedTuple):
-    """A network, the columns that it reads, and its number of epochs."""
+    """A network, the columns that it reads, and its number of epochs. A named network trains with its defaults."""
 
-    net: nn.Layer
+    net: nn.Layer | str | dict[str, Any]
     spec: sparkdl.DataSpec
     epochs: int
+    file: str = ""
 
 
 PROBLEMS = {
@@ -54,11 +56,15 @@ PROBLEMS = {
         2,
     ),
     "banking77": Problem(nn.Sequential([nn.Dense(512), nn.ReLU(), nn.Dense(77)]), sparkdl.DataSpec(["x"], "label"), 10),
+    "letter": Problem({"name": "tabular", "bags": 1}, sparkdl.DataSpec(["*"], "letter"), 0, "tables/letter.parquet"),
+    "flowers": Problem("fast_cnn", sparkdl.DataSpec(["x"], "y", shape=(32, 32, 3)), 8, "deep/flowers.parquet"),
 }
 
 
 def read_rows(name: str, part: str, precision: Precision) -> pa.Table:
     """Read a split. Texts are encoded by MiniLM in the given precision, once for all seeds."""
+    if file := PROBLEMS[name].file:
+        return pq.read_table(DATA / file, filters=[("_test", "=", part == "test")]).drop_columns("_test")
     rows = pq.read_table(DATA / name / f"{part}.parquet")
     if "text" not in rows.column_names:
         return rows
@@ -68,12 +74,18 @@ def read_rows(name: str, part: str, precision: Precision) -> pa.Table:
 
 def measure(name: str, precision: Precision, seeds: int) -> list[float]:
     """Return the test accuracy for each seed."""
-    net, spec, epochs = PROBLEMS[name]
+    net, spec, epochs, _ = PROBLEMS[name]
     train, test = (read_rows(name, part, precision) for part in ("train", "test"))
-    options: dict[str, Any] = {"optimizer": sparkdl.optim.AdamW(3e-3), "schedule": sparkdl.optim.Cosine(), "workers": 1}
+    options: dict[str, Any] = {"workers": 1}
+    budget = {"epochs": epochs} if epochs else {}
+    if isinstance(net, nn.Layer):
+        options |= {"optimizer": sparkdl.optim.AdamW(3e-3), "schedule": sparkdl.optim.Cosine()}
+        budget["batch_size"] = 128
+    if spec.features == ("*",):
+        spec = replace(spec, features=[column for column in train.column_names if column != spec.label])
     accuracies = []
     for seed in range(seeds):
-        training = {"epochs": epochs, "batch_size": 128, "seed": seed, "precision": precision, "dashboard": False}
+        training = budget | {"seed": seed, "precision": precision, "dashboard": False}
         accuracies.append(sparkdl.fit(train, net, spec, training=training, **options).evaluate(test, 1)["accuracy"])
     print(name, precision, *(f"{accuracy:.4f}" for accuracy in accuracies), flush=True)
     return accuracies
@@ -87,8 +99,8 @@ def main() -> None:
     args = parser.parse_args()
     rows = []
     for name in args.sets or PROBLEMS:
-        if not (DATA / name).is_dir():
-            print(f"left out: there is no folder {DATA / name}")
+        if not (path := DATA / (PROBLEMS[name].file or name)).exists():
+            print(f"left out: {path} does not exist")
             continue
         exact, rounded = (statistics.mean(measure(name, precision, args.seeds)) for precision in PRECISIONS)
         rows.append(Row.more_is_better(f"{name}, bfloat16 against float32", rounded, exact, "accuracy"))

@@ -575,8 +575,8 @@ class TrainedModel:
         """Choose the precision in which the network and its pretrained encoders score. The weights are unchanged.
 
         Args:
-            precision: "float32", or "bfloat16" to round the operands of matrix products. A trained model starts with
-                the value of `training.precision`.
+            precision: "float32", "bfloat16" to round the operands of matrix products, or "auto" to do so on processors
+                with AMX. A trained model starts with the value of `training.precision`.
 
         Returns:
             A new model, which keeps the precision when it is saved.

@@ -102,6 +102,7 @@ class Training:
             stop if they differ.
         precision: "bfloat16" rounds the operands of matrix products to that type, which some CPUs multiply faster.
             Sums, weights and the optimizer's state stay in float32. The trained model scores in the same precision.
+            "auto" trains in bfloat16 if all workers measure a gain, and scores in bfloat16 on processors with AMX.
         effort: How many networks the "tabular" model trains on a small table. "fast" trains one and "default" five.
             "best" trains 32 varied networks as independent tasks, and builds a model of 12 from the best variants.
         recipe: Whether the omitted settings follow the recipe of deep networks: scaled inputs, Muon, a decaying rate,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 import numpy as np
 
@@ -20,17 +21,20 @@ from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import FinishedLoop
 from sparkdl.api.training.memory import check_training_memory
 from sparkdl.api.training.plan import FitPlan
+from sparkdl.api.training.precision import LONG_FIT_S, advise_on_precision, choose_precision, with_precision
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.weights import add_divisor
 from sparkdl.api.training.workers import choose_task_count
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import flatten_settings
 from sparkdl.defaults.version_choice import VERSION_KEY
 from sparkdl.errors import TrainingError
 from sparkdl.optim.blocks import iter_block_slices
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
+from sparkdl.strategies.traits import get_traits
 from sparkdl.train import INTERRUPTED, Callback, CheckpointManager, FitSpec, TrainingLoop, TrainState
 from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.train.interrupt import stop_on_interrupt
@@ -91,12 +95,20 @@ def train(
     with regroup(plan, dataset) as (plan, dataset):
         plan.log_departures()
         fit_spec, run, writer = _initialize(plan, dataset)
+        requested = fit_spec.training.precision
+        if (precision := _resolve_precision(plan, dataset, fit_spec, run.params)) != requested:
+            fit_spec = with_precision(fit_spec, precision)
+            synchronous = plan.synchronous and with_precision(plan.synchronous, precision)
+            plan = replace(plan, fit_spec=with_precision(plan.fit_spec, precision), synchronous=synchronous)
+            if writer is not None:
+                writer.about = {**writer.about, "precision": precision}
         if on_start is not None:
             on_start(fit_spec, run)
         Callbacks(plan.callbacks).start_phase("starting the workers")
         outcome.begin(run)
         first = train_on_shards(fit_spec, run, plan.strategy, dataset.shards, dataset.backend, plan.callbacks, writer)
-        finish(replace(first, _module=plan.module), fit_spec, plan, dataset, outcome, writer)
+        first = replace(first, _module=plan.module).with_precision(requested)
+        finish(first, fit_spec, plan, dataset, outcome, writer)
     return outcome.model
 
 
@@ -135,6 +147,22 @@ def _initialize(plan: FitPlan, dataset: Dataset) -> tuple[FitSpec, TrainState, C
     run.settings |= {key: final[key] for key in ("data.valid_fraction", VERSION_KEY)}
     del run.settings["model.weights"]
     return fit_spec, run, writer
+
+
+def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, params: Array) -> Precision:
+    """Replace "auto" by the checkpoint's choice or by the faster precision. Advise a long fit in float32."""
+    training = fit_spec.training
+    checkpoint = dataset.start.checkpoint
+    if training.precision == "auto" and checkpoint is not None and (stored := checkpoint.get_run_metadata("precision")):
+        return cast(Precision, stored)
+    # No worker of a partitioned model may be able to hold all of the weights.
+    if training.dtype != "float32" or get_traits(plan.strategy).state == "partitioned":
+        return training.precision
+    if training.precision == "auto":
+        return choose_precision(fit_spec, params, dataset.shards, dataset.backend)
+    if training.precision == "float32" and plan.workload.estimate_fit_s(plan.workers, "rare") > LONG_FIT_S:
+        advise_on_precision(fit_spec, params, dataset.shards, dataset.backend)
+    return training.precision
 
 
 def finish(

@@ -6,7 +6,10 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, optim
-from sparkdl.compiled import kernel_status
+from sparkdl.api.training import execution
+from sparkdl.api.training import precision as choice
+from sparkdl.compiled import kernel_status, use_compiled_kernels
+from sparkdl.compiled.precision import use_amx
 from sparkdl.errors import ConfigError
 from sparkdl.ops.matmul import matmul
 from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
@@ -105,3 +108,65 @@ def test_float64_and_unknown_precisions_are_refused():
         model.with_precision("bfloat16")
     with pytest.raises(ValueError, match="bfloat16"):
         model.with_precision("bf16")
+
+
+@pytest.fixture
+def speedups(monkeypatch):
+    """Each worker's speedup in bfloat16. The gradients run, but no test depends on their time."""
+    by_worker = [2.0, 2.0]
+    measure = choice._time_gradients
+    monkeypatch.setattr(choice, "_has_bfloat16", lambda handle: by_worker[handle.part] > 0)
+    monkeypatch.setattr(
+        choice, "_time_gradients", lambda task, handle: measure(task, handle) and by_worker[handle.part]
+    )
+    return by_worker
+
+
+@pytest.mark.parametrize(("slowest", "expected"), [(1.5, "bfloat16"), (0.75, "float32"), (0, "float32")])
+def test_auto_takes_bfloat16_only_if_every_worker_gains(slowest, expected, speedups):
+    speedups[1] = slowest
+    model = fit(precision="auto", workers=2)
+    np.testing.assert_array_equal(model.params, fit(precision=expected, workers=2).params)
+    assert model.model.precision == "auto"
+
+
+def test_a_resumed_fit_keeps_the_choice_of_auto(speedups, tmp_path):
+    for epochs in (1, 2):
+        fit(precision="auto", training={"epochs": epochs}, checkpoints=tmp_path)
+        speedups[0] = 0
+    resumed = fit(precision="auto", training={"epochs": 3}, checkpoints=tmp_path)
+    np.testing.assert_array_equal(resumed.params, fit(training={"epochs": 3}).params)
+
+
+def test_all_bags_take_the_choice_of_auto(speedups):
+    table = pa.table({"a": X[:, 0], "b": X[:, 1], "y": ROWS["y"]})
+    arguments = table, {"name": "tabular", "bags": 2}, sparkdl.DataSpec(("a", "b"), "y")
+    auto, fixed = (sparkdl.fit(*arguments, training={"epochs": 1, "precision": p}) for p in ("auto", "bfloat16"))
+    np.testing.assert_array_equal(auto.params, fixed.params)
+    assert auto.model.precision == "auto"
+
+
+def test_a_model_of_auto_scores_in_bfloat16_only_with_amx(speedups, tmp_path):
+    fit(precision="auto").save(tmp_path / "model")
+    model = sparkdl.load(tmp_path / "model")
+    exact = model.with_precision("float32").predict(X)
+    with use_amx("0"):
+        np.testing.assert_array_equal(model.predict(X), exact)
+    with use_compiled_kernels(True), use_amx("emulate"):
+        assert_rounded(model.predict(X), exact)
+
+
+def test_only_a_long_fit_that_would_gain_says_so(speedups, caplog, monkeypatch):
+    exact = fit(precision="float32")
+    monkeypatch.setattr(execution, "LONG_FIT_S", 0)
+    speedups[0] = 1.2
+    fit(precision="float32")
+    assert '"auto"' not in caplog.text
+    speedups[0] = 2.5
+    np.testing.assert_array_equal(fit(precision="float32").params, exact.params)
+    assert '"auto", the workers would compute gradients 2.5 times' in caplog.text
+
+
+def test_auto_leaves_float64_alone(speedups):
+    auto, exact = (fit(precision=p, training={"dtype": "float64", "epochs": 1}) for p in ("auto", "float32"))
+    np.testing.assert_array_equal(auto.params, exact.params)
