@@ -70,9 +70,9 @@ def use_amx(setting: str) -> Iterator[None]:
 
 def get_amx_mode() -> AmxMode:
     """Return how this process runs AMX instructions. Raise ValueError if SPARKDL_AMX has an invalid value."""
-    if _amx_setting not in ("auto", "0", "emulate"):
+    if _amx_setting not in ("auto", "1", "0", "emulate"):
         raise InvalidValueError(
-            f"SPARKDL_AMX must be auto (use the matrix units if possible), 0 or emulate; got {_amx_setting!r}."
+            f"SPARKDL_AMX must be auto or 1 (use the matrix units if possible), 0 or emulate; got {_amx_setting!r}."
         )
     if _amx_setting == "0" or not are_kernels_enabled():
         return "off"

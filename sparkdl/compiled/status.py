@@ -6,9 +6,9 @@ import functools
 from typing import NamedTuple
 
 from sparkdl.compiled.dispatch import are_kernels_enabled, are_kernels_requested, diagnose_numba
-from sparkdl.compiled.fingerprint import cpu_name
+from sparkdl.compiled.fingerprint import cpu_features, cpu_name
 from sparkdl.compiled.jit import COMPILE_SECONDS
-from sparkdl.compiled.precision import AmxMode, get_amx_mode, has_bfloat16_instruction
+from sparkdl.compiled.precision import has_bfloat16_instruction
 
 BFLOAT16_SUFFIX = "+bf16"
 AMX_SUFFIX = "+amx"
@@ -20,7 +20,7 @@ class KernelStatus(NamedTuple):
     Attributes:
         path: "compiled" or "numpy".
         cpu: The CPU type that kernels are compiled for, such as "znver3". "+bf16" follows if it has bfloat16
-            instructions, and "+amx+bf16" if the process may use matrix units. Empty on the NumPy path.
+            instructions, and "+amx+bf16" if it also has matrix units. Empty on the NumPy path.
         problem: Why compiled kernels are unavailable, and the fix. Empty if they are in use or were turned off.
         loaded: Number of compiled kernels loaded so far. A kernel is loaded on its first call.
         compile_s: Seconds spent compiling kernels or waiting for another process to compile them.
@@ -55,11 +55,11 @@ def kernel_status() -> KernelStatus:
     """
     if not are_kernels_enabled():
         return KernelStatus("numpy", problem=diagnose_numba() if are_kernels_requested() else "")
-    return _describe_compiled_kernels(len(COMPILE_SECONDS), get_amx_mode())
+    return _describe_compiled_kernels(len(COMPILE_SECONDS))
 
 
 @functools.lru_cache(maxsize=1)
-def _describe_compiled_kernels(loaded: int, amx: AmxMode) -> KernelStatus:
+def _describe_compiled_kernels(loaded: int) -> KernelStatus:
     """Workers report their status in every step, but it changes only when another kernel is loaded."""
-    cpu = cpu_name() + AMX_SUFFIX * (amx == "native") + BFLOAT16_SUFFIX * has_bfloat16_instruction()
+    cpu = cpu_name() + AMX_SUFFIX * ("amx-bf16" in cpu_features()) + BFLOAT16_SUFFIX * has_bfloat16_instruction()
     return KernelStatus("compiled", cpu, loaded=loaded, compile_s=sum(list(COMPILE_SECONDS.values()), 0.0))

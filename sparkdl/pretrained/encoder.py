@@ -57,7 +57,7 @@ class Encoder:
         net: The network.
         processor: Converts texts or images to the network's input.
         configs: The model's JSON configuration files by name, kept for `export`.
-        weights: The network's parameters by name.
+        weights: The network's parameters by name. Change them only through `with_weights`.
         pooler: Unused tensors, such as those of BERT's pooler layer, kept for `export`.
         precision: The precision of the matrix products. A model sets that of its encoders.
     """

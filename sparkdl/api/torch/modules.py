@@ -170,7 +170,7 @@ def _complete_import(
     graph = imported.graph
     if imported.takes_channels_first:
         graph, imported.plain_net = (_take_channels_last(g, features[0].shape) for g in (graph, imported.plain_net))
-    if imported.is_double and settings.training.precision == "float32":
+    if imported.is_double and settings.training.precision != "bfloat16":
         settings = replace(settings, training=replace(settings.training, dtype="float64"))
     if settings.training.dtype == "float32" and not graph.pads_inputs:
         imported.read_raw_rows = functools.partial(read_unscaled_rows, data, spec, features)

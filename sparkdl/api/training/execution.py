@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -19,9 +19,15 @@ from sparkdl.api.training._collapse import check_loss_cannot_collapse
 from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import FinishedLoop
-from sparkdl.api.training.memory import check_training_memory
+from sparkdl.api.training.memory import check_training_memory, is_model_divided
 from sparkdl.api.training.plan import FitPlan
-from sparkdl.api.training.precision import LONG_FIT_S, advise_on_precision, choose_precision, with_precision
+from sparkdl.api.training.precision import (
+    LONG_FIT_S,
+    adopt_precision,
+    advise_on_precision,
+    choose_precision,
+    with_precision,
+)
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.api.training.weights import add_divisor
 from sparkdl.api.training.workers import choose_task_count
@@ -34,7 +40,6 @@ from sparkdl.errors import TrainingError
 from sparkdl.optim.blocks import iter_block_slices
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
-from sparkdl.strategies.traits import get_traits
 from sparkdl.train import INTERRUPTED, Callback, CheckpointManager, FitSpec, TrainingLoop, TrainState
 from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.train.interrupt import stop_on_interrupt
@@ -98,8 +103,7 @@ def train(
         requested = fit_spec.training.precision
         if (precision := _resolve_precision(plan, dataset, fit_spec, run.params)) != requested:
             fit_spec = with_precision(fit_spec, precision)
-            synchronous = plan.synchronous and with_precision(plan.synchronous, precision)
-            plan = replace(plan, fit_spec=with_precision(plan.fit_spec, precision), synchronous=synchronous)
+            plan = adopt_precision(plan, precision)
             if writer is not None:
                 writer.about = {**writer.about, "precision": precision}
         if on_start is not None:
@@ -155,14 +159,24 @@ def _resolve_precision(plan: FitPlan, dataset: Dataset, fit_spec: FitSpec, param
     checkpoint = dataset.start.checkpoint
     if training.precision == "auto" and checkpoint is not None and (stored := checkpoint.get_run_metadata("precision")):
         return cast(Precision, stored)
-    # No worker of a partitioned model may be able to hold all of the weights.
-    if training.dtype != "float32" or get_traits(plan.strategy).state == "partitioned":
+    # The timing sends all weights to each worker.
+    if training.dtype != "float32" or is_model_divided(fit_spec, plan.strategy):
         return training.precision
-    if training.precision == "auto":
-        return choose_precision(fit_spec, params, dataset.shards, dataset.backend)
-    if training.precision == "float32" and plan.workload.estimate_fit_s(plan.workers, "rare") > LONG_FIT_S:
-        advise_on_precision(fit_spec, params, dataset.shards, dataset.backend)
+    with _limit_blas(fit_spec, dataset.shards, dataset.backend):
+        if training.precision == "auto":
+            return choose_precision(fit_spec, params, dataset.shards, dataset.backend)
+        if training.precision == "float32" and plan.workload.estimate_fit_s(plan.workers, "rare") > LONG_FIT_S:
+            advise_on_precision(fit_spec, params, dataset.shards, dataset.backend)
     return training.precision
+
+
+def _limit_blas(task: FitSpec, shards: Shards, backend: Backend) -> AbstractContextManager[None]:
+    """Return the context of workers in this process, whose BLAS gets one thread unless more are faster."""
+    training = task.training
+    batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
+    shares_cores = len(shards.handles) > 1
+    serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
+    return single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext()
 
 
 def finish(
@@ -216,11 +230,7 @@ def train_on_shards(
     first_step = run.step
     nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
     loop = TrainingLoop(task, run, callbacks, checkpoints)
-    training = task.training
-    batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
-    shares_cores = len(shards.handles) > 1
-    serial_blas = shares_cores or batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
-    with single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext():
+    with _limit_blas(task, shards, backend):
         try:
             strategy.train(loop, shards, backend)
         finally:

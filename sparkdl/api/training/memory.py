@@ -83,8 +83,7 @@ class _Footprint:
         """Return the numbers of copies of the weights, the gradient and the optimizer state."""
         state = get_traits(self.strategy).state
         share = workers / self.workers
-        shards_tables = self.task.sparse_embeddings is not None and getattr(self.strategy, "shard_tables", False)
-        if shards_tables or state == "partitioned":
+        if is_model_divided(self.task, self.strategy):
             # The driver initializes the weights in memory, and then moves its state to files.
             return max(driver, share), share, share
         epochs = min(2, self.task.training.epochs)  # an epoch's copy is made while the previous one still exists
@@ -95,6 +94,12 @@ class _Footprint:
         weights = share if state == "shared" else workers
         # The initial optimizer state is all zeros, and takes no memory.
         return 2 * driver + best + weights, workers, epochs * driver + states
+
+
+def is_model_divided(task: FitSpec, strategy: Strategy) -> bool:
+    """Return whether each worker holds only a part of the weights."""
+    shards_tables = task.sparse_embeddings is not None and getattr(strategy, "shard_tables", False)
+    return shards_tables or get_traits(strategy).state == "partitioned"
 
 
 def check_training_memory(

@@ -10,16 +10,19 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
+from sparkdl._stopping import get_stop_request
 from sparkdl._typing import Array
+from sparkdl.api.training.plan import FitPlan
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
 from sparkdl.compiled import kernel_status
 from sparkdl.compiled.precision import PRECISIONS, Precision
 from sparkdl.data import ShardHandle, ShardReader
-from sparkdl.errors import TrainingError
+from sparkdl.defaults.sources import Decision, Source
 from sparkdl.train import FitSpec, ShardWorker
 
 log = logging.getLogger(__name__)
 
+SOURCE = Source("timed on the workers", __name__)
 MIN_SPEEDUP = 1.1  # a smaller gain may be noise
 ADVISED_SPEEDUP = 1.3
 LONG_FIT_S = 1200.0  # estimated; the timing and its compilation take up to a minute
@@ -31,6 +34,16 @@ TIMEOUT_S = 600.0
 def with_precision(fit_spec: FitSpec, precision: Precision) -> FitSpec:
     """Return the fit in another precision."""
     return replace(fit_spec, training=replace(fit_spec.training, precision=precision))
+
+
+def adopt_precision(plan: FitPlan, precision: Precision) -> FitPlan:
+    """Return the plan with the precision that "auto" has chosen, for its further networks and its settings."""
+    return replace(
+        plan,
+        fit_spec=with_precision(plan.fit_spec, precision),
+        synchronous=plan.synchronous and with_precision(plan.synchronous, precision),
+        decisions=[*plan.decisions, Decision(SOURCE, {"training.precision": precision})],
+    )
 
 
 def choose_precision(fit_spec: FitSpec, params: Array, shards: Shards, backend: Backend) -> Precision:
@@ -46,7 +59,8 @@ def advise_on_precision(fit_spec: FitSpec, params: Array, shards: Shards, backen
     """Say what the precision "auto" would gain for a fit in float32."""
     try:
         speedup = measure_speedup(fit_spec, params, shards, backend)
-    except TrainingError as error:
+    except Exception as error:
+        get_stop_request().abort_if_cancelled(error)
         log.debug("bfloat16 could not be timed: %s", error)
         return
     if speedup >= ADVISED_SPEEDUP:

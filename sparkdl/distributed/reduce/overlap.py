@@ -43,6 +43,8 @@ class ReductionThread:
     def __init__(self, reduce: Callable[[Array], None], interrupt: Callable[[str], None]) -> None:
         self._reduce, self._interrupt = reduce, interrupt
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="sparkdl-reductions")
+        # A thread that started during a backward pass would inherit the flushing of subnormal numbers.
+        self._pool.submit(lambda: None)
         self._last: Future[None] | None = None
 
     def submit_reduction(self, vec: Array) -> Future[None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -26,6 +27,7 @@ from sparkdl.ops.fast.amx import (
     pack_tiles,
 )
 from sparkdl.ops.fast.matmul import get_matmul_workspace
+from sparkdl.ops.packed_weights import find_packed
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Window
 
@@ -37,11 +39,11 @@ def amx_conv2d(x: Array, W: Array, win: Window, b: Array | None = None) -> Any:
     """Convolve x (N, H, W, C) with W (kh, kw, C, F) on the tiles, or return NotImplemented if they are not in use."""
     if not _can_use_tiles(x, W) or W.shape[:3] != (*win.kernel, x.shape[3]):
         return NotImplemented
-    kh, kw, c, f = W.shape
+    kh, _, c, f = W.shape
     period, pitch, lines = _plan_blocks(x, f, win)
     workspace = get_matmul_workspace(x.dtype)
-    filters = _allocate_zeros(kh, kw, _pad(c), f)
-    filters[:, :, :c] = W
+    pack = partial(_pack_filters, W, workspace)
+    filters = find_packed(W, pack)
     bias = _allocate_zeros(_pad(f))
     if b is not None:
         bias[:f] = b
@@ -50,7 +52,7 @@ def amx_conv2d(x: Array, W: Array, win: Window, b: Array | None = None) -> Any:
     offsets = SIDE * _list_tap_offsets(win, pitch)[:, None] + planes.shape[1] * np.arange(len(planes))
     y = allocate_aligned((len(x), *win.out_size((x.shape[1], x.shape[2])), f), x.dtype)
     _convolve(
-        np.ascontiguousarray(x), pack_right_operand(filters.reshape(-1, f), workspace), bias, y, period,
+        np.ascontiguousarray(x), pack() if filters is None else filters, bias, y, period,
         win.pads[0][0], win.pads[1][0], kh, _allocate_zeros(lines + kh, pitch, c), planes,
         offsets.reshape(-1).view(np.float32), allocate_aligned((_pad(lines * pitch), _pad(f)), x.dtype), workspace,
     )  # fmt: skip
@@ -75,6 +77,13 @@ def amx_grad_weights(x: Array, dy: Array, win: Window) -> Any:
         _allocate_zeros(2, terms * _pad(f) // 2), get_matmul_workspace(x.dtype),
     )  # fmt: skip
     return total[:, :c, :f].reshape(kh, kw, c, f)
+
+
+def _pack_filters(W: Array, workspace: Array) -> Array:
+    kh, kw, c, f = W.shape
+    padded = _allocate_zeros(kh, kw, _pad(c), f)
+    padded[:, :, :c] = W
+    return pack_right_operand(padded.reshape(-1, f), workspace)
 
 
 def _can_use_tiles(x: Array, other: Array) -> bool:

@@ -79,7 +79,7 @@ class ResourceUsageByRank:
         if ranks:
             log.warning(
                 "Rank %d (%s) emulates bfloat16, which is slower than float32, because it lacks the avx512_bf16 "
-                'instructions or numba. Set training.precision = "auto" unless you are testing the accuracy',
+                'instructions or numba. Set training.precision = "float32" unless you are testing the accuracy',
                 ranks[0],
                 self.places[ranks[0]] or "this host",
             )

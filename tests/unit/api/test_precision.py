@@ -128,6 +128,7 @@ def test_auto_takes_bfloat16_only_if_every_worker_gains(slowest, expected, speed
     model = fit(precision="auto", workers=2)
     np.testing.assert_array_equal(model.params, fit(precision=expected, workers=2).params)
     assert model.model.precision == "auto"
+    assert model.settings["training.precision"].value == expected
 
 
 def test_a_resumed_fit_keeps_the_choice_of_auto(speedups, tmp_path):
@@ -165,6 +166,17 @@ def test_only_a_long_fit_that_would_gain_says_so(speedups, caplog, monkeypatch):
     speedups[0] = 2.5
     np.testing.assert_array_equal(fit(precision="float32").params, exact.params)
     assert '"auto", the workers would compute gradients 2.5 times' in caplog.text
+
+
+def test_a_failed_timing_does_not_end_a_fit_in_float32(monkeypatch):
+    monkeypatch.setattr(execution, "LONG_FIT_S", 0)
+    monkeypatch.setattr(choice, "_has_bfloat16", lambda handle: np.empty(1 << 50))
+    assert fit(precision="float32").updates
+
+
+def test_a_divided_model_is_never_sent_whole_to_be_timed(monkeypatch):
+    monkeypatch.setattr(choice, "measure_speedup", None)
+    assert fit(precision="auto", strategy=ModelParallel(), workers=2).updates
 
 
 def test_auto_leaves_float64_alone(speedups):

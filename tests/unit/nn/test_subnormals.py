@@ -7,6 +7,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.compiled.subnormals import flush_subnormals, is_flushing
+from sparkdl.distributed.reduce.overlap import ReductionThread
 
 pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason="not applicable: only x86 flushes")
 
@@ -50,6 +51,15 @@ def test_only_a_users_formula_keeps_subnormal_numbers():
     assert predict(shrink) == 0
     assert predict(shrink, Shift()) > 0
     assert predict(shrink, nn.Log()) == pytest.approx(np.log(1e-40), rel=1e-3)
+
+
+def test_the_thread_of_overlapped_reductions_does_not_inherit_the_mode():
+    modes = []
+    thread = ReductionThread(lambda vec: modes.append(is_flushing()), print)
+    with flush_subnormals():
+        thread.submit_reduction(np.zeros(1)).result()
+    thread.close()
+    assert modes == [False]
 
 
 def test_the_callers_mode_returns_also_after_an_error():

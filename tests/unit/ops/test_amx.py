@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.compiled import kernel_status, precision, use_compiled_kernels
+from sparkdl.compiled import precision, use_compiled_kernels
 from sparkdl.compiled.blas import share_products
 from sparkdl.compiled.fingerprint import list_portable_settings
 from sparkdl.compiled.precision import get_amx_mode, round_to_bfloat16, use_amx, use_precision
@@ -102,6 +102,17 @@ def test_scoring_packs_each_weight_once(tiles, packed_shapes):
     z = model.predict_raw(params, x)
     assert packed_shapes == [(5, 7), (7, 2)]
     np.testing.assert_array_equal(z[-9:], model.predict_raw(params, x[-9:]))
+
+
+def test_scoring_packs_filters_once(tiles, monkeypatch):
+    packed = []
+    pack = conv_kernels._pack_filters
+    monkeypatch.setattr(conv_kernels, "_pack_filters", lambda *args: packed.append(args) or pack(*args))
+    model = nn.Model(
+        nn.Sequential([nn.Conv2D(2, 2, algorithm="amx"), nn.Flatten()]), nn.MSE(), (2, 2, 1), precision="auto"
+    )
+    model.predict_raw(model.init(np.random.default_rng(0)), draw(2500, 2, 2, 1))
+    assert len(packed) == 1
 
 
 def test_threads_share_a_product_without_changing_its_bits(tiles):
@@ -202,7 +213,6 @@ def test_a_processor_that_only_claims_amx_falls_back(monkeypatch):
             pytest.skip("not applicable: the processor has AMX")
         monkeypatch.setattr(precision, "cpu_features", lambda: precision.AMX_FEATURES)
         assert not precision._request_tiles.__wrapped__()
-        assert "+amx" not in kernel_status().cpu
 
 
 def test_an_unknown_setting_is_refused():
