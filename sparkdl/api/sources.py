@@ -30,6 +30,7 @@ from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries, record_ml_attributes
 from sparkdl.data.shards.memory_limit import name_memory_limit
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
+from sparkdl.data.stats.time_split import count_times
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.string_columns import Findings, examine_batches
@@ -247,6 +248,12 @@ class _SparkSource:
 
         return count_rows(self.rows)
 
+    def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
+        """Return a sample of the distinct values of `spec.valid_time`, each with its number of rows."""
+        from sparkdl.data.spark.sampling import sample_times
+
+        return sample_times(self.rows, spec)
+
     def count_slots(self) -> int:
         """Return how many tasks can read or train at once."""
         from sparkdl.spark.session import get_default_parallelism
@@ -369,6 +376,10 @@ class _LocalSource:
 
     def count_rows(self) -> int:
         return sum(batch.num_rows for batch in _iterate_batches(self.rows))
+
+    def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
+        batches = (batch.select([spec.valid_time]) for batch in _iterate_batches(self.rows))
+        return [(row["time"], row["rows"]) for found in count_times(spec, batches) for row in found.to_pylist()]
 
     def count_slots(self) -> int:
         return available_cpus()

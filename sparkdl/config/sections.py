@@ -55,7 +55,8 @@ class DataConfig:
     Args:
         spec: Column roles and preprocessing. In TOML, the fields of `DataSpec` are written directly under [data].
         train: Path of the training data.
-        valid: Path of the validation data. Alternatively, split `train` with `valid_fraction` or `valid_column`.
+        valid: Path of the validation data. Alternatively, split `train` with `valid_fraction`, `valid_column`
+            or `valid_time`.
         test: Path of the test data, which is evaluated after training.
         format: A format that `spark.read` supports. Inferred from the file extension by default.
         options: Options for the reader, such as the CSV delimiter.
@@ -75,7 +76,7 @@ class DataConfig:
     def __post_init__(self) -> None:
         if lacks_label(self.spec):
             raise InvalidValueError("label is required: a string naming the column to predict.")
-        split_keys = [name for name in ("valid_fraction", "valid_column") if getattr(self.spec, name)]
+        split_keys = [name for name in ("valid_fraction", "valid_column", "valid_time") if getattr(self.spec, name)]
         if self.valid is not None and split_keys:
             raise InvalidValueError(f"valid and data.{split_keys[0]} cannot be combined. Remove one of them.")
         if self.classes is not None and len({*self.classes}) < max(2, len(self.classes)):

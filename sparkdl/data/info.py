@@ -21,6 +21,7 @@ from sparkdl.data.stats.label_stats import LabelSummary
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.text.values import max_batch_rows
 
@@ -236,6 +237,14 @@ class DataInfo:
 def get_statistics(info: DataInfo) -> TargetStatistics | None:
     """Return the target statistics, if the model reads any."""
     return info.preprocess.statistics if isinstance(info.preprocess, TableEncoder) else None
+
+
+def find_ordering_time(info: DataInfo) -> tuple[TimeFeatureEncoder, slice] | None:
+    """Return the encoder that marks rows after the training period, if any, and the network inputs that it fills."""
+    for feature, at in info.preprocess.iter_slices() if isinstance(info.preprocess, TableEncoder) else ():
+        if isinstance(feature, TimeFeatureEncoder) and feature.marks_later:
+            return feature, at
+    return None
 
 
 def replace_statistics(info: DataInfo, statistics: TargetStatistics | None) -> DataInfo:

@@ -144,6 +144,8 @@ class DataSpec:
         dtype: Training dtype. Integers are stored exactly and converted per batch.
         valid_fraction: Fraction of rows, or of keys, held out for validation.
         valid_column: Boolean column that is true for validation rows.
+        valid_time: Column of dates, timestamps or numbers that orders the rows. The latest `valid_fraction` of them, by
+            default 15 %, validate a first model. A second model then trains on all rows, and is returned.
         scale: Factor applied to all features. If `scale`, `standardize` and `mean` are all omitted, a named network
             gets inputs of unit scale.
         standardize: After scaling, subtract the training mean and divide by the standard deviation.
@@ -206,6 +208,7 @@ class DataSpec:
     dtype: Literal["float32", "float64"] = "float32"
     valid_fraction: float = OverridableDefaultFloat(0.0)
     valid_column: str | None = None
+    valid_time: str | None = field(default=None, kw_only=True)
     scale: float = 1.0
     standardize: bool = False
     mean: tuple[float, ...] | None = None
@@ -235,6 +238,8 @@ class DataSpec:
     _crop_area: float | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
+    # The value of `valid_time` after which rows validate. It is not saved.
+    _cutoff: float | None = field(default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True})
     _stored: _StoredOptions | None = field(
         default=None, kw_only=True, compare=False, repr=False, metadata={"is_derived": True}
     )
@@ -374,6 +379,20 @@ class DataSpec:
         """The mean share of an image's area in a fit's random resized crops. If set, the shards keep whole images."""
         return self._crop_area
 
+    @property
+    def random_valid_fraction(self) -> float:
+        """The share of the rows that validate by their hash."""
+        return 0.0 if self.valid_time else self.valid_fraction
+
+    @property
+    def valid_cutoff(self) -> float | None:
+        """The value of `valid_time` after which rows validate, once a fit has chosen that value."""
+        return self._cutoff
+
+    def with_valid_cutoff(self, cutoff: float) -> DataSpec:
+        """Return a copy whose rows validate if their `valid_time` exceeds `cutoff`."""
+        return replace(self, _cutoff=cutoff)
+
     def with_augmentations(self, steps: Iterable[object]) -> DataSpec:
         """Return a copy whose images are stored as these augmentations need them."""
         area = next((sum(step.scale) / 2 for step in steps if isinstance(step, RandomResizedCrop)), None)
@@ -414,7 +433,7 @@ class DataSpec:
             )
         object.__setattr__(self, "columns", {name: parse_column_kind(name, kind) for name, kind in columns.items()})
         object.__setattr__(self, "numbers", _parse_numeric_column_encoding(self.numbers))
-        for name in ("weight", "valid_column"):
+        for name in ("weight", "valid_column", "valid_time"):
             if not isinstance(value := getattr(self, name), str | None):
                 raise ConfigError(f"data.{name} must be the name of one column; got a {type(value).__name__}.")
 
@@ -474,6 +493,8 @@ class DataSpec:
             raise ConfigError("data.standardize and data.mean cannot be combined. Remove one of them.")
         if self.valid_fraction and self.valid_column:
             raise ConfigError("data.valid_fraction and data.valid_column cannot be combined. Remove one of them.")
+        if self.valid_time is not None and self.valid_column:
+            raise ConfigError("data.valid_time and data.valid_column cannot be combined. Remove one of them.")
         for name in self.label_columns:
             if name in self.features:
                 raise ConfigError(f"column {name!r} is both a feature and the label. Remove it from data.features.")
@@ -520,7 +541,7 @@ class DataSpec:
     @property
     def required_columns(self) -> tuple[str, ...]:
         """Names of all source columns that the spec uses, without duplicates."""
-        single = (*self.label_columns, self.weight, self.valid_column)
+        single = (*self.label_columns, self.weight, self.valid_column, self.valid_time)
         sources = {entry: name for name, entries in self.entries.items() for entry in entries}
         features = (sources.get(name, name) for name in self.features)
         return tuple(dict.fromkeys((*features, *(c for c in single if c is not None), *self.key)))
@@ -539,17 +560,18 @@ class DataSpec:
             raise ConfigError("data.label is required to train or evaluate. Set it to the target column.")
         if num_shards < 1:
             raise ConfigError(f"The number of shards must be at least 1; got {num_shards}.")
-        if has_validation_set and (self.valid_fraction or self.valid_column):
+        if has_validation_set and (self.valid_fraction or self.valid_column or self.valid_time):
             raise ConfigError(
-                "A separate validation set cannot be combined with data.valid_fraction or data.valid_column. "
-                "Remove one of them."
+                "A separate validation set cannot be combined with data.valid_fraction or data.valid_column, or with "
+                "data.valid_time. Remove one of them."
             )
 
     def for_scoring(self) -> DataSpec:
         """Return a copy that reads only the features, without label, weight, key or validation split."""
         spec = self if self._target_maker is None else replace(self, task=None)
         spec = spec.with_augmentations(())
-        return replace(spec, label=None, weight=None, key=(), text=(), valid_fraction=0.0, valid_column=None)
+        unsplit = replace(spec, valid_fraction=0.0, valid_column=None, valid_time=None, _cutoff=None)
+        return replace(unsplit, label=None, weight=None, key=(), text=())
 
 
 def spec_to_json(spec: DataSpec) -> dict[str, Any]:
@@ -570,6 +592,7 @@ def spec_to_json(spec: DataSpec) -> dict[str, Any]:
         "crop_fraction",
         "lenient",
         "label_unit",
+        "valid_time",
     )
     unset = [name for name in optional if not table[name]]
     unset += [name for name in ("target_statistics", "period_statistics") if table[name] is None]

@@ -39,10 +39,12 @@ class Encodings(NamedTuple):
         min_identifier_count: The `min_category_count` of numeric features with identifiers. Values that occur once
             would be memorized, and would leave the embedding of unseen values untrained.
         large_table_rows: Above this many rows, target statistics are chosen among categories, times and combinations.
+        min_marked_rows: From this many training rows, the table model learns how to predict rows after its period.
     """
 
     min_identifier_count: int = 2
     large_table_rows: float = math.inf
+    min_marked_rows: float = math.inf
 
 
 INFERENCE = VersionTable(
@@ -54,12 +56,13 @@ INFERENCE = VersionTable(
         7: {"reads_units": True},
     },
 )
-ENCODINGS = VersionTable(Encodings(), {7: {"large_table_rows": 100_000}})
+ENCODINGS = VersionTable(Encodings(), {7: {"large_table_rows": 100_000}, 8: {"min_marked_rows": 400}})
 
 
 def limit_inference(supported: Inference, given: DataSpec) -> Inference:
     """Limit what the network supports to what the user's spec and its version allow, whatever the strategy."""
-    allowed = INFERENCE.select_requested(given)._replace(chooses_holdout=is_omitted(given.valid_fraction))
+    chooses_holdout = is_omitted(given.valid_fraction) and given.valid_time is None
+    allowed = INFERENCE.select_requested(given)._replace(chooses_holdout=chooses_holdout)
     return Inference(*map(all, zip(supported, allowed, strict=True)))
 
 
@@ -71,6 +74,11 @@ def may_detect_text(spec: DataSpec) -> bool:
 def fill_identifier_defaults(spec: DataSpec) -> DataSpec:
     """Add the defaults for numeric features among which there are identifiers."""
     return suggest_defaults(spec, min_category_count=ENCODINGS.select(spec).min_identifier_count)
+
+
+def may_mark_later_rows(info: DataInfo) -> bool:
+    """Return whether there are enough rows to train a second way of predicting, for later rows."""
+    return info.train_rows >= ENCODINGS.select(info.spec).min_marked_rows
 
 
 def is_large_table(info: DataInfo) -> bool:

@@ -203,7 +203,9 @@ def fit_ensemble(
     check_limit("members", members, MAX_TRIALS, lowest=1)
     seed = (convert_argument_to_config(Training, arguments.get("training"), "training") or Training()).seed
     columns = resolve_spec(spec)
-    held_out = arguments.get("valid") is not None or columns.valid_fraction or columns.valid_column
+    held_out = (
+        arguments.get("valid") is not None or columns.valid_fraction or columns.valid_column or columns.valid_time
+    )
     if not held_out and not (net == "tabular" or isinstance(net, Preset)):
         arguments.setdefault("monitor", "loss")
     space = {"training.seed": list(range(seed, seed + members))}

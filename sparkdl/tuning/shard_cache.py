@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from sparkdl.api.sources import Master, create_backend
 from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import open_examples
+from sparkdl.api.training.later_rows import mark_later_rows
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.target_statistics import add_target_statistics
@@ -117,6 +118,7 @@ class ShardCache(AbstractContextManager["ShardCache"]):
             backend = create_backend(self.data, self.workers, self._master)
             shards = self._stack.enter_context(source.write_shards(final, ranks))
             add_target_statistics(shards, backend, self._start, self.adds_statistics)
+            mark_later_rows(shards, self._start, self.adds_statistics)
             if self._recipe is not None:
                 self._recipe.profile_inputs(shards, backend)
             if drop_needless_spreading(ranks, shards, backend).spreads_copies:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import operator
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -16,10 +17,12 @@ from sparkdl._stopping import get_stop_request
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.dataset import Dataset, apply_version, explain_preparation, prepare_spec
 from sparkdl.api.training.execution import Outcome, finish
+from sparkdl.api.training.finishing import awaits_refit
 from sparkdl.api.training.networks import drop_input_layer
 from sparkdl.api.training.patterns import warn_of_unmatched_patterns
 from sparkdl.api.training.plan import FitPlan, plan_training
 from sparkdl.api.training.recipes.selection import choose_recipe
+from sparkdl.api.training.refit import refit_on_all_rows
 from sparkdl.api.training.request import FitRequest, resolve_arguments
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import UNNAMED
@@ -47,6 +50,8 @@ from sparkdl.tuning._limits import OVER_LIMIT, UNITS, SizeLimits
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import StateFiles, TrialJob, _find_best_epoch
+
+log = logging.getLogger(__name__)
 
 SEARCH = Source("the search and its settings")
 HISTORY = "history.json"
@@ -220,6 +225,12 @@ class TrialFactory:
         plan = replace(plan, callbacks=[*plan.callbacks, BestModel(self.monitored_metric, self.tune.mode)])
         with Outcome(get_stop_request()) as outcome:
             finish(model, plan.fit_spec, plan, dataset, outcome)
+            if self.tune.ensemble == 1:
+                request = self._resolve(self.settings.with_overrides(values))
+                weights = self.start.weights and self.start.weights.path
+                refit_on_all_rows(replace(request, weights=weights), plan, outcome)
+            elif awaits_refit(model.data):
+                log.warning("the members of the ensemble have not trained on the latest rows, which validate them")
         return outcome.model
 
     def load_trained_model(self, values: Values, files: Mapping[str, bytes]) -> TrainedModel:

@@ -165,6 +165,9 @@ class _ColumnExporter:
     def concatenate(self, *parts: ExportedTensor) -> ExportedTensor:
         return self.writer.concatenate(list(parts))
 
+    def matmul(self, x: ExportedTensor, matrix: Array) -> ExportedTensor:
+        return self.writer.add_node("MatMul", [x.name, self._add_constant(matrix)], matrix.shape[1:])
+
     def cast_mask(self, mask: ExportedTensor) -> ExportedTensor:
         return _emit_cast(self.writer, mask, "bool", self.dtype)
 

@@ -41,6 +41,15 @@ class Verdict:
         baseline_name: What the printed verdict calls the baseline, such as "seasonal naive".
         unit: What the metrics average over: "rows", "users" or "series".
         units: Number of those users or series, or None if it is `rows`.
+        time_column: The column that orders the rows for `later_metrics`, or None if there are no such metrics.
+        later_metrics: An estimate of `metrics` on rows that are later than all training rows. With `data.valid_time`,
+            they equal `metrics`. Otherwise the "tabular" model trains one more network on the earliest 85 % of a
+            sample, and scores it on the rest.
+        later_baseline: The same values for the baseline.
+        later_rows: Number of the rows that `later_metrics` were measured on.
+        later_curve: For slices of those rows, their days after the training rows, their loss, and the baseline's loss.
+        is_by_time: Whether the validation rows are the latest ones.
+        is_refitted: Whether the model was then trained again on all rows, so that `metrics` are of its predecessor.
     """
 
     split: str
@@ -56,31 +65,48 @@ class Verdict:
     unit: str = field(default="rows", kw_only=True)
     units: int | None = field(default=None, kw_only=True)
     is_selected: bool = field(default=False, kw_only=True)
+    time_column: str | None = field(default=None, kw_only=True)
+    later_metrics: Mapping[str, float] = field(default_factory=dict, kw_only=True)
+    later_baseline: Mapping[str, float] = field(default_factory=dict, kw_only=True)
+    later_rows: int = field(default=0, kw_only=True)
+    later_curve: tuple[tuple[float, float, float], ...] = field(default=(), kw_only=True, repr=False)
+    is_by_time: bool = field(default=False, kw_only=True)
+    is_refitted: bool = field(default=False, kw_only=True)
     # The baseline's flat prediction. It is not saved.
     _prediction: tuple[float, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
     def __str__(self) -> str:
-        rows = [
-            [f"{self.split} {name} {_format_value(value)}", self._format_baseline(name)]
-            for name, value in self.metrics.items()
-        ]
-        return f"{self._summary}\n{format_table(rows, align='<')}"
+        lines = [self._summary, self._format_metrics(self.split, self.metrics, self.baseline)]
+        if self.later_metrics and not self.is_by_time:
+            lines.append(f"a network that trained on earlier rows scores on {self._later_summary}")
+            lines.append(self._format_metrics("later", self.later_metrics, self.later_baseline))
+        return "\n".join(lines)
+
+    @property
+    def _later_summary(self) -> str:
+        return f"the {self.later_rows:,} latest rows by {self.time_column!r}"
 
     @property
     def _summary(self) -> str:
         """One sentence with the finding and the rows that it rests on."""
         finding = {True: "beats the baseline", False: "does not beat the baseline", None: "has no baseline"}
         rows = f"{self.units or self.rows:,} {'validation' if self.split == 'valid' else 'training'} {self.unit}"
+        if self.is_by_time:
+            rows = self._later_summary
         if self.sample_rows < self.rows:
             rows += f" ({self.sample_rows:,} sampled)"
         caveat = "" if self.split == "valid" else "; there are no validation rows, so new rows may score worse"
+        if self.is_refitted:
+            caveat = ", and was then trained again on all rows"
         subject = "the model" if self.bags == 1 else f"the first of the model's {self.bags} networks"
         if self.is_selected:
             subject = f"a trial network for the model's {self.bags} selected networks"
         return f"{subject} {finding[self.beats_baseline]} on {rows}{caveat}"
 
-    def _format_baseline(self, name: str) -> str:
-        return f"{self.baseline_name} {_format_value(self.baseline[name])}" if name in self.baseline else ""
+    def _format_metrics(self, prefix: str, metrics: Mapping[str, float], baseline: Mapping[str, float]) -> str:
+        rivals = {name: f"{self.baseline_name} {_format_value(value)}" for name, value in baseline.items()}
+        rows = [[f"{prefix} {name} {_format_value(value)}", rivals.get(name, "")] for name, value in metrics.items()]
+        return format_table(rows, align="<")
 
     def _to_json(self) -> dict[str, Any]:
         fields = asdict(self)
@@ -103,6 +129,13 @@ class Verdict:
             baseline_name=str(data.get("baseline_name", "baseline")),
             unit=str(data.get("unit", "rows")),
             units=None if data.get("units") is None else int(data["units"]),
+            time_column=data.get("time_column"),
+            later_metrics={name: float(value) for name, value in data.get("later_metrics", {}).items()},
+            later_baseline={name: float(value) for name, value in data.get("later_baseline", {}).items()},
+            later_rows=int(data.get("later_rows", 0)),
+            later_curve=tuple((float(a), float(b), float(c)) for a, b, c in data.get("later_curve", ())),
+            is_by_time=bool(data.get("is_by_time")),
+            is_refitted=bool(data.get("is_refitted")),
         )
 
 

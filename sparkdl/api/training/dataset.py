@@ -12,6 +12,7 @@ from sparkdl.api.sources import Source, _open_source, create_backend
 from sparkdl.api.training.arrays import expect_image_files
 from sparkdl.api.training.column_kinds import INFERRED, adapt_spec_to_text_columns, infer_column_kinds, infer_label_unit
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
+from sparkdl.api.training.later_rows import mark_later_rows
 from sparkdl.api.training.recipes.base import Recipe
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES, choose_input_recipe
 from sparkdl.api.training.recipes.selection import flatten_network
@@ -25,7 +26,10 @@ from sparkdl.backends.base import wait_for_slots
 from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
+from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.io.warnings import warn_once
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.stats.time_split import check_time_type, choose_cutoff
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
 from sparkdl.defaults import holdout, networks, sources, version_choice
 from sparkdl.defaults.columns import Inference, limit_inference
@@ -116,7 +120,8 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
                 count = cluster.round_count(source.guess_shard_count(spec, cluster.most))
             placement = cluster.place(count)
             with source.write_shards(spec, placement) as shards:
-                add_target_statistics(shards, backend, start, inference.adds_statistics)
+                add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
+                mark_later_rows(shards, start, inference.adds_statistics)
                 if request.encoding is None:
                     request.recipe.profile_inputs(shards, backend)
                 loss = cast("Loss | None", request.settings.loss)
@@ -134,6 +139,8 @@ def _find_known_epochs(request: FitRequest, prepared: DataSpec) -> int | None:
 
 def _may_hold_out(request: FitRequest, spec: DataSpec, start: StartingPoint) -> bool:
     """Return whether the recipe of deep networks chooses the validation rows."""
+    if spec.valid_time:
+        return False
     if request.valid is not None or request.encoding is not None or (start.stored_values is not None and start.same):
         return False
     return request.settings._takes_network_rules(request.recipe, spec, start.weights is not None)
@@ -152,7 +159,8 @@ def prepare_spec(request: FitRequest) -> DataSpec:
     """Return the request's spec with the settings of the task and the recipe."""
     if request.encoding is not None:
         return request.spec.with_augmentations(request.settings.training.augment)
-    return request.recipe.prepare_spec(request.spec, request.settings.resolved_components, request.valid is not None)
+    spec = holdout.fill_validation(request.spec, request.valid is not None) if request.spec.valid_time else request.spec
+    return request.recipe.prepare_spec(spec, request.settings.resolved_components, request.valid is not None)
 
 
 def apply_version(spec: DataSpec, request: FitRequest, start: StartingPoint) -> DataSpec:
@@ -261,7 +269,15 @@ def open_examples(
             Decision(holdout.SOURCE, {"data": capped}),
             Decision(CHECKPOINT, {"data": final}),
         ]
-    return source, final
+    return source, _split_by_time(final, source) if final.valid_time and final.valid_fraction else final
+
+
+def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:
+    """Return the spec with the time after which rows validate."""
+    name = spec.valid_time or ""
+    require_columns_exactly_once([name], source.column_names)
+    check_time_type(name, get_logical_type(source.get_fields([name])[0].type))
+    return spec.with_valid_cutoff(choose_cutoff(spec, source.sample_times(spec)))
 
 
 def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new: bool, hints: ColumnHints) -> DataSpec:

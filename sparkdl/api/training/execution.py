@@ -18,7 +18,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.training._collapse import check_loss_cannot_collapse
 from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import Dataset
-from sparkdl.api.training.finishing import FinishedLoop
+from sparkdl.api.training.finishing import FinishedLoop, Finisher, awaits_refit
 from sparkdl.api.training.memory import check_training_memory, is_model_divided
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.precision import (
@@ -73,6 +73,10 @@ class Outcome:
     def keep(self, model: TrainedModel) -> None:
         """Make `model` the result, unless a later call replaces it."""
         self.model = model
+
+    def start_stage(self) -> Outcome:
+        """Return the context of a further model, whose partial results do not replace this one."""
+        return Outcome(self._stop)
 
     def __enter__(self) -> Outcome:
         return self
@@ -203,8 +207,10 @@ def finish(
         outcome.keep,
         checkpoints,
         dataset.start.checkpoint is not None,
+        plan.is_assessed,
     )
-    outcome.keep(plan.finisher.finish(model, loop))
+    finisher = Finisher() if awaits_refit(fit_spec.info) else plan.finisher  # further networks train on all rows
+    outcome.keep(finisher.finish(model, loop))
 
 
 def train_on_shards(

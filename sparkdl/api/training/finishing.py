@@ -9,7 +9,8 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.quantiles import calibrate_quantiles
 from sparkdl.api.training.verdict import add_verdict
 from sparkdl.backends import Backend, Shards
-from sparkdl.train import Callback, CheckpointManager, FitSpec
+from sparkdl.data import DataInfo
+from sparkdl.train import Callback, CheckpointManager, EarlyStopping, FitSpec
 
 
 class FinishedLoop(NamedTuple):
@@ -26,6 +27,7 @@ class FinishedLoop(NamedTuple):
         keep: Receives the model that the fit returns if the next step is interrupted.
         checkpoints: The writer of the loop's checkpoints, if any.
         is_resumed: Whether the loop has started from a checkpoint.
+        is_assessed: Whether the model needs a calibration and a verdict, which an earlier stage may have provided.
     """
 
     planned: FitSpec
@@ -38,6 +40,7 @@ class FinishedLoop(NamedTuple):
     keep: Callable[[TrainedModel], None]
     checkpoints: CheckpointManager | None
     is_resumed: bool
+    is_assessed: bool = True
 
 
 class Finisher:
@@ -72,8 +75,21 @@ class Finisher:
         return assess(model, loop)
 
 
+def awaits_refit(info: DataInfo) -> bool:
+    """Return whether the latest rows validate, so that another model will train on all rows."""
+    return info.spec.valid_time is not None and info.valid_rows > 0
+
+
+def has_converged(reason: str | None, callbacks: Sequence[Callback]) -> bool:
+    """Return whether training ran to its end or stopped early. Any other request to stop ends the whole fit."""
+    stoppers = [callback for callback in callbacks if isinstance(callback, EarlyStopping)]
+    return reason is None or any(callback._stop_reason == reason for callback in stoppers)
+
+
 def assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bool = False) -> TrainedModel:
     """Calibrate a model, and compare the model with a baseline. See `add_verdict` for `is_changed`."""
+    if not loop.is_assessed:
+        return model
     model = calibrate_quantiles(model, loop.fit_spec, loop.shards, loop.backend)
     loop.keep(model)
     return add_verdict(model, loop.fit_spec, loop.callbacks, loop.shards, loop.backend, is_changed=is_changed)

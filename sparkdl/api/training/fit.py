@@ -27,6 +27,7 @@ from sparkdl.api.training.patterns import warn_of_unmatched_patterns
 from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recording import record_call
+from sparkdl.api.training.refit import refit_on_all_rows
 from sparkdl.api.training.request import resolve_arguments, resolve_spec
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import (
@@ -256,9 +257,10 @@ def run_fit(
                 log.info("%s", plan)
                 warn_of_unmatched_patterns(request.settings.optimizer, plan.fit_spec.model.layout)
                 stop.raise_if_aborted()
-                model = train(plan, dataset, outcome, announce)
-                display.show_outcome(model)
-                outcome.model = replace(model, record=display.collector.to_json_or_none())
+                train(plan, dataset, outcome, announce)
+            refit_on_all_rows(request, plan, outcome)
+            display.show_outcome(outcome.model)
+            outcome.model = replace(outcome.model, record=display.collector.to_json_or_none())
     _warn_untrained_and_propagate_stop(outcome.model, outcome.run, request.checkpoints, stop, on_interrupt)
     return outcome.model
 

@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from sparkdl.data.tabular.target_statistics import TargetStatistics
+
 
 class ColumnHints(NamedTuple):
     """Hints for choosing the encodings. A model stores their effect, but not the hints.
@@ -14,10 +16,12 @@ class ColumnHints(NamedTuple):
     Attributes:
         possible_codes: Numeric columns that look like codes. They join `DataSpec.ambiguous` where a fit may guess.
         value_counts: Tables of (value, count) by column, from which to build the vocabularies instead of the rows.
+        statistics: Target statistics whose groups a new model adopts, instead of choosing its own.
     """
 
     possible_codes: tuple[str, ...] = ()
     value_counts: Mapping[str, pa.Table] | None = None
+    statistics: TargetStatistics | None = None
 
 
 NO_HINTS = ColumnHints()

@@ -66,6 +66,7 @@ class FitPlan:
         rule_values: What the rules have chosen, for the checkpoints.
         arguments: The recorded arguments that repeat the fit, if any.
         synchronous: The fit with the batch size of synchronous training, if local steps have enlarged the batches.
+        is_assessed: Whether the model needs a calibration and a verdict.
     """
 
     fit_spec: FitSpec = field(repr=False)
@@ -82,6 +83,7 @@ class FitPlan:
     rule_values: RuleValues | None = field(default=None, repr=False, kw_only=True)
     arguments: Mapping[str, Any] | None = field(default=None, repr=False, kw_only=True)
     synchronous: FitSpec | None = field(default=None, repr=False, kw_only=True)
+    is_assessed: bool = field(default=True, repr=False, kw_only=True)
 
     @property
     def workers(self) -> int:

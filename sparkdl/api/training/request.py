@@ -28,7 +28,7 @@ from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.history_spec import HistorySpec
-from sparkdl.tasks.registry import describe_histories, match_task_and_network
+from sparkdl.tasks.registry import choose_task, describe_histories, match_task_and_network
 from sparkdl.train import Metric
 from sparkdl.train.step.distillation import Teacher
 
@@ -111,6 +111,8 @@ def resolve_arguments(
     if data_spec.has_masks:
         settings = replace(settings, loss=pixel_loss, net=PIXEL_NETWORKS[0] if is_default else settings.net)
     _check_effort(settings, chosen)
+    if data_spec.valid_time is not None:
+        _check_refit(data_spec, settings)
     data_spec, settings, classes, module = importer(data, data_spec, settings, classes)
     converted = {"data": data_spec, "loss": settings.loss, "training": settings.training}
     decisions.append(Decision(source, converted | flatten_network(settings.net)))
@@ -166,6 +168,22 @@ def _check_effort(settings: FitSettings, strategy: Strategy) -> None:
     if (effort == "fast" and bags not in (None, 1)) or (effort == "best" and bags == 1):
         networks = "one network" if effort == "fast" else "several networks"
         raise ConfigError(f'effort "{effort}" gives {networks}; got model.bags = {bags}. Remove one of the two.')
+
+
+def _check_refit(spec: DataSpec, settings: FitSettings) -> None:
+    """Raise ConfigError if the second model of `data.valid_time`, which has no validation rows, could not train."""
+    monitored = getattr(settings.resolved_components.schedule, "monitored_metric", None) or ""
+    conflicts = {
+        'effort "best"': settings.training.effort == "best",
+        f"a schedule that monitors {monitored!r}": monitored.startswith("val_"),
+        f"the task {spec.task_name!r}": not choose_task(spec, None).needs_label,
+    }
+    for name, applies in conflicts.items():
+        if applies:
+            raise ConfigError(
+                f"data.valid_time trains its final model without validation rows, so it excludes {name}. Mark the "
+                "latest rows with data.valid_column instead."
+            )
 
 
 def resolve_spec(spec: DataSpec | HistorySpec | Mapping[str, Any]) -> DataSpec:

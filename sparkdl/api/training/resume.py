@@ -229,7 +229,8 @@ class StartingPoint:
                     f"Omit data.{name} to keep the model's scaling. To change the scaling, start from the model's "
                     "weights.safetensors file instead of its folder."
                 )
-        kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **self._get_target_scaling())
+        targets = get_target_scaling(self.known, self.saved_network_config or {})
+        kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **targets)
         kept = inherit_preprocessing_defaults(kept, self.known.spec)
         known = self.known.preprocess
         if not isinstance(known, TableEncoder):
@@ -237,17 +238,6 @@ class StartingPoint:
         columns = self.known.add_file_formats(known.resolve_fine_tuning_encodings(spec))
         lenient = tuple(dict.fromkeys((*self.known.spec.lenient, *spec.lenient)))
         return replace(kept, columns=columns, numbers=None, ambiguous=self.known.spec.ambiguous, lenient=lenient)
-
-    def _get_target_scaling(self) -> dict[str, Any]:
-        """Return the `DataSpec` fields that reproduce the stored model's target scaling."""
-        assert self.known is not None
-        if self.known.classes:
-            return {}
-        scale = self.known.target_scale or find_legacy_target_scale(self.saved_network_config or {})
-        if scale is None:
-            return UNSCALED_TARGETS
-        transform = {name: getattr(self.known.spec, name) for name in ("target_center", "target_width")}
-        return {"standardize_target": True, "target_mean": scale[0], "target_std": scale[1], **transform}
 
     def merge_class_labels(self, classes: Sequence[Any] | None) -> LabelMap | None:
         """Return the saved model's class labels followed by new ones in `classes`, or None if both are empty."""
@@ -395,6 +385,17 @@ class StartingPoint:
             f'or set the checkpoint option resume="never" to train from scratch, or resume="{self.plan.folder}" to '
             "resume despite the differences."
         )
+
+
+def get_target_scaling(known: DataInfo, network_config: Settings) -> dict[str, Any]:
+    """Return the `DataSpec` fields that reproduce a trained model's target scaling."""
+    if known.classes:
+        return {}
+    scale = known.target_scale or find_legacy_target_scale(network_config)
+    if scale is None:
+        return UNSCALED_TARGETS
+    transform = {name: getattr(known.spec, name) for name in ("target_center", "target_width")}
+    return {"standardize_target": True, "target_mean": scale[0], "target_std": scale[1], **transform}
 
 
 def find_starting_point(

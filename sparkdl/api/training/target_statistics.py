@@ -38,12 +38,15 @@ JOB_VALUES = 50_000_000  # of 8 bytes, that the driver receives at once; Spark a
 Baseline = Callable[[Array], Array]  # predicts the targets (N, C) of encoded rows
 
 
-def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint, is_default: bool) -> None:
+def add_target_statistics(
+    shards: Shards, backend: Backend, start: StartingPoint, is_default: bool, chosen: TargetStatistics | None = None
+) -> None:
     """Fit the target statistics of a new model, or update those of a stored one, in `shards.info`.
 
     `is_default` says whether a new model gets them if `DataSpec.target_statistics` is not set. It then gets them if,
     in some column, values with 2 to 49 rows make up a tenth of the rows and explain 2 % of the label's variance beyond
-    a linear model of the numeric columns. A large table instead gets the groups that predict the label.
+    a linear model of the numeric columns. A large table instead gets the groups that predict the label. With `chosen`,
+    the model gets those groups.
 
     Raises:
         ConfigError: If they are requested for labels or columns that cannot have them.
@@ -59,6 +62,9 @@ def add_target_statistics(shards: Shards, backend: Backend, start: StartingPoint
     if statistics is not None:
         assert start.known is not None
         statistics = _update(statistics, start.known.spec, shards, backend)
+    elif chosen is not None and start.is_from_scratch:
+        statistics = _add_keys(chosen, info)
+        statistics = statistics.with_totals(sum_labels(statistics, shards, backend))
     elif _needs_statistics(info, encoder, start, is_default):
         statistics = STATISTICS_RULES["tabular"](encoder, shards, backend)
     if statistics is not None:
@@ -122,7 +128,8 @@ def _needs_statistics(info: DataInfo, encoder: TableEncoder, start: StartingPoin
     is_wanted = is_default if spec.target_statistics is None else spec.target_statistics
     if not is_wanted or not (encoder.value_counts or is_large_table(info)):
         return False
-    if not _is_new_input_allowed(info, start):
+    # A single unfilled input is the mark of later rows.
+    if not start.is_from_scratch and count_unfilled_inputs(info, start) <= 1:
         if spec.target_statistics and not (start.known and start.known.spec.target_statistics):
             log.warning("data.target_statistics has no effect, since fine-tuning adds no inputs. Train from scratch")
         return False
@@ -136,16 +143,16 @@ def _needs_statistics(info: DataInfo, encoder: TableEncoder, start: StartingPoin
     return True
 
 
-def _is_new_input_allowed(info: DataInfo, start: StartingPoint) -> bool:
-    """Return whether the network is new, or comes from a file of weights that has more inputs than the columns fill."""
+def count_unfilled_inputs(info: DataInfo, start: StartingPoint) -> int:
+    """Count the inputs that the network in a bare file of weights has beyond those of `info`. Other starts have 0."""
     if start.weights is None or start.known is not None:
-        return start.is_from_scratch
+        return 0
     shapes = {name.partition("sequential_0/")[2] or name: t.shape for name, t in start.weights.tensors.items()}
     own = {name: shape for name, shape in shapes.items() if name.startswith("table_embedding_0/")}
     embedded = sum(shape[1] for name, shape in own.items() if name.endswith("/E"))
     embedded += math.prod(own.get("table_embedding_0/numbers/v", (0,)))
     passed = sum(part.width for part in getattr(info.shape, "parts", ()) if not (part.size or part.bins))
-    return bool(shapes.get("members_1/r", (0,))[-1] > embedded + passed)
+    return int(shapes.get("members_1/r", (0,))[-1] - embedded - passed)
 
 
 def _add_keys(statistics: TargetStatistics, info: DataInfo) -> TargetStatistics:

@@ -106,14 +106,17 @@ def _compute_verdict(
     samples = collect_samples(trained, shards, backend, columns, None if recorded else metric_set)
     train = samples["train"]
     scored = samples[split]
-    metrics = _select_scalars(recorded if scored.sums is None else metric_set.results(scored.sums))
+    metrics = select_scalars(recorded if scored.sums is None else metric_set.results(scored.sums))
     stride = choose_scoring_stride(task, scored.labels)
-    baseline = _select_scalars(score_baseline(task, train.labels, Rows(*(part[::stride] for part in scored.labels))))
+    baseline = select_scalars(score_baseline(task, train.labels, Rows(*(part[::stride] for part in scored.labels))))
     primary = own.primary_metric.name
-    beats = _beats_baseline(metrics, baseline, primary, rows) if baseline else None
+    beats = beats_baseline(metrics, baseline, primary, rows) if baseline else None
     held_out = scored.features if split == "valid" else None
     leaks = () if train.features is None else find_leaks(own, info, train.features, held_out)
     verdict = Verdict(split, rows, math.ceil(scored.rows / stride), metrics, baseline, beats, leaks)
+    if info.spec.valid_time is not None and split == "valid":
+        verdict = replace(verdict, time_column=info.spec.valid_time, later_rows=rows)
+        verdict = replace(verdict, later_metrics=metrics, later_baseline=baseline, is_by_time=True)
     if baseline:
         prediction = predict_constant(task.model, info, train.labels.y, train.labels.w)
         verdict = replace(verdict, _prediction=tuple(prediction.ravel().tolist()))
@@ -155,11 +158,12 @@ def _compare_with_measured_baseline(
     return replace(verdict, baseline_name=task.baseline_name, unit=task.evaluation_unit, units=task.count_units(rows))
 
 
-def _select_scalars(results: Mapping[str, Any]) -> dict[str, float]:
+def select_scalars(results: Mapping[str, Any]) -> dict[str, float]:
+    """Return the metrics that are single numbers."""
     return {name: float(value) for name, value in results.items() if isinstance(value, int | float)}
 
 
-def _beats_baseline(metrics: Mapping[str, float], baseline: Mapping[str, float], primary: str, rows: int) -> bool:
+def beats_baseline(metrics: Mapping[str, float], baseline: Mapping[str, float], primary: str, rows: int) -> bool:
     """Return whether the loss, the task's primary metric, the accuracy or the AUC is better by more than chance.
 
     One suffices: an overconfident classifier has a poor loss, and one of a rare class the baseline's accuracy.

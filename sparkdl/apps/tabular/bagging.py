@@ -109,6 +109,7 @@ class BaggingRules:
         variants = self._list_variants(selects)
         uses_all_rows = self._values.uses_all_rows
         finisher = Bagging(bags, rotates, ancestor, variants=variants, selects=selects, uses_all_rows=uses_all_rows)
+        finisher = replace(finisher, backtests=not self.origin.is_warm_start)
         changed = {"optimizer": fit_spec.optimizer, "training": fit_spec.training, "callbacks": callbacks}
         decisions = [*choice.decisions, Decision(SOURCE, changed)]
         if "bags" not in self.args and SAVED_BAGS not in (self.origin.network_config or {}):
@@ -154,7 +155,9 @@ class BaggingRules:
     def _can_rotate_folds(self, fit_spec: FitSpec) -> bool:
         """Return whether other networks may train on the validation rows: only if nothing else relies on those rows."""
         info = fit_spec.info
-        is_random = self.constraints.has_default_split and info.spec.valid_column is None and not info.spec.key
+        is_random = self.constraints.has_default_split and not (
+            info.spec.valid_column or info.spec.valid_time or info.spec.key
+        )
         return is_random and not get_task(info, fit_spec.model.loss).calibrates and info.valid_rows > 0
 
     def _explain_single_network(self, fit_spec: FitSpec) -> list[str]:

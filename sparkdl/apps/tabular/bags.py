@@ -15,8 +15,9 @@ from typing import Any
 import numpy as np
 
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess
+from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess, has_converged
 from sparkdl.api.training.verdict import add_verdict, warn_of_seen_validation_rows
+from sparkdl.apps.tabular.backtest import add_later_metrics
 from sparkdl.apps.tabular.best import FOLDS, train_best_networks
 from sparkdl.apps.tabular.folds import Rows, collect_rows
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
@@ -26,7 +27,7 @@ from sparkdl.config.settings import REVISION, flatten_settings
 from sparkdl.data import DataInfo
 from sparkdl.data.info import get_statistics, replace_statistics
 from sparkdl.nn.bags import join_bags, name_bag_parameter
-from sparkdl.train import INTERRUPTED, Callback, EarlyStopping, TrainState
+from sparkdl.train import INTERRUPTED, TrainState
 from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.train.interrupt import stop_on_interrupt
 
@@ -46,6 +47,7 @@ class Bagging(Finisher):
         variants: The hyperparameters of the other networks.
         selects: Whether the model consists of the best variants, instead of the first network and each variant in turn.
         uses_all_rows: Whether every second network trains on all rows, if the folds rotate.
+        backtests: Whether a network from scratch can stand for the model on later rows.
     """
 
     bags: int
@@ -54,6 +56,7 @@ class Bagging(Finisher):
     variants: Sequence[Variant] = field(default=(Variant(),), kw_only=True)
     selects: bool = field(default=False, kw_only=True)
     uses_all_rows: bool = field(default=False, kw_only=True)
+    backtests: bool = field(default=False, kw_only=True)
 
     @property
     def networks(self) -> int:
@@ -77,10 +80,17 @@ class Bagging(Finisher):
         return [f"the first of {self.bags} bagged networks"] if self.bags > 1 else []
 
     def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
-        if self._needs_more_bags(model.stop_reason, loop.callbacks):
+        first = model
+        is_complete = has_converged(model.stop_reason, loop.callbacks)
+        if self.bags > 1 and not is_complete:
+            log.info("the model has 1 of %d networks, because training was stopped: %s", self.bags, model.stop_reason)
+        if self.bags > 1 and is_complete:
             model = self._add_bags_and_assess(model, loop)
         else:
             model = assess(model, loop)
+        if self.backtests and is_complete and model.stop_reason != INTERRUPTED:
+            loop.keep(replace(model, stop_reason=INTERRUPTED))
+            model = add_later_metrics(model, first, loop, self.bags)
         return model if self.ancestor is None else warn_of_seen_validation_rows(model, self.ancestor)
 
     def _add_bags_and_assess(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
@@ -93,14 +103,6 @@ class Bagging(Finisher):
         model = self._add_bags(model, loop)
         loop.keep(replace(model, stop_reason=INTERRUPTED))
         return assess(model, loop)
-
-    def _needs_more_bags(self, reason: str | None, callbacks: Sequence[Callback]) -> bool:
-        """Return whether to train the other networks. Any request to stop, except by early stopping, ends the fit."""
-        stoppers = [callback for callback in callbacks if isinstance(callback, EarlyStopping)]
-        has_converged = reason is None or any(callback._stop_reason == reason for callback in stoppers)
-        if self.bags > 1 and not has_converged:
-            log.info("the model has 1 of %d networks, because training was stopped: %s", self.bags, reason)
-        return self.bags > 1 and has_converged
 
     def _add_bags(self, first: TrainedModel, loop: FinishedLoop) -> TrainedModel:
         """Return the model that averages all networks. After an interrupt, return the first network."""
@@ -168,7 +170,8 @@ def _open_network_files(loop: FinishedLoop) -> NetworkFiles | None:
     selectors = [repr(each) for each in copy_epoch_selectors(loop.callbacks)]
     given = {key: value for key, value in loop.checkpoints.about["settings"].items() if not key.startswith("strategy.")}
     # The digests of 0.5.0 lack these keys. The checksum of the rows covers any effect that they have.
-    for key in (REVISION, "data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "training.recipe"):
+    added = ("data.pad", "data.crop_fraction", "data.lenient", "data.label_unit", "data.valid_time", "training.recipe")
+    for key in (REVISION, *added):
         given.pop(key, None)
     given = {key: value for key, value in given.items() if value or not key.endswith(".amounts")}
     run = [given, settings, int(task.training.epochs), selectors, task.info.checksum]

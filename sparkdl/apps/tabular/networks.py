@@ -72,7 +72,7 @@ class Job(NamedTuple):
 
 
 @dataclass(frozen=True)
-class _Work:
+class Work:
     """The broadcast value of the tasks that train networks. `signals` stops tasks that are threads of the driver."""
 
     task: FitSpec
@@ -92,7 +92,7 @@ class NetworkTrainer:
 
     backend: Backend
     shards: Shards
-    work: BroadcastRef[_Work]
+    work: BroadcastRef[Work]
     tasks: int
     signals: TrainState
     files: NetworkFiles | None
@@ -130,7 +130,7 @@ def open_trainer(
     backend = loop.backend
     shards = loop.shards
     tasks = loop.count_tasks(jobs)
-    work = _Work(loop.planned, copy_epoch_selectors(loop.callbacks), loop.freeze, rows, signals)
+    work = Work(loop.planned, copy_epoch_selectors(loop.callbacks), loop.freeze, rows, signals)
     with ExitStack() as stack:
         if len(shards.handles) < tasks:  # a backend runs one task per shard
             shards = backend.spread(shards, tasks)
@@ -152,14 +152,14 @@ def copy_epoch_selectors(callbacks: Iterable[Callback]) -> list[EpochSelector]:
 
 
 def _train_share_of_jobs(
-    shared: BroadcastRef[_Work], jobs: Sequence[Job], tasks: int, handle: ShardHandle
+    shared: BroadcastRef[Work], jobs: Sequence[Job], tasks: int, handle: ShardHandle
 ) -> list[tuple[Job, TrainedNetwork]]:
     own = jobs[handle.part :: tasks] if handle.part < tasks else ()
     with single_threaded_blas():
-        return [(job, _train_network(shared.value, job)) for job in own]
+        return [(job, train_network(shared.value, job)) for job in own]
 
 
-def _train_network(work: _Work, job: Job) -> TrainedNetwork:
+def train_network(work: Work, job: Job) -> TrainedNetwork:
     """Train one network in this thread."""
     train, valid = work.rows.split(job.fold)
     task = _adapt_task(work.task, job, len(train[1]), len(valid[1]))

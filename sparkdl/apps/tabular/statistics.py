@@ -89,7 +89,7 @@ def _is_short(counts: pa.Table) -> bool:
 def _fit_predictive_groups(encoder: TableEncoder, shards: Shards, backend: Backend) -> TargetStatistics | None:
     """Fit the statistics of those categories, times and combinations that predict the label of a large table."""
     info = shards.info
-    has_periods = info.spec.period_statistics is not False
+    has_periods = info.spec.period_statistics is not False and info.spec.valid_time is None
     times = tuple(key for feature in encoder.features for key in list_time_keys(feature, info.train_rows, has_periods))
     vocabularies = _fit_vocabularies(info, _choose_columns(info, encoder, 2))
     if not vocabularies and not times:

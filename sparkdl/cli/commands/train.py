@@ -122,7 +122,7 @@ def _read_earlier_features(checkpoint: CheckpointConfig) -> list[str] | None:
 def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:
     """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     # The features are not known yet, so overrides that refer to them must wait.
-    data_keys = ("train", "label", "format", "options", "weight", "valid_column")
+    data_keys = ("train", "label", "format", "options", "weight", "valid_column", "valid_time")
     prefixes = ("training.", "output.", "checkpoint.", *(f"data.{key}" for key in data_keys))
     overrides = [override for override in args.set if override.startswith(prefixes)]
     draft = load(None, overrides, defaults={"data": {"features": [""], **({"task": args.task} if args.task else {})}})

@@ -1,4 +1,4 @@
-// Line charts. They share the x axis, so hovering over one shows a cursor in all.
+// Line charts. They share the x axis, so hovering over one shows a cursor in all that are linked.
 
 const MARGIN = { left: 64, right: 12, top: 16, bottom: 38 };
 const charts = new Set();
@@ -21,14 +21,14 @@ function ticks(low, high, count) {
 
 /** A chart of series {name, kind (CSS class), x, y}, with an optional band from `low` to `high`. */
 class LineChart {
-  constructor(label, { unit = formatNumber, zero = false, height = 212 } = {}) {
-    Object.assign(this, { label, unit, zero, height, lines: [], xTitle: "", yTitle: label, saved: null });
-    this.drawing = s("svg", { role: "img", pointermove: (e) => this.moved(e), pointerleave: () => pointAt(null) });
+  constructor(label, { unit = formatNumber, zero = false, height = 212, isLinked = true } = {}) {
+    Object.assign(this, { label, unit, zero, height, isLinked, lines: [], xTitle: "", yTitle: label, saved: null });
+    this.drawing = s("svg", { role: "img", pointermove: (e) => isLinked && this.moved(e), pointerleave: () => pointAt(null) });
     this.legend = h("div", { class: "legend" });
     this.root = h("figure", { class: "chart" }, h("figcaption", {}, h("b", {}, label), this.legend), this.drawing);
     // Redraw in the next frame to avoid a ResizeObserver loop error.
     new ResizeObserver(() => requestAnimationFrame(() => this.root.clientWidth !== this.width && this.draw())).observe(this.root);
-    charts.add(this);
+    if (isLinked) charts.add(this);
   }
 
   /** `saved` is the x of the saved model, which is marked, or null. */
@@ -107,16 +107,17 @@ class LineChart {
   /** Show the hovered values (or else the saved or the latest ones) in the legend, and mark them in the chart. */
   drawPointer() {
     if (!this.pointer) return;
+    const hovered = this.isLinked ? pointed : null;
     const items = this.lines.map((line) => {
-      const at = pointed ?? this.saved;
+      const at = hovered ?? this.saved;
       const i = at === null ? line.y.findLastIndex(isNumber) : nearest(line.x, at);
-      return { ...line, at: line.x[i], value: (pointed === null ? line.saved : null) ?? line.y[i] };
+      return { ...line, at: line.x[i], value: (hovered === null ? line.saved : null) ?? line.y[i] };
     });
     const shown = (line) => [h("i", { class: line.kind }), `${line.name} `, h("b", {}, this.unit(line.value))];
     const labeled = items.length > 6 ? items.filter((line) => line.kind !== "other") : items;
     this.legend.replaceChildren(...labeled.map((line) => h("span", {}, shown(line))));
     this.pointer.replaceChildren();
-    if (pointed === null) return;
+    if (hovered === null) return;
     const x = this.x(items[0].at);
     const where = `${this.xTitle} ${formatNumber(items[0].at)}`;
     this.pointer.append(s("line", { x1: x, x2: x, y1: MARGIN.top, y2: this.height - MARGIN.bottom }));

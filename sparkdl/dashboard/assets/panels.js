@@ -51,6 +51,7 @@ function headPanel() {
 /** The saved model's metrics beside the baseline's, and the warnings about them. */
 function verdictPanel() {
   const root = h("section", { class: "card verdict" });
+  const overTime = new LineChart("Loss on later rows", { zero: true, isLinked: false });
   return {
     root,
     show({ verdict }) {
@@ -60,13 +61,24 @@ function verdictPanel() {
       const isNamed = (verdict.baseline_name ?? "baseline") !== "baseline";
       const baselineName = isNamed ? capitalize(verdict.baseline_name) : "Baseline that ignores the features";
       const row = (name, values) => h("tr", {}, h("th", { scope: "row" }, name), names.map((each) => h("td", {}, formatNumber(values[each]))));
+      const curve = verdict.later_curve ?? [];
+      const later = curve.length
+        ? [row(`Estimate on later rows, by ${verdict.time_column}`, verdict.later_metrics), row("Baseline on those rows", verdict.later_baseline)]
+        : [];
       root.replaceChildren(
         h("h2", {}, capitalize(verdict.summary)),
         h("div", { class: "scroll" }, h("table", {},
           h("thead", {}, h("tr", {}, ["", ...names].map((name) => h("th", { scope: "col" }, title(name))))),
-          h("tbody", {}, row("Saved model", verdict.metrics), row(baselineName, verdict.baseline)))),
+          h("tbody", {}, row(verdict.is_refitted ? "Model of the earlier rows" : "Saved model", verdict.metrics), row(baselineName, verdict.baseline), later))),
         ...verdict.warnings.map((text) => h("p", {}, `${capitalize(text)}.`)),
+        overTime.root,
       );
+      const x = curve.map((point) => point[0]);
+      overTime.show([
+        { name: "later rows", kind: "a", x, y: curve.map((point) => point[1]), dots: true },
+        { name: "baseline", kind: "c", x, y: curve.map((point) => point[2]), dots: true },
+        { name: verdict.split === "valid" ? "validation rows" : "training rows", kind: "b", x, y: x.map(() => verdict.metrics.loss) },
+      ], `days after the training rows, by ${verdict.time_column}`);
     },
   };
 }

@@ -74,7 +74,7 @@ class DuplicateRowTrainValidSplitter:
         `valid` is true if the block was initially assigned to the validation set.
         """
         spec = self._packing.spec
-        splits_copies = spec.valid_fraction and not spec.key
+        splits_copies = spec.random_valid_fraction and not spec.key
         is_sampled = self._packing.features.table or spec.target != "classes"
         if not splits_copies and (valid or not is_sampled):
             yield valid, rows
@@ -83,7 +83,9 @@ class DuplicateRowTrainValidSplitter:
         earlier = self._seen.count_earlier_duplicates(h)
         stays = np.ones(len(h), bool)
         if splits_copies:
-            stays = validation_mask(h, spec.valid_fraction, earlier, moved=self._packing._corrections.moved) == valid
+            stays = (
+                validation_mask(h, spec.random_valid_fraction, earlier, moved=self._packing._corrections.moved) == valid
+            )
         if is_sampled:
             self._sample(rows, np.where(earlier, hash_copies(h, earlier), h), stays != valid)
         if stays.all():

@@ -31,6 +31,7 @@ from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes, shard_batch_to_arrays
 from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
 from sparkdl.data.stats.invalid_rows import OUTSIDE_DOMAIN, POSITION, InvalidRowCollector
+from sparkdl.data.stats.time_split import read_times
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.companions import select_identifying_bytes
 from sparkdl.data.tabular.entries import expand_vectors
@@ -242,6 +243,7 @@ class _ShardFormatConverter:
         keys = {name: get_decoded_column(batch, name) for name in (*spec.key, spec.valid_column) if name}
         for name, values in keys.items():
             problems.add(name, "null", np.flatnonzero(null_mask(values)), "null")
+        is_later = self._find_later_rows(batch, problems)
         self.stats.add_invalid_rows(problems)
         kept = ~problems.bad
         if spec.unlabelled is not None and self.label.kind != "mask":
@@ -256,7 +258,16 @@ class _ShardFormatConverter:
             self._categories = {name: coded.select_rows(kept) for name, coded in self._categories.items()}
             self._stored = {name: values[kept] for name, values in self._stored.items()}
             w = None if w is None else w.filter(ok)
-        return self._build_output_batch(keys, np.ascontiguousarray(x), y, w)
+        return self._build_output_batch(keys, np.ascontiguousarray(x), y, w, is_later[kept])
+
+    def _find_later_rows(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
+        """Return a mask (N,) of the rows after the cutoff of `valid_time`. Rows without a time train."""
+        spec = self.spec
+        if spec.valid_time is None or spec.valid_cutoff is None:
+            return np.zeros(batch.num_rows, bool)
+        if spec.valid_time in spec.features:  # which decide what makes a row invalid
+            problems = InvalidRowCollector(batch.num_rows)
+        return read_times(spec, batch.column(spec.valid_time), problems) > spec.valid_cutoff
 
     def _read_features(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
         if self.features.kind == "table":
@@ -340,7 +351,7 @@ class _ShardFormatConverter:
         return np.asarray(pc.not_equal(y, value).fill_null(True).to_numpy(zero_copy_only=False))
 
     def _build_output_batch(
-        self, keys: Mapping[str, pa.Array], x: Array, y: pa.Array, w: pa.Array | None
+        self, keys: Mapping[str, pa.Array], x: Array, y: pa.Array, w: pa.Array | None, is_later: Array
     ) -> tuple[pa.RecordBatch, Array]:
         spec = self.spec
         # A label that only the metrics read must affect neither the split nor the minibatches.
@@ -356,10 +367,12 @@ class _ShardFormatConverter:
         h = _compute_row_hashes([keys[name] for name in spec.key], x_hash, None if is_label_unused else label, w)
         if self._is_validation is not None:
             valid = np.full(len(x), self._is_validation)
+        elif spec.valid_time is not None:
+            valid = is_later
         elif spec.valid_column is not None:
             valid = np.asarray(keys[spec.valid_column].to_numpy(zero_copy_only=False))
         else:
-            valid = validation_mask(h, spec.valid_fraction, moved=self._packing._corrections.moved)
+            valid = validation_mask(h, spec.random_valid_fraction, moved=self._packing._corrections.moved)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
         rows = StatisticsInputBatch(x, y, None if w is None else w.to_numpy(), h, self._categories)
         counted = ~valid if rows.w is None else ~valid & (rows.w > 0)
@@ -378,7 +391,7 @@ class _ShardFormatConverter:
         if payloads is not None and self.features.table:
             assert self.stats.table is not None
             table = self.features.table
-            if self.spec.reading.stratifies_split and self.spec.valid_fraction and not self.spec.key:
+            if self.spec.reading.stratifies_split and self.spec.random_valid_fraction and not self.spec.key:
                 # Duplicates change sides later, when these moments can no longer be corrected.
                 counted = np.ones(len(valid), bool) if rows.w is None else rows.w > 0
             self.stats.table.update_embedding_moments(

@@ -26,7 +26,9 @@ def choose_moved_rows(spec: DataSpec, extents: Mapping[Any, ClassExtent], train_
     if spec.key or spec.tags:
         # Without a key, duplicates can put a tag in validation although its lowest hash is not.
         needy = extents.values() if spec.key else [*unvalidated, *(e for e in extents.values() if e.low in moved)]
-        return _move_groups_to_validation(extents.values(), sorted(needy), int(spec.valid_fraction * 2.0**64), moved)
+        return _move_groups_to_validation(
+            extents.values(), sorted(needy), int(spec.random_valid_fraction * 2.0**64), moved
+        )
     return moved | {extent.low for extent in unvalidated if extent.rows > 1}
 
 
@@ -67,14 +69,14 @@ def check_validation_classes(spec: DataSpec, extents: Mapping[Any, ClassExtent],
         )
     absent = [label for label, extent in extents.items() if train_rows[label] == extent.rows]
     is_representative = 2 * len(absent) < len(extents)
-    if absent and (spec.valid_fraction or not is_representative):
+    if absent and (spec.random_valid_fraction or not is_representative):
         log.warning(
             "column %r: no validation row has %s, so validation metrics ignore it%s. %s",
             spec.label,
             _name_classes(absent),
             "" if is_representative else " and cannot select an epoch; the default early stopping is off",
             f"Add rows{' with other values of data.key' if spec.key else ''}, or merge rare classes."
-            if spec.valid_fraction
+            if spec.random_valid_fraction
             else "Choose validation rows from all classes.",
         )
     return is_representative

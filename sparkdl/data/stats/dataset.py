@@ -105,7 +105,7 @@ class DatasetStats:
         counted = train_mask if w is None else train_mask & (w > 0)
         shares = w[counted] if w is not None and spec.reading.weighs_statistics else None
         self.weighed += sign * int(np.count_nonzero(counted))
-        if spec.key and spec.valid_fraction:
+        if spec.key and spec.random_valid_fraction:
             positions = hash_for_validation_split(h) / 2.0**64
             self._update_group_key_hash_range(float(positions.min()), float(positions.max()))
         if spec.has_masks:
@@ -156,7 +156,7 @@ class DatasetStats:
         kept = np.ones(len(rows.h), bool) if rows.w is None else rows.w > 0
         if packing.spec.target == "classes" and not packing.spec.has_masks:
             self._label_stats.add_rows(_restore_labels(packing, rows.y).filter(pa.array(kept)), rows.h[kept])
-        elif packing.spec.tags and packing.spec.valid_fraction:
+        elif packing.spec.tags and packing.spec.random_valid_fraction:
             row, tag = np.nonzero(_targets_to_matrix(rows.y, np.uint8)[kept])
             self._label_stats.add_rows(pa.array(tag), rows.h[kept][row])
 

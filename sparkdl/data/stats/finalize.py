@@ -288,7 +288,9 @@ def _check_labels_and_split(
     check_grouped_split(spec, stats.split_extent)
     if spec.has_masks:
         return
-    is_stratified = can_reread and spec.reading.stratifies_split and spec.valid_fraction and not corrections.moved
+    is_stratified = (
+        can_reread and spec.reading.stratifies_split and spec.random_valid_fraction and not corrections.moved
+    )
     train_rows = stats._label_stats.tag_rows if spec.tags else stats.labels
     if is_stratified and train_rows and (moved := choose_moved_rows(spec, stats._label_stats.extents, train_rows)):
         log.info("reading the data again, to put rare classes on both sides of the validation split")

@@ -8,17 +8,18 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data import DataInfo, TableEncoder
-from sparkdl.data.info import get_statistics
+from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.shards.hashing import GOLDEN, mix64
 from sparkdl.data.tabular.companions import AFFIX, has_amounts
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
-from sparkdl.data.tabular.target_statistics import TargetStatistics
 from sparkdl.data.tabular.vocabulary import UNSEEN
 
 STREAM = 11  # random stream ID in the seed tuple (seed, stream, epoch)
 MIN_RATE, MAX_RATE = 0.01, 0.5
 MIN_COMPANION_RATE = 0.25  # new numbers and later dates are common, so the network must also learn without it
-LATER_RATE = 0.25
+LATER_RATE = 0.25  # of the rows, that imitate later ones
+MIN_MARKED_RATE = 0.06  # the same if later rows are marked; more would cost the other rows accuracy
+MARKED_ROWS = 300  # per epoch, which a small table needs to learn from
 
 
 class CategoryDropout:
@@ -28,8 +29,9 @@ class CategoryDropout:
     word dropout (Kiperwasser and Goldberg 2016). The draws depend only on the seed, the epoch and the row's global
     index, so they are the same for any number of workers. A hidden value also loses its target statistics.
 
-    If the model has statistics of periods, some rows are made to look like later ones, which find none. Their dates are
-    also blurred, or the network would learn single days from the trend, and apply the last ones to all later rows.
+    If the model marks later rows or has statistics of periods, some rows are made to look like later ones, which find
+    no period and no embedding of their date. Their dates are also blurred, or the network would learn single days from
+    the trend, and apply the last ones to all later rows.
     """
 
     def __init__(self, info: DataInfo, seed: int) -> None:
@@ -40,7 +42,14 @@ class CategoryDropout:
         keyed = () if self._statistics is None else self._statistics.vocabularies
         self._keyed = dict[str, int]()  # the position in `rates` of each column with target statistics
         self._times = list[tuple[TimeFeatureEncoder, slice]]()
+        self._periods = [] if self._statistics is None else self._statistics.columns_with_periods
+        self._later_rate = LATER_RATE if self._periods else 0.0
+        self._dates = list[int]()  # the inputs that embed the single values of the marked time
+        if (marked := find_ordering_time(info)) is not None:
+            self._later_rate = min(max(MARKED_ROWS / info.train_rows, MIN_MARKED_RATE), LATER_RATE)
         for feature, at in encoder.iter_slices() if isinstance(encoder, TableEncoder) else ():
+            if marked is not None and feature.column.origin == marked[0].column.name:
+                self._dates += range(at.start, at.stop)
             if isinstance(feature, TimeFeatureEncoder) and feature.knots:
                 self._times.append((feature, at))
             values = 0 if feature.index_vocabulary is None else len(feature.index_vocabulary.values)
@@ -60,15 +69,15 @@ class CategoryDropout:
     @property
     def is_active(self) -> bool:
         """Whether `apply` can change any row."""
-        return bool(len(self._columns) or (self._statistics is not None and self._statistics.columns_with_periods))
+        return bool(len(self._columns) or self._later_rate)
 
     def apply(self, x: Array, rows: Array, epoch: int) -> None:
         """Randomly replace category indices in x (N, width) with the index for unseen values, in place.
 
         `rows` (N,) holds the samples' positions in the whole dataset, which seed the random draws.
         """
-        if self._statistics is not None and self._statistics.columns_with_periods:
-            self._imitate_later_rows(self._statistics, x, rows, epoch)
+        if self._later_rate:
+            self._imitate_later_rows(x, rows, epoch)
         if not len(self._columns):
             return
         keys = _draw_column_keys(self._seed, epoch, len(self._columns))
@@ -81,13 +90,16 @@ class CategoryDropout:
             assert self._statistics is not None
             self._statistics.hide(x, name, row[position == own])
 
-    def _imitate_later_rows(self, statistics: TargetStatistics, x: Array, rows: Array, epoch: int) -> None:
+    def _imitate_later_rows(self, x: Array, rows: Array, epoch: int) -> None:
         """Hide the periods and blur the dates of some rows, in place. One draw moves all times together."""
         key = _draw_column_keys(self._seed, epoch, len(self._columns) + 1)[-1]
-        draws = mix64(rows.astype(np.uint64) * GOLDEN + key) / (LATER_RATE * 2.0**64)
+        draws = mix64(rows.astype(np.uint64) * GOLDEN + key) / (self._later_rate * 2.0**64)
         later = np.flatnonzero(draws < 1)
-        for name in statistics.columns_with_periods:
-            statistics.hide(x, name, later)
+        for name in self._periods:
+            assert self._statistics is not None
+            self._statistics.hide(x, name, later)
+        for column in self._dates:
+            x[later, column] = np.minimum(x[later, column], UNSEEN)
         for feature, at in self._times:
             x[later, at] = feature.blur_dates(x[later, at], 2 * draws[later] - 1)
 

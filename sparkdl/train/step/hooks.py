@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data.info import get_statistics
+from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.tabular.category_dropout import CategoryDropout
 from sparkdl.nn import Ctx
 from sparkdl.nn.model import Objective
@@ -51,7 +51,8 @@ class BatchHook:
 def create_batch_hooks(task: FitSpec, rows: range) -> Iterator[BatchHook]:
     """Yield the hooks that a fit needs, in order, for a worker that reads these training rows of the dataset."""
     dropout = CategoryDropout(task.info, task.training.seed)
-    if dropout.is_active and (task.teacher is None or get_statistics(task.info) is not None):
+    has_later_inputs = get_statistics(task.info) is not None or find_ordering_time(task.info) is not None
+    if dropout.is_active and (task.teacher is None or has_later_inputs):
         yield _HideCategories(dropout, is_redrawn=task.teacher is None)
     if task.training.mixup is not None:
         yield _Mixup(task, task.training.mixup)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -29,11 +30,13 @@ from sparkdl.inputs import Input
 TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
 NO_TIME = np.iinfo(np.int64).min  # a missing time
 TREND_BOUND = 3**0.5  # ranks within this bound have variance 1
+LATER_OFFSET = 4.0  # by which the caller of an ONNX model moves the trend of a later row, beyond all ranks
 DEFAULT_PARTS = (("hour", "weekday", "yearday"), ("weekday", "yearday"))  # of timestamps and of dates
 MINUTE = 60_000_000  # microseconds
 DAY = 1440 * MINUTE
 YEAR = 365.25 * DAY
 MAX_BLUR = 91 * DAY
+SEASON_BLUR = 21 * DAY  # if each season occurs twice
 ROUNDS = {"minute": 60.0, "hour": 24.0, "weekday": 7.0, "monthday": 31.0, "yearday": 365.25, "month": 12.0}
 LOCAL_TIME = re.compile(r"(19|20)\d\d-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d{1,6})?)?", re.ASCII)
 
@@ -47,7 +50,8 @@ class Time(Kind):
         zone: Time zone to convert to, in any form that Spark accepts. Defaults to the zone of the training data, and is
             saved with the model. Naive timestamps are used as they are.
         trend: Add the time's rank among the training rows, so that years differ. Times outside the training period get
-            the rank of its nearest end. By default, it is added unless `parts` is customized.
+            the rank of its nearest end, and the "tabular" model marks the later ones. By default, the rank is added
+            unless `parts` is customized.
         format: How strings write the times, besides ISO 8601: "day-first", "month-first", "year-first", or a Java
             pattern such as "dd/MM/yyyy". It is detected for a column without a declared kind.
         period: The frequency of pandas periods, such as "M". A period is read as its start, and so is its ordinal,
@@ -137,7 +141,8 @@ class Time(Kind):
 
     def restore(self, column: TableColumn, state: base.State) -> Feature:
         knots = tuple(map(float, state.get("knots", ())))
-        return TimeFeatureEncoder(column, knots=knots, is_daily=state.get("is_daily", _are_midnights(knots)))
+        is_daily = state.get("is_daily", _are_midnights(knots))
+        return TimeFeatureEncoder(column, knots=knots, is_daily=is_daily, marks_later=state.get("marks_later", False))
 
 
 @dataclass(frozen=True, eq=False)
@@ -149,11 +154,14 @@ class TimeFeatureEncoder(Feature):
         is_daily: Whether the sampled training times were all midnights, so that dates lose nothing. It is stored only
             if the knots suggest otherwise.
         appends_time: Whether the microseconds themselves come last, for target statistics. It is not stored.
+        marks_later: Whether an input before the trend is 1 for times after the last knot. The network learns to predict
+            such rows without knowing their day, from training rows that `blur_dates` has changed.
     """
 
     knots: tuple[float, ...] = field(default=(), kw_only=True)
     is_daily: bool = field(default=False, kw_only=True)
     appends_time: bool = field(default=False, kw_only=True)
+    marks_later: bool = field(default=False, kw_only=True)
 
     @classmethod
     def fit(cls, column: TableColumn, times: Array, legacy_defaults: bool = False) -> TimeFeatureEncoder:
@@ -181,9 +189,14 @@ class TimeFeatureEncoder(Feature):
         """
         return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
 
+    def estimate_times(self, values: Array) -> Array:
+        """Return the microseconds (N,) that the trend of encoded times (N, width) stands for, or NaN if missing."""
+        times = np.interp(values[:, -1], self.trend_values_at_quantiles, self.knots)
+        return np.where(values.any(axis=1), times, np.nan)
+
     @property
     def input_spec(self) -> Input:
-        width = 2 * len(cast(Time, self.column.kind).parts) + bool(self.knots) + self.appends_time
+        width = 2 * len(cast(Time, self.column.kind).parts) + self.marks_later + bool(self.knots) + self.appends_time
         return Input(self.column.name, (width,))
 
     def encode(self, stored: Array) -> Array:
@@ -193,7 +206,8 @@ class TimeFeatureEncoder(Feature):
         angles = 2 * np.pi * np.stack(turns, axis=1)
         x = np.stack([np.sin(angles), np.cos(angles)], axis=2).reshape(len(stored), -1)
         if self.knots:
-            x = np.column_stack([x, np.interp(stored, self.knots, self.trend_values_at_quantiles)])
+            marks = [stored > self.knots[-1]] if self.marks_later else []
+            x = np.column_stack([x, *marks, np.interp(stored, self.knots, self.trend_values_at_quantiles)])
         x = np.where(null[:, None], 0.0, x)
         return np.column_stack([x, stored]) if self.appends_time else x
 
@@ -201,14 +215,21 @@ class TimeFeatureEncoder(Feature):
         """Move encoded times (N, width) by `shifts` (N,) in [-1, 1] times half the training period, or MAX_BLUR.
 
         The hour, the weekday and roughly the season remain, but the values no longer tell a day. This needs a trend.
+        If marked times span two years, the trend instead hides the year, and the season moves little and independently.
         """
-        offsets = shifts * min(MAX_BLUR, np.ptp(np.quantile(self.knots, [0.25, 0.75])))
+        half = np.ptp(np.quantile(self.knots, [0.25, 0.75]))
+        offsets = season_offsets = shifts * min(MAX_BLUR, half)
+        if self.marks_later and half >= YEAR:
+            offsets = shifts * YEAR
+            season_offsets = (2 * (1024 * shifts % 1) - 1) * SEASON_BLUR
         ranks = self.trend_values_at_quantiles
         blurred = values.copy()
         blurred[:, -1] = np.interp(np.interp(values[:, -1], ranks, self.knots) + offsets, self.knots, ranks)
+        if self.marks_later:
+            blurred[:, -2] = 1
         for i, part in enumerate(cast(Time, self.column.kind).parts):
             if part in ("yearday", "month"):
-                turned = (values[:, 2 * i + 1] + 1j * values[:, 2 * i]) * np.exp(2j * np.pi * offsets / YEAR)
+                turned = (values[:, 2 * i + 1] + 1j * values[:, 2 * i]) * np.exp(2j * np.pi * season_offsets / YEAR)
                 blurred[:, 2 * i] = turned.imag
                 blurred[:, 2 * i + 1] = turned.real
         return np.where(values.any(axis=1, keepdims=True), blurred, values)  # a missing time stays missing
@@ -220,6 +241,8 @@ class TimeFeatureEncoder(Feature):
         state: dict[str, Any] = {"knots": list(self.knots)} if self.knots else {}
         if self.column.source == "time" and self.is_daily != _are_midnights(self.knots):
             state["is_daily"] = self.is_daily
+        if self.marks_later:
+            state["marks_later"] = True
         return state
 
     def _decode(self, values: Array) -> pa.Array:
@@ -254,9 +277,26 @@ class TimeFeatureEncoder(Feature):
 
     def describe_onnx_input(self) -> dict[str, Any]:
         kind = cast(Time, self.column.kind)
-        trend = {"microseconds": list(self.knots), "values": self.trend_values_at_quantiles.tolist()}
+        times = list(self.knots)
+        values = self.trend_values_at_quantiles.tolist()
+        if self.marks_later:  # the trend carries the mark, so callers encode all times in one way
+            times.append(max(times[-1] + 1, math.nextafter(times[-1], math.inf)))
+            values.append(values[-1] + LATER_OFFSET)
+        trend = {"microseconds": times, "values": values}
         cycles = {"parts": list(kind.parts), "periods": [ROUNDS[p] for p in kind.parts], "zone": kind.zone or None}
         return {"trend": trend, **cycles} if self.knots else cycles
+
+    def emit_onnx(self, graph: base.OnnxColumn) -> Any:
+        (width,) = self.input_spec.shape
+        x = graph.add_input((width - self.marks_later,))
+        if not self.marks_later:
+            return x
+        # Only a moved trend exceeds the bound. The products insert the mark, and move that trend back.
+        is_moved = graph.cast_mask(graph.emit("Greater", x, TREND_BOUND + LATER_OFFSET / 2))
+        spread = np.delete(np.eye(width), -2, axis=0)
+        marks = np.zeros_like(spread)
+        marks[-1, -2:] = 1, -LATER_OFFSET
+        return graph.matmul(graph.concatenate(x, is_moved), np.vstack([spread, marks]))
 
 
 def _are_midnights(times: Array | Sequence[float]) -> bool:
