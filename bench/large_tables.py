@@ -1,11 +1,11 @@
 """Default fits on two real tables of three million rows, against boosted trees.
 
-python bench/large_tables.py [--json FILE] [--data DIR] [--tables flights soccer] [--parts spark trees later growth]
+python bench/large_tables.py [--json FILE] [--data DIR] [--tables flights soccer] [--parts spark trees growth]
 
 spark: test log loss and seconds against default `xgboost.spark`, from a DataFrame in the same session. The time to
 reach XGBoost's loss is that of the first epoch whose weights do so on the test rows, which are scored after the fit.
-trees: test log loss of LightGBM with 400 trees of 255 leaves. later: flights with June as the test set, against default
-LightGBM. growth: test log loss with 0.1, 0.3 and 1 million training rows.
+trees: test log loss of LightGBM with 400 trees of 255 leaves. growth: test log loss with 0.1, 0.3
+and 1 million training rows. The test rows are the flights of June, and other matches of soccer.
 
 The data is large/NAME.parquet in DIR, by default $SPARKDL_DATA. Needs xgboost and lightgbm: pip install -e .[bench].
 """
@@ -29,7 +29,8 @@ from report import DATA, Row, arguments, report
 
 import sparkdl
 
-PARTS = ("spark", "trees", "later", "growth")
+FIRST_TEST_DAY = "2001-06-01"
+PARTS = ("spark", "trees", "growth")
 SIZES = (100_000, 300_000, 1_000_000)
 WARM_UP_ROWS = 20_000
 
@@ -98,6 +99,8 @@ def compute_log_loss(y: Any, p: Any) -> float:
 def compare_on_spark(spark: SparkSession, path: Path, test: pd.DataFrame) -> Iterator[Row]:
     """Fit both sides from a DataFrame, each after a small fit that starts its Python workers."""
     table = spark.read.parquet(str(path))
+    if "date" in table.columns:
+        table = table.withColumn("_test", table["date"] >= FIRST_TEST_DAY)
     train = table.where("NOT _test").drop("_test")
     fit_xgboost(train.limit(WARM_UP_ROWS))
     start = time.perf_counter()
@@ -119,15 +122,10 @@ def compare_on_spark(spark: SparkSession, path: Path, test: pd.DataFrame) -> Ite
     yield Row.less_is_better(f"{path.stem}, whole fit", fit_s, rival_s, "s")
 
 
-def compare_locally(name: str, table: pd.DataFrame, is_test: pd.Series, parts: list[str]) -> Iterator[Row]:
+def compare_locally(name: str, table: pd.DataFrame, is_test: pd.Series, parts: list[str]) -> None:
     """Run the parts that need no Spark."""
     train = table[~is_test]
     test = table[is_test]
-    if "later" in parts and "date" in table:
-        earlier = table[table["date"] < "2001-06-01"]
-        june = table[table["date"] >= "2001-06-01"]
-        ours = score_network(fit_network(earlier), june)
-        yield Row.less_is_better(f"{name} in June, against LightGBM", ours, score_lightgbm(earlier, june), "log loss")
     if "trees" in parts:
         print(name, "LightGBM:", round(score_lightgbm(train, test, n_estimators=400, num_leaves=255), 4))
     if "growth" in parts:
@@ -154,11 +152,13 @@ def main() -> None:
         path = args.data / f"large/{name}.parquet"
         table = pd.read_parquet(path)
         is_test = table.pop("_test")
+        if "date" in table:
+            is_test = table["date"] >= FIRST_TEST_DAY
         if "spark" in args.parts:
             with builder.getOrCreate() as spark:
                 spark.sparkContext.setLogLevel("OFF")
                 rows += compare_on_spark(spark, path, table[is_test])
-        rows += compare_locally(name, table, is_test, args.parts)
+        compare_locally(name, table, is_test, args.parts)
     if rows:
         report(rows, args.json)
 

@@ -233,7 +233,8 @@ class TrainedModel:
     def format_outcome(self) -> str:
         """Format the saved epoch, if it is not the last one, and the verdict."""
         last = self.history[-1].get("epoch") if len(self.history) else None
-        lines = [] if self.saved_epoch in (None, last) else [f"kept the weights of epoch {self.saved_epoch} of {last}"]
+        choice = "validation chose" if self.verdict and self.verdict.is_refitted else "kept the weights of"
+        lines = [] if self.saved_epoch in (None, last) else [f"{choice} epoch {self.saved_epoch} of {last}"]
         return "\n".join(lines if self.verdict is None else [*lines, str(self.verdict)])
 
     def _describe_outcome(self) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from sparkdl.data.label_formats import get_label_format
 from sparkdl.data.ml_attributes import add_entries, check_ml_attributes, count_declared_entries, record_ml_attributes
 from sparkdl.data.shards.memory_limit import name_memory_limit
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
-from sparkdl.data.stats.time_split import count_times
+from sparkdl.data.stats.time_split import count_times, list_counted_columns
 from sparkdl.data.tabular.column_types import Kind
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
 from sparkdl.data.tabular.string_columns import Findings, examine_batches
@@ -378,7 +378,7 @@ class _LocalSource:
         return sum(batch.num_rows for batch in _iterate_batches(self.rows))
 
     def sample_times(self, spec: DataSpec) -> list[tuple[float, int]]:
-        batches = (batch.select([spec.valid_time]) for batch in _iterate_batches(self.rows))
+        batches = (batch.select(list_counted_columns(spec)) for batch in _iterate_batches(self.rows))
         return [(row["time"], row["rows"]) for found in count_times(spec, batches) for row in found.to_pylist()]
 
     def count_slots(self) -> int:

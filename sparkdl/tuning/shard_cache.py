@@ -118,7 +118,7 @@ class ShardCache(AbstractContextManager["ShardCache"]):
             backend = create_backend(self.data, self.workers, self._master)
             shards = self._stack.enter_context(source.write_shards(final, ranks))
             add_target_statistics(shards, backend, self._start, self.adds_statistics)
-            mark_later_rows(shards, self._start, self.adds_statistics)
+            mark_later_rows(shards, backend, self._start, self.adds_statistics)
             if self._recipe is not None:
                 self._recipe.profile_inputs(shards, backend)
             if drop_needless_spreading(ranks, shards, backend).spreads_copies:

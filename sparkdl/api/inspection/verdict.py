@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from sparkdl._text import format_table
@@ -42,9 +42,9 @@ class Verdict:
         unit: What the metrics average over: "rows", "users" or "series".
         units: Number of those users or series, or None if it is `rows`.
         time_column: The column that orders the rows for `later_metrics`, or None if there are no such metrics.
-        later_metrics: An estimate of `metrics` on rows that are later than all training rows. With `data.valid_time`,
-            they equal `metrics`. Otherwise the "tabular" model trains one more network on the earliest 85 % of a
-            sample, and scores it on the rest.
+        later_metrics: An estimate of `metrics` on rows that are later than all training rows. They equal `metrics` if
+            the validation rows are such rows. Otherwise the "tabular" model trains one more network on the earliest
+            85 % of a sample, and scores it on the rest.
         later_baseline: The same values for the baseline.
         later_rows: Number of the rows that `later_metrics` were measured on.
         later_curve: For slices of those rows, their days after the training rows, their loss, and the baseline's loss.
@@ -102,6 +102,11 @@ class Verdict:
         if self.is_selected:
             subject = f"a trial network for the model's {self.bags} selected networks"
         return f"{subject} {finding[self.beats_baseline]} on {rows}{caveat}"
+
+    def declare_later(self, time_column: str) -> Verdict:
+        """Return the verdict of validation rows that are later than the training rows."""
+        later: dict[str, Any] = {"later_metrics": self.metrics, "later_baseline": self.baseline}
+        return replace(self, time_column=time_column, later_rows=self.rows, is_by_time=True, **later)
 
     def _format_metrics(self, prefix: str, metrics: Mapping[str, float], baseline: Mapping[str, float]) -> str:
         rivals = {name: f"{self.baseline_name} {_format_value(value)}" for name, value in baseline.items()}

@@ -121,7 +121,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             placement = cluster.place(count)
             with source.write_shards(spec, placement) as shards:
                 add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
-                mark_later_rows(shards, start, inference.adds_statistics)
+                mark_later_rows(shards, backend, start, inference.adds_statistics)
                 if request.encoding is None:
                     request.recipe.profile_inputs(shards, backend)
                 loss = cast("Loss | None", request.settings.loss)

@@ -22,6 +22,7 @@ from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert
 from sparkdl.api.training.dataset import read_data
 from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.api.training.execution import Outcome, train
+from sparkdl.api.training.finishing import awaits_refit
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.patterns import warn_of_unmatched_patterns
 from sparkdl.api.training.plan import plan_training
@@ -40,6 +41,7 @@ from sparkdl.api.training.settings import (
 from sparkdl.backends import Backend
 from sparkdl.config import ModelConfig
 from sparkdl.data import DataSpec
+from sparkdl.data.io.warnings import warn_once
 from sparkdl.defaults.sources import Decision
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
 from sparkdl.errors import InvalidTypeError
@@ -238,7 +240,8 @@ def run_fit(
     display = FitProgressDisplay(settings.callbacks, settings.training, name_fit(spec))
 
     def announce(fit_spec: FitSpec, run: TrainState) -> None:
-        if request.module is not None:  # this fit made the import, and `run` has the weights now
+        # This fit made the import, and `run` has the weights now. A second stage starts from them again.
+        if request.module is not None and not awaits_refit(fit_spec.info):
             request.module.release_initial_values()
             release_freed_memory()
         display.collector.record_fit_metadata(fit_spec, run.settings)
@@ -249,7 +252,7 @@ def run_fit(
         request = resolve_arguments(data, spec, replace(settings, callbacks=display.callbacks), valid=valid, **options)
         request = replace(request, hints=hints, decisions=[*earlier, *request.decisions])
         warn_of_lost_omissions(spec, settings.training, request.strategy)
-        with Outcome(stop) as outcome, display:
+        with Outcome(stop) as outcome, display, warn_once():
             Callbacks(display.callbacks).start_phase("reading the data")
             with read_data(request) as dataset:
                 plan = plan_training(request, dataset)

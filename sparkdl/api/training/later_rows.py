@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import re
+import time
 from dataclasses import replace
 
 import numpy as np
 
 from sparkdl.api.training.resume import StartingPoint
+from sparkdl.api.training.sample import read_first_rows
 from sparkdl.api.training.target_statistics import count_unfilled_inputs
-from sparkdl.backends.base import Shards
-from sparkdl.data import DataInfo, TableEncoder
+from sparkdl.backends.base import Backend, Shards
+from sparkdl.data import TableEncoder
 from sparkdl.data.tabular.kinds.times import TimeFeatureEncoder
 from sparkdl.defaults.columns import may_mark_later_rows
 from sparkdl.tasks.registry import get_task
 
-BIRTH = re.compile(r"birth|(?<![a-z])(dob|born)(?![a-z])", re.IGNORECASE)
+NO_EVENT = re.compile(r"birth|expir|deadline|(?<![a-z])(dob|born|due|until)(?![a-z])", re.IGNORECASE)
+MIN_KNOWN = 0.5  # of the rows
+SAMPLE_ROWS = 500
 
 
-def mark_later_rows(shards: Shards, start: StartingPoint, is_default_model: bool) -> None:
+def mark_later_rows(shards: Shards, backend: Backend, start: StartingPoint, is_default_model: bool) -> None:
     """Let the encoder of a new table model mark later rows, in `shards.info`. A stored model keeps its encoder."""
     info = shards.info
     encoder = info.preprocess
@@ -28,15 +32,22 @@ def mark_later_rows(shards: Shards, start: StartingPoint, is_default_model: bool
     has_input = may_mark_later_rows(info) if start.is_from_scratch else count_unfilled_inputs(info, start) == 1
     if not has_input or info.max_batch_rows is not None or not task.needs_label:
         return
-    if (chosen := _choose_time(encoder, info)) is not None and task.build_network(info) is None:
+    if task.build_network(info) is None and (chosen := _choose_time(encoder, shards, backend)) is not None:
         features = tuple(replace(chosen, marks_later=True) if each is chosen else each for each in encoder.features)
         marked = replace(encoder, features=features)
         shards.info = replace(info, preprocess=marked, shape=marked.shape)  # type: ignore[misc]
 
 
-def _choose_time(encoder: TableEncoder, info: DataInfo) -> TimeFeatureEncoder | None:
-    """Return the column of `valid_time`, or else the latest time that is not named like a birth date."""
-    times = [each for each in encoder.features if isinstance(each, TimeFeatureEncoder) and each.knots]
-    named = [each for each in times if each.column.name == info.spec.valid_time]
-    candidates = named or [each for each in times if not BIRTH.search(each.column.name)]
-    return max(candidates, key=lambda each: float(np.median(each.knots)), default=None)
+def _choose_time(encoder: TableEncoder, shards: Shards, backend: Backend) -> TimeFeatureEncoder | None:
+    """Return the column of `valid_time`, or else the latest of the mostly known times that may date an event."""
+    times = {each: at for each, at in encoder.iter_slices() if isinstance(each, TimeFeatureEncoder) and each.knots}
+    if named := [each for each in times if each.column.name == shards.info.spec.valid_time]:
+        return named[0]
+    events = [each for each in times if not NO_EVENT.search(each.column.name)]
+    if not events:
+        return None
+    x, _ = read_first_rows(shards, backend, SAMPLE_ROWS)
+    estimates = {each: each.estimate_times(x[:, times[each]]) for each in events}
+    medians = {each: np.nanmedian(own) for each, own in estimates.items() if np.isfinite(own).mean() >= MIN_KNOWN}
+    now = time.time() * 1e6
+    return max(medians, key=lambda each: (medians[each] <= now, medians[each]), default=None)

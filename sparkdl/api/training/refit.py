@@ -50,7 +50,7 @@ def _announce(callbacks: Sequence[Callback], first: TrainedModel) -> None:
 
 
 def _request_all_rows(request: FitRequest, first: TrainedModel) -> FitRequest:
-    """Return the request without validation rows and callbacks, and with the inputs and the targets of `first`."""
+    """Return the request without validation rows, and with the inputs and the targets of `first`."""
     statistics = get_statistics(first.data)
     spec = replace(request.spec, valid_fraction=0.0)
     if statistics is None:
@@ -66,14 +66,13 @@ def _request_all_rows(request: FitRequest, first: TrainedModel) -> FitRequest:
     return replace(
         request,
         spec=spec,
-        settings=replace(request.settings, callbacks=()),
         checkpoints=checkpoints,
         hints=request.hints._replace(statistics=statistics),
     )
 
 
 def _shorten(plan: FitPlan, first: FitPlan, share: float) -> FitPlan:
-    """Return the plan with a share of the first stage's epochs, and without a verdict on its training rows."""
+    """Return the plan with a share of the first stage's epochs, and without callbacks or a verdict."""
 
     def limit(fit_spec: FitSpec, validated: FitSpec) -> FitSpec:
         epochs = max(1, round(share * validated.training.epochs))
@@ -84,7 +83,7 @@ def _shorten(plan: FitPlan, first: FitPlan, share: float) -> FitPlan:
 
     synchronous = plan.synchronous and limit(plan.synchronous, first.synchronous or first.fit_spec)
     fit_spec = limit(plan.fit_spec, first.fit_spec)
-    return replace(plan, fit_spec=fit_spec, synchronous=synchronous, departures=(), is_assessed=False)
+    return replace(plan, fit_spec=fit_spec, synchronous=synchronous, callbacks=(), departures=(), is_assessed=False)
 
 
 def _combine(first: TrainedModel, final: TrainedModel) -> TrainedModel:
@@ -92,4 +91,8 @@ def _combine(first: TrainedModel, final: TrainedModel) -> TrainedModel:
     model = replace(final.model, loss=first.model.loss) if first._task.calibrates else final.model
     verdict = first.verdict and replace(first.verdict, is_refitted=True)
     updates = first.updates + final.updates
-    return replace(first, model=model, params=final.params, data=final.data, verdict=verdict, updates=updates)
+    # A fit with the returned spec should validate and choose as this one has.
+    given = first.data.spec
+    spec = replace(final.data.spec, valid_fraction=given.valid_fraction, target_statistics=given.target_statistics)
+    data = replace(final.data, spec=spec)
+    return replace(first, model=model, params=final.params, data=data, verdict=verdict, updates=updates)

@@ -115,8 +115,7 @@ def _compute_verdict(
     leaks = () if train.features is None else find_leaks(own, info, train.features, held_out)
     verdict = Verdict(split, rows, math.ceil(scored.rows / stride), metrics, baseline, beats, leaks)
     if info.spec.valid_time is not None and split == "valid":
-        verdict = replace(verdict, time_column=info.spec.valid_time, later_rows=rows)
-        verdict = replace(verdict, later_metrics=metrics, later_baseline=baseline, is_by_time=True)
+        verdict = verdict.declare_later(info.spec.valid_time)
     if baseline:
         prediction = predict_constant(task.model, info, train.labels.y, train.labels.w)
         verdict = replace(verdict, _prediction=tuple(prediction.ravel().tolist()))

@@ -75,11 +75,13 @@ def _run_backtest(
     verdict: Verdict, first: TrainedModel, loop: FinishedLoop, networks: int, signals: TrainState
 ) -> Verdict:
     info = loop.planned.info
+    feature, at = find_ordering_time(info) or (None, slice(0))
+    assert feature is not None
+    if info.valid_rows and _are_validation_rows_later(loop, at):
+        return verdict.declare_later(feature.column.name)
     wanted = np.clip(WORK_SHARE * networks * info.train_rows, *SAMPLE_ROWS)
     count = int(min(wanted, SAMPLE_VALUES / math.prod(info.shape)))
     x, y, w = sample.read_weighted_rows(loop.shards, loop.backend, count)
-    feature, at = find_ordering_time(info) or (None, slice(0))
-    assert feature is not None
     times = feature.estimate_times(x[:, at])
     values, counts = np.unique(times[np.isfinite(times) & (w > 0)], return_counts=True)
     cutoff = find_cutoff(values, counts, LATER_SHARE) if len(values) > 1 else math.inf
@@ -121,6 +123,14 @@ def _run_backtest(
     )
 
 
+def _are_validation_rows_later(loop: FinishedLoop, at: slice) -> bool:
+    """Return whether the user has chosen validation rows after the training period. `at` holds the marked time."""
+    if loop.planned.info.spec.random_valid_fraction:
+        return False
+    x, _, _ = sample.read_weighted_rows(loop.shards, loop.backend, MIN_ROWS, split="valid")
+    return bool(x[:, at][:, -2].mean() > 0.5)
+
+
 def _slice_by_time(days: Array) -> list[slice]:
     """Divide ascending times into up to SLICES runs of similar length. Equal times stay together."""
     starts = np.unique(np.searchsorted(days, days[sample.space_evenly(len(days), SLICES) - len(days) // (2 * SLICES)]))
@@ -139,10 +149,10 @@ def _forget_later_rows(info: DataInfo, x: Array, earlier: int) -> DataInfo:
             is_known = np.isfinite(times)
             if is_known[:earlier].any():
                 knots = compute_bin_edges(times[:earlier][is_known[:earlier]], COARSE_BINS)
-                shortened = replace(feature, knots=tuple(knots.tolist()))
+                shortened = replace(feature, knots=tuple(knots.tolist()), end=float(knots[-1]))
                 values[is_known, -1] = np.interp(times[is_known], knots, shortened.trend_values_at_quantiles)
                 if feature.marks_later:
-                    values[:, -2] = times > knots[-1]
+                    values[is_known, -2] = times[is_known] > shortened.end
                 refitted[feature] = shortened
         elif feature.index_vocabulary is not None:
             values[(values >= FIRST) & ~np.isin(values, values[:earlier])] = UNSEEN
@@ -155,14 +165,16 @@ def _adapt_to_sample(planned: FitSpec, info: DataInfo, rows: int) -> FitSpec:
     training = planned.training
     shrunk = round(training.batch_size * math.sqrt(rows / info.train_rows))
     batch_size = min(training.batch_size, max(shrunk, MIN_BATCH))
-    steps = max(1, rows // (batch_size * training.accumulate))
+    # An epoch covers the same share of the rows.
+    covered = min(planned.steps_per_epoch * training.batch_size / info.train_rows, 1 / training.accumulate)
+    steps = max(1, int(covered * rows / batch_size))
     training = replace(training, batch_size=batch_size, steps_per_epoch=steps, validate_every=training.epochs)
     return replace(planned, training=training, info=replace(info, train_counts=(rows,)))
 
 
 def _list_warnings(verdict: Verdict, first: TrainedModel) -> Iterator[str]:
     """Yield a warning if the loss on later rows is much higher, or if the model loses its lead over the baseline."""
-    if not verdict.later_metrics:
+    if not verdict.later_curve:
         return
     loss = verdict.metrics["loss"]
     later = verdict.later_metrics["loss"]
@@ -172,8 +184,10 @@ def _list_warnings(verdict: Verdict, first: TrainedModel) -> Iterator[str]:
     )
     if is_useless or later > MUCH_WORSE * loss > 0:
         finding = f", and no better than the baseline's {verdict.later_baseline['loss']:.4g}" if is_useless else ""
+        spec = first.data.spec
+        is_chosen = spec.valid_time or (first.data.valid_rows and not spec.valid_fraction)
+        remedy = "choose later validation rows" if is_chosen else f"set data.valid_time = {verdict.time_column!r}"
         yield (
             f"on later rows by {verdict.time_column!r}, the loss is about {later:.4g} instead of {loss:.4g}{finding}. "
-            f"If the model will score the future, expect that loss, and set data.valid_time = {verdict.time_column!r} "
-            "to validate on the latest rows"
+            f"If the model will score the future, expect that loss, and {remedy}"
         )

@@ -75,8 +75,8 @@ function verdictPanel() {
       );
       const x = curve.map((point) => point[0]);
       overTime.show([
-        { name: "later rows", kind: "a", x, y: curve.map((point) => point[1]), dots: true },
-        { name: "baseline", kind: "c", x, y: curve.map((point) => point[2]), dots: true },
+        { name: "later rows", kind: "a", x, y: curve.map((point) => point[1]), dots: true, saved: verdict.later_metrics?.loss },
+        { name: "baseline", kind: "c", x, y: curve.map((point) => point[2]), dots: true, saved: verdict.later_baseline?.loss },
         { name: verdict.split === "valid" ? "validation rows" : "training rows", kind: "b", x, y: x.map(() => verdict.metrics.loss) },
       ], `days after the training rows, by ${verdict.time_column}`);
     },

@@ -14,7 +14,7 @@ from pyspark.sql import functions as F
 from sparkdl.data.spark._input_plan import InputPlan
 from sparkdl.data.spark.columns import quote_name, select_numbered
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.time_split import SAMPLED_TIMES, count_times
+from sparkdl.data.stats.time_split import SAMPLED_TIMES, count_times, list_counted_columns
 from sparkdl.data.tabular.column_types import Kind, SparseVector
 from sparkdl.data.tabular.string_columns import Findings, examine_batches
 from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
@@ -120,7 +120,7 @@ def examine_strings(
 
 def sample_times(df: DataFrame, spec: DataSpec) -> list[tuple[float, int]]:
     """Return a sample of the distinct values of `spec.valid_time`, each with its number of rows."""
-    with _reading(df, [spec.valid_time or ""]) as source, watch_jobs(df.sparkSession, "find the latest rows"):
+    with _reading(df, list_counted_columns(spec)) as source, watch_jobs(df.sparkSession, "find the latest rows"):
         found = source.mapInArrow(partial(count_times, spec), "hash long, time double, rows long")
         summed = found.groupBy("hash", "time").sum("rows").orderBy("hash").take(SAMPLED_TIMES)
     return [(time, rows) for _, time, rows in summed]

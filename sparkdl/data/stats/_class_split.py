@@ -63,9 +63,10 @@ def check_validation_classes(spec: DataSpec, extents: Mapping[Any, ClassExtent],
     """Warn of classes that are on one side only. Return whether validation has more than half of the classes."""
     if untrained := [label for label in extents if not train_rows[label]]:
         log.warning(
-            "column %r: no training row has %s, so the model cannot learn to predict it. Check the validation split.",
+            "column %r: no training row has %s, so %s. Check the validation split.",
             spec.label,
             _name_classes(untrained),
+            "the validation metrics count it as wrong" if spec.valid_time else "the model cannot learn to predict it",
         )
     absent = [label for label, extent in extents.items() if train_rows[label] == extent.rows]
     is_representative = 2 * len(absent) < len(extents)

@@ -12,12 +12,12 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_number, is_text
-from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.shards.hashing import mix64
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.kinds.base import TableColumn
-from sparkdl.data.tabular.kinds.times import NO_TIME, Time
+from sparkdl.data.tabular.kinds.times import NO_TIME, PLACEHOLDERS, Time
 from sparkdl.errors import DataError
 
 SAMPLED_TIMES = 10_000
@@ -34,7 +34,7 @@ def check_time_type(name: str, kind: pa.DataType) -> None:
 
 
 def read_times(spec: DataSpec, values: pa.Array, problems: InvalidRowCollector) -> Array:
-    """Return the column `spec.valid_time` as ascending numbers (N,), with NaN for a missing time."""
+    """Return the column `spec.valid_time` as ascending numbers (N,), with NaN for a missing time or a placeholder."""
     name = spec.valid_time or ""
     values = decode_arrow_encodings(values)
     if pa.types.is_null(values.type) or is_number(values.type):
@@ -44,16 +44,36 @@ def read_times(spec: DataSpec, values: pa.Array, problems: InvalidRowCollector) 
     declared = spec.columns.get(name)
     kind = declared if isinstance(declared, Time) else Time()
     times = kind.read(TableColumn(name, kind, "time"), values, spec.missing, problems)
-    return np.where(times == NO_TIME, np.nan, times)
+    return np.where((times == NO_TIME) | (times >= PLACEHOLDERS), np.nan, times)
+
+
+def list_counted_columns(spec: DataSpec) -> list[str]:
+    """List the time, and the label if rows without a label are skipped, as the latest rows often are."""
+    skips_rows = spec.handle_invalid == "skip" or spec.unlabelled is not None
+    labels = spec.label_columns[:1] if skips_rows and not spec.has_masks else ()
+    return [spec.valid_time or "", *labels]
+
+
+def _find_labelled(spec: DataSpec, labels: pa.Array) -> Array:
+    """Return a mask (N,) of the labels that are neither missing nor `spec.unlabelled`."""
+    if is_text(labels.type):
+        markers = spec.missing if spec.unlabelled is None else (*spec.missing, str(spec.unlabelled))
+        labels = trim_and_mask_missing(labels, markers)
+    is_known = ~labels.is_null(nan_is_null=True).to_numpy(zero_copy_only=False)
+    if spec.unlabelled is not None and is_number(labels.type):
+        is_known &= labels.to_numpy(zero_copy_only=False) != spec.unlabelled
+    return np.asarray(is_known)
 
 
 def count_times(spec: DataSpec, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Yield the hash, the value and the rows of the sampled times in batches whose first column is the time."""
+    """Yield the hash, the value and the rows of the sampled times in batches of `list_counted_columns`."""
     table = pa.table(
         {"hash": pa.array([], pa.int64()), "time": pa.array([], pa.float64()), "rows": pa.array([], pa.int64())}
     )
     for batch in batches:
         times = read_times(spec, batch.column(0), InvalidRowCollector(batch.num_rows))
+        if batch.num_columns > 1:
+            times = times[_find_labelled(spec, decode_arrow_encodings(batch.column(1)))]
         times, rows = np.unique(times[np.isfinite(times)] + 0.0, return_counts=True)
         hashes = mix64(times.view(np.uint64).copy()).view(np.int64)
         found = pa.concat_tables([table, pa.table([hashes, times, rows.astype(np.int64)], schema=table.schema)])
@@ -67,8 +87,8 @@ def choose_cutoff(spec: DataSpec, counts: Iterable[tuple[float, int]]) -> float:
     ordered = np.array(sorted(counts), np.float64).reshape(-1, 2)
     if len(ordered) < 2:
         raise DataError(
-            f"data.valid_time needs at least two different times; column {spec.valid_time!r} has {len(ordered)}. Name "
-            "a column of dates, timestamps, ISO 8601 strings or numbers, or remove data.valid_time."
+            f"data.valid_time needs at least two different times; column {spec.valid_time!r} has {len(ordered)} that "
+            "can be read. Convert it to dates, timestamps, ISO 8601 strings or numbers, or remove data.valid_time."
         )
     return find_cutoff(ordered[:, 0], ordered[:, 1], spec.valid_fraction)
 

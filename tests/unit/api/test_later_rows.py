@@ -11,10 +11,11 @@ import pytest
 
 import sparkdl
 from sparkdl.api.training import refit
+from sparkdl.apps.tabular import backtest
 from sparkdl.data.info import find_ordering_time, get_statistics
 from sparkdl.data.stats import time_split
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.train import INTERRUPTED, Callback
+from sparkdl.train import INTERRUPTED, Callback, TimeBudget
 from sparkdl.tuning import search
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -119,6 +120,61 @@ def test_the_latest_time_orders_the_rows_and_a_birth_date_never_does():
     assert (verdict.time_column, verdict.later_metrics) == (None, {})
 
 
+def test_neither_a_future_time_nor_a_rare_one_orders_the_rows():
+    renewal = ROWS.date + pd.Timedelta(days=365 * 60)
+    rows = ROWS.assign(renewal=renewal, closed=ROWS.date.where(ROWS.date > "2024-03-28"))
+    assert fit(rows, replace(SPEC, features=["renewal", "closed", "date"]), epochs=1).verdict.time_column == "date"
+
+
+@pytest.mark.parametrize("placeholders", [1, 400])
+def test_a_placeholder_is_not_the_end_of_the_period(placeholders):
+    rows = ROWS.astype({"date": "datetime64[us]"})
+    rows.loc[rows.sample(placeholders, random_state=0).index, "date"] = np.datetime64("9999-12-31")
+    model = fit(rows, epochs=1)
+    times = np.array(["2024-04-01", "2024-06-01"], "datetime64[us]").view("i8")
+    assert find_ordering_time(model.data)[0].encode(times)[:, -2].tolist() == [0, 1]
+    assert 10 < model.verdict.later_curve[-1][0] < 17
+    assert fit(rows, BY_TIME, epochs=1).verdict.rows == pytest.approx(0.15 * (len(rows) - placeholders), abs=15)
+
+
+def test_later_validation_rows_are_their_own_estimate():
+    verdict = fit(ROWS[:1700], valid=ROWS[1700:], epochs=1).verdict
+    assert (verdict.later_metrics, verdict.later_rows) == (verdict.metrics, 300)
+    assert "valid_time" not in "".join(verdict.warnings)
+
+
+def test_the_backtest_trains_no_longer_than_the_model(monkeypatch):
+    networks = []
+    train = backtest.train_network
+    monkeypatch.setattr(backtest, "train_network", lambda *args: networks.append(train(*args)) or networks[0])
+    model = fit(epochs=5, training={"steps_per_epoch": 2, "batch_size": 32})
+    assert 0 < networks[0].updates <= model.updates
+
+
+def test_rows_whose_labels_have_not_arrived_are_not_the_latest():
+    rows = ROWS.assign(y=ROWS.y.where(ROWS.index < 1600))
+    assert fit(rows, replace(BY_TIME, handle_invalid="skip"), epochs=1).verdict.rows == 240
+
+
+def test_a_time_budget_leaves_one_network_in_both_stages():
+    options = {"workers": 1, "callbacks": [TimeBudget(1e6)]}
+    budgeted = sparkdl.fit(ROWS[:600], {"name": "tabular", "hidden": 8}, BY_TIME, **options)
+    assert budgeted.verdict.is_refitted
+    assert not any(name.startswith("concat") for name in budgeted.model.layout.shapes())
+
+
+@pytest.mark.long
+def test_both_stages_start_from_the_weights_of_a_module():
+    import torch
+
+    module = torch.nn.Linear(1, 1)
+    spec = replace(BY_TIME, features=["x"], standardize_target=False)
+    model = fit(spec=spec, net=module, epochs=1, optimizer={"name": "sgd", "lr": 1e-9})
+    np.testing.assert_allclose(
+        model.predict(ROWS[:5]).ravel(), module.weight.item() * ROWS.x[:5] + module.bias.item(), atol=1e-4
+    )
+
+
 def test_earlier_defaults_and_fine_tuning_get_no_estimate(model, tmp_path):
     earlier = fit(spec=replace(SPEC, defaults_version=7), epochs=1)
     assert find_ordering_time(earlier.data) is None
@@ -139,6 +195,7 @@ def test_the_latest_rows_validate_and_the_final_model_learns_from_them():
     assert verdict.metrics["mse"] > 5
     assert model.evaluate(rows[is_latest].drop(columns="date"))["mse"] < 1
     assert (model.data.train_rows, model.data.valid_rows) == (len(rows), 0)
+    assert model.data.spec.valid_fraction == 0.15
     assert model.settings["data.valid_time"].value == "date"
     assert "trained again on all rows" in str(verdict)
 

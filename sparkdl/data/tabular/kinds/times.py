@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -30,11 +29,12 @@ from sparkdl.inputs import Input
 TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
 NO_TIME = np.iinfo(np.int64).min  # a missing time
 TREND_BOUND = 3**0.5  # ranks within this bound have variance 1
-LATER_OFFSET = 4.0  # by which the caller of an ONNX model moves the trend of a later row, beyond all ranks
+LATER_OFFSET = 8.0  # by which the caller of an ONNX model moves the trend of a later row, beyond all ranks
 DEFAULT_PARTS = (("hour", "weekday", "yearday"), ("weekday", "yearday"))  # of timestamps and of dates
 MINUTE = 60_000_000  # microseconds
 DAY = 1440 * MINUTE
 YEAR = 365.25 * DAY
+PLACEHOLDERS = 129 * YEAR  # times from 2099 on, such as 9999-12-31, stand for "never"
 MAX_BLUR = 91 * DAY
 SEASON_BLUR = 21 * DAY  # if each season occurs twice
 ROUNDS = {"minute": 60.0, "hour": 24.0, "weekday": 7.0, "monthday": 31.0, "yearday": 365.25, "month": 12.0}
@@ -142,7 +142,8 @@ class Time(Kind):
     def restore(self, column: TableColumn, state: base.State) -> Feature:
         knots = tuple(map(float, state.get("knots", ())))
         is_daily = state.get("is_daily", _are_midnights(knots))
-        return TimeFeatureEncoder(column, knots=knots, is_daily=is_daily, marks_later=state.get("marks_later", False))
+        end = state.get("marks_after")
+        return TimeFeatureEncoder(column, knots=knots, is_daily=is_daily, marks_later=end is not None, end=end or 0.0)
 
 
 @dataclass(frozen=True, eq=False)
@@ -154,14 +155,16 @@ class TimeFeatureEncoder(Feature):
         is_daily: Whether the sampled training times were all midnights, so that dates lose nothing. It is stored only
             if the knots suggest otherwise.
         appends_time: Whether the microseconds themselves come last, for target statistics. It is not stored.
-        marks_later: Whether an input before the trend is 1 for times after the last knot. The network learns to predict
+        marks_later: Whether an input before the trend is 1 for times after `end`. The network learns to predict
             such rows without knowing their day, from training rows that `blur_dates` has changed.
+        end: The last sampled training time that is no placeholder. It is stored only with `marks_later`.
     """
 
     knots: tuple[float, ...] = field(default=(), kw_only=True)
     is_daily: bool = field(default=False, kw_only=True)
     appends_time: bool = field(default=False, kw_only=True)
     marks_later: bool = field(default=False, kw_only=True)
+    end: float = field(default=0.0, kw_only=True)
 
     @classmethod
     def fit(cls, column: TableColumn, times: Array, legacy_defaults: bool = False) -> TimeFeatureEncoder:
@@ -174,7 +177,9 @@ class TimeFeatureEncoder(Feature):
         trend = kind.parts in DEFAULT_PARTS and not legacy_defaults if kind.trend is None else kind.trend
         varies = len(times) > 0 and times.min() < times.max()
         knots = compute_bin_edges(times, base.COARSE_BINS).tolist() if trend and varies else ()
-        return cls(column, knots=tuple(knots), is_daily=_are_midnights(times))
+        real = times[times < PLACEHOLDERS]
+        end = float(real.max()) if len(real) else 0.0
+        return cls(column, knots=tuple(knots), is_daily=_are_midnights(times), end=end)
 
     @property
     def observed_column(self) -> TableColumn:
@@ -190,9 +195,9 @@ class TimeFeatureEncoder(Feature):
         return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
 
     def estimate_times(self, values: Array) -> Array:
-        """Return the microseconds (N,) that the trend of encoded times (N, width) stands for, or NaN if missing."""
+        """Return the microseconds (N,) of encoded times (N, width), or NaN for a missing time or a placeholder."""
         times = np.interp(values[:, -1], self.trend_values_at_quantiles, self.knots)
-        return np.where(values.any(axis=1), times, np.nan)
+        return np.where(values.any(axis=1) & (times < PLACEHOLDERS), times, np.nan)
 
     @property
     def input_spec(self) -> Input:
@@ -206,7 +211,7 @@ class TimeFeatureEncoder(Feature):
         angles = 2 * np.pi * np.stack(turns, axis=1)
         x = np.stack([np.sin(angles), np.cos(angles)], axis=2).reshape(len(stored), -1)
         if self.knots:
-            marks = [stored > self.knots[-1]] if self.marks_later else []
+            marks = [stored > self.end] if self.marks_later else []
             x = np.column_stack([x, *marks, np.interp(stored, self.knots, self.trend_values_at_quantiles)])
         x = np.where(null[:, None], 0.0, x)
         return np.column_stack([x, stored]) if self.appends_time else x
@@ -215,13 +220,17 @@ class TimeFeatureEncoder(Feature):
         """Move encoded times (N, width) by `shifts` (N,) in [-1, 1] times half the training period, or MAX_BLUR.
 
         The hour, the weekday and roughly the season remain, but the values no longer tell a day. This needs a trend.
-        If marked times span two years, the trend instead hides the year, and the season moves little and independently.
+        If marked times span two years, the trend instead hides the year, and the season moves little. If they span
+        under eight months, they lack the season of later rows, so the season becomes random.
         """
         half = np.ptp(np.quantile(self.knots, [0.25, 0.75]))
         offsets = season_offsets = shifts * min(MAX_BLUR, half)
+        independent = 2 * (1024 * shifts % 1) - 1
         if self.marks_later and half >= YEAR:
             offsets = shifts * YEAR
-            season_offsets = (2 * (1024 * shifts % 1) - 1) * SEASON_BLUR
+            season_offsets = independent * SEASON_BLUR
+        elif self.marks_later and half < YEAR / 3:
+            season_offsets = independent * YEAR / 2
         ranks = self.trend_values_at_quantiles
         blurred = values.copy()
         blurred[:, -1] = np.interp(np.interp(values[:, -1], ranks, self.knots) + offsets, self.knots, ranks)
@@ -242,7 +251,7 @@ class TimeFeatureEncoder(Feature):
         if self.column.source == "time" and self.is_daily != _are_midnights(self.knots):
             state["is_daily"] = self.is_daily
         if self.marks_later:
-            state["marks_later"] = True
+            state["marks_after"] = self.end
         return state
 
     def _decode(self, values: Array) -> pa.Array:
@@ -277,12 +286,12 @@ class TimeFeatureEncoder(Feature):
 
     def describe_onnx_input(self) -> dict[str, Any]:
         kind = cast(Time, self.column.kind)
-        times = list(self.knots)
-        values = self.trend_values_at_quantiles.tolist()
+        times = np.array(self.knots)
+        values = self.trend_values_at_quantiles
         if self.marks_later:  # the trend carries the mark, so callers encode all times in one way
-            times.append(max(times[-1] + 1, math.nextafter(times[-1], math.inf)))
-            values.append(values[-1] + LATER_OFFSET)
-        trend = {"microseconds": times, "values": values}
+            times = np.union1d(times, [self.end, self.end + 1])
+            values = np.interp(times, self.knots, values) + LATER_OFFSET * (times > self.end)
+        trend = {"microseconds": times.tolist(), "values": values.tolist()}
         cycles = {"parts": list(kind.parts), "periods": [ROUNDS[p] for p in kind.parts], "zone": kind.zone or None}
         return {"trend": trend, **cycles} if self.knots else cycles
 
@@ -292,7 +301,7 @@ class TimeFeatureEncoder(Feature):
         if not self.marks_later:
             return x
         # Only a moved trend exceeds the bound. The products insert the mark, and move that trend back.
-        is_moved = graph.cast_mask(graph.emit("Greater", x, TREND_BOUND + LATER_OFFSET / 2))
+        is_moved = graph.cast_mask(graph.emit("Greater", x, LATER_OFFSET / 2))
         spread = np.delete(np.eye(width), -2, axis=0)
         marks = np.zeros_like(spread)
         marks[-1, -2:] = 1, -LATER_OFFSET
