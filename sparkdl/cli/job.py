@@ -179,7 +179,6 @@ def save_and_test_model(
     metrics |= {f"valid.{name.removeprefix('val_')}": saved[name] for name in saved if name.startswith("val_")}
     if model.verdict is not None:
         metrics |= {f"baseline.{name}": value for name, value in model.verdict.baseline.items()}
-        metrics |= {f"later.{name}": value for name, value in model.verdict.later_metrics.items()}
     if (bags := count_bags(model.model.layout.shapes())) > 1:
         metrics["bags"] = bags
     if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished

@@ -91,6 +91,7 @@ def test_onnx_marks_later_rows_from_the_trend_of_its_sidecar(model, tmp_path):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", [7, 8])
 def test_a_bare_file_of_weights_is_fine_tuned_with_the_inputs_that_it_has(version, tmp_path):
     fit(spec=replace(SPEC, defaults_version=version), epochs=1).save(tmp_path / "model")
@@ -156,6 +157,7 @@ def test_rows_whose_labels_have_not_arrived_are_not_the_latest():
     assert fit(rows, replace(BY_TIME, handle_invalid="skip"), epochs=1).verdict.rows == 240
 
 
+@pytest.mark.long
 def test_a_time_budget_leaves_one_network_in_both_stages():
     options = {"workers": 1, "callbacks": [TimeBudget(1e6)]}
     budgeted = sparkdl.fit(ROWS[:600], {"name": "tabular", "hidden": 8}, BY_TIME, **options)
@@ -200,6 +202,7 @@ def test_the_latest_rows_validate_and_the_final_model_learns_from_them():
     assert "trained again on all rows" in str(verdict)
 
 
+@pytest.mark.long
 def test_all_bags_train_for_the_validated_epochs():
     model = fit(spec=BY_TIME, net=ONE | {"bags": 2}, epochs=3)
     single = fit(spec=BY_TIME, epochs=3)
@@ -253,6 +256,7 @@ def test_the_final_model_keeps_the_chosen_statistics_and_counts_all_rows():
     assert statistics.totals.sums[:, 0].sum() == len(rows)
 
 
+@pytest.mark.long
 def test_a_repeated_call_resumes_both_stages(tmp_path):
     first, again = (fit(spec=BY_TIME, checkpoints=tmp_path) for _ in range(2))
     assert again.updates == 0
@@ -282,6 +286,7 @@ def test_an_interrupt_of_the_second_stage_keeps_the_first_model(monkeypatch):
     assert (model.stop_reason, model.data.valid_rows) == (INTERRUPTED, 300)
 
 
+@pytest.mark.long
 def test_a_search_compares_on_the_latest_rows_and_trains_its_winner_on_all():
     result = search(ROWS, ONE, BY_TIME, {"optimizer.lr": [0.01, 0.02]}, training={"epochs": 1})
     assert result.model.verdict.is_refitted
