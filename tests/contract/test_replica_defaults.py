@@ -210,8 +210,8 @@ def test_fine_tuning_keeps_its_batches_and_exact_gossip(tmp_path):
 
 def test_further_bags_train_as_they_do_after_allreduce(monkeypatch):
     trained = []
-    train = networks._train_network
-    monkeypatch.setattr(networks, "_train_network", lambda work, job: trained.append((work, job)) or train(work, job))
+    train = networks.train_network
+    monkeypatch.setattr(networks, "train_network", lambda work, job: trained.append((work, job)) or train(work, job))
     net = {"name": "tabular", "hidden": 8, "bags": 3}
     model = fit(ModelAveraging(), net=net)
     synchronous = plan(AllReduce(), net=net)

@@ -32,6 +32,7 @@ from sparkdl.data.stats.time_split import find_cutoff
 from sparkdl.data.tabular.kinds.base import COARSE_BINS, Feature
 from sparkdl.data.tabular.kinds.times import DAY, TimeFeatureEncoder
 from sparkdl.data.tabular.vocabulary import FIRST, UNSEEN
+from sparkdl.tasks.registry import get_task
 from sparkdl.train import INTERRUPTED, FitSpec, TrainState
 from sparkdl.train.interrupt import stop_on_interrupt
 
@@ -178,7 +179,7 @@ def _list_warnings(verdict: Verdict, first: TrainedModel) -> Iterator[str]:
         return
     loss = verdict.metrics["loss"]
     later = verdict.later_metrics["loss"]
-    primary = first._task.primary_metric.name
+    primary = get_task(first.data, first.model.loss).primary_metric.name
     is_useless = bool(verdict.beats_baseline) and not beats_baseline(
         verdict.later_metrics, verdict.later_baseline, primary, verdict.later_rows
     )

@@ -42,7 +42,7 @@ def test_fit_continues_from_the_checkpoint(release, name, restore):
     folder = restore("checkpoints")
     (start,) = folder.glob("step-*")
     finished = {int(path.stem) for path in folder.glob("networks/*")}
-    with mock.patch.object(networks, "_train_network", wraps=networks._train_network) as train_network:
+    with mock.patch.object(networks, "train_network", wraps=networks.train_network) as train_network:
         model = released_runs.train(name, folder)
     assert min(folder.glob("step-*")) == start, "A fit from scratch writes earlier checkpoints."
     assert finished.isdisjoint(call.args[1].number for call in train_network.call_args_list)

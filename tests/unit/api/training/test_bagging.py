@@ -227,7 +227,7 @@ def test_a_stopped_fit_has_one_network_and_resumes_to_the_whole_model(bagged, tm
 
 
 def test_an_interrupt_among_the_other_networks_returns_the_first(bagged, monkeypatch, tmp_path):
-    train = networks._train_network
+    train = networks.train_network
 
     def interrupt_once(work, job):
         if job.number == 1:
@@ -235,7 +235,7 @@ def test_an_interrupt_among_the_other_networks_returns_the_first(bagged, monkeyp
         return train(work, job)
 
     with monkeypatch.context() as patch, pytest.raises(Interrupted) as caught:
-        patch.setattr(networks, "_train_network", interrupt_once)
+        patch.setattr(networks, "train_network", interrupt_once)
         fit(checkpoints=tmp_path)
     np.testing.assert_array_equal(caught.value.result.params, split_into_bags(bagged)[0])
     np.testing.assert_array_equal(fit(checkpoints=tmp_path).params, bagged.params)

@@ -77,10 +77,10 @@ def test_the_best_effort_selects_no_diverged_variant(variants, monkeypatch, capl
 
 
 def test_the_best_effort_keeps_the_sound_folds_if_no_variant_is_stable(monkeypatch):
-    train = networks._train_network
+    train = networks.train_network
     monkeypatch.setattr(bagging, "BEST_VARIANTS", (Variant(),))
     monkeypatch.setattr(
-        networks, "_train_network", lambda work, job: train(work, job if job.fold else job._replace(variant=NOT_FINITE))
+        networks, "train_network", lambda work, job: train(work, job if job.fold else job._replace(variant=NOT_FINITE))
     )
     model = fit(effort="best")
     assert_is_whole_and_accurate(model)
@@ -91,7 +91,7 @@ def test_the_best_effort_keeps_the_sound_folds_if_no_variant_is_stable(monkeypat
 def test_a_repeated_call_remembers_the_diverged_networks(monkeypatch, tmp_path):
     monkeypatch.setattr(bagging, "BEST_VARIANTS", (NOT_FINITE, Variant()))
     first = fit(effort="best", checkpoints=tmp_path)
-    monkeypatch.setattr(networks, "_train_network", lambda work, job: pytest.fail(f"{job} was trained again"))
+    monkeypatch.setattr(networks, "train_network", lambda work, job: pytest.fail(f"{job} was trained again"))
     np.testing.assert_array_equal(fit(effort="best", checkpoints=tmp_path).params, first.params)
 
 

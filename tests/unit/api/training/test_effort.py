@@ -58,8 +58,8 @@ def count(model):
 def jobs(monkeypatch):
     """The jobs that are trained in this process."""
     seen = []
-    train = networks._train_network
-    monkeypatch.setattr(networks, "_train_network", lambda work, job: seen.append(job) or train(work, job))
+    train = networks.train_network
+    monkeypatch.setattr(networks, "train_network", lambda work, job: seen.append(job) or train(work, job))
     return seen
 
 
@@ -191,7 +191,7 @@ def test_the_best_model_is_the_same_on_any_workers(backend, best, request):
 
 @pytest.mark.long
 def test_a_resumed_fit_trains_only_the_missing_and_damaged_networks(best, jobs, monkeypatch, tmp_path):
-    train = networks._train_network
+    train = networks.train_network
 
     def interrupt(work, job):
         if job.number == 10:
@@ -199,7 +199,7 @@ def test_a_resumed_fit_trains_only_the_missing_and_damaged_networks(best, jobs, 
         return train(work, job)
 
     with monkeypatch.context() as patch, pytest.raises(Interrupted) as caught:
-        patch.setattr(networks, "_train_network", interrupt)
+        patch.setattr(networks, "train_network", interrupt)
         fit(checkpoints=tmp_path)
     assert count(caught.value.result) == 1
     damaged = tmp_path / "networks/03.safetensors"

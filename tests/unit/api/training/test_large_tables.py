@@ -111,7 +111,23 @@ def test_later_times_fall_back_to_the_calendar(model):
     assert measure(model, LATER) < 1.5  # the days' effects have the variance 1, and so have the hours'
 
 
-def test_training_hides_the_periods_and_the_date_of_a_quarter_of_the_rows(model):
+def test_training_marks_some_rows_as_later_and_hides_their_periods_and_their_season(model):
+    x = encode(model, NEW)
+    changed = x.copy()
+    CategoryDropout(model.data, 0).apply(changed, np.arange(len(x)), 0)
+    is_blurred = changed[:, 4] != x[:, 4]
+    assert is_blurred.mean() == pytest.approx(0.06, abs=0.02)
+    assert changed[is_blurred, 6].all()
+    np.testing.assert_array_equal(changed[~is_blurred, :8], x[~is_blurred, :8])
+    np.testing.assert_array_equal(changed[:, :4], x[:, :4])
+    assert np.ptp(changed[is_blurred, 5]) > 1.5  # a month of rows says nothing about the season
+    group = list_groups(model).index("site x when by 1 d") - len(list_groups(model))
+    assert not changed[is_blurred, 2 * group].any()
+
+
+def test_without_the_mark_training_hides_the_periods_and_the_date_of_a_quarter_of_the_rows(monkeypatch):
+    patch_default(monkeypatch, ENCODINGS, min_marked_rows=np.inf)
+    model = fit(ROWS, training=BRIEF)
     x = encode(model, NEW)
     changed = x.copy()
     CategoryDropout(model.data, 0).apply(changed, np.arange(len(x)), 0)
