@@ -1,4 +1,4 @@
-"""The second stage of a fit that validates by time: training on all rows with the choices of the first stage."""
+"""Refitting on all rows after validation by time, with the validated epochs, target statistics and calibration."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def _announce(callbacks: Sequence[Callback], first: TrainedModel) -> None:
 
 
 def _request_all_rows(request: FitRequest, first: TrainedModel) -> FitRequest:
-    """Return the request without validation rows, and with the inputs and the targets of `first`."""
+    """Return the refit's request: no validation rows, and the target statistics and target scaling of `first`."""
     statistics = get_statistics(first.data)
     spec = replace(request.spec, valid_fraction=0.0)
     if statistics is None:

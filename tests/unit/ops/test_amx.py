@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from llvmlite import binding
 
 from sparkdl import nn
 from sparkdl.compiled import precision, use_compiled_kernels
@@ -208,11 +209,10 @@ def test_attention_uses_the_tiles_for_heads_that_repay_packing(tokens, low, high
 
 
 def test_a_processor_that_only_claims_amx_falls_back(monkeypatch):
-    with use_compiled_kernels(True), use_amx("auto"):
-        if get_amx_mode() == "native":
-            pytest.skip("not applicable: the processor has AMX")
-        monkeypatch.setattr(precision, "cpu_features", lambda: precision.AMX_FEATURES)
-        assert not precision._request_tiles.__wrapped__()
+    if binding.get_host_cpu_features().get("amx-tile"):
+        pytest.skip("not applicable: the processor has AMX")
+    monkeypatch.setattr(precision, "cpu_features", lambda: precision.AMX_FEATURES)
+    assert not precision._request_tiles.__wrapped__()
 
 
 def test_an_unknown_setting_is_refused():

@@ -234,6 +234,7 @@ def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.Monk
         assert find_fastest_algorithm(shape, True, False) == "winograd2"
         assert choose_conv_algorithm("tuned", shape) is ALGORITHMS["winograd4"]
         cost["im2row"] = 0.001
+        cost["amx"] = 9.0  # a further candidate in bfloat16, on a processor with AMX
         with use_precision("bfloat16"):  # has its own timings
             assert choose_conv_algorithm("tuned", shape) is ALGORITHMS["im2row"]
         assert choose_conv_algorithm("tuned", shape) is ALGORITHMS["winograd4"]
