@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -14,6 +15,7 @@ from sparkdl.inputs import LABEL_PADDING
 from sparkdl.nn.operators.program import Argument, iter_references
 from sparkdl.nn.torch.binding import Signature, stack_columns
 from sparkdl.nn.torch.calling import Arrangement, NoOwnLossError
+from sparkdl.nn.torch.capture import FixedLengthError
 from sparkdl.nn.torch.losses import create_token_loss, wrap_own_loss
 from sparkdl.nn.torch.modules import ImportedModule, import_for_inputs
 from sparkdl.tasks.registry import rules_out_classes
@@ -38,9 +40,7 @@ def import_module(
     if labels == features or scales_arrays(spec):  # an autoencoder's targets and a scaled array have one shape
         varying.clear()
     try:
-        return _import_with_loss(
-            module, spec, _describe_inputs(module, spec, features, declared | varying), labels, loss
-        )
+        return _import_padded(module, spec, _describe_inputs(module, spec, features, declared | varying), labels, loss)
     except ValueError as error:
         if varying <= declared:
             raise
@@ -50,6 +50,20 @@ def import_module(
             raise error from error.__cause__
         log.warning("the lists in %s differ in length, and cannot be padded: %s", ", ".join(sorted(varying)), error)
         return found
+
+
+def _import_padded(
+    module: Any, spec: DataSpec, inputs: dict[Column, Argument], labels: Sequence[Column], loss: Any
+) -> tuple[ImportedModule, Any]:
+    """Import a module, with shorter examples if the export fixes their length, as x[:, -20:] does at exactly 20."""
+    try:
+        return _import_with_loss(module, spec, inputs, labels, loss)
+    except FixedLengthError:
+        varying = {column: x for column, x in inputs.items() if x.varying_axis is not None}
+        shorter = {column: replace(x, shape=(x.shape[0] - 1, *x.shape[1:])) for column, x in varying.items()}
+        with suppress(ValueError):
+            return _import_with_loss(module, spec, inputs | shorter, labels, loss)
+        raise
 
 
 def _describe_inputs(

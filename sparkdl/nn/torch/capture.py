@@ -25,7 +25,7 @@ from sparkdl.nn.torch.exportable import EXPORTABLE_FORMS, skip_recurrence
 from sparkdl.nn.torch.isolation import Snapshot
 from sparkdl.nn.torch.python_state import PythonState
 from sparkdl.nn.torch.rewrites import simplify_torch, widen_results
-from sparkdl.nn.torch.size_tests import SizeTests
+from sparkdl.nn.torch.size_tests import SizeTests, list_slice_guards
 from sparkdl.nn.torch.sizes import Sizes
 
 BATCH_SIZE = 7
@@ -45,6 +45,10 @@ FRAME = re.compile(r'File "([^"]+)", line (\d+), in [^\n]*(?:\n {4,}([^\n]*))?')
 
 class UnsupportedModuleError(InvalidValueError):
     """A module cannot be imported with any inputs."""
+
+
+class FixedLengthError(InvalidValueError):
+    """The export of a module holds only for the sizes of its examples, although their lists vary in length."""
 
 
 class _ExportableCalls(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
@@ -195,7 +199,15 @@ def _export(source: Source, calls_eval: bool) -> Capture:
         _check_sizes(source, sizes, tests)
     lost = [f"it tests a size in a way that cannot be stored, so it keeps one branch{line}" for line in tests.unknown]
     lost = [*state.describe_lost_changes(program), *lost]
-    return Capture(program, sizes, lost, trained, tuple(tests.guards.values()), state.stores_sizes)
+    slices = list(list_slice_guards(program, sizes.names))
+    lost += [
+        f"it slices at {bound}, but lists are padded at the end, so a list of over {-bound} elements changes the "
+        "results for the shorter ones in its batch (cut the lists in the data)"
+        for bound, _ in slices
+        if bound < 0
+    ]
+    guards = dict.fromkeys([*tests.guards.values(), *(guard for _, guard in slices)])
+    return Capture(program, sizes, lost, trained, tuple(guards), state.stores_sizes)
 
 
 def _check_sizes(source: Source, sizes: Sizes, tests: SizeTests) -> None:
@@ -252,7 +264,7 @@ def _explain_failure(source: Source, inputs: Sequence[Any], error: Exception) ->
         )
     given = ", ".join(f"{str(x.dtype).removeprefix('torch.')} {('N', *x.shape[1:])}".replace("'", "") for x in inputs)
     if "specialized" in str(error) and any(x.varying_axis is not None for x in source.inputs):
-        return InvalidValueError(
+        return FixedLengthError(
             f"{name} must accept any batch size N and lists of any length, but it fixes one of them for the inputs "
             f"{given}. Pad the lists to one length, or do not loop over the rows or the positions{locate_class(module)}"
         )

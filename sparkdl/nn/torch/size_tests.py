@@ -19,6 +19,7 @@ from sparkdl.nn.operators.guards import FUNCTIONS, ROWS, Guard
 from sparkdl.nn.operators.program import Argument
 
 TORCH_FOLDER = os.path.dirname(torch.__file__) + os.sep
+OPEN_END = torch.iinfo(torch.int32).max  # a slice without an end has a bound of at least this
 
 
 class SizeTests:
@@ -75,6 +76,22 @@ class SizeTests:
             self.unknown.append(location)
         else:
             self.guards.setdefault(encoded, Guard(encoded, location))
+
+
+def list_slice_guards(program: Any, names: dict[Any, str]) -> Iterator[tuple[int, Guard]]:
+    """Yield each bound of a slice, as in `x[:, -20:]`, that the exported lists did not reach, with that condition.
+
+    The export assumes that such a slice keeps all elements, so longer lists take another branch.
+    """
+    for node in program.graph.find_nodes(op="call_function", target=torch.ops.aten.slice.Tensor):
+        x, *arguments = node.args
+        size = x.meta["val"].shape[arguments[0] if arguments else 0]
+        if not isinstance(size, torch.SymInt) or ROWS in map(names.get, size.node.expr.free_symbols):
+            continue
+        for bound in (each for each in arguments[1:3] if isinstance(each, int)):
+            if size.node.hint is not None and size.node.hint < abs(bound) < OPEN_END:
+                with contextlib.suppress(KeyError):
+                    yield bound, Guard(("StrictLessThan", _encode(size.node.expr, names), abs(bound)))
 
 
 def _encode(expression: Any, names: dict[Any, str]) -> Any:
