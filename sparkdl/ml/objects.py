@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -17,9 +18,13 @@ from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidTypeError
 from sparkdl.nn import Layer, Loss, Sequential, decode_layer, decode_loss, encode
 from sparkdl.nn.codec import LOSSES
+from sparkdl.nn.imported import get_import_record
+from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.optim import Optimizer, Schedule
 from sparkdl.strategies import STRATEGIES, PeerStrategy
 from sparkdl.train import Callback, Training
+
+log = logging.getLogger(__name__)
 
 SOURCE = "estimator"  # prefix of error messages
 BASE_CLASSES: dict[str, tuple[type, ...]] = {
@@ -77,7 +82,10 @@ def build_param_object(name: str, value: Any) -> Any:
 
 def _serialize_param_value(name: str, value: Any) -> Any:
     """Convert a param value, such as an optimizer, to JSON-compatible data. Return it unchanged if that fails."""
-    is_imported = isinstance(value, Layer) and value.is_imported
+    record = get_import_record(value)
+    is_imported = isinstance(value, Layer) and (value.is_imported or (record is not None and record.is_whole))
+    if record is not None and not is_imported:
+        log.warning("network keeps only the layers of from_onnx(...).net. For its weights too, pass from_onnx(...)")
     if isinstance(value, str | Mapping) or is_imported or (name == "loss" and is_foreign_loss(value)):
         return value  # an imported network would lose its weights
     if is_torch_optimization(value):
@@ -114,6 +122,9 @@ def _normalize_dict_param(
 
 def _parse_network_param(value: Any, location: ConfigLocation) -> Any:
     """Convert the `network` param to a zoo name, a layer, a builder function or a ModelConfig."""
+    reject_keras_model(value)
+    if hasattr(value, "to_layer"):  # an `ImportedNetwork`
+        return value.to_layer()
     if isinstance(value, str) and ":" not in value:
         if value not in NETWORKS:
             raise location.build_choice_error(NETWORKS, value)

@@ -23,11 +23,13 @@ from sparkdl.config.choices import INFERRED_ARGUMENTS, allow_model_function_impo
 from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import GraphLoss, Layer, Loss, OperatorGraph
+from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid
 from sparkdl.nn.imported import ImportRecord, get_import_record
+from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.channel_order import takes_channels_first
+from sparkdl.nn.transforms.logits import split_final_activation
 from sparkdl.nn.zoo.families import MAX_IMAGE_SIDE
 from sparkdl.tasks.registry import choose_task, predicts_probabilities, takes_classes
 from sparkdl.train.metrics import AUC, Accuracy
@@ -56,6 +58,8 @@ def import_network_and_loss(
     """
     module = build_module(settings.net, classes, settings.training.seed)
     spec, graph = _find_imported_graph(settings.net, spec)
+    if settings.loss is None and _outputs_one_probability(settings.net) and resolve_loss(spec, None) is None:
+        settings = replace(settings, loss=BinaryCrossEntropy())
     if module is None:
         _reject_module_options(spec, graph)
     if module is not None or graph is not None:
@@ -76,6 +80,12 @@ def _find_imported_graph(net: Any, spec: DataSpec) -> tuple[DataSpec, OperatorGr
     if record.is_whole:
         return _describe_onnx_network(record, spec)
     return spec if spec.target_mean is not None else replace(spec, standardize_target=False), None
+
+
+def _outputs_one_probability(net: Any) -> bool:
+    """Return whether a network comes from an ONNX file that ends in the sigmoid of one unit."""
+    record = get_import_record(net)
+    return record is not None and record.outputs == ((1,),) and split_final_activation(net)[1] == Sigmoid()
 
 
 def _reject_module_options(spec: DataSpec, graph: OperatorGraph | None) -> None:
@@ -221,12 +231,15 @@ def build_module(net: Any, classes: Sequence[Label] | None, seed: int) -> Any:
     if (factory := _find_factory(net, classes)) is None:
         return None
     if (torch := sys.modules.get("torch")) is None:  # the factory may import PyTorch itself
-        return build_module(net, classes, seed) if is_torch_module(factory()) else None
+        built = factory()
+        reject_keras_model(built)
+        return build_module(net, classes, seed) if is_torch_module(built) else None
     from sparkdl.nn.torch.isolation import LOCK
 
     with LOCK, torch.random.fork_rng(devices=()):
         torch.default_generator.manual_seed(seed)
         built = factory()
+    reject_keras_model(built)
     return built if is_torch_module(built) else None
 
 

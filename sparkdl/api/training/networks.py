@@ -10,11 +10,13 @@ from sparkdl.config.choices import MODULE_FACTORY_RULE
 from sparkdl.data import DataInfo
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import FunctionLoss, Graph, Layer, Loss, Model, Sequential, TableEmbedding
+from sparkdl.nn import FunctionLoss, Graph, GraphLoss, Layer, Loss, Model, Sequential, TableEmbedding
 from sparkdl.nn.bags import get_first_bag
 from sparkdl.nn.imported import get_import_record
+from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.nn.losses.basic import OutputShapeError
 from sparkdl.nn.torch_types import is_torch_module
+from sparkdl.nn.transforms.logits import split_final_activation
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import Metric, MetricSet
 
@@ -27,7 +29,10 @@ def build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo)
     """
     task = get_task(info, loss)
     try:
-        built = build_network(net, info, task.count_outputs(loss, info))
+        # A user's function gets the outputs as they are, whatever its predictions mean.
+        takes_logits = loss.from_logits and not isinstance(loss, FunctionLoss | GraphLoss)
+        source = _drop_imported_activation(net) if takes_logits else net
+        built = build_network(source, info, task.count_outputs(loss, info))
         choose_input_recipe(info).check_network(built, info)
         loss, info = task.adapt_loss(loss, built, info)
         if isinstance(loss, FunctionLoss):
@@ -45,10 +50,18 @@ def build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo)
         ) from e
 
 
+def _drop_imported_activation(net: Any) -> Any:
+    """Make a network from an ONNX file, or a function that builds one, output logits."""
+    if isinstance(net, Layer):
+        return split_final_activation(net)[0]
+    return lambda shape, outputs: split_final_activation(net(shape, outputs))[0]
+
+
 def build_network(net: Any, info: DataInfo, outputs: int) -> Layer:
     """Build the network. For tabular data, prepend a layer that embeds the columns unless the network has one."""
     shape = info.shape
     built = net if isinstance(net, Layer) else net(shape, outputs)
+    reject_keras_model(built)
     if is_torch_module(built):
         raise ConfigError(MODULE_FACTORY_RULE)
     record = get_import_record(built)

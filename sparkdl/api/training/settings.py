@@ -36,6 +36,7 @@ from sparkdl.nn import (
     Loss,
     Sequential,
 )
+from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.tasks.registry import (
     choose_loss,
@@ -76,6 +77,7 @@ class FitSettings:
     scale_lr: bool = False
 
     def __post_init__(self) -> None:
+        reject_keras_model(self.net)
         if isinstance(self.net, str):
             if self.net not in NETWORKS:
                 raise ConfigError(

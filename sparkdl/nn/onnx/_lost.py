@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
@@ -18,6 +19,7 @@ TORCH_ADVICE = (
     "Pass the torch.nn.Module to fit instead, or export it in training mode without optimization: "
     "torch.onnx.export(module.train(), ..., dynamo=True, optimize=False)."
 )
+ADVICE = {"pytorch": TORCH_ADVICE, "tf2onnx": 'See "Keras models" in docs/networks.md.'}
 
 
 def describe_lost_training_behavior(source: LoadedGraph, nodes: Sequence[Node], weights: Iterable[Array]) -> str:
@@ -42,8 +44,37 @@ def describe_lost_training_behavior(source: LoadedGraph, nodes: Sequence[Node], 
         lost.append("it does not record requires_grad, so all weights and most buffers are trained unless frozen")
     if is_torch and any(isinstance(node.layer, Embedding) for node in nodes):
         lost.append("it does not record padding_idx, so all rows of an embedding are trained")
-    advice = TORCH_ADVICE if is_torch else "Export the model in training mode, without constant folding."
+    if source.producer == "tf2onnx":
+        lost += _list_lost_keras_layers(source)
+    advice = ADVICE.get(source.producer, "Export the model in training mode, without constant folding.")
     return f"The ONNX file may not train like its source model: {'; '.join(lost)}. {advice}" if lost else ""
+
+
+def _list_lost_keras_layers(source: LoadedGraph) -> list[str]:
+    """Describe what Keras leaves out of its export. Nodes are named "model/layer/operation"."""
+    nodes = source.graph.node
+    lost = ["it records no dropout, random augmentation, regularizers or trainable=False"]
+    scopes = (re.search(r"([^/]+)/batchnorm/", str(node.name)) for node in nodes)
+    if names := dict.fromkeys(match[1] for match in scopes if match):
+        lost.append(f"BatchNorm ({_join(names)}) has become a scale and a shift, without batch statistics")
+    biased = {str(node.name).rpartition("/")[0] for node in nodes if node.op_type == "Add"}
+    linear = [
+        str(node.name).replace("/Tensordot", "")
+        for node in nodes
+        if node.op_type in ("MatMul", "Conv") and len(node.input) == 2
+    ]
+    scopes = (re.fullmatch(r"((?:.*/)?([^/]+))/(MatMul|convolution)", name) for name in linear)
+    if names := dict.fromkeys(match[2] for match in scopes if match and match[1] not in biased):
+        lost.append(
+            f"there is no bias in {_join(names)}, as biases of zero are not exported (to keep them, first call "
+            "model.set_weights([w + 1e-6 for w in model.get_weights()]))"
+        )
+    if names := dict.fromkeys(name for name in source.inputs if re.search(r"/(Sub/y|Sqrt/x):0$", str(name))):
+        lost.append(
+            f"the constant {_join(names)} has become an input (remove the Normalization layer, and set "
+            "data.standardize)"
+        )
+    return lost
 
 
 def _has_folded_batch_norm(graph: Any) -> bool:

@@ -98,7 +98,8 @@ def from_onnx(
     and the recurrent bias of a recurrent layer are imported as their sum. In a file that PyTorch did not write, a
     one-element initializer in an arithmetic node is trained only if its name marks it as a parameter, such as `bias`.
 
-    `fit` accepts the result, or its `net`, and starts from the imported weights.
+    `fit` accepts the result, or its `net`, and starts from the imported weights. If its loss takes logits, it removes a
+    final softmax or sigmoid, and predictions are still probabilities.
 
     Args:
         source: File path, serialized bytes or ModelProto.
@@ -113,6 +114,7 @@ def from_onnx(
 
     Raises:
         ValueError: If the model is corrupt or uses an unsupported operator, attribute or input.
+        TypeError: If `source` is a Keras model instead of its export.
         ImportError: If the `onnx` extra is not installed.
     """
     model = load_graph(source, in_shape, rows)
@@ -159,6 +161,8 @@ def _find_converter(op: OnnxNode) -> Converter:
 
 
 def _raise_unsupported_operator(reader: GraphImportContext, op: OnnxNode) -> None:
+    if op.kind == "Loop":
+        raise InvalidValueError("the operator is not supported. In Keras, create the recurrent layer with unroll=True")
     raise InvalidValueError(f"the operator is not supported. Supported operators: {', '.join(sorted(CONVERTERS))}")
 
 

@@ -6,8 +6,11 @@ import math
 import os
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
+from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.nn.onnx._initializers import ResolvedGraph, resolve_initializers
 from sparkdl.nn.onnx.common import require_onnx_package
 from sparkdl.nn.onnx.operator import STANDARD
@@ -32,6 +35,7 @@ def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> L
 
     `batch_axis` is the batch axis of the ONNX inputs, or None if they have none.
     """
+    reject_keras_model(source)
     model = _load_model_proto(source)
     if len(model.graph.node) > MAX_NODES:
         raise InvalidValueError(f"from_onnx: the model has {len(model.graph.node)} nodes; the limit is {MAX_NODES}.")
@@ -68,8 +72,23 @@ def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> L
         raise InvalidValueError(
             f"from_onnx: the inputs {names} must have the same batch size; got {sorted(set(counts))}."
         )
-    resolved = resolve_initializers(model.graph, weights, model.producer_name)
+    resolved = _expand_erfc(resolve_initializers(model.graph, weights, model.producer_name))
     return LoadedGraph(model.graph, opset, resolved, shapes, max(counts), model.producer_name)
+
+
+def _expand_erfc(graph: ResolvedGraph) -> ResolvedGraph:
+    """Replace Erfc nodes by 1 - Erf. ONNX has no such operator, but tf2onnx writes it for the GELU of Keras."""
+    make_node = require_onnx_package().helper.make_node
+    nodes = []
+    weights = dict(graph.weights)
+    for node in graph.nodes:
+        if node.op_type != "Erfc" or len(node.output) != 1:
+            nodes.append(node)
+            continue
+        one, erf = (f"{node.output[0]}#{part}" for part in ("one", "erf"))
+        weights[one] = np.ones((), np.float32)
+        nodes += [make_node("Erf", node.input, [erf]), make_node("Sub", [one, erf], node.output)]
+    return graph._replace(nodes=nodes, weights=weights)
 
 
 def _pop_batch_size(name: str, sizes: list[int], batch_axis: int | None) -> int:
