@@ -5,11 +5,10 @@ A column of exactly the wanted name always wins, so a name may itself contain do
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from functools import reduce
 from itertools import accumulate
-from operator import getitem
 from typing import Any, TypeVar
 
 import pyarrow as pa
@@ -46,9 +45,23 @@ def resolve_names(names: Collection[str], struct: Any, case_sensitive: bool = Fa
     return {name: paths[name] for name in names if name in paths}
 
 
+def get_field_names(value: Any) -> Sequence[str]:
+    """Return the field names of a Row or a named tuple, and none for any other value."""
+    if not isinstance(value, tuple):
+        return ()
+    return getattr(value, "__fields__", ()) or getattr(value, "_fields", ())
+
+
+def get_members(value: Any) -> Mapping[Any, Any] | None:
+    """Return the values of a dict, a Row or a named tuple by name, or None for any other value."""
+    if isinstance(value, Mapping):
+        return value
+    return dict(zip(get_field_names(value), value, strict=False)) if get_field_names(value) else None
+
+
 def _list_members(struct: Any) -> list[tuple[str, Any]]:
-    if isinstance(struct, Mapping):
-        return [(str(name), value) for name, value in struct.items()]
+    if (members := get_members(struct)) is not None:
+        return [(name, value) for name, value in members.items() if isinstance(name, str)]
     if isinstance(struct, pa.Schema | pa.StructType):
         return [(field.name, field.type) for field in struct]
     return [(field.name, field.dataType) for field in getattr(struct, "fields", ())]
@@ -61,7 +74,8 @@ def _find_path(name: str, members: Sequence[tuple[str, Any]], case_sensitive: bo
         if head == f"{member}." or (not case_sensitive and head.lower() == f"{member.lower()}."):
             rest = name[len(head) :]
             inner = _find_path(rest, _list_members(kind), case_sensitive) if rest else ()
-            if inner or not rest or kind is None:  # a null in a row stands for a struct of nulls
+            is_null = kind is None or (isinstance(kind, float) and math.isnan(kind))
+            if inner or not rest or is_null:  # a null in a row stands for a struct of nulls
                 paths.append((member, *inner))
     if paths:
         require_columns_exactly_once([name], [name] * len(paths))
@@ -115,6 +129,13 @@ def select_fields(schema: pa.Schema, names: Collection[str] | None) -> pa.Schema
 
 
 def match_row(row: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
-    """Add to a dict the values of those `names` that it holds in another letter case or in a nested dict."""
+    """Add to a dict the values of those `names` that it holds in another letter case or in a nested dict or Row."""
     paths = resolve_names(names, row) if set(names) - row.keys() else {}
-    return {**row, **{name: reduce(getitem, path, row) for name, path in paths.items()}}
+    return {**row, **{name: get_nested(row, path) for name, path in paths.items()}}
+
+
+def get_nested(value: Any, path: Sequence[str]) -> Any:
+    """Return the value at a path through nested dicts or Rows, or None if a part of the path is absent."""
+    for name in path:
+        value = (get_members(value) or {}).get(name)
+    return value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,6 +13,7 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.image_requests import decode_base64_images, reject_image_paths
+from sparkdl.api.inference.inputs import convert_dicts_to_dataframe, match_rows
 from sparkdl.api.inference.named_outputs import predict_named_outputs
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.session_zone import (
@@ -23,6 +24,7 @@ from sparkdl.api.inference.session_zone import (
 from sparkdl.api.sources import read_rows
 from sparkdl.data.io.arrow import VECTOR_FIELDS
 from sparkdl.data.io.image_files import list_image_columns
+from sparkdl.data.io.in_memory import add_struct_fields
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import DataError
 from sparkdl.tasks.registry import get_task
@@ -145,12 +147,12 @@ def enable_csv_requests() -> None:
 
 @functools.cache
 def enable_vector_arguments() -> None:
-    """Let `spark_udf` pass a vector column to a model whose only input has the type "any".
+    """Let MLflow pass vectors and structs to a model whose inputs all have the type "any".
 
-    MLflow takes the fields of a UDF's only struct for the model's columns, so this wraps its check of the signature.
+    MLflow takes the fields of a UDF's only struct for the model's columns, and does not look for an input such as
+    "order.amount" in a struct. This therefore wraps its check of the signature.
     """
     import mlflow.pyfunc
-    import pandas as pd
     from mlflow.types.schema import AnyType
 
     pyfunc: Any = mlflow.pyfunc
@@ -158,12 +160,37 @@ def enable_vector_arguments() -> None:
         return
 
     def enforce_schema(data: Any, schema: Any, *args: Any, **options: Any) -> Any:
-        has_fields = isinstance(data, pd.DataFrame) and list(data.columns) == VECTOR_FIELDS
-        if has_fields and [type(dtype) for dtype in schema.input_types()] == [AnyType]:
-            data = pd.DataFrame({schema.input_names()[0]: data.to_dict("records")})
+        if schema.has_input_names() and all(isinstance(column.type, AnyType) for column in schema.inputs):
+            data = _match_request(data, schema.input_names())
         return original(data, schema, *args, **options)
 
     pyfunc._enforce_schema = enforce_schema
+
+
+def _match_request(data: Any, names: Sequence[str]) -> Any:
+    """Give a request the inputs `names` that it holds as the parts of a vector or as the fields of structs."""
+    import pandas as pd
+
+    if isinstance(data, pd.DataFrame) and list(data.columns) == VECTOR_FIELDS and len(names) == 1:
+        return pd.DataFrame({names[0]: data.to_dict("records")})
+    if not any("." in name for name in names) or (isinstance(data, Mapping) and data.keys() >= set(names)):
+        return data
+    if (rows := match_rows(_unwrap_arrays(data), names)) is not None:
+        data = convert_dicts_to_dataframe(rows)
+    if not isinstance(data, pd.DataFrame):
+        return data
+    matched = add_struct_fields(data, names)
+    # MLflow would warn of the structs as extra inputs.
+    return matched[list(names)] if set(matched.columns) >= set(names) else matched
+
+
+def _unwrap_arrays(value: Any) -> Any:
+    """Take JSON objects and scalars out of the NumPy arrays in which MLflow's server wraps them."""
+    if isinstance(value, np.ndarray) and (value.dtype == object or not value.ndim):
+        value = value.tolist()
+    if isinstance(value, dict):
+        return {name: _unwrap_arrays(item) for name, item in value.items()}
+    return list(map(_unwrap_arrays, value)) if isinstance(value, list) else value
 
 
 def read_csv_as_text(lines: Iterable[str]) -> pd.DataFrame:

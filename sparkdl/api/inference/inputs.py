@@ -16,7 +16,7 @@ from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import DataInfo
 from sparkdl.data.io.in_memory import is_vector
 from sparkdl.data.io.python_times import unify_time_columns
-from sparkdl.data.names import match_row
+from sparkdl.data.names import get_members, match_row
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
@@ -38,9 +38,9 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
     x = convert_frame(x)
     if is_spark_frame(x):
         raise ConfigError("predict runs in this process and cannot read a Spark DataFrame. Call transform(df) instead.")
-    if isinstance(x, Mapping) or (isinstance(x, list | tuple) and x and isinstance(x[0], Mapping)):
-        names = info.scoring_spec.required_columns
-        frame = _convert_dicts_to_dataframe(x if isinstance(x, Mapping) else [match_row(row, names) for row in x])
+    names = info.scoring_spec.required_columns
+    if (rows := match_rows(x, names)) is not None:
+        frame = convert_dicts_to_dataframe(rows)
         if not len(frame.columns):  # Arrow would lose the rows
             require_columns_exactly_once(names, ())
         return reject_image_paths(read_rows(frame, info), info)
@@ -51,7 +51,7 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return convert_prediction_input({info.spec.features[0]: list(x)}, info)
     if is_filled and info.spec.pad and getattr(x, "shape", ())[1:] != info.shape:
         lists = [row.tolist() if isinstance(row, np.ndarray) else row for row in x]
-        return read_rows(_convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
+        return read_rows(convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
     try:
         array = np.asarray(x)
         needs_names = isinstance(info.shape, Inputs) and not info.spec.entries  # the scorer lists the required columns
@@ -60,7 +60,22 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         raise DataError(f"An array of samples must contain numbers, in rows of equal length: {e}") from e
 
 
-def _convert_dicts_to_dataframe(rows: Any) -> pd.DataFrame:
+def match_rows(x: Any, names: Sequence[str]) -> dict[str, Any] | list[dict[str, Any]] | None:
+    """Apply `match_row` to a dict, a Row or a list of them. Return None for other data.
+
+    Rows and named tuples that lack one of `names` are other data, because they may be samples of an array.
+    """
+    if isinstance(x, Mapping):
+        return match_row(x, names)
+    rows = x if get_members(x) is None else [x]
+    if not isinstance(rows, list | tuple) or not rows or (first := get_members(rows[0])) is None:
+        return None
+    if not isinstance(rows[0], Mapping) and not match_row(first, names).keys() >= set(names):
+        return None
+    return [match_row(get_members(row) or row, names) for row in rows]
+
+
+def convert_dicts_to_dataframe(rows: Any) -> pd.DataFrame:
     """Build a pandas DataFrame from a list of dicts, a dict of columns, or a dict that holds one row."""
     import pandas as pd
 

@@ -20,6 +20,7 @@ from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import log_unseen_categories
 from sparkdl.data import DataInfo, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.io.python_times import convert_numpy_time
+from sparkdl.data.names import match_row
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.tabular.companions import has_amounts
 from sparkdl.data.tabular.kinds.base import Feature
@@ -56,7 +57,11 @@ class RowEncoder:
 
         Return None if the row is invalid or unsupported. The caller must then use the slower batch preprocessing.
         """
-        if not self._supported or not any(isinstance(value, SCALARS) for value in row.values()):
+        if not self._supported:
+            return None
+        if not all(name in row for name in self._info.spec.features):
+            row = match_row(row, self._info.spec.features)
+        if not any(isinstance(value, SCALARS) for value in row.values()):
             return None
         if not all(name in row for name in self._info.spec.features):
             return None

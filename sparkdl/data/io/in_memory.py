@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from sparkdl.data.io.arrow import VECTOR_FIELDS
 from sparkdl.data.io.python_times import unify_time_columns
-from sparkdl.data.names import match_batch, select_sources
+from sparkdl.data.names import get_members, get_nested, match_batch, resolve_names, select_sources
 from sparkdl.errors import ConfigError, DataError
 
 VECTOR = pa.struct(
@@ -29,7 +29,7 @@ def _convert_cells(frame: Any) -> pa.Table:
             frame = frame.copy(deep=False)
             frame.isetitem(i, column.map(lambda value: value.tolist() if hasattr(value, "tolist") else value))
         elif is_vector(first):
-            vectors[i] = pa.array(map(_serialize_vector, column), VECTOR, from_pandas=True)
+            vectors[i] = convert_vectors(column)
             frame = frame.copy(deep=False)
             frame.isetitem(i, None)
     table = pa.Table.from_pandas(frame, preserve_index=False)
@@ -45,6 +45,11 @@ def is_vector(value: object) -> bool:
     return type(getattr(value, "__UDT__", None)).__name__ == "VectorUDT"
 
 
+def convert_vectors(vectors: Iterable[Any]) -> pa.Array:
+    """Convert values that `is_vector` accepts, and missing values, to an Arrow array."""
+    return pa.array(map(_serialize_vector, vectors), VECTOR, from_pandas=True)
+
+
 def _serialize_vector(value: Any) -> Any:
     if not is_vector(value):
         return value
@@ -54,6 +59,35 @@ def _serialize_vector(value: Any) -> Any:
         return None
     is_dense = bool(value["type"])
     return (1, None, None, value["values"]) if is_dense else (0, int(value["size"]), value["indices"], value["values"])
+
+
+def add_struct_fields(frame: Any, names: Sequence[str]) -> Any:
+    """Add to a pandas DataFrame a column for each of `names` that is a field of the dicts or Rows in its cells.
+
+    The other fields are not read, so they may have any types.
+    """
+    fields = {}
+    for name in (name for name in names if "." in name and name not in frame.columns):
+        sources = select_sources([column for column in frame.columns if isinstance(column, str)], [name])
+        if len(sources) == 1 and (values := _read_field(frame[sources[0]], name)) is not None:
+            # As objects, because pandas would turn integers with nulls into floats.
+            fields[name] = sys.modules["pandas"].Series(values, frame.index, object)
+    return frame.assign(**fields) if fields else frame
+
+
+def _read_field(column: Any, name: str) -> list[Any] | None:
+    """Return a field's value in each cell of a pandas Series. Return None if the cells have no such field."""
+    structs = column.dropna()
+    if not len(structs):
+        return [None] * len(column)
+    if column.dtype != object or any(get_members(cell) is None for cell in structs):
+        return None
+    path: tuple[str, ...] = ()
+    for cell in structs:
+        path = resolve_names([name], {column.name: cell}).get(name, path)
+        if len(".".join(path)) == len(name.replace("`", "")):  # a shorter path has ended at a null
+            break
+    return [get_nested(cell, path[1:]) for cell in column] if path else None
 
 
 def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
@@ -68,6 +102,7 @@ def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
     if isinstance(data, pa.Table | pa.RecordBatch):
         return match_batch(data if isinstance(data, pa.Table) else pa.Table.from_batches([data]), required_columns)
     if (pandas := sys.modules.get("pandas")) is not None and isinstance(data, pandas.DataFrame):
+        data = add_struct_fields(data, required_columns)
         names = [name for name in data.columns if isinstance(name, str)]
         # If a column is missing, all are kept, so that the error can list them.
         if required_columns and all(select_sources(names, [name]) for name in set(required_columns) - set(names)):

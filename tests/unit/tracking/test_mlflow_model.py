@@ -11,8 +11,10 @@ import sysconfig
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pandas as pd
 import pytest
+from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl.errors import ConfigError, ModelFormatError
@@ -136,3 +138,23 @@ def test_histories_are_read_from_csv(network: str, tmp_path: Path) -> None:
     assert list_numbers(post_to_mlflow(served, rows.to_csv(index=False, na_rep="NA"), "text/csv")) == expected
     rows.to_csv("rows.csv", index=False)
     assert compute_numbers(model, "rows.csv") == expected
+
+
+def test_requests_supply_the_fields_of_structs(spark, tmp_path: Path) -> None:
+    records = [{"order": {"amount": i / 4, "kind": "ab"[i % 2]}, "age": i} for i in range(8)]
+    records[-1]["order"] = None
+    rows = pd.DataFrame(records)
+    spec = sparkdl.DataSpec(["order.amount", "order.kind", "age"], "y")
+    model = sparkdl.fit(rows.assign(y=rows.age / 3), "mlp", spec, loss="mse", training={"epochs": 1}, workers=1)
+    expected = model.predict(rows).ravel()
+    path = str(package_model(model, tmp_path))
+    loaded = mlflow.pyfunc.load_model(path)
+    for request in (rows, records, pd.json_normalize(records)):
+        assert loaded.predict(request).ravel() == pytest.approx(expected, abs=1e-5)
+    assert loaded.predict(records[0]).ravel() == pytest.approx(expected[:1], abs=1e-5)
+    for key in ("dataframe_records", "instances", "inputs"):
+        reply = post_to_mlflow(loaded, json.dumps({key: records}), "application/json")
+        assert np.ravel(reply) == pytest.approx(expected, abs=1e-5)
+    df = spark.createDataFrame(records, "order struct<amount double, kind string>, age long").coalesce(1)
+    predict = mlflow.pyfunc.spark_udf(spark, path, env_manager="local")
+    assert np.ravel(df.select(predict(F.struct("*"))).collect()) == pytest.approx(expected, abs=1e-5)

@@ -9,7 +9,9 @@ from decimal import Decimal
 import numpy as np
 import pandas as pd
 import pytest
+from pyspark.sql import Row
 
+import sparkdl
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.data import Categories, Category, Number
 from sparkdl.errors import DataError
@@ -56,3 +58,18 @@ def test_one_dict_equals_the_batch_path(name, kind):
         for _ in range(2):  # the second call may be cached
             np.testing.assert_equal(predict_or_fail(model, row), expected, err_msg=repr(value))
     assert "not in the data" in predict_or_fail(pickle.loads(pickle.dumps(model)), {"big": 1})
+
+
+@pytest.mark.long
+def test_single_rows_supply_the_fields_of_structs() -> None:
+    orders = [{"amount": i / 4, "kind": "ab"[i % 2], "unused": [1, "a"]} for i in range(8)]
+    rows = pd.DataFrame({"order": orders, "y": [0, 1] * 4})
+    spec = sparkdl.DataSpec(["order.amount", "order.kind"], "y")
+    model = sparkdl.fit(rows, "mlp", spec, training={"epochs": 1}, workers=1)
+    expected = model.predict({"order.amount": [0.25, None], "order.kind": ["b", None]})
+    assert model._row_encoder.encode({"order": orders[1]}) is not None
+    for order, position in ((orders[1], 0), (Row(**orders[1]), 0), (None, 1)):
+        for row in ({"order": order}, Row(order=order), [Row(order=order)], pd.DataFrame([{"order": order}])):
+            np.testing.assert_allclose(model.predict(row)[0], expected[position], atol=1e-6)
+    with pytest.raises(DataError, match=r"order\.kind"):
+        model.predict({"order": {"amount": 1.0}})
