@@ -6,6 +6,7 @@ A `df` is anything with a `schema` of Spark or Arrow: a DataFrame, a table, a ba
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -14,8 +15,9 @@ import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.column_types import Category, Kind
+from sparkdl.data.tabular.column_types import Category, Kind, SparseVector
 from sparkdl.errors import DataError
+from sparkdl.inputs import Inputs
 
 MAX_ENTRIES = 512  # longest vector that is split into tabular features, each with its own embedding
 UNKNOWN_LABEL = "__unknown"  # appended by StringIndexer(handleInvalid="keep")
@@ -57,9 +59,22 @@ def add_entries(df: Any, spec: DataSpec, sizes: Mapping[str, int]) -> DataSpec:
     return replace(spec, features=tuple(features), entries=entries, columns={**kinds, **spec.columns})
 
 
+def list_vector_sizes(info: DataInfo) -> dict[str, int]:
+    """Return the length of each feature column that a model reads as a vector."""
+    if not isinstance(info.shape, Inputs):
+        return dict.fromkeys(info.spec.features, math.prod(info.shape)) if len(info.spec.features) == 1 else {}
+    sparse = {name: kind.size for name, kind in info.spec.columns.items() if isinstance(kind, SparseVector)}
+    return sparse | {name: len(entries) for name, entries in info.spec.entries.items()}
+
+
+def get_attributes_by_type(df: Any, name: str) -> dict[str, list[Mapping[str, Any]]]:
+    """Return the ML attributes of a vector column's entries under "numeric", "nominal" and "binary"."""
+    return dict(_get_spark_ml_metadata(df, name).get("attrs", {}))
+
+
 def read_vector_attributes(df: Any, name: str) -> list[tuple[Mapping[str, Any], bool]]:
     """List the Spark ML metadata of a vector column's elements, as (attribute dict, is categorical) pairs."""
-    groups = _get_spark_ml_metadata(df, name).get("attrs", {})
+    groups = get_attributes_by_type(df, name)
     return [(attribute, kind == "nominal") for kind, group in groups.items() for attribute in group]
 
 

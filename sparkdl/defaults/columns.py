@@ -33,18 +33,22 @@ class Inference(NamedTuple):
 
 
 class Encodings(NamedTuple):
-    """Thresholds of the encodings.
+    """Thresholds and options of the encodings.
 
     Attributes:
         min_identifier_count: The `min_category_count` of numeric features with identifiers. Values that occur once
             would be memorized, and would leave the embedding of unseen values untrained.
         large_table_rows: Above this many rows, target statistics are chosen among categories, times and combinations.
         min_marked_rows: From this many training rows, the table model learns how to predict rows after its period.
+        finds_vector_numbers: Whether the numbers in a wide sparse vector are encoded like numeric columns.
+        keeps_layers_sparse: Whether an estimator's `layers` read only the nonzero entries of such a vector.
     """
 
     min_identifier_count: int = 2
     large_table_rows: float = math.inf
     min_marked_rows: float = math.inf
+    finds_vector_numbers: bool = False
+    keeps_layers_sparse: bool = False
 
 
 INFERENCE = VersionTable(
@@ -56,7 +60,13 @@ INFERENCE = VersionTable(
         7: {"reads_units": True},
     },
 )
-ENCODINGS = VersionTable(Encodings(), {7: {"large_table_rows": 100_000}, 8: {"min_marked_rows": 400}})
+ENCODINGS = VersionTable(
+    Encodings(),
+    {
+        7: {"large_table_rows": 100_000},
+        8: {"min_marked_rows": 400, "finds_vector_numbers": True, "keeps_layers_sparse": True},
+    },
+)
 
 
 def limit_inference(supported: Inference, given: DataSpec) -> Inference:
@@ -69,6 +79,16 @@ def limit_inference(supported: Inference, given: DataSpec) -> Inference:
 def may_detect_text(spec: DataSpec) -> bool:
     """Return whether the version that a fit follows finds text and sparse vector columns."""
     return INFERENCE.select(spec).detects_text
+
+
+def may_find_vector_numbers(spec: DataSpec) -> bool:
+    """Return whether the version that a fit follows finds the numbers in sparse vectors."""
+    return ENCODINGS.select(spec).finds_vector_numbers
+
+
+def may_keep_layers_sparse(given: DataSpec) -> bool:
+    """Return whether `layers` read sparse vectors as such in the version of the user's spec, whatever the solver."""
+    return ENCODINGS.select_requested(given).keeps_layers_sparse
 
 
 def fill_identifier_defaults(spec: DataSpec) -> DataSpec:

@@ -17,7 +17,7 @@ import pyarrow as pa
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec, Number, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.info import get_statistics
-from sparkdl.data.ml_attributes import check_ml_attributes
+from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.names import match_batch
 from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
 from sparkdl.data.tabular.companions import AFFIX, has_amounts
@@ -270,7 +270,7 @@ class Scorer:
     def _apply_to_array_chunks(self, function: Callable[[Array], Array], x: Array) -> Array:
         if isinstance(self.data.shape, Inputs):
             names = self.data.scoring_spec.required_columns
-            if len(names) == 1 and self.data.spec.entries and x.ndim == 2:  # trained on one vector column
+            if len(names) == 1 and list_vector_sizes(self.data) and x.ndim == 2:  # trained on one vector column
                 return self.apply_to_preprocessed_rows(
                     function, pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
                 )

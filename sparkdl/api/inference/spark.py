@@ -20,7 +20,7 @@ from pyspark.sql import types as T
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
-from sparkdl.data.ml_attributes import check_ml_attributes
+from sparkdl.data.ml_attributes import check_ml_attributes, list_vector_sizes
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.arrow_function import create_udf, has_arrow_udf
 from sparkdl.data.spark.columns import (
@@ -32,6 +32,7 @@ from sparkdl.data.spark.columns import (
     quote_column,
     split_arrays_into_columns,
 )
+from sparkdl.data.spark.libsvm import build_resized_columns, resize_libsvm_columns
 from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
 from sparkdl.data.spark.parallelism import has_expensive_rows, split_for_scoring
 from sparkdl.errors import ConfigError, DataError
@@ -43,6 +44,7 @@ log = logging.getLogger(__name__)
 
 COLUMNAR_INPUT = "spark.sql.execution.arrow.pythonUDF.columnarInput.enabled"
 TEMPORARY_COLUMN = "__sparkdl"
+RESIZED = "__sparkdl_resized_"
 VECTOR = T.ArrayType(T.DoubleType(), False)  # the UDF returns arrays, which the JVM converts to vectors
 
 
@@ -51,6 +53,13 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
 
     `renamed` maps the column names used in training to their names in `df`.
     """
+    current = {name: (renamed or {}).get(name, name) for name in scorer.data.scoring_spec.required_columns}
+    sizes = {current.get(name, name): size for name, size in list_vector_sizes(scorer.data).items()}
+    if resized := build_resized_columns(df, sizes):
+        # The result keeps the input's own vectors.
+        copies = {RESIZED + name: column for name, column in resized.items()}
+        current |= {name: RESIZED + own for name, own in current.items() if own in resized}
+        return transform(df.withColumns(copies), scorer, renamed=current).drop(*copies)
     normalize: Callable[[str], str] = str if is_case_sensitive(df.sparkSession) else str.lower
     taken = set(map(normalize, df.columns))
     outputs = {key: scorer.outputs.get_column_name(key) for key in scorer.schema.names}
@@ -102,7 +111,8 @@ def rename_inputs_to_training_names(
 ) -> DataFrame:
     """Rename a DataFrame's input columns to the names that they had in training.
 
-    Also check that their Spark ML metadata, such as StringIndexer labels, matches the training data.
+    Also check that their Spark ML metadata, such as StringIndexer labels, matches the training data. Vectors from
+    LIBSVM files get their length in training.
     """
     sources = [(renamed or {}).get(name, name) for name in names]
     df = match_columns(df, sources)
@@ -110,7 +120,7 @@ def rename_inputs_to_training_names(
     if sources != list(names):
         df = df.select(*(quote_column(source).alias(name) for name, source in zip(names, sources, strict=True)))
     check_ml_attributes(df, info, names)
-    return df
+    return resize_libsvm_columns(df, list_vector_sizes(info))
 
 
 def create_scoring_udf(

@@ -21,11 +21,13 @@ from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.input_profile import is_image_shape, measure_inputs
 from sparkdl.data.stats.quantiles import resample_by_weight
 from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.data.text.detection import MIN_SPARSE_SIZE
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 
 log = logging.getLogger(__name__)
 
 SHAPE_ROWS = 16
+SPARSE_SHARE = 0.01  # of nonzero entries, below which a wide vector should not be dense
 PROFILE_ROWS = 16_384
 PROFILE_VALUES = 1 << 21
 PROFILE_IMAGES = 2048
@@ -107,6 +109,13 @@ def add_profile(shards: Shards, backend: Backend) -> None:
         x, y, w = read_spaced_rows(shards, backend, min(PROFILE_ROWS, PROFILE_VALUES / math.prod(info.shape)))
     if not len(x):
         return
+    if x.ndim == 2 and x.shape[1] >= MIN_SPARSE_SIZE and np.count_nonzero(x) < SPARSE_SHARE * x.size:
+        log.warning(
+            'column %r is mostly zeros, but is stored as dense rows. In data.columns, set its kind to "sparse_vector" '
+            "and its size to %d",
+            info.spec.features[0],
+            x.shape[1],
+        )
     with np.errstate(all="ignore"):
         # A mean per pixel does not fit the shrunken images, but is known to give unit scale.
         inputs = np.zeros_like(x[:1]) if info.spec.standardize else replace(scaling, dtype="float64")(x)

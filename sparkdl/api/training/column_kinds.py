@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -13,10 +13,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
-from sparkdl.data import Category, DataSpec, Number, Time
-from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.data import Category, DataSpec, Number, SparseVector, Time
+from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number, is_text
+from sparkdl.data.io.in_memory import convert_vectors
 from sparkdl.data.io.periods import find_period_starts, get_period
 from sparkdl.data.io.values import DECIMAL_COMMA, TIME_FORMATS
+from sparkdl.data.ml_attributes import get_attributes_by_type
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
@@ -33,7 +35,8 @@ from sparkdl.data.tabular.string_columns import (
     list_number_warnings,
     may_hold_numbers_or_times,
 )
-from sparkdl.data.text.detection import detect_text_or_sparse_vector
+from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector
+from sparkdl.data.text.vector_numbers import find_numbers
 from sparkdl.data.text_labels import find_label_unit
 from sparkdl.defaults.columns import fill_identifier_defaults, may_detect_text
 from sparkdl.defaults.sources import Source as RuleSource
@@ -43,6 +46,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+VECTOR_SAMPLE_BYTES = 32 << 20
 INFERRED = RuleSource("inferred from the rows", __name__)
 
 
@@ -170,6 +174,37 @@ def _holds_whole_numbers(sample: pa.Array) -> bool:
     x = sample.cast(pa.float64())
     x = x.filter(pc.invert(pc.is_nan(x)))
     return bool(pc.all(pc.and_(pc.equal(pc.floor(x), x), pc.less_equal(pc.abs(x), float(MAX_EXACT_INTEGER)))).as_py())
+
+
+def detect_kinds_and_numbers(source: Source, names: Sequence[str], missing: Sequence[str]) -> dict[str, Kind]:
+    """Find free text and wide sparse vectors among the named columns, and the numbers within those vectors."""
+    kinds = source.detect_column_kinds(names, missing)
+    for name, kind in kinds.items():
+        if isinstance(kind, SparseVector):
+            kinds[name] = replace(kind, numbers=_find_vector_numbers(source, name, kind.size))
+    return kinds
+
+
+def warn_of_undeclared_numbers(spec: DataSpec, source: Source) -> None:
+    """Warn if a vector that is declared as sparse has numbers, which would be compressed like counts of words."""
+    kinds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, SparseVector)}
+    for field in source.get_fields([name for name, kind in kinds.items() if kind.scale == "log" and not kind.numbers]):
+        is_vector = is_ml_vector_type(get_logical_type(field.type))
+        if is_vector and (numbers := _find_vector_numbers(source, field.name, kinds[field.name].size)):
+            log.warning(
+                "sparse vector %r seems to hold numbers, which are read like counts of words. Add numbers=%s to its "
+                "kind in data.columns",
+                field.name,
+                list(numbers),
+            )
+
+
+def _find_vector_numbers(source: Source, name: str, size: int) -> tuple[int, ...]:
+    first = convert_vectors(row[0] for row in source.sample_rows([name], 1))
+    count = min(SAMPLE_ROWS, 1 + VECTOR_SAMPLE_BYTES // max(first.nbytes, 1))
+    sample = convert_vectors(row[0] for row in source.sample_rows([name], count))
+    numbers = find_numbers(sample, get_attributes_by_type(source.rows, name))
+    return tuple(index for index in numbers if 0 <= index < size)  # another size is reported when the rows are read
 
 
 def adapt_spec_to_text_columns(

@@ -5,12 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
 from sparkdl._typing import Label
-from sparkdl.api.sources import Source, _open_source, create_backend
+from sparkdl.api.sources import Source, _open_source, create_backend, is_spark_frame
 from sparkdl.api.training.arrays import expect_image_files
-from sparkdl.api.training.column_kinds import INFERRED, adapt_spec_to_text_columns, infer_column_kinds, infer_label_unit
+from sparkdl.api.training.column_kinds import (
+    INFERRED,
+    adapt_spec_to_text_columns,
+    detect_kinds_and_numbers,
+    infer_column_kinds,
+    infer_label_unit,
+    warn_of_undeclared_numbers,
+)
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.later_rows import mark_later_rows
 from sparkdl.api.training.recipes.base import Recipe
@@ -28,11 +36,12 @@ from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.data.io.warnings import warn_once
+from sparkdl.data.ml_attributes import list_vector_sizes
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.stats.time_split import check_time_type, choose_cutoff
 from sparkdl.data.text.encoders import load_encoders, set_column_precision, set_encoder_precision
 from sparkdl.defaults import holdout, networks, sources, version_choice
-from sparkdl.defaults.columns import Inference, limit_inference
+from sparkdl.defaults.columns import Inference, limit_inference, may_find_vector_numbers
 from sparkdl.defaults.constraints import name_length_setting
 from sparkdl.defaults.resuming import describe_given
 from sparkdl.defaults.sources import CHECKPOINT, STORED_MODEL, Decision
@@ -245,6 +254,7 @@ def open_examples(
     loaded = set_column_precision(load_encoders(start.apply_saved_scaling(described)), precision)
     spec = loaded.with_version_of(prepared)
     fitted = choose_task(spec, None)
+    rows, valid = _match_libsvm_sizes(rows, valid, encoding or start.known)
     source = _open_source(
         fitted.make_fit_examples(rows, spec),
         None if valid is None else fitted.make_examples(valid, spec),
@@ -272,6 +282,16 @@ def open_examples(
     return source, _split_by_time(final, source) if final.valid_time and final.valid_fraction else final
 
 
+def _match_libsvm_sizes(rows: Any, valid: Any, known: DataInfo | None) -> tuple[Any, Any]:
+    """Give the vectors from LIBSVM files their length in the `known` model, or else in the training rows."""
+    if not is_spark_frame(rows):
+        return rows, valid
+    from sparkdl.data.spark.libsvm import get_libsvm_sizes, resize_libsvm_columns
+
+    sizes = get_libsvm_sizes(rows) if known is None else list_vector_sizes(known)
+    return resize_libsvm_columns(rows, sizes), resize_libsvm_columns(valid, sizes) if is_spark_frame(valid) else valid
+
+
 def _split_by_time(spec: DataSpec, source: Source) -> DataSpec:
     """Return the spec with the time after which rows validate."""
     name = spec.valid_time or ""
@@ -290,9 +310,11 @@ def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new:
             possible_codes=hints.possible_codes,
             reads_units=inference.reads_units,
         )
+    if is_new and inference.detects_text:
+        warn_of_undeclared_numbers(spec, source)
     return adapt_spec_to_text_columns(
         spec,
-        source.detect_column_kinds,
+        partial(detect_kinds_and_numbers, source) if may_find_vector_numbers(spec) else source.detect_column_kinds,
         should_detect=is_new and inference.detects_text,
         choose_holdout=inference.chooses_holdout,
         has_monitored_metric=inference.has_monitored_metric,

@@ -14,6 +14,7 @@ from sparkdl.apps.tabular.bags import Bagging
 from sparkdl.apps.tabular.defaults import MIN_BAGGED_ROWS
 from sparkdl.apps.tabular.variants import BEST_VARIANTS, DEFAULT_VARIANTS, OPTIMIZER_FACTORS, Variant
 from sparkdl.data import DataInfo
+from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import MANY_ROWS
 from sparkdl.defaults.sources import CHECKPOINT, Decision, Source
@@ -183,6 +184,8 @@ def fits_in_one_task(info: DataInfo) -> bool:
 
 def is_small_fit(fit_spec: FitSpec) -> bool:
     """Return whether both the table and the network are small enough to train many networks."""
+    if has_vector_numbers(fit_spec.info.spec.columns):  # the narrowest of these vectors stay below MAX_PARAMETERS
+        return False
     return fits_in_one_task(fit_spec.info) and fit_spec.model.layout.num_trainable <= MAX_PARAMETERS
 
 

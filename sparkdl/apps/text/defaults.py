@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.components import FitComponents
 from sparkdl.defaults.large_batch import (
@@ -52,9 +53,13 @@ def has_finetuned_encoder(spec: DataSpec) -> bool:
 
 
 def needs_text_defaults(spec: DataSpec) -> bool:
-    """Return whether the data has a fine-tuned encoder, or nothing but text, images and sparse vectors."""
-    kinds = map(spec.columns.get, spec.features)
-    return has_finetuned_encoder(spec) or all(kind is not None and kind.is_variable_length for kind in kinds)
+    """Return whether the data has a fine-tuned encoder, or nothing but text, images and sparse vectors.
+
+    The numbers in a sparse vector count as other columns.
+    """
+    kinds = [spec.columns.get(name) for name in spec.features]
+    has_others = has_vector_numbers(spec.columns) or any(kind is None or not kind.is_variable_length for kind in kinds)
+    return has_finetuned_encoder(spec) or not has_others
 
 
 def starts_from_prior(task: FitSpec) -> bool:

@@ -2,7 +2,8 @@
 
 A number or time in `DataSpec.ambiguous` is also read as a category, and a category also as a number. The companion
 follows its origin in the stored record. It becomes a network input only if the training rows show that the origin's
-reading loses information. A category of amounts has two companions: the number, and the text around it.
+reading loses information. A category of amounts has two companions: the number, and the text around it. A sparse
+vector has one for each entry that is a number.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from sparkdl.data.io.normalize import trim_and_mask_missing
 from sparkdl.data.io.quantities import split_affixes
 from sparkdl.data.io.values import DECIMAL_POINT
 from sparkdl.data.stats.invalid_rows import InvalidRowCollector
-from sparkdl.data.tabular.column_types import Category, Number, Time
+from sparkdl.data.tabular.column_types import Category, Number, SparseVector, Time
 from sparkdl.data.tabular.kinds.base import ColumnStats, Feature, Markers, TableColumn, read_floats
 from sparkdl.data.tabular.kinds.categories import MANY_VALUES
 from sparkdl.data.tabular.kinds.times import NO_TIME
@@ -56,6 +57,8 @@ def add_companions(
     names = {column.name for column in columns}
     for column in columns:
         yield column
+        for index in column.kind.numbers if isinstance(column.kind, SparseVector) else ():
+            yield TableColumn(f"{column.name}[{index}]", numbers or Number(), "number", origin=column.name)
         if column.name not in ambiguous:
             if has_amounts(column):
                 raise ConfigError(
@@ -148,7 +151,7 @@ def fit_companion(
         min_count = MIN_COUNT if keeps_rare and len(counts) <= MANY_VALUES else stats.min_category_count
         column = replace(column, kind=Category(min_count=min_count))
     else:
-        is_useful = True  # hashed categories are not counted
+        is_useful = True  # hashed categories and the entries of vectors are not counted
     return column.kind.fit(column, stats) if is_useful else UnusedCompanion(column)
 
 

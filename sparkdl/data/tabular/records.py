@@ -22,6 +22,7 @@ from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.companions import find_origin, read_companion
 from sparkdl.data.tabular.kinds.base import EncodedCategories, TableColumn
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
+from sparkdl.data.tabular.kinds.sparse_vectors import SparseVector
 from sparkdl.data.tabular.vocabulary import hash_categories
 
 log = logging.getLogger(__name__)
@@ -36,11 +37,17 @@ def columns_to_structured_array(
     """
     x = np.zeros(batch.num_rows, build_record_dtype(columns))
     categories: dict[str, EncodedCategories] = {}
+    entries: dict[int, Array] = {}  # the companions of a vector by position, which are read together
     for i, column in enumerate(columns):
         values = decode_arrow_encodings(batch.column(column.origin or column.name))
         if column.source == "nothing":
             values = _record_non_null_values_as_invalid(column, values, invalid_rows)
+        if isinstance(column.kind, SparseVector) and column.kind.numbers:
+            entries |= enumerate(column.kind._read_numbers(values).T, i + 1)
         if column.is_variable_length:  # filled by `serialize_variable_length_columns`
+            continue
+        if i in entries:
+            x[f"f{i}"] = entries[i]
             continue
         if column.origin:
             at = find_origin(columns, i)
