@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import array
 import reprlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from functools import partial, reduce
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import types as T
 
+from sparkdl.api._rdd_types import RddTypes, Types, cast_value
+from sparkdl.data.names import get_field_names
 from sparkdl.errors import DataError
 from sparkdl.spark.session import fail_if_no_executors, use_driver_python
 
@@ -26,31 +27,33 @@ if TYPE_CHECKING:
     from sparkdl.data import DataSpec
 
 Record = dict[str, Any]
-ColumnTypes = dict[str, T.DataType]
 
 
 def convert_rdd(rdd: RDD[Any], spec: DataSpec | None) -> DataFrame:
     """Convert an RDD. A vector and a label without names get those in `spec`, or else "features" and "label".
 
     Raises:
-        DataError: If the RDD is empty, an element is unsupported, or a column mixes types other than int and float.
+        DataError: If the RDD is empty, an element is unsupported, or a column that `spec` uses mixes types other
+            than int and float.
     """
     spark = SparkSession.builder.getOrCreate()
     use_driver_python(spark)
     records = rdd.map(partial(_to_record, *_name_columns(spec)))
+    used = None if spec is None else spec.required_columns
     with fail_if_no_executors(rdd.context):
-        partitions = records.mapPartitions(_infer_partition_types).collect()
-    types: ColumnTypes = {}
+        partitions = records.mapPartitions(partial(_infer_partition_types, used=used)).collect()
+    inference = RddTypes(used)
+    types: Types = {}
     for result in partitions:
         if isinstance(result, DataError):
             raise result
-        _add_types(types, result)
+        inference.widen(types, result)
     if not types:
         raise DataError("An RDD must have a row to take the columns from; got an empty one. Check its source.")
-    schema = T.StructType([T.StructField(name, kind) for name, kind in types.items()])
-    # Spark's check is slow on vectors, and only the contents of maps and structs are still unchecked.
-    is_nested = any(isinstance(kind, T.MapType | T.StructType) for kind in types.values())
-    return spark.createDataFrame(records.map(partial(_to_row, types)), schema, verifySchema=is_nested)
+    schema = T.StructType([T.StructField(name, inference.finish(name, kind)) for name, kind in types.items()])
+    # Spark's check is slow on vectors, and only the instances of plain classes are still unchecked.
+    is_nested = any(isinstance(kind, T.StructType) for kind in types.values())
+    return spark.createDataFrame(records.map(partial(cast_value, kind=schema)), schema, verifySchema=is_nested)
 
 
 def _name_columns(spec: DataSpec | None) -> tuple[list[str], str]:
@@ -67,7 +70,7 @@ def _to_record(features: Sequence[str], label: str, element: Any) -> Record:
     """Return the values of an RDD's element by column name."""
     if isinstance(element, Mapping) and all(isinstance(name, str) for name in element):
         return {name: _to_python(value) for name, value in element.items()}
-    if names := _get_field_names(element):
+    if names := get_field_names(element):
         if len(set(names)) < len(names):
             raise DataError(f"The fields of an RDD's rows must have unique names; got {list(names)}. Rename them.")
         return dict(zip(names, map(_to_python, element), strict=False))
@@ -78,11 +81,6 @@ def _to_record(features: Sequence[str], label: str, element: Any) -> Record:
             "feature in the DataSpec, or map each element to a Row with these fields."
         )
     return dict(zip((features[0], label), values, strict=False))
-
-
-def _get_field_names(value: Any) -> Sequence[str]:
-    """Return the field names of a Row or a named tuple, and none for any other value."""
-    return getattr(value, "__fields__", ()) or getattr(value, "_fields", ())
 
 
 def _split_vector_and_label(element: Any) -> list[Any]:
@@ -118,68 +116,25 @@ def _to_python(value: Any) -> Any:
         value = value.astype("datetime64[us]")  # nanoseconds would become an integer
     if isinstance(value, np.ndarray | np.generic | array.array):
         value = value.tolist()
-    if not isinstance(value, list | tuple) or _get_field_names(value):
+    if isinstance(value, dict):
+        return {key: _to_python(item) for key, item in value.items()}
+    if names := get_field_names(value):
+        return T.Row(*names)(*map(_to_python, value))
+    if not isinstance(value, list | tuple):
         return value
     return list(value if set(map(type, value)) <= {int, float} else map(_to_python, value))
 
 
-def _infer_partition_types(records: Iterable[Record]) -> Iterator[ColumnTypes | DataError]:
+def _infer_partition_types(
+    records: Iterable[Record], used: Collection[str] | None = None
+) -> Iterator[Types | DataError]:
     """Yield the types of a partition, or its error, which Spark would retry and wrap in a Java stack trace."""
-    types: ColumnTypes = {}
+    inference = RddTypes(used)
+    types: Types = {}
     try:
         for record in records:
-            _add_types(types, {name: _infer_type(name, value) for name, value in record.items()})
+            inference.widen(types, {name: inference.infer(name, value) for name, value in record.items()})
     except DataError as error:
         yield error
     else:
         yield types
-
-
-def _infer_type(name: str, value: Any) -> T.DataType:
-    if isinstance(value, list):
-        items = (min(value), max(value)) if set(map(type, value)) in ({int}, {float}) else value
-        kinds = (_infer_type(name, item) for item in items)
-        unknown: T.DataType = T.NullType()
-        return T.ArrayType(reduce(partial(_merge_types, name), kinds, unknown))
-    if isinstance(value, int) and not -(2**63) <= value < 2**63:
-        raise DataError(f"The integers in column {name!r} of an RDD must fit 64 bits; got {value}. Map them to str.")
-    try:
-        return T._infer_type(value)
-    except TypeError:
-        raise DataError(
-            f"Column {name!r} of an RDD must have a Spark SQL type; got the {type(value).__name__} "
-            f"{reprlib.repr(value)}. Map it to a number, a string or a list."
-        ) from None
-
-
-def _add_types(types: ColumnTypes, more: ColumnTypes) -> None:
-    """Widen `types` to hold the values of `more` too, in place."""
-    for name, kind in more.items():
-        types[name] = _merge_types(name, types.get(name, kind), kind)
-
-
-def _merge_types(name: str, a: T.DataType, b: T.DataType) -> T.DataType:
-    if a == b or isinstance(b, T.NullType):
-        return a
-    if isinstance(a, T.NullType):
-        return b
-    if isinstance(a, T.ArrayType) and isinstance(b, T.ArrayType):
-        return T.ArrayType(_merge_types(name, a.elementType, b.elementType))
-    if {type(a), type(b)} == {T.LongType, T.DoubleType}:
-        return T.DoubleType()
-    if isinstance(a, T.MapType | T.StructType):
-        with suppress(TypeError):
-            return T._merge_type(a, b)
-    got = f"{a.simpleString()} and {b.simpleString()}"
-    raise DataError(f"Column {name!r} of an RDD must have one type; got {got}. Map its values to one of them.")
-
-
-def _to_row(types: ColumnTypes, record: Record) -> tuple[Any, ...]:
-    return tuple(_widen_integers(record.get(name), kind) for name, kind in types.items())
-
-
-def _widen_integers(value: Any, kind: T.DataType) -> Any:
-    """Convert the integers in a column of doubles, which Spark would replace by nulls."""
-    if isinstance(value, list) and isinstance(kind, T.ArrayType):
-        return [item if isinstance(item, float) else _widen_integers(item, kind.elementType) for item in value]
-    return float(value) if isinstance(value, int) and isinstance(kind, T.DoubleType) else value

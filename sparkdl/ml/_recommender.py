@@ -24,6 +24,7 @@ from sparkdl.data.spark.columns import find_columns, match_columns, quote_column
 from sparkdl.data.spark.snapshots import hold_columns, take_snapshot
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.ml._history_estimator import HistoryEstimator
+from sparkdl.ml.arguments import convert_dataset
 from sparkdl.ml.params import add_param_getters, add_param_setters, declare_param, get_param_values
 from sparkdl.ml.persistence import StageReader, StageWriter, _resolve_path
 from sparkdl.ml.stages import StagePersistenceMixin
@@ -118,7 +119,7 @@ class NeuralNetworkRecommender(Estimator["NeuralNetworkRecommendationModel"], _S
                 "use NeuralNetworkRegressor with the user and the item as categorical features."
             )
         rating = values.get("ratingCol")
-        dataset = match_columns(dataset, [rating] if rating else [])
+        dataset = match_columns(convert_dataset(dataset), [rating] if rating else [])
         if rating in dataset.columns:
             dataset = dataset.where(quote_column(rating) > 0)
         elif rating and self.isSet(self.ratingCol):
@@ -262,6 +263,7 @@ class NeuralNetworkRecommendationModel(Model, _SharedParams):
         return best.groupBy("item").agg(lists).toDF(self.getOrDefault("itemCol"), "recommendations")
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
+        dataset = convert_dataset(dataset)
         output = self.getPredictionCol()
         if output in dataset.columns:
             raise DataError(f"Output column {output!r} already exists. Drop it, or choose another predictionCol.")

@@ -16,21 +16,38 @@ from pyspark.sql import types as T
 
 from sparkdl._typing import Shape
 from sparkdl.api import TrainedModel, load
-from sparkdl.api.sources import expand_vector_features_in_spec
+from sparkdl.api.frames import convert_frame, is_rdd
+from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.torch.optimizers import convert_torch_optimization
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.targets import resolve_mask_target
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
-from sparkdl.data import DataSpec
+from sparkdl.data import DataSpec, SparseVector
 from sparkdl.data.ml_attributes import list_string_indexer_classes
 from sparkdl.data.spark.columns import match_columns
 from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
-from sparkdl.errors import ConfigError
+from sparkdl.defaults.columns import may_keep_layers_sparse
+from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.inputs import Input, Inputs
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
-from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
+from sparkdl.nn import (
+    Dense,
+    EmbeddingBag,
+    Flatten,
+    GlorotUniform,
+    Graph,
+    Layer,
+    Loss,
+    Node,
+    Parameter,
+    Sequential,
+    Sigmoid,
+    Zeros,
+)
+from sparkdl.nn.layers.tabular import escape_column_name
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Optimizer
 from sparkdl.storage.encryption import create_plain_temporary_folder
@@ -48,13 +65,33 @@ LBFGS_ITERATIONS = 100  # MLlib's default for maxIter
 
 
 def match_column_case_to_params(params: Params, df: DataFrame) -> DataFrame:
-    """Give a DataFrame the columns that the params name, under those names. See `match_columns`."""
+    """Give a DataFrame or an RDD the columns that the params name, under those names. See `match_columns`."""
     values = get_param_values(params)
     wanted = list_feature_columns(params)
     for columns in (values.get(name, ()) for name in COLUMN_PARAMS.values()):
         wanted += [columns] if isinstance(columns, str) else columns
     wanted += values.get("data", {}).get("key", ())
-    return match_columns(df, wanted)
+    return match_columns(convert_dataset(df, params), wanted)
+
+
+def describe_rdd(dataset: Any, params: Params) -> DataSpec | None:
+    """Return the columns that the params of a classifier or a regressor read from an RDD, or None for other data."""
+    if not is_rdd(dataset):
+        return None
+    values = get_param_values(params)
+    columns = {key: values[name] for key, name in COLUMN_PARAMS.items() if name in values}
+    return DataSpec(list_feature_columns(params), **columns)
+
+
+def convert_dataset(dataset: Any, params: Params | None = None) -> DataFrame:
+    """Convert the input of a stage to a Spark DataFrame. Raise TypeError if its rows are not on Spark."""
+    converted = convert_frame(dataset, None if params is None else describe_rdd(dataset, params))
+    if not is_spark_frame(converted):
+        raise InvalidTypeError(
+            f"A Spark ML stage takes a Spark DataFrame or an RDD; got a {type(dataset).__name__} that is not on Spark. "
+            "Convert it with spark.createDataFrame, or use sparkdl.fit and its model."
+        )
+    return converted
 
 
 def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None) -> dict[str, Any]:
@@ -183,6 +220,9 @@ def _choose_network(
     if "layers" in param_values:
         if "network" in param_values:
             raise ConfigError("layers and network both define the network. Set only one of them.")
+        if len(spec.features) == 1 and not spec.columns and may_keep_layers_sparse(spec):
+            kinds = _detect_sparse_vectors(df, spec, param_values.get("initialModel"))
+            spec = replace(spec, columns={name: replace(kind, scale="none") for name, kind in kinds.items()})
         return spec, partial(_build_perceptron, tuple(param_values["layers"]))
     if "network" in param_values:
         return spec, param_values["network"]
@@ -198,31 +238,46 @@ def _choose_network(
             return spec, "cnn"
         tabular = expand_vector_features_in_spec(df, spec)
         is_table = tabular.entries or spec.columns or not is_array
-        if is_table or _has_sparse_vector_feature(df, spec, param_values.get("initialModel")):
+        if is_table or _detect_sparse_vectors(df, spec, param_values.get("initialModel")):
             return tabular, "tabular"
     numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)
     scaled = spec.standardize or spec.mean is not None or spec.scale != 1.0 or spec.columns or spec.numbers
     return replace(spec, standardize=True) if numeric and not scaled else spec, "mlp"
 
 
-def _has_sparse_vector_feature(df: DataFrame, spec: DataSpec, initial_model: Any) -> bool:
-    """Return whether the feature column holds wide sparse vectors that should go through an embedding layer.
+def _detect_sparse_vectors(df: DataFrame, spec: DataSpec, initial_model: Any) -> dict[str, SparseVector]:
+    """Return the kinds of the feature columns with wide sparse vectors, which should go through an embedding layer.
 
-    When fine-tuning the model `initial_model`, the result is False if that model read the vectors as dense arrays.
+    When fine-tuning the model `initial_model`, there are none if that model read the vectors as dense arrays.
     """
     has_array_options = spec.shape or spec.standardize or spec.mean or spec.scale != 1.0
-    if has_array_options or not detect_text_and_sparse_columns(df, spec.features):
-        return False
+    if has_array_options or not (kinds := detect_text_and_sparse_columns(df, spec.features)):
+        return {}
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
-    return model is None or bool(model.data.spec.columns)
+    if model is not None and not model.data.spec.columns:
+        return {}
+    return {name: kind for name, kind in kinds.items() if isinstance(kind, SparseVector)}
 
 
 def _build_perceptron(sizes: Sequence[int], shape: Shape, outputs: int) -> Layer:
     """Build MLlib's multilayer perceptron, whose hidden layers have sigmoid activations."""
-    if (sizes[0], sizes[-1]) != (math.prod(shape), outputs):
+    parts = shape.parts if isinstance(shape, Inputs) else ()
+    is_sparse = len(parts) == 1 and parts[0].sparse
+    inputs = parts[0].size if is_sparse else math.prod(shape)
+    if (sizes[0], sizes[-1]) != (inputs, outputs):
         raise ConfigError(
-            f"layers must start with the number of features ({math.prod(shape)}) and end with the number of outputs "
+            f"layers must start with the number of features ({inputs}) and end with the number of outputs "
             f"({outputs}); got {list(sizes)}."
         )
-    hidden = (layer for units in sizes[1:-1] for layer in (Dense(units), Sigmoid()))
-    return Sequential((Flatten(), *hidden, Dense(outputs)))
+    first = [_build_sparse_dense(parts[0], sizes[1])] if is_sparse else [Flatten(), Dense(sizes[1])]
+    rest = (layer for units in sizes[2:] for layer in (Sigmoid(), Dense(units)))
+    return Sequential((*first, *rest))
+
+
+def _build_sparse_dense(x: Input, units: int) -> Layer:
+    """Build the equivalent of `Dense(units)` that reads only the nonzero entries of a sparse input."""
+    name = escape_column_name(x)
+    product = Node(f"{name}_bag", x.name, EmbeddingBag(x.size, units, init=GlorotUniform()))
+    bias = Node(f"{name}_bias", product.name, Parameter((units,), init=Zeros()))
+    total = Node(f"{name}_sum", (product.name, bias.name), merge="add")
+    return Graph((product, bias, total), total.name, (x,))

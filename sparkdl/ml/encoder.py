@@ -30,6 +30,7 @@ from sparkdl.data.spark.parallelism import split_for_scoring
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.data.vision.values import describe_image_value, load_image_value
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.ml.arguments import convert_dataset
 from sparkdl.ml.params import SetParamsMixin
 from sparkdl.ml.persistence import StageReader, StageWriter
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
@@ -115,6 +116,7 @@ class PretrainedEncoder(Transformer, SetParamsMixin, HasInputCol, HasOutputCol, 
 
         if not self.isDefined(self.inputCol):
             raise ConfigError("PretrainedEncoder needs a column to embed. Set inputCol.")
+        dataset = convert_dataset(dataset)
         spark = dataset.sparkSession
         source = self.getInputCol()
         output = self.getOutputCol()

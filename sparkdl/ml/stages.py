@@ -22,9 +22,16 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.spark import rename_inputs_to_training_names, transform
 from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.sources import is_spark_frame
+from sparkdl.data.ml_attributes import list_vector_sizes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
-from sparkdl.ml.arguments import build_fit_arguments, initial_model_as_path, match_column_case_to_params
+from sparkdl.ml.arguments import (
+    build_fit_arguments,
+    convert_dataset,
+    describe_rdd,
+    initial_model_as_path,
+    match_column_case_to_params,
+)
 from sparkdl.ml.params import FitParams, NetworkParams, SetParamsMixin, get_param_values, list_feature_columns
 from sparkdl.ml.persistence import StageReader, StageWriter
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
@@ -113,7 +120,10 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
     def numFeatures(self) -> int:
         """Number of feature columns, or of values in a vector or array feature."""
         data = self.trained.data
-        return len(data.spec.features) if isinstance(data.shape, Inputs) else math.prod(data.shape)
+        if not isinstance(data.shape, Inputs):
+            return math.prod(data.shape)
+        sizes = list_vector_sizes(data)
+        return sum(sizes.get(name, 1) for name in data.spec.features)
 
     def setAttributionsCol(self, value: str) -> Self:
         """Set `attributionsCol` and return this model.
@@ -141,7 +151,7 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
             Values by metric name.
         """
         info = self.trained.data
-        dataset = convert_frame(dataset)
+        dataset = convert_frame(dataset, describe_rdd(dataset, self))
         if is_spark_frame(dataset):
             dataset = rename_inputs_to_training_names(
                 dataset, info, info.evaluation_spec.required_columns, self._map_training_columns_to_current_names()
@@ -170,6 +180,7 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
         """Return the output column names and, for classifiers, the decision thresholds, as set by the params."""
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
+        dataset = convert_dataset(dataset, self)
         outputs = self._get_output_columns()
         values = get_param_values(self)
         if "attributionsCol" in values:

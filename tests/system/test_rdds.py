@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from collections import namedtuple
@@ -18,6 +19,7 @@ import sparkdl
 from sparkdl.api._rdds import _infer_partition_types, _to_record
 from sparkdl.api.frames import convert_frame
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.ml import NeuralNetworkClassifier
 from tests.support.spark_processes import environment
 
 QUICK = {"training": {"epochs": 1}, "workers": 1}
@@ -81,6 +83,43 @@ def test_types_come_from_all_rows(spark: SparkSession) -> None:
     ]
 
 
+def test_parsed_json_supplies_nested_fields(spark: SparkSession) -> None:
+    records = [
+        {
+            "order": {"amount": i / 2 if i % 2 else i, "kind": "ab"[i % 2], "note": [1, "a"]},
+            "tags": {"a": i},
+            "y": i % 2,
+        }
+        for i in range(24)
+    ]
+    records += [{"order": None, "id": 1, "y": 0}, {"order": {"kind": "a", "items": [{"n": 1}, {}]}, "id": "x", "y": 1}]
+    rdd = spark.sparkContext.parallelize(list(map(json.dumps, records)), 2).map(json.loads)
+    features = ["order.amount", "order.kind"]
+    stage = NeuralNetworkClassifier(featuresCol=features, labelCol="y", network="mlp", maxIter=1, numWorkers=1).fit(rdd)
+    model = sparkdl.fit(rdd, "mlp", sparkdl.DataSpec(features, "y"), **QUICK)
+    for fitted, trained in ((stage, stage.trained), (model, model)):
+        rows = fitted.transform(rdd).collect()
+        np.testing.assert_allclose([row.probability for row in rows], trained.predict(records), atol=1e-6)
+    assert (rows[2].order.amount, rows[2].order.note, rows[2].tags) == (2.0, ["1", "a"], {"a": 2})
+    with pytest.raises(DataError, match=r"'id'.*bigint and string"):
+        convert_frame(rdd, sparkdl.DataSpec("id", "y"))
+
+
+def test_objects_with_many_keys_are_maps(spark: SparkSession) -> None:
+    records = [{"words": {str(i): 1}, "ids": {i: 0.5} if i else {}} for i in range(1500)]
+    df = convert_frame(spark.sparkContext.parallelize(records, 2))
+    assert [row.asDict() for row in df.collect()] == records
+
+
+def test_estimator_names_pairs_by_its_params(spark: SparkSession, frame) -> None:
+    pairs = spark.sparkContext.parallelize(list(zip(X, Y, strict=True)), 2)
+    estimator = NeuralNetworkClassifier(featuresCol="x", labelCol="y", network="mlp", maxIter=1, numWorkers=1)
+    stage = estimator.fit(pairs)
+    assert stage.evaluate(pairs) == pytest.approx(stage.evaluate(frame))
+    with pytest.raises(TypeError, match="createDataFrame"):
+        estimator.fit([(X[0], 0)])
+
+
 def test_errors_are_raised_on_the_driver(spark: SparkSession) -> None:
     spec = sparkdl.DataSpec(["x"], "y")
     with pytest.raises(DataError, match="empty"):
@@ -135,7 +174,7 @@ def test_elements_become_python_values_by_column(element, expected) -> None:
         (["x"], [Row("a", "a")(1, 2)], r"\['a', 'a'\]"),
         (["x"], [Row(a={1})], "'a'.*set"),
         (["x"], [Row(a=[0, 2**63])], f"'a'.*{2**63}"),
-        (["x"], [Row(a=Row(b=1)), Row(a=Row(b=0.5))], "'a'.*bigint.*double"),
+        (["x"], [Row(a=Row(b=1)), Row(a=Row(b="c"))], "'a.b'.*bigint.*string"),
         (["x"], [DENSE, SPARSE, [1.0]], "'x'.*vector and array<double>"),
         (["a", "b"], [(DENSE, 1)], r"\['a', 'b'\]"),
     ],

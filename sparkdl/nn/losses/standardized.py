@@ -20,6 +20,8 @@ from sparkdl.nn.layers.conv import Conv2D
 from sparkdl.nn.layers.conv1d import Conv1D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
+from sparkdl.nn.layers.embedding_bag import EmbeddingBag
+from sparkdl.nn.layers.parameter import Parameter
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, apply_sample_weights
 from sparkdl.nn.losses.regression import Quantile, TargetScalingLoss
@@ -235,4 +237,7 @@ def _node_has_affine_output(graph: Graph, name: str) -> bool:
         return False
     if node.layer is not None:
         return has_affine_output(node.layer)
+    terms = {type(each.layer) for each in graph.nodes if each.name in node.inputs}
+    if node.merge == "add" and terms == {EmbeddingBag, Parameter}:  # a dense layer on a sparse vector
+        return True
     return node.merge in ("add", "subtract") and any(_node_has_affine_output(graph, each) for each in node.inputs)

@@ -1,0 +1,103 @@
+"""Sparse vectors from Spark: numbers assembled with words, MLlib's `layers`, and LIBSVM files."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from pyspark.ml.feature import HashingTF, VectorAssembler
+from pyspark.ml.linalg import Vectors
+from sklearn.datasets import dump_svmlight_file
+
+import sparkdl
+from sparkdl.data import SparseVector
+from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
+from sparkdl.nn import Dense
+
+pytestmark = pytest.mark.long
+
+WORDS = 1 << 14
+SPEC = sparkdl.DataSpec("features", "label")
+YEARS = pd.DataFrame({"features": Vectors.sparse(WORDS, {0: 1990 + i, 1 + i: 1}), "label": i % 2} for i in range(40))
+QUICK = {"training": {"epochs": 1}, "workers": 1}
+
+
+@pytest.fixture(scope="module")
+def assembled(spark):
+    """Hashed words, a year that decides the label, and a rare number that is sometimes missing."""
+    rng = np.random.default_rng(0)
+    rows = [
+        (list(map(str, rng.integers(0, 50, 5))), year, [1.0, None, 0.0, 0.0][i % 4], float(year > 2007))
+        for i, year in enumerate(rng.integers(1990, 2025, 600).tolist())
+    ]
+    words = spark.createDataFrame(rows, ["words", "year", "claims", "label"]).coalesce(1)
+    hashed = HashingTF(inputCol="words", outputCol="counts", numFeatures=WORDS).transform(words)
+    assembler = VectorAssembler(inputCols=["year", "counts", "claims"], outputCol="features", handleInvalid="keep")
+    return assembler.transform(hashed).localCheckpoint()
+
+
+def test_numbers_beside_hashed_words_are_learned(assembled, tmp_path):
+    stage = NeuralNetworkClassifier(numWorkers=1).fit(assembled)
+    kinds = {"features": SparseVector(WORDS + 2, numbers=(0, WORDS + 1))}
+    assert stage.trained.data.preprocess.column_kinds == kinds
+    scored = pd.DataFrame([row.asDict() for row in stage.transform(assembled).collect()])
+    assert (scored.prediction == scored.label).mean() > 0.95
+    assert stage.predict(scored.features[0]) == scored.prediction[0]
+    stage.trained.save(tmp_path / "model")
+    loaded = sparkdl.load(tmp_path / "model")
+    np.testing.assert_allclose(loaded.predict(scored), list(scored.probability), atol=1e-5)
+    assert np.isfinite(loaded.predict({"features": [None]})).all()
+    tuned = sparkdl.fit(scored, "tabular", SPEC, weights=tmp_path / "model", **QUICK)
+    assert tuned.data.preprocess.column_kinds == kinds
+
+
+@pytest.mark.parametrize(("version", "numbers"), [(7, ()), (8, (0,))])
+def test_numbers_are_found_from_version_8(version, numbers):
+    spec = sparkdl.DataSpec("features", "label", defaults_version=version)
+    model = sparkdl.fit(YEARS, "mlp", spec, **QUICK)
+    assert model.data.preprocess.column_kinds["features"].numbers == numbers
+
+
+def test_declarations_and_networks_that_skip_detection_get_a_warning(caplog):
+    declared = sparkdl.DataSpec("features", "label", columns={"features": SparseVector(WORDS)})
+    sparkdl.fit(YEARS, "mlp", declared, **QUICK)
+    assert "numbers=[0]" in caplog.text
+    sparkdl.fit(YEARS, [Dense(2)], SPEC, **QUICK)
+    assert f"its size to {WORDS}" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("estimator", "sizes"), [(NeuralNetworkClassifier, [3, 2]), (NeuralNetworkRegressor, [1])], ids=["hidden", "linear"]
+)
+def test_layers_compute_the_perceptron_on_sparse_rows(assembled, estimator, sizes):
+    stage = estimator(featuresCol="counts", layers=[WORDS, *sizes], maxIter=3, numWorkers=1).fit(assembled)
+    model = stage.trained
+    assert model.data.preprocess.column_kinds == {"counts": SparseVector(WORDS, scale="none")}
+    assert stage.numFeatures == WORDS
+    x = np.array([row.counts.toArray() for row in assembled.take(5)])
+    W, b, *output = model.model.layout.view_by_name(model.params).values()
+    if output:
+        scores = np.exp(1 / (1 + np.exp(-(x @ W + b))) @ output[0] + output[1])
+        expected = scores / scores.sum(axis=1, keepdims=True)
+    else:
+        mean, std = model.data.target_scale
+        expected = (x @ W + b) * std + mean
+    np.testing.assert_allclose(model.predict(x).ravel(), expected.ravel(), atol=1e-5)
+
+
+@pytest.mark.parametrize(("net", "size"), [({"name": "tabular", "bags": 1}, 4), ("mlp", 4), ("tabular", WORDS)])
+def test_libsvm_files_may_differ_in_their_highest_index(spark, tmp_path, caplog, net, size):
+    x = np.zeros((40, size + 1))
+    x[:, [0, -3, -2, -1]] = np.random.default_rng(0).uniform(1, 2, (40, 4))
+    frames = []
+    for width in (size - 1, size, size + 1):
+        dump_svmlight_file(x[:, :width], [-1, 1] * 20, str(tmp_path / str(width)), zero_based=False)
+        frames.append(spark.read.format("libsvm").load(str(tmp_path / str(width))))
+    shorter, train, longer = frames
+    model = sparkdl.fit(train, net, SPEC, valid=shorter, **QUICK)
+    assert model.evaluate(longer, workers=1) == pytest.approx(model.evaluate(train, workers=1))
+    assert f"above {size}" in caplog.text
+    scored = model.transform(shorter)
+    assert scored.columns == ["label", "features", "prediction", "probability"]
+    rows = scored.collect()
+    assert len(rows[0].features) == size - 1
+    x[:, -2] = 0
+    np.testing.assert_allclose([row.probability for row in rows], model.predict(x[:, :size]), atol=1e-5)
