@@ -159,6 +159,13 @@ class ScoringApp:
         if (state := self._models.state).is_withdrawn:
             message = f"Version {state.version} was withdrawn, and no other could be loaded. See /health."
             raise _Refusal(HTTPStatus.SERVICE_UNAVAILABLE, message)
+        try:
+            return self._answer(body, media_type)
+        except Exception:
+            self._board.add_outcome(is_refused=True)
+            raise
+
+    def _answer(self, body: bytes, media_type: str) -> Response:
         model, query = self._models.route(partial(parse_query, body, media_type))
         if self._request_log is None or not query.rows:
             predictions = model.predict(query)
@@ -170,7 +177,9 @@ class ScoringApp:
         own = self._board.own
         own["rows"] += len(query.rows)
         own["omitted_values"] += model.count_omitted_values(query.rows)
-        own["unscored_rows"] += model.count_unscored_rows(query.rows, predictions)
+        unscored = model.count_unscored_rows(query.rows, predictions)
+        own["unscored_rows"] += unscored
+        self._board.add_outcome(is_refused=2 * unscored > len(query.rows))
         return Response(reply, media_type=JSON, headers={VERSION_HEADER: model.version})
 
     def _build_error(self, status: HTTPStatus, message: str) -> Response:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,6 +11,7 @@ import numpy as np
 SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0)
 MAX_STATUS = 599
 MAX_REASON_LENGTH = 500
+RECENT_OUTCOMES = 20
 RECORD = np.dtype(
     [
         ("requests", "i8", MAX_STATUS + 1),  # by HTTP status
@@ -21,6 +23,9 @@ RECORD = np.dtype(
         ("pending", "i8"),
         ("answered", "i8"),
         ("answered_at", "f8"),  # the monotonic clock, which all processes of a machine share
+        ("outcome_at", "f8", RECENT_OUTCOMES),  # of the latest requests to the current version, or 0
+        ("was_refused", "i8", RECENT_OUTCOMES),
+        ("switches", "i8"),
         ("load_failures", "i8"),
         ("buffered_rows", "i8"),
         ("lost_rows", "i8"),
@@ -71,6 +76,23 @@ class Board:
     def sum(self, name: str) -> Any:
         """Sum a field over the workers, as a Python number or list."""
         return self.records[name].sum(axis=0).tolist()
+
+    def add_outcome(self, *, is_refused: bool) -> None:
+        """Note whether a request has got predictions, in place of this worker's oldest outcome."""
+        oldest = self.own["outcome_at"].argmin()
+        self.own["was_refused"][oldest] = is_refused
+        self.own["outcome_at"][oldest] = time.monotonic()
+
+    def count_switch(self) -> None:
+        """Note that another version answers from now on, and forget the outcomes of the previous one."""
+        self.own["switches"] += 1
+        self.own["outcome_at"] = 0
+
+    def list_refusals(self) -> list[bool]:
+        """Tell for each of the whole server's latest requests whether it was refused."""
+        times = self.records["outcome_at"].flatten()
+        refused = self.records["was_refused"].flatten()
+        return [bool(refused[i]) for i in times.argsort()[-RECENT_OUTCOMES:] if times[i]]
 
     def publish(self, state: VersionState) -> None:
         """Replace this worker's state. It goes into the unused slot, so that no reader sees half of it."""

@@ -130,6 +130,7 @@ class ModelFollower:
                 return state._replace(cause=cause, reason=reason)
         self.current = self._candidate
         self._candidate = None
+        self._board.count_switch()
         log.warning("now serving version %s", version)
         return state._replace(version=version, is_withdrawn=False)
 

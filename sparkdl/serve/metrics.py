@@ -13,6 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from sparkdl.serve.board import SECONDS, Board
 
+MIN_REFUSALS = 3
 COUNTERS = {
     "rows": "Rows of successful requests",
     "omitted_values": "Values that the rows of successful requests omitted",
@@ -63,6 +64,7 @@ class ServerMetrics:
         states = [state for state in board.read_states() if state.version]
         yield GaugeMetricFamily("sparkdl_workers", "Workers that have loaded a version", len(states))
         yield GaugeMetricFamily("sparkdl_pinned", "Whether production is pinned", any(s.is_pinned for s in states))
+        yield GaugeMetricFamily("sparkdl_refusing", "Whether a new version refuses most requests", _is_refusing(board))
         served = GaugeMetricFamily("sparkdl_model_info", "The version that answers requests", labels=["version"])
         for version in sorted({state.version for state in states if not state.is_withdrawn}):
             served.add_metric([version], 1)
@@ -74,6 +76,16 @@ class ServerMetrics:
         yield held
 
 
+def _is_refusing(board: Board) -> bool:
+    """Return whether most of the latest requests were refused, and the version may be the cause.
+
+    It may be after a switch, and if the server has never scored a row, because a restart can switch versions too.
+    """
+    refusals = board.list_refusals()
+    is_suspect = board.sum("switches") > 0 or board.sum("rows") == board.sum("unscored_rows")
+    return is_suspect and sum(refusals) >= MIN_REFUSALS and 2 * sum(refusals) > len(refusals)
+
+
 def describe_health(board: Board, *, with_message: bool) -> dict[str, Any]:
     """Build the reply of `/health`. The message may quote a request, so it is for authenticated clients only."""
     states = board.read_states()
@@ -82,13 +94,15 @@ def describe_health(board: Board, *, with_message: bool) -> dict[str, Any]:
     if objection := next((state for state in states if state.cause), None):
         held = {"version": objection.production, "reason": objection.cause}
         held |= {"message": objection.reason} if with_message else {}
-    is_degraded = held or board.sum("lost_rows") or board.sum("log_is_failing")
+    is_refusing = _is_refusing(board)
+    is_degraded = held or is_refusing or board.sum("lost_rows") or board.sum("log_is_failing")
     return {
         "status": "unavailable" if own.is_withdrawn else "degraded" if is_degraded else "ok",
         "model_version": own.version,
         "production_version": own.production,
         "pinned": own.is_pinned,
         "held": held,
+        "refusing": is_refusing,
         "workers": sum(bool(state.version) for state in states),
         "log": {
             "lost_rows": board.sum("lost_rows"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import tracemalloc
+from contextlib import suppress
 from functools import partial
 
 import numpy as np
@@ -17,8 +18,8 @@ import sparkdl
 from sparkdl.errors import DataError
 from sparkdl.serve.app import Limits, ScoringApp
 from sparkdl.serve.board import Board
-from sparkdl.serve.follower import ModelFollower
-from sparkdl.serve.metrics import ServerMetrics
+from sparkdl.serve.follower import ModelFollower, Standing
+from sparkdl.serve.metrics import ServerMetrics, describe_health
 from sparkdl.serve.models import LoadedModel, load_version
 from sparkdl.serve.protocol import CSV, JSON, Query, parse_query
 from sparkdl.serve.recent import MAX_BYTES, MIN_LATER_REQUESTS, RecentRequests
@@ -113,6 +114,32 @@ def test_metrics_count_omitted_values_and_unscored_rows(old, params):
         app._score(json.dumps({"inputs": rows, "params": params}).encode(), JSON)
     lines = ServerMetrics(board).encode().decode().splitlines()
     assert {"sparkdl_omitted_values_total 3.0", "sparkdl_unscored_rows_total 1.0"} <= {*lines}
+
+
+def test_a_server_is_degraded_while_it_refuses_most_requests_after_a_switch(old, new):
+    board = Board()
+    versions = [("1", old)]
+
+    def read_standing(name):
+        return Standing(versions[-1][0], is_withdrawn=name != versions[-1][0])
+
+    models = ModelFollower(lambda: versions[-1], read_standing=read_standing, board=board)
+    app = ScoringApp(models, None, Limits(1000, 1, 1), None, None, board)
+
+    def send(*rows):
+        for row in rows:
+            with suppress(DataError):
+                app._score(json.dumps({"inputs": [row]}).encode(), JSON)
+        return describe_health(board, with_message=False)["status"]
+
+    assert send(*[NEW] * 5) == "degraded"  # as after a restart with another version
+    assert send(OLD, *[NEW] * 5) == "ok"  # a faulty client
+    versions.append(("2", new))
+    models.refresh()
+    assert send(OLD) == "ok"
+    assert send(NEW, *[OLD] * 30) == "degraded"
+    assert "sparkdl_refusing 1.0" in ServerMetrics(board).encode().decode()
+    assert send(*[NEW] * 10) == "ok"
 
 
 def test_an_omitted_field_can_be_read_as_missing(old):
