@@ -17,6 +17,7 @@ from sparkdl.cli.command import add_verbose_option, start_session
 from sparkdl.config import load
 from sparkdl.credentials import is_masked, redact
 from sparkdl.errors import ConfigError
+from sparkdl.lake.formatting import format_number
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.storage.files import list_folder
@@ -27,7 +28,14 @@ log = logging.getLogger(__name__)
 # Metadata that `diff` omits, because it always differs or is shown separately.
 NOT_COMPARED = ("began", "config", "format_version", "parent", "published", "replaces", "seconds", "told")
 # The subcommands that make a decision. Those that overrule the retraining runs for good need a reason.
-DEFAULT_REASONS = {"rollback": "rolled back", "promote": "", "pin": "", "unpin": "unpinned", "accept": "accepted"}
+DEFAULT_REASONS = {
+    "rollback": "rolled back",
+    "promote": "",
+    "pin": "",
+    "unpin": "unpinned",
+    "accept": "accepted",
+    "acknowledge": "acknowledged",
+}
 
 
 def add_registry_commands(commands: Any) -> argparse.ArgumentParser:
@@ -46,6 +54,7 @@ def add_registry_commands(commands: Any) -> argparse.ArgumentParser:
         ("pin", "keep retraining runs from replacing the production version"),
         ("unpin", "let retraining runs replace the production version again"),
         ("accept", "release partitions from the quarantine"),
+        ("acknowledge", "dismiss the notice of deleted rows, which may stay in the versions"),
     ):
         command = subcommands.add_parser(name, help=summary, description=f"{summary[0].upper()}{summary[1:]}.")
         command.add_argument("registry", help="the model's registry folder or URL, or its TOML configuration file")
@@ -96,6 +105,8 @@ def _decide(registry: Registry, args: argparse.Namespace) -> str:
     if args.command == "accept":
         registry.accept(args.partitions, args.reason)
         return f"the next run will train on {', '.join(args.partitions)}"
+    if args.command == "acknowledge":
+        return f"the rows that were deleted from {', '.join(registry.acknowledge(reason=args.reason))} may stay"
     before = {entry.partition for entry in registry.read_status().quarantine if entry.version}
     if args.command == "rollback":
         version = registry.rollback(args.to, args.reason, accept_data=args.accept_data)
@@ -183,7 +194,9 @@ def _format_versions(registry: Registry) -> str:
     rows = [("version", "as of", "parent", "metric", "status")]
     for version in registry.versions():
         evaluation = version.about.get("evaluation") or {}
-        metric = f"{evaluation['metric']} {float(evaluation['score']['challenger']):.4g}" if evaluation else ""
+        metric = (
+            f"{evaluation['metric']} {format_number(float(evaluation['score']['challenger']))}" if evaluation else ""
+        )
         state = states.get(version.name, "never promoted")
         rows.append((version.name, str(version.about.get("as_of", "")), version.parent or "", metric, state))
     text = format_table(rows, align="<")
@@ -223,4 +236,4 @@ def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _format_value(value: Any) -> str:
-    return f"{value:.4g}" if isinstance(value, float) else "absent" if value is None else json.dumps(value)
+    return format_number(value) if isinstance(value, float) else "absent" if value is None else json.dumps(value)

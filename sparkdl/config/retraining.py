@@ -134,6 +134,8 @@ class DataQualityChecksConfig:
         quarantine: Whether to leave out partitions whose labels are clearly broken.
         accept: Partitions that are never quarantined.
         exclude: Partitions that are never trained or evaluated on.
+        warn_on_expiry: Whether a run also reports versions that hold rows which have expired from the old end of the
+            lake. Set it if the retention period applies to models too.
     """
 
     min_rows: int = field(default=1, metadata=COUNT)
@@ -148,6 +150,7 @@ class DataQualityChecksConfig:
     quarantine: bool = field(default=True, kw_only=True)
     accept: tuple[int | str, ...] = field(default=(), kw_only=True)
     exclude: tuple[int | str, ...] = field(default=(), kw_only=True)
+    warn_on_expiry: bool = field(default=False, kw_only=True)
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING
 from sparkdl.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
-    from sparkdl.lake._erasure import Erasure, erase
     from sparkdl.lake.api import retrain, retrain_range
+    from sparkdl.lake.erasure.api import erase
+    from sparkdl.lake.erasure.plan import Erasure
     from sparkdl.lake.monitoring.api import monitor
     from sparkdl.lake.monitoring.result import Alert, MonitorResult, Observation
     from sparkdl.lake.registry.status import LogEntry, QuarantineEntry, RegistryStatus
@@ -49,8 +50,8 @@ __getattr__ = make_lazy_getattr(
         "LogEntry": "sparkdl.lake.registry.status",
         "QuarantineEntry": "sparkdl.lake.registry.status",
         "RegistryStatus": "sparkdl.lake.registry.status",
-        "Erasure": "sparkdl.lake._erasure",
-        "erase": "sparkdl.lake._erasure",
+        "Erasure": "sparkdl.lake.erasure.plan",
+        "erase": "sparkdl.lake.erasure.api",
         "ServedModel": "sparkdl.lake.serving",
         "Version": "sparkdl.lake.registry.store",
         "ReplayResult": "sparkdl.lake.replays.result",

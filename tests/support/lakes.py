@@ -68,6 +68,9 @@ class Tables(dict[int, pa.Table]):
     def reconcile_compacted_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> Manifest:
         return trained_manifest
 
+    def hash_rewritten_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> dict[str, str]:
+        return {}
+
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: Rows) -> Manifest:
         return manifest
 

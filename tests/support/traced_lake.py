@@ -3,6 +3,7 @@
 import re
 import shutil
 import zlib
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -11,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.lake._erasure import erase_lost_rows
+from sparkdl.lake.erasure.api import erase_lost_rows
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from tests.support.lakes import CheckedTables, Nights, run_night
 
@@ -37,6 +38,7 @@ class TracedLake(CheckedTables):
         super().__init__(config, {})
         self._writes = count()
         self._digests = {}
+        self._kind = "tables"
 
     def write(self, day, rows=None):
         """Write the given rows, or new ones of which a quarter belong to one person."""
@@ -45,6 +47,8 @@ class TracedLake(CheckedTables):
             x, noise = np.random.default_rng(number).normal(size=(2, ROWS))
             tags = np.where(np.arange(ROWS) % 4, f"shop-{day}-{number}.", f"person-{day}-{number}.")
             rows = pa.table({"x": x, "tag": tags, "y": 2 * x + 0.1 * noise})
+            if any("extra" in other.column_names for other in self.values()):
+                rows = rows.append_column("extra", pc.abs(rows["x"]))
         self[day] = rows
         self._digests[day] = str(number)
 
@@ -68,25 +72,63 @@ class TracedLake(CheckedTables):
     def compact(self, day):
         self.write(day, self[day][::-1])
 
+    def correct_labels(self, day):
+        self.write(day, self[day].set_column(2, "y", pc.multiply(self[day]["y"], 1.01)))
+
+    def anonymize(self, day):
+        self.write(day, self[day].set_column(1, "tag", pc.replace_substring(self[day]["tag"], "person", "nobody")))
+
+    def expire(self):
+        if len(self) > 3:
+            del self[min(self)]
+
+    def move(self):
+        for day in self:
+            self.write(day, self[day])
+
+    def convert(self):
+        self._kind = "delta" if self._kind == "tables" else "tables"
+        self.move()
+
+    def backfill(self):
+        for day, rows in self.items():
+            self.write(day, rows.select(["x", "tag", "y"]).append_column("extra", pc.abs(rows["x"])))
+
     def list_tags(self):
         return {tag for rows in self.values() for tag in rows["tag"].to_pylist()}
 
+    @property
+    def _columns(self):
+        return self.config.data.spec.required_columns
+
     def list_partitions(self, until):
-        partitions = tuple(Partition(str(day), self._digests[day]) for day in self if day <= int(until))
-        return Manifest("tables", "int", partitions, until=until)
+        since = self.config.lake.since
+        days = (day for day in self if int(since or 0) <= day <= int(until))
+        partitions = tuple(Partition(str(day), self._digests[day]) for day in days)
+        return Manifest(self._kind, "int", partitions, since, until, columns=self._columns)
+
+    def hash_rewritten_partitions(self, manifest, trained_manifest):
+        return {p.value: self._hash(p, trained_manifest.columns).fingerprint for p in manifest.partitions}
 
     def reconcile_compacted_partitions(self, manifest, trained_manifest):
-        digests = {(p.value, self._hash(p).fingerprint): p.digest for p in manifest.partitions}
-        same = (p._replace(digest=digests.get((p.value, p.fingerprint), p.digest)) for p in trained_manifest.partitions)
-        return replace(trained_manifest, partitions=tuple(same))
+        current = {p.value: self._hash(p) for p in manifest.partitions}
+
+        def update(p):
+            now = current.get(p.value, p)
+            is_same = now.digest == p.digest or now.fingerprint == p.fingerprint
+            return p._replace(digest=now.digest, fingerprint=now.fingerprint) if is_same else p
+
+        return replace(trained_manifest, kind=manifest.kind, partitions=tuple(map(update, trained_manifest.partitions)))
 
     def verify_row_counts(self, manifest, window, rows):
         return replace(manifest, partitions=tuple(map(self._hash, manifest.partitions)))
 
-    def _hash(self, partition):
-        hashes = sorted(zlib.crc32(repr(row).encode()) for row in self[int(partition.value)].to_pylist())
+    def _hash(self, partition, columns=()):
+        rows = self[int(partition.value)].select(columns or self._columns)
+        hashes = sorted(zlib.crc32(repr(row).encode()) for row in rows.to_pylist())
         sketch = {*hashes[:8], *(each for each in map(int, partition.sketch.split()) if each in hashes)}
-        return partition._replace(fingerprint=f"all:{len(hashes)}:{sum(hashes)}", sketch=" ".join(map(str, sketch)))
+        fingerprint = f"{rows.column_names}:{len(hashes)}:{sum(hashes)}"
+        return partition._replace(fingerprint=fingerprint, sketch=" ".join(map(str, sketch)))
 
 
 class TracedJob(Nights):
@@ -104,10 +146,16 @@ class TracedJob(Nights):
         return TracedJob(folder, len(self.lake), **self.sections)
 
     def run_from_scratch(self, as_of, **sections):
-        return run_night(self.configure(**sections), self.registry, self.lake, as_of, from_scratch=True)
+        self.lake.config = self.configure(**sections)
+        return run_night(self.lake.config, self.registry, self.lake, as_of, from_scratch=True)
 
-    def erase(self, confirm=True, as_of=None, all_versions=False):
-        return erase_lost_rows(self.configure(), self.registry, self.lake, confirm, "a request", as_of, all_versions)
+    def erase(self, **options):
+        def open_lake(config):
+            self.lake.config = config
+            return nullcontext(self.lake)
+
+        options = {"confirm": True, "reason": "a request"} | options
+        return erase_lost_rows(self.configure(), self.registry, open_lake, **options)
 
     def list_learned(self):
         """List the partitions that the production version has learned."""

@@ -10,7 +10,7 @@ import pytest
 from sparkdl.__main__ import main
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake import Registry, ServedModel, retrain, score_partition
+from sparkdl.lake import Registry, ServedModel, erase, retrain, score_partition
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.files import FileSource
@@ -180,7 +180,28 @@ def test_appended_files_lose_no_rows_but_a_deletion_does(tmp_path, form):
         shutil.rmtree(tmp_path / "lake/day=2")
         write_day(tmp_path, 2, pa.concat_tables([day(2)[1:], day(12)]))
     record = retrain(config, "5", dry_run=True).record
-    assert (record["window"]["changed"], record["retained"]) == (2, {"partitions": ["2"], "versions": ["000001"]})
+    # The Parquet partition has grown, so only an erasure counts it.
+    notice = {"partitions": ["2"], "versions": ["000001"]} if form == "delta" else None
+    assert (record["window"]["changed"], record.get("retained")) == (2, notice)
+    assert erase(config).partitions == ("2",)
+
+
+def test_a_backfill_and_a_conversion_lose_no_rows_and_hide_no_deletion(tmp_path):
+    deltalake = pytest.importorskip("deltalake")
+    rows = make_rows()
+    pq.write_to_dataset(rows, tmp_path / "lake", partition_cols=["day"])
+    retrain(make_config(tmp_path), "4")
+    deltalake.write_deltalake(tmp_path / "moved", rows.append_column("w", rows["x"]), partition_by="day")
+    moved = {"path": "moved", "format": "delta"}
+    sections = {"lake": TABLES["lake"] | moved, "data": TABLES["data"] | {"features": ["x", "w"]}}
+    wider = from_dict(TABLES | sections, folder=str(tmp_path))
+    assert erase(wider).versions == ()
+    deltalake.DeltaTable(tmp_path / "moved").delete("day = 2 AND x > 1")
+    record = retrain(make_config(tmp_path, **moved), "5", dry_run=True).record
+    assert (record["window"]["changed"], record["retained"]["partitions"]) == (1, ["2"])
+    assert erase(wider, confirm=True).versions == ("000001",)
+    _, model = ServedModel(Registry.at(wider.registry.path, "blobs")).load_production_model()
+    assert model.data.spec.features == ("x", "z")
 
 
 def test_only_a_confirmed_erasure_ends_the_use_of_deleted_rows(tmp_path, capsys):

@@ -9,6 +9,7 @@ import argparse
 import sys
 from collections.abc import Sequence
 
+from sparkdl._compat import translate_deprecated_key
 from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
 from sparkdl.config import load
 from sparkdl.errors import ConfigError
@@ -25,6 +26,14 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--reason", default="rows were deleted from the lake", help="text for the registry's log")
     parser.add_argument("--as-of", metavar="PARTITION", help="last partition to train on (default: production's)")
     parser.add_argument("--all", action="store_true", help="delete every existing version")
+    parser.add_argument("--accept-worse", action="store_true", help="promote a replacement even if it is much worse")
+    parser.add_argument(
+        "--use-current",
+        action="append",
+        default=[],
+        metavar="KEY",
+        help="take this section or key from the file instead of the production version",
+    )
     add_config_options(parser)
     add_master_option(parser)
     return parser.parse_args(argv)
@@ -41,12 +50,27 @@ def run(args: argparse.Namespace) -> int:
             raise ConfigError("Nothing was deleted, because the erasure was not confirmed. Pass --yes to confirm it.")
         return not args.dry_run
 
-    result = erase(config, confirm=confirm, reason=args.reason, as_of=args.as_of, all_versions=args.all, spark=spark)
+    overridden = [translate_deprecated_key(assignment.partition("=")[0].replace(" ", "")) for assignment in args.set]
+    result = erase(
+        config,
+        confirm=confirm,
+        reason=args.reason,
+        as_of=args.as_of,
+        all_versions=args.all,
+        accept_worse=args.accept_worse,
+        use_current=[*args.use_current, *overridden],
+        spark=spark,
+    )
     if result.is_empty:
         print(result)
     if result.replacement is not None:
         print(result.replacement)
-    if result.is_done:
+    if result.quoted_by:
+        print(
+            f"The erasure is incomplete: the lake.sql of versions {', '.join(result.quoted_by)} names an erased value. "
+            "Remove it from the query, and repeat the erasure with --all."
+        )
+    elif result.is_done:
         print("The erasure is complete. Stored predictions and request logs are unchanged.")
     return 0
 

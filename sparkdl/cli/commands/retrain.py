@@ -82,11 +82,10 @@ def _require_lost_rows_removed(result: RetrainResult) -> None:
     """Raise DataError if a run from scratch has left production with rows that the lake has lost."""
     if not result.repeated and result.decision != "kept":
         return
-    production = result.serving if result.repeated else result.record["replaces"]
-    if production in result.record.get("retained", {}).get("versions", ()):
+    if production := result.record.get("outdated_version"):
         raise DataError(
-            f"--from-scratch has not replaced version {production}, which holds rows that the lake has lost. Run "
-            "`sparkdl erase` to replace it whatever the evaluation."
+            f"--from-scratch has not replaced version {production}, which may hold rows that the lake has lost. If "
+            "they must be forgotten, run `sparkdl erase`."
         )
 
 

@@ -49,7 +49,7 @@ class CategoryHistory:
 
     def restart(self, info: DataInfo, rows: Frame) -> CategoryHistory:
         """Match the history to a model that was fitted from scratch. Columns without one are counted in `rows`."""
-        vocabularies = _get_vocabularies(info)
+        vocabularies = get_vocabularies(info)
         kept = {
             name: table
             for name, table in self.tables.items()
@@ -71,7 +71,7 @@ class CategoryHistory:
         """List the columns whose vocabulary is large and consists mostly of forgotten values."""
         return [
             name
-            for name, values in _get_vocabularies(info).items()
+            for name, values in get_vocabularies(info).items()
             if len(values) > SMALL_VOCABULARY
             and name in self.tables
             and pc.mean(pc.is_in(values, self.tables[name]["value"].combine_chunks())).as_py() < 1 - MAX_DEAD_SHARE
@@ -93,7 +93,8 @@ class CategoryHistory:
         return cls({name: pa.Table.from_struct_array(row[name][0].values) for name in row.column_names})
 
 
-def _get_vocabularies(info: DataInfo) -> dict[str, pa.Array]:
+def get_vocabularies(info: DataInfo) -> dict[str, pa.Array]:
+    """Return the known values of each categorical column."""
     features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
     return {f.column.name: f.index_vocabulary.values for f in features if f.index_vocabulary is not None}
 
@@ -116,7 +117,7 @@ def _merge(parts: list[pa.Table]) -> pa.Table:
 
 def _count_categories(info: DataInfo, rows: Frame) -> dict[str, pa.Table]:
     """Count the values of the model's categorical columns, spelled as its vocabularies spell them."""
-    names = [*_get_vocabularies(info)]
+    names = [*get_vocabularies(info)]
     if not names:
         return {}
     count = partial(_count_batches, replace(info, _target_sample=None), names)

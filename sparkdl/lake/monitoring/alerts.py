@@ -21,6 +21,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.config import Config
+from sparkdl.lake.formatting import format_number
 from sparkdl.lake.monitoring.inputs import ColumnMeasurement
 from sparkdl.lake.monitoring.measuring import Measurement
 from sparkdl.lake.monitoring.outcomes import interpolate_estimate
@@ -184,7 +185,10 @@ class _Assessment:
         ):
             return "missing", f"{name} is missing in {own.missing:.1%} of the rows, up from {expected['missing']:.1%}."
         if (factor := _find_rescaling(own, usual)) is not None:
-            return "scale", f"{name} is {factor:.3g} times as large as usual. Its unit or source may have changed."
+            return (
+                "scale",
+                f"{name} is {format_number(factor, 3)} times as large as usual. Its unit or source may have changed.",
+            )
         indices = [(each.drift, each.chance) for each in usual]
         unknown = [(each.unknown, each.rows) for each in usual]
         if name in self.facts.categories:
@@ -234,7 +238,7 @@ class _Assessment:
         if m.realized is None or m.error is None or m.metric is None or m.labeled < MIN_LABELS:
             return None
         sign = get_metric_direction(m.metric)
-        found = f"the {m.metric} is {m.realized:.4g} on {m.labeled:,} labeled rows"
+        found = f"the {m.metric} is {format_number(m.realized)} on {m.labeled:,} labeled rows"
         # The gate measures a forecaster or a recommender, which has no label, by another metric.
         floor = None if self.config.data.spec.label is None else self.config.evaluation.floor
         if floor is not None and sign * (floor - m.realized) > STANDARD_ERRORS * m.error:
@@ -250,7 +254,7 @@ class _Assessment:
         center = median(value for value, _ in values)
         if sign * (center - m.realized) <= _compute_margin(m.error, values, self._tolerance * abs(center)):
             return None
-        return "metric", f"{found}, instead of about {center:.4g}."
+        return "metric", f"{found}, instead of about {format_number(center)}."
 
     @property
     def _tolerance(self) -> float:
@@ -279,7 +283,8 @@ class _Assessment:
             return f"the model was not trained on such values of {', '.join(broken)}"
         if m.realized is not None and m.error is not None and m.labeled >= MIN_LABELS and not self.now.is_in_sample:
             is_miss = abs(estimated - m.realized) > max(STANDARD_ERRORS * m.error, self._tolerance * abs(m.realized))
-            miss = f"the labels of {m.partition} gave {m.realized:.4g} where {estimated:.4g} was estimated"
+            realized = format_number(m.realized)
+            miss = f"the labels of {m.partition} gave {realized} where {format_number(estimated)} was estimated"
             self.now.estimate_miss = miss if is_miss else ""
         tested = (each.estimate_miss for each in chain([self.now], self._iterate_history()))
         return next((miss for miss in tested if miss is not None), None) or None

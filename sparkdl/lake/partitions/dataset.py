@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
@@ -87,25 +87,26 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         use_driver_python(spark)
         self._source = open_source(spark, config.lake, self._columns, spec=spec)
         self._cleanup = ExitStack()
-        # Fingerprints are comparable only over the same columns, so each starts with a hash of the column names.
-        self._hashed_columns = sorted({*spec.required_columns} - {config.lake.partition})
-        self._fingerprint_prefix = f"{zlib.crc32(repr(self._hashed_columns).encode()):08x}:"
-        self._fingerprints = dict[tuple[str, str], str]()  # by partition value and digest
+        self._hashed_columns = tuple(sorted({*spec.required_columns} - {config.lake.partition}))
+        self._fingerprints = defaultdict[str, dict[tuple[str, str], str]](dict)  # by prefix, partition value and digest
 
     def list_partitions(self, until: str) -> Manifest:
-        return self._source.list_partitions(until)
+        return replace(self._source.list_partitions(until), columns=self._hashed_columns)
+
+    def hash_rewritten_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> dict[str, str]:
+        self._remember_fingerprints(trained_manifest)
+        learned = {p.value: p.digest for p in trained_manifest.partitions}
+        rewritten = {p.value for p in manifest.partitions if learned.get(p.value, p.digest) != p.digest}
+        return self._try_hash_partition_contents(manifest, rewritten, trained_manifest.columns)
 
     def reconcile_compacted_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> Manifest:
-        if manifest.kind != trained_manifest.kind:
-            return trained_manifest
+        if manifest.kind != trained_manifest.kind:  # a conversion is a rewrite of every partition
+            trained_manifest = replace(trained_manifest, kind=manifest.kind, version=None)
         current = {p.value: p for p in manifest.partitions}
         rewritten = {*manifest.diff(trained_manifest).changed}
-        before = {
-            p.value: p.fingerprint
-            for p in trained_manifest.partitions
-            if p.fingerprint.startswith(self._fingerprint_prefix)
-        }
-        self._fingerprints |= {p[:2]: p.fingerprint for p in trained_manifest.partitions if p.value in before}
+        prefix = _build_fingerprint_prefix(self._hashed_columns)
+        before = {p.value: p.fingerprint for p in trained_manifest.partitions if p.fingerprint.startswith(prefix)}
+        self._remember_fingerprints(trained_manifest)
         missing = {
             *trained_manifest.partition_values
         } & current.keys() - before.keys()  # manifest format 1 had no fingerprints
@@ -164,7 +165,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
 
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: TrainingWindowData) -> Manifest:
         sought = [int(text, 16) for p in manifest.partitions for text in p.sketch.split()]
-        contents = self._hash_partitions(rows.unsampled, sought)
+        contents = self._hash_partitions(rows.unsampled, self._hashed_columns, sought)
         counts = Counter({value: content.rows for value, content in contents.items()})
         values = {*window.train, *window.holdout}
         expected = {p.value: p.rows for p in manifest.partitions if p.value in values}
@@ -251,13 +252,15 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         df = self._read(manifest, values, self._columns)
         return df.select(*(quote_column(name) for name in self._columns if name in df.columns))
 
-    def _hash_partitions(self, df: DataFrame, sought: Collection[int] = ()) -> dict[str, _Content]:
+    def _hash_partitions(
+        self, df: DataFrame, columns: Sequence[str], sought: Collection[int] = ()
+    ) -> dict[str, _Content]:
         """Count and hash the rows of each partition. The hashes do not depend on row order or file layout.
 
         The sketch is the lowest row hash in each of a few buckets, and those of the `sought` ones that occur.
         """
         partition = F.trim(quote_column(self._lake.partition).cast("string"))
-        hashed = df.select(partition.alias("partition"), content_hash(df, self._hashed_columns).alias("hash"))
+        hashed = df.select(partition.alias("partition"), content_hash(df, columns).alias("hash"))
         buckets = hashed.groupBy("partition", F.pmod("hash", F.lit(SKETCH_ROWS)))
         short = F.pmod("hash", F.lit(SKETCH_RANGE))
         found = F.collect_set(F.when(short.isin(*sought), short)) if sought else F.lit(None).cast("array<long>")
@@ -272,21 +275,33 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         for value, parts in by_partition.items():
             counts, totals, lowest, kept = zip(*parts, strict=True)
             hashes = {row_hash % SKETCH_RANGE for row_hash in lowest}.union(*filter(None, kept))
-            fingerprint = f"{self._fingerprint_prefix}{sum(counts)}:{sum(map(int, totals))}"
+            fingerprint = f"{_build_fingerprint_prefix(columns)}{sum(counts)}:{sum(map(int, totals))}"
             contents[value] = _Content(sum(counts), fingerprint, " ".join(f"{each:x}" for each in sorted(hashes)))
         return contents
 
-    def _try_hash_partition_contents(self, manifest: Manifest, values: Collection[str]) -> dict[str, str]:
-        """Return the fingerprints of those partitions whose rows can be read."""
-        known = self._fingerprints
+    def _remember_fingerprints(self, manifest: Manifest) -> None:
+        prefix = _build_fingerprint_prefix(manifest.columns or self._hashed_columns)
+        hashed = (p for p in manifest.partitions if p.fingerprint.startswith(prefix))
+        self._fingerprints[prefix] |= {(p.value, p.digest): p.fingerprint for p in hashed}
+
+    def _try_hash_partition_contents(
+        self, manifest: Manifest, values: Collection[str], columns: Sequence[str] = ()
+    ) -> dict[str, str]:
+        """Return the fingerprints of those partitions whose rows can be read, by default over the model's columns."""
+        columns = columns or self._hashed_columns
+        prefix = _build_fingerprint_prefix(columns)
+        known = self._fingerprints[prefix]
         digests = {p.value: p.digest for p in manifest.partitions if p.value in values}
-        unknown = sorted(value for value, digest in digests.items() if (value, digest) not in known)
-        try:
-            contents = self._hash_partitions(self._read_partitions(manifest, unknown)) if unknown else {}
-        except DataError as e:
-            log.warning("Comparing %d partitions by their files, because their rows cannot be read: %s", len(values), e)
-            contents = {}
-        known |= {(value, digests[value]): contents[value].fingerprint for value in unknown if value in contents}
+        if unknown := sorted(value for value, digest in digests.items() if (value, digest) not in known):
+            names = (*columns, self._lake.partition)
+            try:
+                rows = match_columns(self._source.read(manifest, unknown, columns=names), names)
+                contents = self._hash_partitions(rows, columns)
+            except DataError as e:
+                log.warning("Comparing %d partitions by their files, as their rows cannot be read: %s", len(values), e)
+            else:
+                empty = _Content(0, f"{prefix}0:0", "")
+                known |= {(value, digests[value]): contents.get(value, empty).fingerprint for value in unknown}
         return {value: known[value, digest] for value, digest in digests.items() if (value, digest) in known}
 
     def _build_partition_filter(self, values: Collection[str]) -> Column:
@@ -301,6 +316,11 @@ class LakeTable(AbstractContextManager["LakeTable"]):
     def _hash_rows_to_unit_interval(self, df: DataFrame, salt: str = "") -> Column:
         spec = self._config.data.spec
         return hash_to_unit_interval(df, spec.key or spec.required_columns, salt)
+
+
+def _build_fingerprint_prefix(columns: Sequence[str]) -> str:
+    """Hash the column names, because fingerprints are comparable only over the same columns."""
+    return f"{zlib.crc32(repr(list(columns)).encode()):08x}:"
 
 
 def _add_missing_columns(df: DataFrame, reference: DataFrame) -> DataFrame:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
-from typing import Any, NamedTuple
+from itertools import pairwise, takewhile
+from typing import Any, Literal, NamedTuple
 
 from sparkdl._compat import check_format_version
 from sparkdl.config.retraining import PartitionType
@@ -30,6 +30,7 @@ class Partition(NamedTuple):
         fingerprint: Hash of the model's columns in all rows, which compaction does not change, or "" if unknown.
         sketch: Hashes of a few rows, separated by blanks. A row stays in the sample when other rows are deleted.
         is_outdated: Whether the model was also trained on an earlier state, whose rows may have gone or been corrected.
+        rows_left: The row count after the latest deletion that a run has noticed, or None if there was none.
     """
 
     value: str
@@ -42,6 +43,20 @@ class Partition(NamedTuple):
     fingerprint: str = ""
     sketch: str = ""
     is_outdated: bool = False
+    rows_left: int | None = None
+
+
+class Loss(NamedTuple):
+    """Why a partition cannot be shown to still have all rows that a model has learned from it.
+
+    Attributes:
+        kind: "deleted" if rows are known to be gone, "expired" if all older partitions are gone too, "unread" if the
+            partition precedes `lake.since`, and "rewritten" for any other change, such as late labels.
+        rows_left: For "deleted", the row count afterwards. It tells one deletion from the next.
+    """
+
+    kind: Literal["deleted", "expired", "unread", "rewritten"]
+    rows_left: int | None = None
 
 
 class PartitionChanges(NamedTuple):
@@ -77,6 +92,9 @@ class Manifest:
         until: Upper bound of the listing, or None.
         version: Delta version or Iceberg snapshot id, if any.
         has_all_files: For a listing of files, tells whether those of an earlier state of a partition are all unchanged.
+        columns: The columns that the fingerprints cover, or none if they are unknown.
+        covers_ancestors: Whether a version's manifest accounts for all that its ancestors have learned. It does not if
+            one of them read further columns, or was written by a release before 0.6.0.
     """
 
     kind: str
@@ -86,6 +104,8 @@ class Manifest:
     until: str | None = None
     version: str | None = None
     has_all_files: Callable[[Partition], bool] | None = field(default=None, kw_only=True, compare=False, repr=False)
+    columns: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
+    covers_ancestors: bool = field(default=True, kw_only=True, compare=False)
 
     def __post_init__(self) -> None:
         normalized = [
@@ -128,34 +148,63 @@ class Manifest:
             tuple(v for v in before if v not in now and v not in known_gone and self._covers_partition_value(v)),
         )
 
-    def list_lost_partitions(self, trained: Manifest) -> tuple[str, ...]:
-        """List the partitions of which a model has learned rows that this listing may no longer have.
-
-        Those are the deleted partitions, and the changed ones unless they have only gained files.
-        """
-        changes = self.diff(trained)
+    def list_expired_partitions(self, trained: Manifest) -> tuple[str, ...]:
+        """List the oldest partitions of `trained`, up to the first that this listing still has."""
         present = {*self.partition_values}
+        return tuple(takewhile(lambda value: value not in present, trained.partition_values))
 
-        def is_lost(p: Partition) -> bool:
-            if p.value in changes.changed and not (self.has_all_files and self.has_all_files(p)):
-                return True
-            return p.is_outdated or (p.value not in present and (p.gone or self._covers_partition_value(p.value)))
+    def find_losses(self, trained: Manifest, fingerprints: Mapping[str, str]) -> dict[str, Loss]:
+        """Find the partitions up to `until` that cannot be shown to still have the rows that a model has learned.
 
-        return tuple(p.value for p in trained.partitions if is_lost(p))
+        The proof is that a partition has all of its earlier files, or an equal fingerprint. `fingerprints` holds the
+        present ones of the rewritten partitions, over the columns of `trained`.
+        """
+        digests = {p.value: p.digest for p in self.partitions}
+        expired = {*self.list_expired_partitions(trained)}
+        # Retention by a timestamp also trims the oldest partition that remains.
+        expiring = trained.partition_values[len(expired) :][:1] if expired else ()
+
+        def compare(p: Partition) -> Loss | None:
+            if self.since is not None and self.to_sort_key(p.value) < self.to_sort_key(self.since):
+                return Loss("unread")
+            if not self._covers_partition_value(p.value):
+                return None
+            if p.value not in digests:
+                return Loss("expired") if p.value in expired else Loss("deleted", 0)
+            now = fingerprints.get(p.value)
+            if digests[p.value] == p.digest or now == p.fingerprint or (self.has_all_files and self.has_all_files(p)):
+                return None
+            before = parse_row_count(p.fingerprint) if p.fingerprint else p.rows
+            if now is None or before is None or parse_row_count(now) >= before:
+                return Loss("rewritten")
+            return Loss("expired") if p.value in expiring else Loss("deleted", parse_row_count(now))
+
+        losses = {}
+        for p in trained.partitions:
+            loss = compare(p)
+            if loss is None and p.is_outdated:
+                loss = Loss("rewritten")
+            if loss is not None:
+                is_earlier_deletion = loss.kind != "deleted" and p.rows_left is not None
+                losses[p.value] = Loss("deleted", p.rows_left) if is_earlier_deletion else loss
+        return losses
 
     def with_row_counts(self, rows: Mapping[str, int]) -> Manifest:
         """Return a copy of this partition listing with updated row counts. `rows` maps partition values to counts."""
         return replace(self, partitions=tuple(p._replace(rows=rows.get(p.value, p.rows)) for p in self.partitions))
 
-    def with_partitions(self, newer: Manifest, values: Collection[str]) -> Manifest:
+    def with_partitions(
+        self, newer: Manifest, values: Collection[str], *, losses: Mapping[str, Loss] | None = None
+    ) -> Manifest:
         """Return a copy of this partition listing, extended with the partitions of `newer` named in `values`.
 
         Partitions that were deleted from the lake stay listed, because the model was trained on them. Their `gone` flag
-        is set. A partition that replaces other rows gets the flag `is_outdated`.
+        is set. A partition that replaces other rows gets the flag `is_outdated`. `losses` is the result of
+        `newer.find_losses`, and by default follows from the files alone.
         """
         wanted = {*values}
         rows = {(p.value, p.digest): p.rows for p in self.partitions}
-        lost = {*newer.list_lost_partitions(self)}
+        lost = newer.find_losses(self, {}) if losses is None else losses
         selected = (p._replace(is_outdated=p.value in lost) for p in newer.partitions if p.value in wanted)
         added = {p.value: p._replace(rows=rows.get(p[:2]) if p.rows is None else p.rows) for p in selected}
         if missing := wanted - added.keys():
@@ -169,7 +218,10 @@ class Manifest:
             for p in self.partitions
             if p.value not in added
         )
-        return replace(newer, partitions=(*kept, *added.values()))
+        rows_left = {value: loss.rows_left for value, loss in lost.items()}
+        partitions = tuple(p._replace(rows_left=rows_left.get(p.value)) for p in (*kept, *added.values()))
+        covers_ancestors = self.covers_ancestors and {*self.columns} <= {*newer.columns}
+        return replace(newer, partitions=partitions, covers_ancestors=covers_ancestors)
 
     def to_json(self) -> dict[str, Any]:
         """Convert this partition listing to a JSON-compatible dict, with each partition as a list of its fields."""
@@ -179,21 +231,33 @@ class Manifest:
             "kind": self.kind,
             "type": self.type,
             **limits,
-            "partitions": [list(p) for p in self.partitions],
+            "partitions": [list(p[:-1]) for p in self.partitions],
+            # Release 0.5.0 ignores further keys, but not further fields of a partition.
+            "rows_left": {p.value: p.rows_left for p in self.partitions if p.rows_left is not None},
+            "columns": list(self.columns),
+            "covers_ancestors": self.covers_ancestors,
         }
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Manifest:
         """Restore a partition listing from `to_json` output, raising ModelFormatError if its format is too new."""
         check_format_version(data, FORMAT_VERSION, "manifest.json")
-        partitions = tuple(Partition(*fields) for fields in data["partitions"])
-        return cls(data["kind"], data["type"], partitions, data["since"], data["until"], data["version"])
+        rows_left = data.get("rows_left", {})
+        partitions = tuple(Partition(*row)._replace(rows_left=rows_left.get(row[0])) for row in data["partitions"])
+        manifest = cls(data["kind"], data["type"], partitions, data["since"], data["until"], data["version"])
+        columns = tuple(data.get("columns", ()))
+        return replace(manifest, columns=columns, covers_ancestors=data.get("covers_ancestors", False))
 
     def _covers_partition_value(self, value: str) -> bool:
         """Return whether a partition value is within the range that this listing covers, bounds included."""
         key = self.to_sort_key(value)
         after = self.since is None or key >= self.to_sort_key(self.since)
         return after and (self.until is None or key <= self.to_sort_key(self.until))
+
+
+def parse_row_count(fingerprint: str) -> int:
+    """Return the row count in a fingerprint, which has the form COLUMNS:ROWS:HASH."""
+    return int(fingerprint.split(":")[-2])
 
 
 def format_partition_values(values: Iterable[str]) -> str:

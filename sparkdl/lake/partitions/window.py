@@ -17,6 +17,7 @@ MAX_OLDER_PARTITIONS = 10  # maximum number of older partitions used to measure 
 # An adaptive run reads this many partitions besides the new ones, whatever the length of the history.
 RECENT_PARTITIONS = 8
 REPLAYED_PARTITIONS = 8
+NO_NEW_DATA = "No new data to train on"  # opens the reason of such a run, by which stored records are recognized
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,7 @@ class TrainingWindow:
         known: Holdout partitions that the candidate or the production model was trained on. Only their held-out rows
             are evaluated.
         is_adaptive: Whether all rows of `replay` are read, and the holdout is the held-out rows of recent partitions.
+        expired: The partitions that the starting model was trained on, and that have left the old end of the lake.
     """
 
     train: tuple[str, ...]
@@ -46,6 +48,7 @@ class TrainingWindow:
     late: tuple[str, ...] = ()
     known: tuple[str, ...] = ()
     is_adaptive: bool = field(default=False, kw_only=True)
+    expired: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __str__(self) -> str:
         if self.is_adaptive:
@@ -58,7 +61,8 @@ class TrainingWindow:
     @property
     def partition_warnings(self) -> tuple[str, ...]:
         """Warnings about table partitions that arrived out of order, or were changed or deleted after training."""
-        _, changed, removed = self.changes
+        changed = self.changes.changed
+        removed = _drop(self.changes.removed, self.expired)
         templates = (
             ("{} arrived late.", self.late),
             ("{} changed after it was trained on, and will be trained on again.", changed),
@@ -131,7 +135,8 @@ def plan_training_window(
             f"No unseen rows to evaluate on: {_format_partitions(holdout)} is also used for training. Wait for a new "
             "partition, or set evaluation.holdout_fraction above 0."
         )
-    return TrainingWindow(train, tuple(fresh), replay, holdout, older, changes, late, overlap)
+    expired = () if parent_manifest is None else manifest.list_expired_partitions(parent_manifest)
+    return TrainingWindow(train, tuple(fresh), replay, holdout, older, changes, late, overlap, expired=expired)
 
 
 def plan_adaptive_window(
@@ -200,8 +205,8 @@ def _build_no_training_data_message(
         return f"The lake has no partitions{until}. Check lake.path, lake.partition and the date."
     reserved = f", apart from {_format_partitions(held_out)}, reserved for evaluation" if held_out else ""
     delayed = f" with lake.label_delay = {label_delay:g}" if label_delay else ""
-    new = "" if parent_manifest is None else "new "
-    return f"No {new}data to train on{until}{delayed}{reserved}. Wait for more partitions."
+    opening = "No data to train on" if parent_manifest is None else NO_NEW_DATA
+    return f"{opening}{until}{delayed}{reserved}. Wait for more partitions."
 
 
 def _describe_partitions(values: tuple[str, ...]) -> str:

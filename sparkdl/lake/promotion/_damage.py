@@ -55,10 +55,15 @@ class Damage:
     def is_ruined(self, partition: MetricComparison) -> bool:
         """Return whether the loss on one partition is far larger still, and the others do not make up for it."""
         total_new, total_old = self._to_errors(self.total)
+        return total_new - total_old > self.margin and self.is_far_worse(partition)
+
+    def is_far_worse(self, partition: MetricComparison) -> bool:
+        """Return whether the loss on one partition exceeds the tolerance and the noise of a single partition."""
+        _, total_old = self._to_errors(self.total)
         new, old = self._to_errors(partition)
         # A few rows can have a tiny error by chance.
         limit = self._compute_limit(max(old, total_old), partition.rows, PARTITION_TOLERANCE, PARTITION_NOISE)
-        return total_new - total_old > self.margin and new - old - self.margin > limit
+        return new - old - self.margin > limit
 
     def is_excused(self, part: MetricComparison, fresh: Sequence[MetricComparison], *, needs_proof: bool) -> bool:
         """Return whether the gain on the `fresh` partitions is in proportion to the loss on `part`, as after a change.

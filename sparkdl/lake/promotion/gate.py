@@ -15,6 +15,7 @@ from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
+from sparkdl.lake.formatting import format_number
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.promotion._damage import MIN_HITS, Damage, is_bounded
 from sparkdl.lake.promotion._uncertainty import MetricFunction, draw_differences
@@ -75,14 +76,14 @@ class PromotionVerdict:
         rows, new, old = self.score
         if not rows:
             return f"The {self.metric} is unknown"
-        baseline = "" if self.baseline is None else f"; baseline {self.baseline:.4g}"
+        baseline = "" if self.baseline is None else f"; baseline {format_number(self.baseline)}"
         within = " within one partition" if len(self.partitions) == 1 else ""
         if old is None or self.interval is None or self.gain is None:
-            return f"{self.metric} {new:.4g} on {rows:,} {self.unit}{baseline}"
+            return f"{self.metric} {format_number(new)} on {rows:,} {self.unit}{baseline}"
         low, high = self.interval
         contrast = "" if self.contrast is None else f"; {_format_contrast(self.contrast)}"
         return (
-            f"{self.metric} {new:.4g}, previously {old:.4g}, on {rows:,} {self.unit}: "
+            f"{self.metric} {format_number(new)}, previously {format_number(old)}, on {rows:,} {self.unit}: "
             f"{_format_metric_improvement(self.gain)} (95% interval{within}: {_format_metric_improvement(low)} to "
             f"{_format_metric_improvement(high)}){contrast}{baseline}"
         )
@@ -129,7 +130,7 @@ def evaluate_candidate(
         DataError: If the metric cannot be computed on the holdout rows.
         ConfigError: If the metric does not suit the models.
     """
-    return apply_holdout_rules(_compare_models(challenger, champion, holdout, older, config, history), config)
+    return apply_holdout_rules(compare_models(challenger, champion, holdout, older, config, history), config)
 
 
 def check_safety(
@@ -149,7 +150,7 @@ def check_safety(
     other arguments are those of `evaluate_candidate`.
     """
     try:
-        evidence = _compare_models(challenger, champion, holdout, older, config)
+        evidence = compare_models(challenger, champion, holdout, older, config)
     except NoEvidenceError:
         metric = choose_metric(challenger, config).name
         reasons = [] if np.isfinite(challenger.params).all() else ["its weights are not finite"]
@@ -194,7 +195,7 @@ def choose_metric(model: TrainedModel, config: PromotionRulesConfig) -> Metric:
     return model._task.adapt_metric(config.metric or model._task.primary_metric)
 
 
-def _compare_models(
+def compare_models(
     challenger: TrainedModel,
     champion: TrainedModel | None,
     holdout: Any,
@@ -202,7 +203,7 @@ def _compare_models(
     config: PromotionRulesConfig,
     history: Any = None,
 ) -> Evidence:
-    """Measure both models and the baseline."""
+    """Measure both models and the baseline. See `evaluate_candidate` for the arguments."""
     models = [challenger] if champion is None else [challenger, champion]
     metric = choose_metric(challenger, config)
     task = challenger._task
@@ -335,9 +336,9 @@ def _apply_limits(verdict: PromotionVerdict, config: PromotionRulesConfig, needs
         else:
             reasons.append(f"it is {than} with a probability of {1 - verdict.certainty:.0%}")
     if config.floor is not None and _fails_subgroup_threshold(score, config.floor, sign):
-        reasons.append(f"its {verdict.metric} {score.challenger:.4g} misses the floor {config.floor:g}")
+        reasons.append(f"its {verdict.metric} {format_number(score.challenger)} misses the floor {config.floor:g}")
     below = [
-        f"{name} ({part.challenger:.4g} on {part.rows:,} rows)"
+        f"{name} ({format_number(part.challenger)} on {part.rows:,} rows)"
         for name, part in verdict.slices.items()
         if config.floor is not None
         and part.rows >= config.min_slice_rows
@@ -351,7 +352,7 @@ def _apply_limits(verdict: PromotionVerdict, config: PromotionRulesConfig, needs
     if verdict.older is not None and verdict.older.champion is not None and config.forgetting is not None:
         lost = sign * (verdict.older.champion - verdict.older.challenger)
         if not lost <= config.forgetting:
-            reasons.append(f"its {verdict.metric} on older partitions is worse by {lost:.2g}")
+            reasons.append(f"its {verdict.metric} on older partitions is worse by {format_number(lost, 2)}")
     return replace(verdict, reasons=tuple(reasons))
 
 
@@ -367,8 +368,8 @@ def _reject_large_loss(
         # Of several new partitions, only the last may show the change.
         if not any(damage.is_excused(part, gained, needs_proof=False) for gained in (fresh, fresh[-1:])):
             reason = (
-                f"it is far worse than production, with {verdict.metric} {part.challenger:.4g} against "
-                f"{part.champion:.4g} on {part.rows:,} held-out {verdict.unit}{where}"
+                f"it is far worse than production, with {verdict.metric} {format_number(part.challenger)} against "
+                f"{format_number(part.champion)} on {part.rows:,} held-out {verdict.unit}{where}"
             )
             return replace(verdict, reasons=(reason,))
     return verdict
@@ -396,7 +397,7 @@ def _fails_subgroup_threshold(subgroup_score: MetricComparison, threshold: float
 
 def _format_metric_improvement(gain: float) -> str:
     """Format a gain as "0.01 better" or "0.01 worse"."""
-    return f"{abs(gain):.2g} {'better' if gain > 0 else 'worse'}" if gain else "no difference"
+    return f"{format_number(abs(gain), 2)} {'better' if gain > 0 else 'worse'}" if gain else "no difference"
 
 
 def _compute_metric_per_model(sums: Array, compute_metric: MetricFunction) -> MetricComparison | None:

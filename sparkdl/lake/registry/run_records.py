@@ -9,13 +9,14 @@ from __future__ import annotations
 import logging
 import posixpath
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote
 
 from sparkdl._compat import check_format_version
 from sparkdl.credentials import redact_text
+from sparkdl.lake.partitions.window import NO_NEW_DATA
 from sparkdl.lake.registry.reader import RegistryReader
 from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json, stringify_non_finite
@@ -26,6 +27,7 @@ FORMAT_VERSION = 1
 READERS = 8  # concurrent reads, to hide an object store's latency
 FOLDER = "nights"
 CACHE = "nights.json"
+NOTICE_KEYS = ("retained", "rows_left", "outdated_version")  # what a run has found out about lost rows
 DAMAGED = (FileNotFoundError, NotARegularFileError, ValueError)
 
 RunRecord = dict[str, Any]
@@ -61,12 +63,22 @@ def prune_run_records(registry: RegistryReader, keep: int) -> None:
     _read_through_cache(registry, True)
 
 
-def rewrite_run_records(registry: RegistryReader, change: Callable[[RunRecord], RunRecord]) -> None:
-    """Replace each run record with the result of `change`. The caller must hold the registry's lock."""
-    registry.files.delete(posixpath.join(registry.root, CACHE))
-    for name, record in _read_records(registry, _list_record_files(registry)).items():
-        if (changed := change(record)) != record:
-            registry.files.write_bytes(_build_record_path(registry, name), encode_checksummed_json(changed))
+def has_found_no_data(record: Mapping[str, Any]) -> bool:
+    """Return whether a run has stopped because no partition, or only an empty one, had arrived."""
+    is_empty = str(record.get("reason")).startswith(NO_NEW_DATA) or record.get("rows") == 0
+    return record.get("decision") == "stopped" and is_empty
+
+
+def find_open_notice(records: Sequence[RunRecord], acknowledged: Mapping[str, int]) -> tuple[dict[str, int], list[str]]:
+    """Return the latest report of deleted rows: the rows left in each unacknowledged partition, and the versions."""
+    for record in reversed(records):
+        if retained := record.get("retained"):
+            counts = record.get("rows_left") or dict.fromkeys(retained["partitions"], 0)  # 0.5.0 stored none
+            counts = {value: count for value, count in counts.items() if acknowledged.get(value) != count}
+            return counts, retained["versions"] if counts else []
+        if record["decision"] in ("promoted", "kept"):  # a run that ended early may not have looked
+            break
+    return {}, []
 
 
 def _read_through_cache(registry: RegistryReader, update_cache: bool) -> dict[str, RunRecord]:

@@ -40,7 +40,7 @@ class LogEntry(NamedTuple):
         by: User and host that made the decision.
         reason: Evaluation summary, or the reason that the user gave.
         action: "promote", "force", "rollback" or "erase", which change the production version, or "pin", "unpin",
-            "accept", "quarantine", or "delete" for the versions that an erasure has deleted.
+            "accept", "acknowledge", "quarantine", or "delete" for the versions that an erasure has deleted.
     """
 
     version: str | None
@@ -84,6 +84,8 @@ class RegistryStatus:
         quarantine: The partitions that the data checks found broken, or that a withdrawn version learned.
         accepted: The digest of each partition that a person has released from the quarantine. The data checks apply
             again once it is rewritten.
+        acknowledged: The remaining row count of each partition whose deleted rows may stay in the versions. Runs report
+            a further deletion again.
     """
 
     production: Version | None = None
@@ -92,6 +94,7 @@ class RegistryStatus:
     withdrawn: Mapping[str, str] = field(default_factory=dict)
     quarantine: tuple[QuarantineEntry, ...] = ()
     accepted: Mapping[str, str] = field(default_factory=dict)
+    acknowledged: Mapping[str, int] = field(default_factory=dict, kw_only=True)
 
     def list_held_partitions(self, trained: Manifest) -> list[str]:
         """List the partitions that a rollback holds and that a version has learned with the same rows.
@@ -123,4 +126,5 @@ class RegistryStatus:
             data["withdrawn"],
             tuple(QuarantineEntry(**entry) for entry in data["quarantine"]),
             data["accepted"],
+            acknowledged=data.get("acknowledged", {}),
         )

@@ -17,6 +17,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.lake.registry._withdrawal import reinstate_version, withdraw_later_versions
 from sparkdl.lake.registry.reader import FORMAT_VERSION, VERSION, RegistryReader
 from sparkdl.lake.registry.run_records import FOLDER as RUNS_FOLDER
+from sparkdl.lake.registry.run_records import find_open_notice, read_all_run_records
 from sparkdl.lake.registry.status import PROMOTING_ACTIONS, LogEntry, Promotion, QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.version import Version
 from sparkdl.storage.files import list_folder
@@ -217,6 +218,30 @@ class Registry(RegistryReader):
         self._record("accept", f"{', '.join(values)}: {reason}", release)
         self._update_report()
 
+    def acknowledge(self, *, reason: str = "acknowledged") -> list[str]:
+        """Dismiss the latest run's notice of deleted rows, which may stay in the versions.
+
+        Runs report any further deletion, and `erase` still removes the rows.
+
+        Args:
+            reason: Text for the log.
+
+        Returns:
+            The partitions that the notice named.
+
+        Raises:
+            ConfigError: If there is no such notice.
+        """
+        counts, _ = find_open_notice(read_all_run_records(self), self.read_status().acknowledged)
+        if not counts:
+            raise ConfigError(f"Only a run's notice of deleted rows can be acknowledged, and {self.root} has none.")
+        text = f"{', '.join(counts)}: {reason}"
+        self._record(
+            "acknowledge", text, lambda status: replace(status, acknowledged={**status.acknowledged, **counts})
+        )
+        self._update_report()
+        return list(counts)
+
     def update_quarantine(self, before: Collection[QuarantineEntry], after: Collection[QuarantineEntry]) -> None:
         """Record a run's change of the quarantine from `before` to `after`, and keep what others decided meanwhile.
 
@@ -283,13 +308,15 @@ class Registry(RegistryReader):
                 raise ConfigError(f"Version {status.production.name} has returned to production. Repeat the erasure.")
             # Oldest first: after a crash, the descendants still show what is left to erase.
             for name in sorted(names):
-                folder = self._join_to_root("versions", name)
-                self.files.delete(posixpath.join(folder, VERSION))
-                for entry in {*list_folder(self.files, folder)} - {BEGUN}:
-                    self.files.delete(posixpath.join(folder, entry))
-            return replace(status, withdrawn={**dict.fromkeys(names, "deleted by an erasure"), **status.withdrawn})
+                self.files.delete(self._join_to_root("versions", name, VERSION))
+            withdrawn = {**dict.fromkeys(names, "deleted by an erasure"), **status.withdrawn}
+            return replace(status, withdrawn=withdrawn, acknowledged={})
 
         self._record("delete", f"versions {', '.join(names)}: {reason}", delete)
+        # The other files outlast the log entry, so that a repeated erasure writes it after a crash. Servers need it.
+        for name in sorted(names):
+            for entry in {*list_folder(self.files, self._join_to_root("versions", name))} - {BEGUN}:
+                self.files.delete(self._join_to_root("versions", name, entry))
 
     def _find_rollback_target(self, status: RegistryStatus) -> Version | None:
         """Return the production version's parent, or else the latest earlier production version that still stands."""

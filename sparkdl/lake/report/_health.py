@@ -10,7 +10,7 @@ from itertools import pairwise, takewhile
 from typing import Any
 
 from sparkdl.lake.monitoring.result import METRIC_CODE
-from sparkdl.lake.registry.run_records import RunRecord
+from sparkdl.lake.registry.run_records import RunRecord, find_open_notice, has_found_no_data
 from sparkdl.lake.registry.status import RegistryStatus
 from sparkdl.lake.report.rendering import format_time, parse_time
 
@@ -22,6 +22,7 @@ MONITOR = "sparkdl monitor CONFIG --as-of PARTITION"
 MIN_AGE_LIMIT = timedelta(days=2)
 RECENT_RUNS = 10  # runs from which the usual interval is taken
 MAX_REJECTIONS = 2  # in a row
+MAX_IDLE_RUNS = 4  # partitions in a row without data, as over a long weekend
 SETTLING_RUNS = 7  # promotions after which a partition may stay quarantined without needing attention
 
 
@@ -41,12 +42,6 @@ def estimate_age_limit(records: Sequence[RunRecord]) -> timedelta:
     times = [time for record in records[-RECENT_RUNS:] if (time := parse_time(record.get("began")))]
     intervals = [later - earlier for earlier, later in pairwise(times)] or [timedelta()]
     return max(MIN_AGE_LIMIT, timedelta(seconds=2 * statistics.median_low(i.total_seconds() for i in intervals)))
-
-
-def find_retained_rows(records: Sequence[RunRecord]) -> Mapping[str, Sequence[str]]:
-    """Return the latest run's finding of erased rows. A run that ended early may not have looked for them."""
-    looked = (record for record in reversed(records) if "retained" in record or record["decision"] in TRAINED)
-    return next(looked, {}).get("retained") or {}
 
 
 @dataclass(frozen=True)
@@ -81,11 +76,18 @@ class HealthCheck:
         if not self.records:
             return
         last = self.records[-1]
-        if unfinished := [*takewhile(lambda record: record["decision"] in UNFINISHED, reversed(self.records))]:
+        if unfinished := [*takewhile(_is_unfinished, reversed(self.records))]:
             many = f"The last {len(unfinished)} runs did not finish"
             title = many if len(unfinished) > 1 else f"The last run {UNFINISHED[last['decision']]}"
             details = [f"{last['as_of']}: {last.get('reason', '')}"]
-            yield Finding("bad", title, details, "Fix the cause, and repeat the run:", RETRAIN)
+            will_resume = len(unfinished) == 1 and last["decision"] == "interrupted"
+            yield Finding(
+                "warn" if will_resume else "bad", title, details, "Fix the cause, and repeat the run:", RETRAIN
+            )
+        idle = {record["as_of"] for record in takewhile(has_found_no_data, reversed(self.records))}
+        if len(idle) > MAX_IDLE_RUNS:
+            advice = "Check the job that writes the lake, and repeat the run:"
+            yield Finding("warn", f"The last {len(idle)} runs found no new data", (), advice, RETRAIN)
         if self._is_outdated(last.get("began")):
             details = [f"The last run began at {format_time(last['began'])}."]
             yield Finding("warn", "Retraining is overdue", details, "Check the schedule of:", RETRAIN)
@@ -97,13 +99,12 @@ class HealthCheck:
             yield Finding("warn", title, (), "Production learns no new data. Inspect the latest candidate:", show)
 
     def _check_erasure(self) -> Iterator[Finding]:
-        retained = find_retained_rows(self.records)
-        versions = [name for name in retained.get("versions", ()) if self.versions is None or name in self.versions]
-        if versions:
-            partitions = _abbreviate(retained["partitions"])
-            details = [f"Deleted or rewritten: {partitions}. Versions with the earlier rows: {_abbreviate(versions)}."]
-            advice = "Train without the rows, and delete these versions:"
-            yield Finding("warn", "Versions still hold erased rows", details, advice, "sparkdl erase CONFIG")
+        partitions, holders = find_open_notice(self.records, self.status.acknowledged)
+        if versions := [name for name in holders if self.versions is None or name in self.versions]:
+            details = [f"Rows were deleted from {_abbreviate([*partitions])}. Versions: {_abbreviate(versions)}."]
+            advice = "If they must be forgotten, start with sparkdl erase CONFIG --dry-run. If they may stay:"
+            command = f"sparkdl registry acknowledge {self.location} --reason TEXT"
+            yield Finding("warn", "Versions hold deleted rows", details, advice, command)
 
     def _check_alerts(self, result: Mapping[str, Any]) -> Iterator[Finding]:
         alerts = sorted(result.get("alerts", ()), key=lambda alert: alert.get("kind") != "metric")
@@ -120,7 +121,7 @@ class HealthCheck:
 
     def _check_coverage(self, result: Mapping[str, Any]) -> Iterator[Finding]:
         """Find out whether a monitor's result says anything about the present."""
-        last = self.records[-1] if self.records else {}
+        last = next((record for record in reversed(self.records) if not has_found_no_data(record)), {})
         checked = parse_time(result.get("checked"))
         began = parse_time(last.get("began"))
         if not self._concerns_production(result):
@@ -159,6 +160,10 @@ class HealthCheck:
     def _is_outdated(self, text: str | None) -> bool:
         time = parse_time(text)
         return time is not None and self.now - time > estimate_age_limit(self.records)
+
+
+def _is_unfinished(record: RunRecord) -> bool:
+    return record["decision"] in UNFINISHED and not has_found_no_data(record)
 
 
 def _describe_alert(alert: Mapping[str, Any]) -> str:

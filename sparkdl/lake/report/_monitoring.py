@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from sparkdl.lake.formatting import format_number
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
 
@@ -61,10 +62,10 @@ def _list_metric_series(observations: Sequence[Observation], metric: str) -> lis
         if each["metric"] != metric:
             continue
         if (value := each["estimated"]) is not None and each["estimate_problem"] is None:
-            estimated.append(ChartPoint(i, value, "old", f"{each['partition']}: {value:.4g}, estimated"))
+            estimated.append(ChartPoint(i, value, "old", f"{each['partition']}: {format_number(value)}, estimated"))
         if (value := each["realized"]) is not None:
             margin = INTERVAL * (each["error"] or 0.0)
-            text = f"{each['partition']}: {value:.4g}, {each['version']}"
+            text = f"{each['partition']}: {format_number(value)}, {each['version']}"
             realized.append(ChartPoint(i, value, "new", text, (value - margin, value + margin)))
     return [estimated, realized]
 

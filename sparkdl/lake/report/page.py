@@ -12,12 +12,13 @@ from typing import Any
 
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
+from sparkdl.lake.formatting import format_number
 from sparkdl.lake.monitoring.store import read_monitoring_results
 from sparkdl.lake.registry.reader import RegistryReader
-from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
+from sparkdl.lake.registry.run_records import RunRecord, find_open_notice, has_found_no_data, read_all_run_records
 from sparkdl.lake.registry.status import LogEntry, Promotion, RegistryStatus
 from sparkdl.lake.registry.version import Version
-from sparkdl.lake.report._health import VERDICTS, HealthCheck, estimate_age_limit, find_retained_rows
+from sparkdl.lake.report._health import VERDICTS, HealthCheck, estimate_age_limit
 from sparkdl.lake.report._monitoring import render_monitoring
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
@@ -40,6 +41,7 @@ ACTIONS = {
     "pin": "Pinned",
     "unpin": "Unpinned",
     "accept": "Accepted data",
+    "acknowledge": "Acknowledged a deletion",
     "quarantine": "Changed the quarantine",
     "erase": "Promoted for an erasure",
     "delete": "Deleted",
@@ -98,12 +100,12 @@ def render_page(
         omitted=len(records) - len(shown),
         charts=_draw_run_charts(shown),
         monitoring=[render_monitoring(result) for result in monitoring],
-        interventions=[entry for entry in log if entry.action != "promote"][-MAX_RUNS:],
+        interventions=[_name_deleted_versions(entry) for entry in log if entry.action != "promote"][-MAX_RUNS:],
         promotions=[entry for entry in log if entry.action == "promote"][-MAX_RUNS:],
         forced={entry.version for entry in log if entry.action in ORIGINS},
         explain=_explain_run,
         verdicts=VERDICTS,
-        decisions=DECISIONS,
+        label=_label_run,
         actions=ACTIONS,
         origins=ORIGINS,
     )
@@ -113,14 +115,16 @@ def write_retraining_report(registry: RegistryReader, *, update_caches: bool = T
     """Write the report to the registry's `index.html` and return its path. Updating caches needs its lock."""
     path = posixpath.join(registry.root, PAGE)
     records = read_all_run_records(registry, update_cache=update_caches)
+    status = registry.read_status()
+    _, holders = find_open_notice(records, status.acknowledged)
     text = render_page(
         registry.name,
         records,
         (),
         monitoring=read_monitoring_results(registry),
-        status=registry.read_status(),
+        status=status,
         log=registry.read_log(update_index=update_caches),
-        versions={version.name for version in registry.versions()} if find_retained_rows(records) else None,
+        versions={version.name for version in registry.versions()} if holders else None,
         location=str(redact(registry.root)),
     )
     registry.files.write_bytes(path, text.encode())
@@ -131,6 +135,21 @@ def _assume_status(log: Sequence[LogEntry]) -> RegistryStatus:
     since = log[-1] if log else None
     production = Version(since.version, "", {}) if since and since.version else None
     return RegistryStatus(production=production, since=since)
+
+
+def _name_deleted_versions(entry: LogEntry) -> LogEntry:
+    """Show a deletion with the versions that it has deleted. The stored entry names the one in production."""
+    if entry.action != "delete":
+        return entry
+    names = entry.reason.removeprefix("versions ").partition(": ")[0].split(", ")
+    return entry._replace(version=names[0] if len(names) == 1 else f"{len(names)} versions")
+
+
+def _label_run(record: RunRecord) -> tuple[str, str]:
+    """Return the tone and the words for a run's result."""
+    if has_found_no_data(record):
+        return "plain", "no new data"
+    return DECISIONS.get(record["decision"], ("plain", record["decision"]))
 
 
 def _explain_run(record: RunRecord) -> str:
@@ -176,11 +195,13 @@ def _build_metric_chart_series(records: Sequence[RunRecord], metric: str, sign: 
         version = record.get("version", "")
         if isinstance(score.get("champion"), int | float):
             old.append(
-                ChartPoint(i, score["champion"], "old", f"{record['as_of']}: {score['champion']:.4g}, production")
+                ChartPoint(
+                    i, score["champion"], "old", f"{record['as_of']}: {format_number(score['champion'])}, production"
+                )
             )
         if isinstance(score["challenger"], int | float):
             kind = "new" if record["decision"] == "promoted" else "kept"
-            text = f"{record['as_of']}: {score['challenger']:.4g}, {version}"
+            text = f"{record['as_of']}: {format_number(score['challenger'])}, {version}"
             ends = None
             if sign and evaluation.get("interval"):  # the interval is of the difference between the two
                 ends = tuple(float(score["champion"]) + sign * float(gain) for gain in evaluation["interval"])

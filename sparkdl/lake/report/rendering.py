@@ -9,6 +9,8 @@ from typing import Any
 
 import jinja2
 
+from sparkdl.lake.formatting import format_number
+
 
 def render_template(template: str, /, **context: Any) -> str:
     """Render a file from `templates/`, escaping all values as HTML."""
@@ -41,4 +43,4 @@ def _create_environment() -> jinja2.Environment:
 
 
 def _format_number(value: float | str | None) -> str:
-    return "" if value is None else f"{value:,}" if isinstance(value, int) else f"{float(value):.4g}"
+    return "" if value is None else f"{value:,}" if isinstance(value, int) else format_number(float(value))

@@ -1,20 +1,24 @@
-"""Finding the versions that still hold rows which the lake has lost."""
+"""What a run reports about deleted rows that stored versions still hold.
+
+A run states only what it knows. An erasure also counts what it cannot rule out; see `erasure/plan.py`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sparkdl.errors import ConfigError, ModelFormatError
-from sparkdl.lake.partitions.manifest import Manifest, format_partition_values
+from sparkdl.lake.partitions.manifest import Loss, Manifest, format_partition_values
 from sparkdl.lake.registry.run_records import read_all_run_records
-from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.registry.status import RegistryStatus
+from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.selection import RetrainingDataSource
 
 
 class RetainedRows(NamedTuple):
-    """The partitions that were deleted or rewritten after training, and the versions that hold their earlier rows."""
+    """The partitions that have lost rows after training, and the versions that hold those rows."""
 
     partitions: Sequence[str] = ()
     versions: Sequence[str] = ()
@@ -22,39 +26,53 @@ class RetainedRows(NamedTuple):
     def __str__(self) -> str:
         holders = "version {} still holds" if len(self.versions) == 1 else "versions {} still hold"
         return (
-            f"{holders.format(', '.join(self.versions))} rows that may have been deleted or corrected in "
-            f"{format_partition_values(self.partitions)}. Updates do not remove them, and --from-scratch only trains "
-            "a candidate without them. `sparkdl erase` replaces and deletes these versions."
+            f"{holders.format(', '.join(self.versions))} rows that were deleted from "
+            f"{format_partition_values(self.partitions)}. Updates do not remove them. If they must be forgotten, run "
+            "`sparkdl erase`, and otherwise `sparkdl registry acknowledge`."
         )
 
 
-def find_retained_rows(
-    registry: Registry, lake: RetrainingDataSource, listing: Manifest, parents: Mapping[str, str | None]
-) -> RetainedRows:
-    """Compare what stored versions have learned with the lake's `listing`. `parents` names them and their parents."""
+def compare_with_lake(
+    registry: Registry, lake: RetrainingDataSource, listing: Manifest, version: Version
+) -> tuple[Manifest | None, dict[str, Loss]]:
+    """Return a version's manifest and its losses in the lake's `listing`. The manifest is None if it is unusable."""
+    try:
+        trained = registry.read_manifest(version)
+    except ModelFormatError:  # damaged, or not published by a retraining run
+        return None, {}
+    if trained.type != listing.type:
+        return None, {}
+    return trained, listing.find_losses(trained, lake.hash_rewritten_partitions(listing, trained))
+
+
+def describe_retained_rows(
+    registry: Registry, lake: RetrainingDataSource, listing: Manifest, status: RegistryStatus, *, with_expired: bool
+) -> dict[str, Any]:
+    """Return a run record's entries for the deletions that nobody has acknowledged, if there are any."""
+    kinds = ("deleted", "expired") if with_expired else ("deleted",)
+    parents = list_parents(registry)
+    rows_left = dict[str, int]()
     partitions = set[str]()
     holders = list[str]()
-    unknown = list[str]()
-    clean = set[str | None]()
+    cleared = set[str | None]()
     for name in sorted(parents, reverse=True):
         # A version has learned all that its parent has, so one manifest usually clears the whole lineage.
-        if name not in clean:
+        if name not in cleared:
             try:
-                trained = registry.read_manifest(registry.version(name))
+                _, losses = compare_with_lake(registry, lake, listing, registry.version(name))
             except ConfigError:  # erased already
                 continue
-            except ModelFormatError:  # damaged, or not published by a retraining run
-                unknown.append(name)
-                continue
-            if trained.type != listing.type:  # trained on another lake
-                continue
-            if lost := listing.list_lost_partitions(lake.reconcile_compacted_partitions(listing, trained)):
-                partitions.update(lost)
+            own = {value: loss.rows_left or 0 for value, loss in losses.items() if loss.kind in kinds}
+            rows_left = own | rows_left  # the newest version's count stays when rows are appended later
+            if noticed := [value for value in own if status.acknowledged.get(value) != rows_left[value]]:
+                partitions.update(noticed)
                 holders.append(name)
                 continue
-        clean.add(parents[name])
-    # Once rows are lost, a version whose training data is unknown may hold them too.
-    return RetainedRows(sorted(partitions, key=listing.to_sort_key), sorted([*holders, *unknown]) if holders else [])
+        cleared.add(parents[name])
+    if not holders:
+        return {}
+    retained = RetainedRows(sorted(partitions, key=listing.to_sort_key), sorted(holders))
+    return {"retained": retained._asdict(), "rows_left": {value: rows_left[value] for value in retained.partitions}}
 
 
 def list_parents(registry: Registry) -> dict[str, str | None]:

@@ -7,9 +7,9 @@ import platform
 import posixpath
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyspark
@@ -28,14 +28,27 @@ from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, evaluate
 from sparkdl.lake.promotion.scores import check_models_comparable, check_same_goal
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.reader import MANIFEST
-from sparkdl.lake.registry.run_records import RunRecord, find_run_records_for_cutoff, prune_run_records, save_run_record
+from sparkdl.lake.registry.run_records import (
+    NOTICE_KEYS,
+    RunRecord,
+    find_run_records_for_cutoff,
+    prune_run_records,
+    save_run_record,
+)
 from sparkdl.lake.registry.status import QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.store import Registry, Version, format_current_utc_time
 from sparkdl.lake.report.page import write_retraining_report
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import choose_policy
-from sparkdl.lake.run.retained import RetainedRows, find_retained_rows, list_parents
-from sparkdl.lake.run.selection import Ancestry, DataSelector, OnlyBrokenDataError, RetrainingDataSource, Selection
+from sparkdl.lake.run.retained import RetainedRows, compare_with_lake, describe_retained_rows
+from sparkdl.lake.run.selection import (
+    Ancestry,
+    DataSelector,
+    OnlyBrokenDataError,
+    Repetition,
+    RetrainingDataSource,
+    Selection,
+)
 from sparkdl.lake.run.warm_start import CandidateModel, delete_checkpoints, load_version, train_candidate
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
@@ -84,6 +97,15 @@ class RetrainResult:
         return "\n".join([f"{as_of}: {reason}", f"plan: {self.record['window']['plan']}.", *warnings])
 
 
+class Draft(NamedTuple):
+    """A trained model and its data, with the two arguments of `Registry.publish`."""
+
+    model: TrainedModel
+    selection: Selection
+    write_files: Callable[[str], None]
+    metadata: dict[str, Any]
+
+
 @dataclass(eq=False, repr=False)
 class RetrainRun:
     """Fine-tunes the production model on new data and decides whether to promote it. See `retrain` for arguments."""
@@ -94,13 +116,13 @@ class RetrainRun:
     as_of: str
     force: bool
     from_scratch: bool
+    repetition: Repetition | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         self.record: RunRecord = {"as_of": self.as_of, "began": format_current_utc_time()}
         self.phases = PhaseTimer()
         self._settings = redact(to_dict(self.config))  # also registers the secrets, so that error messages mask them
         self._status = RegistryStatus()  # at the start of the run
-        self._oldest: str | None = None  # see `Ancestry.oldest`
         self._models: dict[str, TrainedModel] = {}
 
     def run(self) -> RetrainResult:
@@ -116,25 +138,23 @@ class RetrainRun:
             finally:
                 maintain_registry(self.config.registry, self.registry)
 
-    def replace_production(self, lock: Lock, reason: str) -> RetrainResult:
-        """Train a version and promote it whatever its evaluation, for an erasure. The caller holds the `lock`.
-
-        :meta private:
-        """
+    def train_draft(self, lock: Lock, parent: Version | None) -> Draft:
+        """Train as if `parent` were in production, but neither publish nor record. The caller holds the `lock`."""
         with self.phases:
-            self._status = self.registry.read_status()
-            self._oldest = self.registry.read_manifest(self.registry.require_production_version()).partition_values[0]
-            return self._train_and_decide(lock, erasure=reason)
+            self._status = replace(self.registry.read_status(), production=parent)
+            return self._train(parent, lock)
 
-    def _train_and_decide(self, lock: Lock, erasure: str | None = None) -> RetrainResult:
+    def _train_and_decide(self, lock: Lock) -> RetrainResult:
         try:
-            version = self._train_and_publish(self._choose_warm_start_version(), lock)
+            draft = self._train(self._choose_warm_start_version(), lock)
+            self.phases.begin("publish", "publishing")
+            version = self.registry.publish(draft.write_files, draft.metadata)
         except OnlyBrokenDataError as e:
             return self._record_quarantine(e)
         except BaseException as e:
             self._record_failure(e)
             raise
-        return self._promote_if_passed_and_record_run(version, erasure)
+        return self.promote_and_record(version)
 
     def dry_run(self) -> RetrainResult:
         """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
@@ -159,7 +179,7 @@ class RetrainRun:
             current = self._status.production
             serving = None if current is None else current.name
             is_withdrawn = any(entry.version == done[-1]["version"] for entry in self._status.quarantine)
-            record = {key: value for key, value in done[-1].items() if key != "retained"}
+            record = {key: value for key, value in done[-1].items() if key not in NOTICE_KEYS}
             if self.from_scratch:  # the user may expect it to remove rows that were deleted since
                 record |= self._describe_retained_rows(self.lake.list_partitions(self.as_of))
             return RetrainResult(record, repeated=True, serving=serving, is_withdrawn=is_withdrawn)
@@ -169,7 +189,7 @@ class RetrainRun:
         log.warning(
             "Finishing an earlier run for %s, which stopped after publishing version %s", self.as_of, latest.name
         )
-        return self._promote_if_passed_and_record_run(latest)
+        return self.promote_and_record(latest)
 
     def _choose_warm_start_version(self) -> Version | None:
         """Choose the model version whose weights training starts from, if any.
@@ -200,7 +220,7 @@ class RetrainRun:
     ) -> tuple[Selection, AdaptiveTrainer | None]:
         """Select the partitions to train on and validate their data. Also return the adaptive policy's trainer."""
         champion = self._status.production
-        policy = choose_policy(self.config, champion)
+        policy = choose_policy(self.config, champion) if self.repetition is None else self.repetition.policy
         self.record["policy"] = policy
         parent = None if parent_version is None else self._load_model(parent_version)
         trainer = None
@@ -217,9 +237,8 @@ class RetrainRun:
             self._status,
             tuple(about.get("lasting", ())),
             self._list_repeated_withdrawn_versions(),
-            self._oldest,
-            # Without a sketch, the deletion before an erasure would pass for a repair.
-            unsampled=tuple(self._iter_unsampled_holds()) if self._oldest is None else (),
+            unsampled=tuple(self._iter_unsampled_holds()),
+            repetition=self.repetition,
         )
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
         listing = self.lake.list_partitions(self.as_of)
@@ -228,9 +247,15 @@ class RetrainRun:
         return selector.select(listing, trainer.find_surprises if trainer else lambda _: {}), trainer
 
     def _describe_retained_rows(self, listing: Manifest) -> dict[str, Any]:
-        """Return the run record's entry for the versions that hold rows which the lake has lost, if any does."""
-        retained = find_retained_rows(self.registry, self.lake, listing, list_parents(self.registry))
-        return {"retained": retained._asdict()} if retained.versions else {}
+        """Return the run record's entries for the versions that hold rows which the lake has lost, if any does."""
+        with_expired = self.config.checks.warn_on_expiry
+        entries = describe_retained_rows(self.registry, self.lake, listing, self._status, with_expired=with_expired)
+        production = self._status.production
+        if self.from_scratch and production is not None:  # a person may have asked for it to remove any lost row
+            _, losses = compare_with_lake(self.registry, self.lake, listing, production)
+            if any(loss.kind != "unread" for loss in losses.values()):
+                entries["outdated_version"] = production.name
+        return entries
 
     def _iter_unsampled_holds(self) -> Iterator[Partition]:
         """Yield the held partitions that a release up to 0.4.0, which stored no sketch, has learned."""
@@ -249,8 +274,8 @@ class RetrainRun:
         versions = (record.get("version") for record in find_run_records_for_cutoff(self.registry, self.as_of))
         return tuple(name for name in versions if name and name in self._status.withdrawn)
 
-    def _train_and_publish(self, parent_version: Version | None, lock: Lock) -> Version:
-        """Train a model, compare it with the production model, and add it to the registry without promoting it."""
+    def _train(self, parent_version: Version | None, lock: Lock) -> Draft:
+        """Train a model, and compare it with the production model."""
         config = self.config
         champion = self._status.production
         save_quarantine = partial(self.registry.update_quarantine, self._status.quarantine)
@@ -283,11 +308,10 @@ class RetrainRun:
                 )
             report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
-        self.phases.begin("publish", "publishing")
         metadata = self._build_version_metadata(champion, parent_version, verdict)
         metadata["lasting"] = list(selection.lasting)
         metadata["baseline"] = describe_baseline(trained.model)
-        return self.registry.publish(write_version_files, stringify_non_finite(metadata))
+        return Draft(trained.model, selection, write_version_files, stringify_non_finite(metadata))
 
     def _train_and_compare(
         self, selection: Selection, parent_version: Version | None, production: TrainedModel | None
@@ -328,8 +352,11 @@ class RetrainRun:
             "config": self._settings,
         }
 
-    def _promote_if_passed_and_record_run(self, version: Version, erasure: str | None = None) -> RetrainResult:
-        """Promote a model version to production if it passed evaluation, and store the outcome in the run history."""
+    def promote_and_record(self, version: Version, erasure: str | None = None) -> RetrainResult:
+        """Promote a model version to production if it passed evaluation, and store the outcome in the run history.
+
+        `erasure` is the reason for an erasure, whose version is promoted in spite of the evaluation or a pin.
+        """
         about = version.about
         if erasure is not None:
             self.registry.switch_production(version.name, about["replaces"], erasure, "erase")
@@ -350,9 +377,7 @@ class RetrainRun:
         record["evaluation"] = {k: v for k, v in about["evaluation"].items() if k not in ("slices", "partitions")}
         record["seconds"] = {**about["seconds"], **self.phases.seconds}
         record |= {"version": version.name, "decision": decision, "reason": reason, "ended": format_current_utc_time()}
-        if erasure is not None:
-            record.pop("retained", None)
-        elif "retained" in record and version.parent in record["retained"]["versions"]:
+        if "retained" in record and version.parent in record["retained"]["versions"]:
             record["retained"] = record["retained"] | {"versions": [*record["retained"]["versions"], version.name]}
         delete_checkpoints(self.registry)
         # The record is written last, because it marks the run as complete.

@@ -59,6 +59,9 @@ class RetrainingDataSource(Protocol):
         In the returned listing, a partition that was rewritten with the same rows no longer counts as changed.
         """
 
+    def hash_rewritten_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> dict[str, str]:
+        """Return the present fingerprint of each learned partition whose files differ, over the learned columns."""
+
     def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: Any) -> Manifest:
         """Check that each table partition has as many rows as the partition listing `manifest` records.
 
@@ -118,6 +121,21 @@ class Selection:
 
 
 @dataclass(frozen=True)
+class Repetition:
+    """What makes a repeated run follow the version that an erasure replaces.
+
+    Attributes:
+        policy: The policy to train with.
+        left_out: The partitions to skip. They take the place of `window.first`.
+        learned: The partitions that the version has learned, which a surprise does not quarantine.
+    """
+
+    policy: Policy
+    left_out: frozenset[str]
+    learned: frozenset[str]
+
+
+@dataclass(frozen=True)
 class Ancestry:
     """What earlier versions have stored. The parent is the version that training starts from.
 
@@ -129,8 +147,8 @@ class Ancestry:
         status: The registry's status at the start of the run.
         lasting: The partitions of a lasting change that the previous run has learned.
         repeated: The withdrawn versions whose run is repeated with `force`.
-        oldest: For a version that replaces another, the first partition to learn, instead of `window.first`.
         unsampled: The held partitions without a sketch that the run may release, as they were learned.
+        repetition: Set if the run is repeated for an erasure.
     """
 
     manifest: Manifest | None
@@ -140,8 +158,8 @@ class Ancestry:
     status: RegistryStatus
     lasting: tuple[str, ...]
     repeated: tuple[str, ...]
-    oldest: str | None
     unsampled: tuple[Partition, ...] = field(default=(), kw_only=True)
+    repetition: Repetition | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -176,6 +194,7 @@ class DataSelector:
             checks, listing, status.quarantine, ancestry.lasting, accepted=status.accepted, unsampled=ancestry.unsampled
         )
         quarantine.reopen(known or ancestry.production_manifest, ancestry.repeated, can_test=ancestry.info is not None)
+        trusted = () if ancestry.repetition is None else ancestry.repetition.learned
         passed: tuple[str, ...] = ()
         try:
             while True:
@@ -188,7 +207,8 @@ class DataSelector:
                     raise DataError(f"Data checks stopped the run for {as_of}: {' '.join(selection.report.stops)}")
                 if quarantine.add_ruined(selection.report.ruined, known is None):
                     continue
-                if not checks.quarantine or not quarantine.add_surprises(find_surprises(selection)):
+                surprises = find_surprises(selection) if checks.quarantine else {}
+                if not quarantine.add_surprises(surprises, trusted=trusted):
                     passed = window.train
                     return replace(selection, lasting=tuple(quarantine.lasting))
         finally:
@@ -205,9 +225,9 @@ class DataSelector:
         assert config.lake is not None
         window = config.window
         skipped = quarantine.skipped
-        if window.first and (oldest := self.ancestry.oldest) is not None:
+        if (repetition := self.ancestry.repetition) is not None:
             window = replace(window, first=0)
-            skipped |= {v for v in listing.partition_values if listing.to_sort_key(v) < listing.to_sort_key(oldest)}
+            skipped |= repetition.left_out
         options: dict[str, Any] = {"label_delay": config.lake.label_delay, "skipped": skipped}
         try:
             if self.policy == "adaptive":
@@ -228,9 +248,6 @@ class DataSelector:
         listing = self.lake.verify_row_counts(quarantine.add_sought_rows(listing), window, rows)
         report = self.lake.check_data_quality(rows, window, self.ancestry.statistics)
         warnings = [*window.partition_warnings, *report.warnings]
-        if known is not None and known.kind != listing.kind:
-            change = f"Earlier versions read the lake as {known.kind}, this one as {listing.kind}"
-            warnings.insert(0, f"{change}: partitions that were already trained on are assumed to be unchanged.")
         if known is not None and (learned := quarantine.excluded & {*known.partition_values}):
             warnings.append(
                 f"partition {min(learned)} is excluded, but the production version was already trained on it. Use "
@@ -247,8 +264,9 @@ class DataSelector:
             },
         )
         trained = known or replace(listing, partitions=())
-        manifest = trained.with_partitions(listing.with_row_counts(report.rows), window.train)
-        lost = listing.list_lost_partitions(trained)
+        parent = self.ancestry.manifest or trained
+        lost = listing.find_losses(parent, self.lake.hash_rewritten_partitions(listing, parent))
+        manifest = trained.with_partitions(listing.with_row_counts(report.rows), window.train, losses=lost)
         rewritten = tuple(value for value in window.changes.changed if value in lost and value in window.fresh)
         return Selection(listing, manifest, window, rows, report, frozenset(quarantine.skipped), rewritten=rewritten)
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.lake.formatting import format_number
 
 BUCKETS = 10  # per numeric column
 TOP_CATEGORIES = 20  # the most frequent categories each get a bucket
@@ -61,8 +62,12 @@ class NumericHistogram:
 
     def compare_with(self, later: NumericHistogram) -> HistogramComparison:
         """Compare this reference histogram with a later one that has the same bucket edges."""
-        inner = [f"{a:.4g} to {b:.4g}" for a, b in pairwise(self.edges)]
-        names = [f"to {self.edges[0]:.4g}", *inner, f"above {self.edges[-1]:.4g}"] if self.edges else ["present"]
+        inner = [f"{format_number(a)} to {format_number(b)}" for a, b in pairwise(self.edges)]
+        names = (
+            [f"to {format_number(self.edges[0])}", *inner, f"above {format_number(self.edges[-1])}"]
+            if self.edges
+            else ["present"]
+        )
         return _compare_bucket_counts([*names, "missing"], [*self.counts, self.missing], [*later.counts, later.missing])
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.partitions.manifest import Manifest, Partition, format_partition_values
+from sparkdl.lake.partitions.manifest import Manifest, Partition, format_partition_values, parse_row_count
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.status import QuarantineEntry
 
@@ -141,12 +141,13 @@ class Quarantine:
             return False
         return self._add(reasons)
 
-    def add_surprises(self, reasons: Mapping[str, str]) -> bool:
-        """Quarantine surprising partitions unless the surprise lasts, and return whether there are any."""
+    def add_surprises(self, reasons: Mapping[str, str], *, trusted: Collection[str] = ()) -> bool:
+        """Quarantine surprising partitions unless they are `trusted` or the surprise lasts. Return whether any is."""
         stretches = self._group_consecutive({*self._select_undecided(reasons), *self._changing})
         lasts = (values for values in stretches if len(values) >= LASTING_PARTITIONS or self._changing & {*values})
         self.lasting = [value for values in lasts for value in values if value in reasons]
-        return self._add({value: reason for value, reason in reasons.items() if value not in self.lasting})
+        learned = {*self.lasting, *trusted}
+        return self._add({value: reason for value, reason in reasons.items() if value not in learned})
 
     def list_warnings(self) -> list[str]:
         """Describe this run's findings, and what the user can do about them."""
@@ -176,8 +177,8 @@ class Quarantine:
         if learned is None or partition.fingerprint in (entry.fingerprint, learned.fingerprint):
             return False
         # Without a sketch, a change is a repair unless an append or a deletion explains it.
-        before = _count_rows(entry.fingerprint)
-        after = _count_rows(partition.fingerprint)
+        before = parse_row_count(entry.fingerprint)
+        after = parse_row_count(partition.fingerprint)
         if after <= before:
             return after == before or after < (1 - MAX_DELETED_SHARE) * before
         has_all_files = self._listing.has_all_files
@@ -214,8 +215,3 @@ class Quarantine:
             }
         except DataError as e:
             raise ConfigError(str(e)) from None
-
-
-def _count_rows(fingerprint: str) -> int:
-    """Return the row count in a fingerprint, which has the form COLUMNS:ROWS:HASH."""
-    return int(fingerprint.split(":")[-2])

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
+from sparkdl.lake.formatting import format_number
 from sparkdl.lake.partitions.rows import split_by_partition
 from sparkdl.tasks.base import rank_values
 
@@ -50,7 +51,7 @@ def find_surprises(model: TrainedModel, new: pa.Table, usual: pa.Table) -> dict[
         if lowest > 0 and found < min(KEPT_CORRELATION * lowest, lowest - 3 / math.sqrt(len(scored.targets))):
             reasons[value] = f"its labels correlate with the predictions by {found:.2f}, instead of {typical:.2f}"
         elif not model._task.is_classification and (factor := _measure_rescaling(scored, reference)) is not None:
-            reasons[value] = f"its labels are {factor:.2g} times as large as usual"
+            reasons[value] = f"its labels are {format_number(factor, 2)} times as large as usual"
     return reasons
 
 

@@ -15,6 +15,8 @@ import pytest
 from sparkdl.__main__ import main
 from sparkdl.lake import Registry
 from sparkdl.lake.monitoring.result import Alert, MonitorResult
+from sparkdl.lake.promotion.gate import PromotionVerdict
+from sparkdl.lake.promotion.scores import MetricComparison
 from sparkdl.lake.registry.run_records import save_run_record
 from sparkdl.lake.registry.status import LogEntry, QuarantineEntry, RegistryStatus
 from sparkdl.lake.registry.store import Version
@@ -30,6 +32,10 @@ RELEASED = sorted((Path(__file__).parents[3] / "golden/releases").glob("*/**/nig
 def make_run(day: int, decision: str = "promoted", **more: Any) -> dict[str, Any]:
     began = f"2013-02-{day:02d}T03:00:00+00:00"
     return {"as_of": str(day), "began": began, "decision": decision, "reason": f"reason {day}", **more}
+
+
+def make_idle_run(day: int) -> dict[str, Any]:
+    return make_run(day, "stopped", reason=f"No new data to train on up to {day}. Wait for more partitions.")
 
 
 def make_rejection(day: int, version: str = "000003") -> dict[str, Any]:
@@ -69,6 +75,12 @@ CASES = {
     "earlier failure": ({"records": [make_run(9, "failed"), make_run(10)]}, "Healthy", ""),
     "one rejection": ({"records": [make_rejection(9), make_run(10)]}, "Healthy", "Rejected because r9."),
     "result without a time": ({"monitoring": [make_result(checked="")]}, "Healthy", ""),
+    "a day without data": ({"records": [make_run(10), make_idle_run(11)]}, "Healthy", ""),
+    "an empty partition": ({"records": [make_run(9), make_run(10, "stopped", rows=0)]}, "Healthy", ""),
+    "days without data": ({"records": [*map(make_idle_run, range(6, 11))]}, "Needs attention", "5 runs found no"),
+    "data check": ({"records": [make_run(10, "stopped", rows=5)]}, "Unhealthy", "stopped by the data checks"),
+    "interruption": ({"records": [make_run(10, "interrupted")]}, "Needs attention", "was interrupted"),
+    "interruptions": ({"records": [make_run(10, "interrupted")] * 2}, "Unhealthy", "2 runs did not finish"),
     "no production": ({"status": RegistryStatus()}, "Unhealthy", "sparkdl retrain"),
     "failure": ({"records": [make_run(10, "failed")]}, "Unhealthy", "reason 10"),
     "metric": ({"monitoring": [make_result("drift", "metric")]}, "Unhealthy", "sparkdl registry rollback"),
@@ -119,6 +131,18 @@ def test_alert_from_before_a_rollback_does_not_advise_another() -> None:
     top = read_top(render(monitoring=[make_result("metric", production="000003")]))
     assert "message of metric" in top
     assert "registry rollback" not in top
+
+
+def test_a_deletion_is_listed_with_the_deleted_version() -> None:
+    page = render(log=[SINCE._replace(action="delete", reason="versions 000001: a request")])
+    assert "<b>Deleted</b></td><td>000001</td>" in page
+
+
+def test_ordinary_numbers_have_no_exponent() -> None:
+    verdict = PromotionVerdict("mse", MetricComparison(50, 23456.7, 23556.4), 99.7, (0.0123, 1234.0))
+    page = render(records=[make_run(10, reason=str(verdict), evaluation=verdict.to_json())])
+    assert "mse 23,457, previously 23,556, on 50 rows: 100 better (95% interval: 0.012 better to 1,234 better)" in page
+    assert "e+0" not in page
 
 
 def test_weekly_runs_are_not_overdue_after_five_days() -> None:

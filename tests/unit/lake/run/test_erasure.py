@@ -1,5 +1,6 @@
 """Rows that the lake has lost are noticed, and an erasure removes them from the whole registry."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -7,9 +8,12 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from sparkdl.__main__ import main
 from sparkdl.data.info import get_statistics
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.monitoring.store import MonitorStore
 from sparkdl.lake.registry.run_records import read_all_run_records
+from sparkdl.storage.files import make_temporary_path
 from tests.support.lakes import Nights
 from tests.support.stores import run_until_killed
 from tests.support.traced_lake import TracedJob, find_tags
@@ -65,7 +69,8 @@ def test_nothing_changes_without_confirmation(job):
     asked = []
     plan = job.erase(confirm=asked.append)
     assert (asked, plan.is_done, read_files()) == ([plan], False, before)
-    assert "as of 4 and promote the result, even if it is worse.\nDelete versions 000002, 000003." in str(plan)
+    assert "again as of 4, and compare it" in str(plan)
+    assert "Delete versions 000002, 000003." in str(plan)
 
 
 def test_the_replacement_overrules_the_gate_and_a_pin_but_not_a_rollback(job):
@@ -74,7 +79,10 @@ def test_the_replacement_overrules_the_gate_and_a_pin_but_not_a_rollback(job):
     job.lake.delete_person(3)
     job.sections["evaluation"] = {"floor": -1.0, "metric": "mae"}
     job.sections["optimizer"] = {"name": "adam", "lr": 1e-6}
-    assert job.erase(as_of="5").replacement.record["evaluation"]["reasons"]
+    erased = job.erase(as_of="5", use_current=["optimizer"], accept_worse=True)
+    assert erased.replacement.record["evaluation"]["reasons"]
+    assert "Use optimizer.lr = 1e-06, where production has 0.1." in erased.differences
+    assert "Also train on 5, which production has not learned." in erased.differences
     status = job.registry.read_status()
     assert (list_versions(job), job.list_learned()) == ([1, 4], [1, 2, 3, 5])
     assert (status.since.action, status.since.reason, status.pin.reason) == ("erase", "a request", "an audit")
@@ -163,17 +171,172 @@ def test_all_versions_can_be_erased_without_a_finding(job):
     assert [record["as_of"] for record in read_all_run_records(job.registry)] == ["2", "3", "4", "4"]
 
 
+@pytest.mark.parametrize("events", ["convert run delete", "delete convert run", "delete append run", "anonymize run"])
+def test_a_deletion_is_erased_whatever_hides_it(job, events):
+    actions = {
+        "convert": job.lake.convert,
+        "run": lambda: job.run(5),
+        "delete": lambda: job.lake.delete_person(3),
+        "append": lambda: job.lake.append(3),
+        "anonymize": lambda: job.lake.anonymize(3),
+    }
+    for event in events.split():
+        actions[event]()
+    assert job.erase().versions == ("000002", "000003", "000004")
+    assert find_tags(job.registry.root) <= job.lake.list_tags()
+    assert job.erase().is_empty
+
+
+def test_rows_before_the_start_of_the_lake_count_as_held(job):
+    job.sections["lake"] = {"since": "2"}
+    plan = job.erase(confirm=False)
+    assert plan.versions == ("000001", "000002", "000003")
+    assert "Train without 1, which production has learned." in plan.differences
+
+
+def test_a_version_without_a_column_does_not_clear_the_ancestors_that_read_it(job):
+    job.sections["data"] = {"features": ["x"]}
+    job.run(5)
+    job.lake.anonymize(3)
+    job.erase()
+    assert find_tags(job.registry.root) <= job.lake.list_tags()
+
+
+def test_a_version_of_an_earlier_release_is_clean_only_with_all_of_its_ancestors(job):
+    for path in Path(job.registry.root).glob("versions/*/manifest.json"):
+        stored = json.loads(path.read_text())
+        added = ("crc32", "columns", "covers_ancestors", "rows_left")
+        path.write_text(json.dumps({key: value for key, value in stored.items() if key not in added}))
+    assert job.erase(confirm=False).versions == ()
+    job.run(5, registry={"keep": 1})
+    plan = job.erase(confirm=False)
+    assert plan.versions == plan.unverified == ("000003", "000004")
+
+
+def test_the_reasons_of_people_lose_only_the_erased_id(job):
+    job.registry.rollback(reason="person-3-2. has complained")
+    job.registry.pin("until person-3-2. has left shop-3-2.")
+    job.lake.delete_person(3)
+    job.erase(reason="a request by person-3-2.")
+    assert find_tags(job.registry.root) <= job.lake.list_tags()
+    assert job.registry.read_status().pin.reason == "until [erased] has left shop-3-2."
+
+
+def test_a_query_that_names_the_erased_id_is_reported(job):
+    job.sections["lake"] = {"sql": "SELECT * FROM {lake} WHERE tag != 'person-3-2.'"}
+    job.lake.delete_person(3)
+    assert job.erase().quoted_by == ("000004",)
+
+
+def test_each_leftover_file_is_erased_although_all_versions_are_clean(job):
+    root = job.registry.root
+    Path(root, "notes.txt").write_text("a user's file")
+    job.erase()
+    paths = [f"{root}/{name}" for name in ("work/a/state.json", "nights/9-1.json", "serving/000099.json")]
+    paths += [make_temporary_path(f"{root}/nights.json"), f"{MonitorStore(job.registry, 'log').folder}/result.json"]
+    for path in paths:
+        job.registry.files.write_bytes(path, b'{"person-9-9.')
+        job.erase()
+        assert "person-9-9." not in find_tags(root), path
+    assert job.erase().is_empty
+    assert (list_versions(job), Path(root, "notes.txt").exists()) == ([1, 2, 3], True)
+
+
+def test_rows_that_were_only_evaluated_leave_the_remaining_versions(tmp_path):
+    job = TracedJob(tmp_path, 4, window={"policy": "holdout"}, evaluation={"slices": ["tag"]})
+    job.run(3)
+    job.lake.delete_person(3)
+    assert "person-3-2." in find_tags(job.registry.version(1).folder)
+    assert job.erase().versions == ()
+    assert find_tags(job.registry.root) <= job.lake.list_tags()
+
+
+def test_a_quarantined_label_leaves_the_log(tmp_path):
+    model = {"name": None, "bags": None, "layers": [{"kind": "dense", "units": 2}]}
+    job = TracedJob(tmp_path, 3, model=model, data={"features": ["x"], "label": "tag", "task": "classification"})
+    job.run(1)
+    job.lake.write(2, job.lake[2].set_column(1, "tag", pa.repeat("person-9-9.", len(job.lake[2]))))
+    assert job.run(2).decision == "quarantined"
+    del job.lake[2]
+    job.erase()
+    assert ("person-9-9." in find_tags(job.registry.root), job.list_quarantined()) == (False, [2])
+
+
+def test_the_replacement_has_the_settings_and_the_weights_of_production(job):
+    before = job.production
+    job.lake.backfill()
+    job.sections |= {"data": {"features": ["x", "extra"]}, "checks": {"ranges": {"extra": [0, 9]}}}
+    job.sections |= {"optimizer": {"name": "sgd"}, "window": {"replay": 0.5}, "training": {}}
+    for _ in range(2):  # the second erasure replaces a replacement
+        assert "Keep production's data.features" in str(job.erase(all_versions=True))
+        assert job.production.data.spec.features == ("x", "tag")
+        np.testing.assert_allclose(job.production.params, before.params, rtol=1e-5)
+    with pytest.raises(ConfigError, match=r"--use-current.*'dta'"):
+        job.erase(all_versions=True, use_current=["dta"])
+
+
+@pytest.mark.parametrize("policy", ["adaptive", "holdout"])
+def test_the_replacement_follows_a_shift_as_production_has(tmp_path, policy):
+    sections = {"data": {"features": ["x"]}, "window": {"policy": policy}, "evaluation": {"margin": 100.0}}
+    job = TracedJob(tmp_path, 12, training={"epochs": 20} if policy == "holdout" else {}, **sections)
+    for day in range(8, 13):
+        job.lake.write(day, job.lake[day].set_column(2, "y", pa.array(job.lake[day]["y"].to_numpy() + 3)))
+    for day in range(7, 12):
+        job.run(day)
+    before = job.measure(job.lake[12])
+    job.lake.write(2, job.lake[2][:-1])
+    job.erase()
+    assert job.measure(job.lake[12]) < 1.3 * before
+
+
+def test_a_much_worse_replacement_needs_its_own_confirmation(tmp_path):
+    job = TracedJob(tmp_path, 3, evaluation={"holdout_fraction": 0.3}, training={"epochs": 10})
+    job.run(3)
+    job.lake.delete_person(3)
+    job.sections["optimizer"] = {"name": "adam", "lr": 1e-6}
+    with pytest.raises(DataError, match=r"much worse than version 000001.*--accept-worse"):
+        job.erase(use_current=["optimizer.lr"])
+    assert (list_versions(job), len(read_all_run_records(job.registry))) == ([1], 1)
+    job.erase(use_current=["optimizer.lr"], accept_worse=True)
+    assert list_versions(job) == [2]
+
+
+def test_an_acknowledgement_lasts_until_the_next_deletion_and_hides_nothing_from_an_erasure(job):
+    page = Path(job.registry.root, "index.html")
+    job.lake.delete_person(3)
+    job.run(5)
+    assert "sparkdl registry acknowledge" in page.read_text()
+    assert [main(["registry", "acknowledge", job.registry.root]) for _ in range(2)] == [0, 2]
+    assert "sparkdl registry acknowledge" not in page.read_text()
+    job.lake.convert()
+    assert "retained" not in job.run(6).record
+    assert job.erase(confirm=False).partitions == ("3",)
+    job.lake.write(3, job.lake[3][1:])
+    assert job.run(7).record["retained"]["partitions"] == ["3"]
+
+
+def test_expiry_is_reported_only_on_request(job):
+    job.lake.expire()
+    job.lake.write(2, job.lake[2][5:])
+    assert "deleted" not in str(job.run(5))
+    assert job.run(6, checks={"warn_on_expiry": True}).record["retained"]["partitions"] == ["1", "2"]
+
+
 def test_an_erasure_that_is_killed_at_any_write_can_be_repeated(job, tmp_path):
     job.lake.delete_person(3)
     backup = shutil.copytree(job.registry.root, tmp_path / "backup")
     dies_at = 1
     while run_until_killed(job.erase, dies_at, job.registry.root):
+        # The early repeated runs write only to a scratch folder, so a sample of their writes suffices.
+        scratch = Path(job.registry.root, "work/erasure")
+        step = 10 if scratch.exists() and not (scratch / "versions/000002").exists() else 1
         job.production.predict(job.lake[5])
         job.erase()
         assert "person-3-2." not in find_tags(job.registry.root), dies_at
+        assert {"000002", "000003"} <= job.registry.read_status().withdrawn.keys(), dies_at
         shutil.rmtree(job.registry.root)
         shutil.copytree(backup, job.registry.root)
-        dies_at += 1
+        dies_at += step
     assert dies_at > 30
 
 

@@ -1,10 +1,12 @@
 """Whatever happens to the lake and whatever people decide, all views agree, and nothing withdrawn or erased returns."""
 
 import argparse
+import re
 import tempfile
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
+import numpy as np
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -15,15 +17,23 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import ServedModel
 from sparkdl.lake.validation.quarantine import Quarantine
 from tests.support.stores import run_until_killed
-from tests.support.traced_lake import TracedJob, find_tags
+from tests.support.traced_lake import ROWS, TracedJob, find_tags
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
 CHOICE = st.integers(0, 7)
 KILL = st.none() | st.none() | st.integers(1, 30)  # the change of the disk before which the process dies
 ARRIVAL = st.sampled_from(["write", "write", "break_labels"])
+UPKEEP = ("convert", "move", "backfill", "expire")  # of the whole lake
+REWRITES = ("append", "compact", "correct_labels")  # of one partition, without deleting a row
 LENIENT = {"margin": 100.0}
 STRICT = {"floor": 0.0, "forgetting": 0.0}
+
+
+def maintain_lake(job, change):
+    getattr(job.lake, change)()
+    if change == "backfill":
+        job.sections["data"] = {"features": ["x", "tag", "extra"]}
 
 
 class Production(RuleBasedStateMachine):
@@ -39,6 +49,7 @@ class Production(RuleBasedStateMachine):
         self.today = 2
         self.withdrawn_tags = set()
         self.erased_tags = set()
+        self.deleted_tags = set()  # those of which a run can know, and that nobody has acknowledged
         self.is_pinned = False
         self.is_page_current = True
         self.job.run(2)
@@ -68,7 +79,7 @@ class Production(RuleBasedStateMachine):
     def repeat_night(self, kill, rules):
         before = self.production
         latest = self.registry.latest()
-        holders = {v.name for v in self.registry.versions() if find_tags(v.model_path) - self.lake.list_tags()}
+        holders = {v.name for v in self.registry.versions() if find_tags(v.model_path) & self.deleted_tags}
         results = []
         self.perform(lambda: results.append(self.job.run(self.today, evaluation=rules)), kill)
         if self.is_pinned:
@@ -85,11 +96,41 @@ class Production(RuleBasedStateMachine):
         self.lake.write(self.today)
         self.perform(lambda: self.job.run_from_scratch(self.today, evaluation=LENIENT), None)
 
-    @rule(which=CHOICE, change=st.sampled_from(["write", "break_labels", "delete_person", "append", "compact", "pop"]))
+    @rule(
+        which=CHOICE, change=st.sampled_from(["write", "break_labels", "delete_person", "anonymize", "pop", *REWRITES])
+    )
     def change_partition(self, which, change):
         day = sorted(self.lake, reverse=True)[which % len(self.lake)]
-        if day != 1:  # something must be left to train on
-            getattr(self.lake, change)(day)
+        if day == min(self.lake):  # something must be left to train on
+            return
+        before = self.lake.list_tags()
+        getattr(self.lake, change)(day)
+        if change == "pop" or (change == "delete_person" and len(self.lake[day]) < ROWS):
+            self.deleted_tags |= before - self.lake.list_tags()
+        elif change in ("write", "break_labels", "append"):  # new rows hide a deletion from the row count
+            self.deleted_tags = {tag for tag in self.deleted_tags if tag.split("-")[1] != str(day)}
+
+    @rule(change=st.sampled_from(UPKEEP))
+    def maintain_lake(self, change):
+        maintain_lake(self.job, change)
+        if change == "expire":  # a deletion at the old end looks like expiry
+            self.deleted_tags = {tag for tag in self.deleted_tags if int(tag.split("-")[1]) > min(self.lake)}
+
+    @rule()
+    def run_without_data(self):
+        self.today += 1
+        self.repeat_night(None, LENIENT)
+
+    @rule()
+    def acknowledge(self):
+        with suppress(ConfigError):
+            days = self.registry.acknowledge()
+            self.deleted_tags = {tag for tag in self.deleted_tags if tag.split("-")[1] not in days}
+
+    @rule(which=CHOICE, change=st.sampled_from(["delete_person", "anonymize"]), kill=st.none() | st.integers(1, 120))
+    def serve_erasure_request(self, which, change, kill):
+        self.change_partition(which, change)
+        self.erase(kill)
 
     @rule(which=st.none() | CHOICE, is_forced=st.booleans())
     def choose_version(self, which, is_forced):
@@ -134,8 +175,10 @@ class Production(RuleBasedStateMachine):
         before = {version.name for version in self.registry.versions()}
         was_current = self.is_page_current
         learned = {*self.job.list_learned()} & {*self.lake}
+        features = self.job.production.data.spec.features
         results = []
-        if self.perform(lambda: results.append(self.job.erase()), kill):
+        if self.perform(lambda: results.append(self.job.erase(accept_worse=True)), kill):
+            assert self.job.production.data.spec.features == features
             self.erased_tags |= lost
             assert before - {version.name for version in self.registry.versions()} <= {*results[0].versions}
             assert learned <= {*self.job.list_learned(), *self.job.list_quarantined()}
@@ -171,3 +214,24 @@ class Production(RuleBasedStateMachine):
 @pytest.mark.parametrize("examples", [2, pytest.param(12, marks=pytest.mark.long)])
 def test_random_sequences(examples):
     run_state_machine_as_test(Production, settings=settings(max_examples=examples, stateful_step_count=20))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("policy", "seed"), [("adaptive", 0), ("holdout", 1)])
+def test_a_month_of_routine_events_raises_no_alarm(tmp_path, policy, seed):
+    rng = np.random.default_rng(seed)
+    job = TracedJob(tmp_path, 6, window={"policy": policy}, evaluation=LENIENT)
+    job.run(6)
+    events = rng.permutation([*UPKEEP, *REWRITES, "expire", "expire", "idle"] * 3)
+    for today, event in enumerate(events, 7):
+        if event != "idle":
+            job.lake.write(today)
+        if event in REWRITES:
+            getattr(job.lake, event)(int(rng.choice([*job.lake])))
+        elif event in UPKEEP:
+            maintain_lake(job, event)
+        run = job.run_from_scratch if (policy, event) == ("holdout", "backfill") else job.run
+        with pytest.raises(DataError, match="No new data") if event == "idle" else nullcontext():
+            assert "deleted" not in str(run(today)), (today, event)
+        page = Path(job.registry.root, "index.html").read_text()
+        assert re.findall(r'<h3 class="mark \w+">(.*?)</h3>', page) == ["Not monitored"], (today, event)

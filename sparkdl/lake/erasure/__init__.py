@@ -1,0 +1,1 @@
+"""Removing the rows that a lake has lost from a registry."""

@@ -1,0 +1,136 @@
+"""The entry point of an erasure, and the order of its steps."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import partial
+
+from pyspark.sql import SparkSession
+
+from sparkdl.config import Config
+from sparkdl.errors import ConfigError
+from sparkdl.lake.api import load_retraining_config, open_lake_and_registry, parse_partition_argument
+from sparkdl.lake.erasure.plan import Erasure, plan_erasure
+from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories
+from sparkdl.lake.erasure.replacement import Replacement, replace_production
+from sparkdl.lake.partitions.dataset import LakeTable
+from sparkdl.lake.registry.mlflow import delete_mirrored_versions, sync_champion_alias
+from sparkdl.lake.registry.store import Registry
+from sparkdl.lake.run.runner import maintain_registry
+from sparkdl.lake.run.selection import RetrainingDataSource
+
+
+def erase(
+    config: Config | str | os.PathLike[str],
+    *,
+    confirm: bool | Callable[[Erasure], bool] = False,
+    reason: str = "rows were deleted from the lake",
+    as_of: str | None = None,
+    all_versions: bool = False,
+    accept_worse: bool = False,
+    use_current: Collection[str] = (),
+    spark: SparkSession | None = None,
+) -> Erasure:
+    """Delete the versions that may hold rows which the lake no longer has, and replace the production version.
+
+    Delete the rows from the lake first. The replacement repeats the latest runs of the production version with that
+    version's settings, and is promoted even if production is pinned. Stored predictions and request logs are not
+    changed. After a crash, call the function again.
+
+    Args:
+        config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
+        confirm: True to proceed, False to only list, or a function that receives the list and decides.
+        reason: Text for the registry's log. It should not name the person whose rows are erased.
+        as_of: Last partition to train the replacement on. Defaults to that of the production version.
+        all_versions: Whether to delete every existing version, even those that are shown to be free of such rows.
+        accept_worse: Whether to proceed if the replacement is much worse than production on the latest rows.
+        use_current: Sections or keys, such as "data.features", that the replacement takes from `config` instead of
+            the production version.
+        spark: Session to use. Defaults to the active session or a new local one.
+
+    Returns:
+        The list of what is deleted, and whether it has been.
+
+    Raises:
+        ConfigError: If the configuration is invalid, no version is in production, a run holds the registry's lock, or
+            the registry has changed since the list was made.
+        DataError: If the replacement cannot be trained on the remaining rows, or is much worse. Nothing is deleted.
+        TrainingError: If training fails. Nothing is deleted.
+    """
+    config = load_retraining_config(config)
+    assert config.lake is not None
+    partition = None if as_of is None else parse_partition_argument(as_of, config.lake, "as_of")
+    spark = spark or SparkSession.builder.getOrCreate()
+    with open_lake_and_registry(config, spark, "erase rows from the model") as (_, registry):
+        return erase_lost_rows(
+            config,
+            registry,
+            partial(LakeTable, spark=spark),
+            confirm=confirm,
+            reason=reason,
+            as_of=partition,
+            all_versions=all_versions,
+            accept_worse=accept_worse,
+            use_current=[use_current] if isinstance(use_current, str) else use_current,
+        )
+
+
+def erase_lost_rows(
+    config: Config,
+    registry: Registry,
+    open_lake: Callable[[Config], AbstractContextManager[RetrainingDataSource]],
+    *,
+    confirm: bool | Callable[[Erasure], bool],
+    reason: str,
+    as_of: str | None = None,
+    all_versions: bool = False,
+    accept_worse: bool = False,
+    use_current: Collection[str] = (),
+) -> Erasure:
+    """Plan an erasure and, once it is confirmed, carry it out. See `erase` for the arguments."""
+    assert config.registry is not None
+
+    def make_plan() -> tuple[Erasure, Replacement | None]:
+        with open_lake(config) as lake:
+            return plan_erasure(config, registry, lake, as_of, all_versions, use_current)
+
+    confirmed, _ = make_plan()
+    # The lock comes after the question, which must not block the scheduled runs.
+    if confirmed.is_empty or not (confirm(confirmed) if callable(confirm) else confirm):
+        return confirmed
+    with registry.lock() as lock:
+        plan, replacement = make_plan()
+        if plan != confirmed:
+            raise ConfigError(
+                f"Nothing was deleted, because {registry.root} or its lake has changed meanwhile. Repeat the erasure."
+            )
+        result = None
+        try:
+            if replacement is not None:
+                with open_lake(replacement.config) as lake:
+                    result = replace_production(replacement, registry, lake, lock, reason, accept_worse)
+            quoted_by = _delete(plan, registry, config.registry.mlflow, reason)
+        finally:
+            maintain_registry(config.registry, registry, prunes=False)
+    return replace(plan, is_done=True, replacement=result, quoted_by=quoted_by)
+
+
+def _delete(plan: Erasure, registry: Registry, mlflow_uri: str | None, reason: str) -> tuple[str, ...]:
+    """Delete what the plan lists. Return the remaining versions whose query, which scoring needs, quotes the rows."""
+    remaining = {version.name: version for version in registry.versions() if version.name not in plan.versions}
+    erased = collect_categories(registry, plan.versions)
+    if erased:
+        erased -= collect_categories(registry, remaining)
+    quotes = QuoteRemover(registry, erased)
+    if mlflow_uri:
+        sync_champion_alias(registry, mlflow_uri)
+        delete_mirrored_versions(registry, mlflow_uri, plan.mlflow_versions)
+    quotes.remove(skipped=plan.versions)
+    # The versions show that there is something to erase. They go last, so that a call after a crash finds them.
+    if plan.versions:
+        registry.erase_versions(plan.versions, quotes.mask(reason))
+    queries = {name: version.about.get("config", {}).get("lake", {}).get("sql") for name, version in remaining.items()}
+    return tuple(name for name, sql in queries.items() if sql and quotes.mask(sql) != sql)
