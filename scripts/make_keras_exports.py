@@ -11,7 +11,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import keras
+import keras  # type: ignore[import-not-found]
 import numpy as np
 from keras import layers
 
@@ -57,7 +57,7 @@ def main() -> None:
     keras.utils.set_random_seed(0)
     rng = np.random.default_rng(0)
     FOLDER.mkdir(exist_ok=True)
-    expected = {}
+    expected: dict[str, Any] = {}
     for name, model in build_models().items():
         if name != "zero_biases":
             model.set_weights([w + 1e-6 for w in model.get_weights()])

@@ -80,7 +80,7 @@ def describe_rdd(dataset: Any, params: Params) -> DataSpec | None:
         return None
     values = get_param_values(params)
     columns = {key: values[name] for key, name in COLUMN_PARAMS.items() if name in values}
-    return DataSpec(list_feature_columns(params), **columns)
+    return DataSpec(tuple(list_feature_columns(params)), **columns)
 
 
 def convert_dataset(dataset: Any, params: Params | None = None) -> DataFrame:

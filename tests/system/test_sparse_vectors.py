@@ -41,6 +41,8 @@ def test_numbers_beside_hashed_words_are_learned(assembled, tmp_path):
     scored = pd.DataFrame([row.asDict() for row in stage.transform(assembled).collect()])
     assert (scored.prediction == scored.label).mean() > 0.95
     assert stage.predict(scored.features[0]) == scored.prediction[0]
+    explained = stage.setAttributionsCol("why").transform(assembled.limit(1)).first()
+    assert list(explained.why) == ["features"]
     stage.trained.save(tmp_path / "model")
     loaded = sparkdl.load(tmp_path / "model")
     np.testing.assert_allclose(loaded.predict(scored), list(scored.probability), atol=1e-5)

@@ -99,7 +99,8 @@ class RawColumnValueEncoder:
         companions = [each for each in used if each.column.origin == self._name]
         self._has_companion = bool(companions)
         alone: dict[str, Any] = {"features": (self._name,), "columns": {}, "entries": {}, "text": ()}
-        spec = replace(info.spec, **alone, ambiguous=(self._name,) * bool(companions), handle_invalid="error")
+        is_ambiguous = self._has_companion and not feature.column.is_variable_length  # a vector's kind adds its own
+        spec = replace(info.spec, **alone, ambiguous=(self._name,) * is_ambiguous, handle_invalid="error")
         self._info = replace(info, spec=spec, preprocess=TableEncoder((feature, *companions)))
         self._packings: dict[pa.DataType, RowStorageSpec] = {}
         self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
