@@ -3,14 +3,94 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Collection, Iterable, Sequence
 
 MAX_CHOICES = 30
+SYNONYMS = {"cross_entropy": "softmax_cross_entropy"}
+# What Keras, PyTorch, scikit-learn and Spark ML call the same thing. These names are suggested, but not accepted.
+FOREIGN_NAMES = {
+    "softmax_cross_entropy": (
+        "categorical_crossentropy sparse_categorical_crossentropy CrossEntropyLoss crossentropy log_loss NLLLoss ce"
+    ),
+    "binary_cross_entropy": "BCELoss BCEWithLogitsLoss bce binary_logloss",
+    "mse": "mean_squared_error MSELoss squared_error l2",
+    "mae": "mean_absolute_error L1Loss absolute_error l1",
+    "rmse": "root_mean_squared_error",
+    "huber": "HuberLoss SmoothL1Loss",
+    "kl_divergence": "KLDivLoss kld",
+    "accuracy": "acc binary_accuracy categorical_accuracy sparse_categorical_accuracy accuracy_score",
+    "auc": "roc_auc roc_auc_score auroc areaUnderROC",
+    "f1": "f1_score",
+    "r2": "r2_score",
+    "cosine": "CosineAnnealingLR cosine_annealing CosineDecay",
+    "on_plateau": "ReduceLROnPlateau",
+    "allreduce": "ddp DistributedDataParallel horovod mirrored ring ring_allreduce",
+    "model_averaging": "local_sgd fedavg",
+    "lstm_classifier": "lstm rnn",
+    "transformer_classifier": "transformer",
+    "lr": "learning_rate learning_rate_init stepSize eta",
+    "epochs": "max_epochs num_epochs n_epochs nb_epoch num_train_epochs max_iter",
+    "batch_size": "bs",
+    "seed": "random_state random_seed",
+    "hidden": "hidden_layer_sizes hidden_units hidden_size",
+    "valid_fraction": "validation_split validation_fraction valid_pct test_size",
+    "valid": "validation_data validation eval_set val val_data",
+    "weight": "sample_weight weightCol",
+    "label": "y target labels labelCol label_cols target_col y_names",
+    "features": "featuresCol feature_cols feature_columns inputCols",
+    "exclude": "drop ignore ignore_features",
+    "net": "model network",
+    "loss": "criterion loss_fn loss_func objective",
+    "schedule": "scheduler lr_scheduler",
+    "workers": "num_workers n_jobs num_proc num_processes",
+    "weights": "init_model initialModel warm_start",
+    "checkpoints": "checkpoint_dir ckpt_path resume_from_checkpoint",
+    "load": "load_model",
+    "save": "save_model save_weights",
+    "predict": "predict_proba",
+    "predict_labels": "predict_classes",
+    "evaluate": "score",
+    "importance": "feature_importances_",
+}
+
+
+def match_name(name: str, choices: Collection[str]) -> str:
+    """Return the choice that `name` spells in any letter case, or else `name`."""
+    if name in choices:
+        return name
+    spellings = (name.lower(), SYNONYMS.get(name.lower()))
+    return next((choice for choice in choices if choice.lower() in spellings), name)
+
+
+def find_equivalent(name: str, choices: Iterable[str]) -> str | None:
+    """Return the choice that differs from `name` only in case and punctuation, or that another framework calls so."""
+    word = _strip_spelling(name)
+    known = {_strip_spelling(choice): choice for choice in choices}
+    translations = [_strip_spelling(own) for own, others in FOREIGN_NAMES.items() if word in _split_names(others)]
+    return next((known[each] for each in (word, *translations) if each and each in known), None)
+
+
+def _split_names(names: str) -> list[str]:
+    return [_strip_spelling(name) for name in names.split()]
+
+
+def _strip_spelling(name: str) -> str:
+    return re.sub(r"[\W_]", "", name.lower())
 
 
 def find_closest_choice(name: str, choices: Iterable[str], *, cutoff: float = 0.6) -> str | None:
-    """Return the choice most similar to `name`, or None if no similarity ratio reaches `cutoff`."""
-    return next(iter(difflib.get_close_matches(name, list(choices), n=1, cutoff=cutoff)), None)
+    """Return the equivalent of `name` or else the most similar choice. Return None if no ratio reaches `cutoff`."""
+    names = list(choices)
+    return find_equivalent(name, names) or next(iter(difflib.get_close_matches(name, names, n=1, cutoff=cutoff)), None)
+
+
+def build_attribute_error(owner: str, name: str, choices: Iterable[str]) -> AttributeError:
+    """Build the error for a missing attribute, with the equivalent among the public `choices` if there is one."""
+    public = (choice for choice in choices if not choice.startswith("_"))
+    equivalent = None if name.startswith("_") else find_equivalent(name, public)
+    hint = f". Use {equivalent!r}." if equivalent else ""
+    return AttributeError(f"{owner} has no attribute {name!r}{hint}")
 
 
 def format_suggestion(name: str, choices: Iterable[str], *, noun: str = "choices") -> str:
@@ -18,8 +98,14 @@ def format_suggestion(name: str, choices: Iterable[str], *, noun: str = "choices
     names = list(choices)
     if (closest := find_closest_choice(name, names)) is not None:
         return f"Did you mean {closest!r}?"
+    return f"Available {noun}: {format_names(names)}."
+
+
+def format_names(names: Iterable[str]) -> str:
+    """Join names with commas, and give only the first ones and the count of a long list."""
+    names = list(names)
     more = f", ... ({len(names)} in total)" if len(names) > MAX_CHOICES else ""
-    return f"Available {noun}: {', '.join(names[:MAX_CHOICES]) or 'none'}{more}."
+    return f"{', '.join(names[:MAX_CHOICES]) or 'none'}{more}"
 
 
 def format_table(rows: Iterable[Sequence[str]], *, align: str = "<>") -> str:

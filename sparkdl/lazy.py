@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import importlib.util
 import pkgutil
+import sys
 from collections import UserDict
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
+
+from sparkdl._text import build_attribute_error
 
 T = TypeVar("T")
 
@@ -24,7 +27,7 @@ def make_lazy_getattr(package: str, module_by_name: Mapping[str, str]) -> Callab
             return getattr(importlib.import_module(module_by_name[name]), name)
         if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
-        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        raise build_attribute_error(f"module {package!r}", name, vars(sys.modules[package]).get("__all__", ()))
 
     return import_attribute_on_access
 

@@ -198,7 +198,7 @@ class ConfigLocation(NamedTuple):
             A copy of the section without the dropped keys.
         """
         original = self.overridden.get(self.key)
-        if original is None or original.file.get(class_key) == table.get(class_key):
+        if original is None or str(original.file.get(class_key)).lower() == str(table.get(class_key)).lower():
             return dict(table)
         unused = {*original.file} - original.keys - {*new_class_keys, class_key}
         dropped = [key for key in table if key in unused and (old_class_keys is None or key in old_class_keys)]

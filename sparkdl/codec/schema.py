@@ -15,6 +15,7 @@ from dataclasses import MISSING, dataclass, field, fields, is_dataclass
 from typing import Annotated, Any, NamedTuple, TypeVar, cast, get_args, get_origin
 
 from sparkdl._compat import upgrade_keys
+from sparkdl._text import match_name
 from sparkdl.codec.annotations import (
     LISTS,
     MAPPINGS,
@@ -135,7 +136,7 @@ class ClassRegistry(NamedTuple):
         """
         if where.key not in where.overridden:
             return dict(arguments)
-        old = self.classes.get(str(where.overridden[where.key].file.get(self.tag)))
+        old = self.classes.get(match_name(str(where.overridden[where.key].file.get(self.tag)), self.classes))
         new_keys, old_keys = list_config_keys(self.classes[name]), list_config_keys(old) if old else {}
         table = where.drop_keys_of_replaced_class({self.tag: name, **arguments}, self.tag, new_keys, old_keys)
         return {key: value for key, value in table.items() if key != self.tag}
@@ -330,6 +331,8 @@ class Schema:
             raise location.build_value_error(f"a name or {location.mapping_type_name}", value)
         arguments = {codec.tag: value} if isinstance(value, str) else dict(value)
         name = arguments.pop(codec.tag) if codec.tag in arguments else codec.infer_class_name(arguments, location)
+        if isinstance(name, str) and not self.tagged:  # a saved model has exact names
+            name = match_name(name, codec.classes)
         return self.build_dataclass(
             codec.find_class(name, location), codec.drop_keys_of_replaced_class(name, arguments, location), location
         )

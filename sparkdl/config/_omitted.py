@@ -66,7 +66,7 @@ def _is_replaced(section: Mapping[str, Any], recorded: Mapping[str, Any]) -> boo
     if "name" not in recorded:
         return False
     is_partial = any(key not in section for key, value in recorded.items() if value is not None)  # TOML has no null
-    return is_partial or section["name"] != recorded["name"]
+    return is_partial or str(section["name"]).lower() != recorded["name"]
 
 
 def _is_edited(value: object, recorded: object) -> bool:

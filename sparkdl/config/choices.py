@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Annotated, Any, get_type_hints
 
-from sparkdl._text import find_closest_choice
+from sparkdl._text import find_closest_choice, match_name
 from sparkdl._typing import Shape
 from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, Schema, describe_type, list_config_keys
 from sparkdl.comm.compress import COMPRESSORS, Compressor
@@ -190,8 +190,10 @@ def _parse_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
         if not fields["layers"]:
             raise where.locate_child("layers").build_value_error("a list of at least one layer", table["layers"])
         return ModelConfig(**fields)
-    if form == "name" and fields["name"] not in NETWORKS:
-        raise where.locate_child("name").build_choice_error(NETWORKS, fields["name"])
+    if form == "name":
+        fields["name"] = match_name(fields["name"], NETWORKS)
+        if fields["name"] not in NETWORKS:
+            raise where.locate_child("name").build_choice_error(NETWORKS, fields["name"])
     builder = find_model_builder(ModelConfig(**fields), where)
     known = [key for key in rest if _accepts_keyword(builder, key)]
     rest = {
@@ -263,8 +265,8 @@ def _parse_lr_schedule(value: Any, where: ConfigLocation) -> Schedule:
     if not isinstance(value, Mapping):
         return _SCHEDULES.convert(Schedule, value, where)  # type: ignore[no-any-return]
     rest = {key: item for key, item in value.items() if key not in WARM_UP} or {"name": "constant"}
-    name = rest.get("name")
-    if isinstance(name, str) and name in SCHEDULES:
+    name = match_name(str(rest.get("name")), SCHEDULES)
+    if name in SCHEDULES:
         rest = {"name": name, **ClassRegistry(SCHEDULES).drop_keys_of_replaced_class(name, rest, where)}
         known = ("name", *list_config_keys(SCHEDULES[name]), *WARM_UP)
         for key in rest:

@@ -179,7 +179,7 @@ def _add_network_task(table: Mapping[str, Any]) -> Mapping[str, Any]:
     model = {"name": model} if isinstance(model, str) else model
     if not (isinstance(data, Mapping) and isinstance(model, Mapping)):
         return table
-    if (owner := NETWORK_TASKS.get(str(model.get("name")))) is not None:
+    if (owner := NETWORK_TASKS.get(str(model.get("name")).lower())) is not None:
         return {**table, "data": {"task": owner.name, **data}}
     task = TASKS.get(str(data.get("task")))
     if task is not None and task.network in NETWORK_TASKS and not find_keys_defining_network(model):

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from sparkdl._text import match_name
 from sparkdl.api.torch.optimizers import is_torch_optimization
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import resolve_component
@@ -126,6 +127,7 @@ def _parse_network_param(value: Any, location: ConfigLocation) -> Any:
     if hasattr(value, "to_layer"):  # an `ImportedNetwork`
         return value.to_layer()
     if isinstance(value, str) and ":" not in value:
+        value = match_name(value, NETWORKS)
         if value not in NETWORKS:
             raise location.build_choice_error(NETWORKS, value)
         return value

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from sparkdl._text import format_suggestion
+from sparkdl._text import format_suggestion, match_name
 from sparkdl._typing import Shape
 from sparkdl.api.torch.optimizers import is_torch_optimization
 from sparkdl.api.torch.schedulers import record_schedule
@@ -79,12 +79,13 @@ class FitSettings:
     def __post_init__(self) -> None:
         reject_keras_model(self.net)
         if isinstance(self.net, str):
-            if self.net not in NETWORKS:
+            name = match_name(self.net, NETWORKS)
+            if name not in NETWORKS:
                 raise ConfigError(
                     f"There is no network {self.net!r} in the model zoo. "
                     f"{format_suggestion(self.net, NETWORKS, noun='networks')}"
                 )
-            object.__setattr__(self, "net", RECIPES[self.net]() if self.net in RECIPES else NETWORKS[self.net])
+            object.__setattr__(self, "net", RECIPES[name]() if name in RECIPES else NETWORKS[name])
         if isinstance(self.net, Mapping):
             object.__setattr__(self, "net", resolve_component("model", self.net))
         if isinstance(self.net, ModelConfig):
