@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from sparkdl.data import DataSpec
     from sparkdl.planner import plan
     from sparkdl.train import BestModel, Callback, EarlyStopping, Progress, Training
+    from sparkdl.train.interrupt import get_partial_result
 
 __all__ = [
     "BestModel",
@@ -38,6 +39,7 @@ __all__ = [
     "__version__",
     "backtest",
     "fit",
+    "get_partial_result",
     "load",
     "plan",
 ]
@@ -56,12 +58,27 @@ _HOMES = {
     "Training": "sparkdl.train",
     "backtest": "sparkdl.apps.forecasting.backtest",
     "fit": "sparkdl.api",
+    "get_partial_result": "sparkdl.train.interrupt",
     "load": "sparkdl.api",
     "plan": "sparkdl.planner",
 }
+_SUBPACKAGES = (
+    "config",
+    "data",
+    "errors",
+    "lake",
+    "ml",
+    "nn",
+    "optim",
+    "strategies",
+    "tasks",
+    "tracking",
+    "train",
+    "tuning",
+)
 __getattr__ = make_lazy_getattr(__name__, _HOMES)
 _compat.install_aliases()
 
 
 def __dir__() -> list[str]:
-    return [*_HOMES, "__version__"]
+    return [*_HOMES, "__version__", *_SUBPACKAGES]

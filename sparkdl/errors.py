@@ -84,6 +84,10 @@ class Interrupted(KeyboardInterrupt):
         super().__init__(message)
         self.result = result
 
+    def _render_traceback_(self) -> list[str]:
+        """Make IPython show only the message, since the frames of a clean stop explain nothing."""
+        return [f"{type(self).__name__}: {self}"]
+
 
 @contextmanager
 def require_package(package: str, feature: str, error: type[SparkdlError] = MissingDependencyError) -> Iterator[None]:

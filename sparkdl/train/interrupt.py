@@ -10,6 +10,7 @@ import logging
 import os
 import signal
 import threading
+from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -22,8 +23,31 @@ from sparkdl.errors import Cancelled, Interrupted, TrainingError
 log = logging.getLogger(__name__)
 
 INTERRUPTED = "interrupted"
-RESULT_HINT = "The partial result is in this exception's `result` attribute."
+STOPPING = "interrupted: stopping after this step; interrupt again to stop immediately"
+RESULT_HINT = "Get the partial result with sparkdl.get_partial_result(), or from this exception's `result` attribute."
 OnInterrupt = Literal["raise", "return"]  # whether to raise `Interrupted` or return the partial result
+
+_latest_result = deque[Any](maxlen=1)
+
+
+def get_partial_result() -> Any:
+    """Return the partial result of the latest fit or search that has raised `Interrupted` or `Cancelled` with one.
+
+    An interrupted notebook cell assigns no variable. The result stays available until the next such interrupt,
+    whatever runs or fails in between. To train a model further, pass it to `fit` as `weights`.
+
+    Returns:
+        The partially trained `TrainedModel`, or the result of the search.
+
+    Raises:
+        TrainingError: If this process has no such result.
+    """
+    if not _latest_result:
+        raise TrainingError(
+            "There is no partial result, because no fit or search of this process has stopped cleanly after its "
+            "training began. Interrupt once, and wait for the current step to end."
+        )
+    return _latest_result[0]
 
 
 class Stoppable(Protocol):
@@ -76,7 +100,7 @@ def _handle_signals(run: Stoppable, request: StopRequest, cancels_jobs: bool) ->
     def handle_stop_signal(signum: int, frame: FrameType | None) -> None:
         if request.signal is not None:
             raise KeyboardInterrupt
-        log.warning("interrupted: stopping after this step; interrupt again to stop immediately")
+        log.warning(STOPPING)
         request.signal = signum
         run.signal = signum
         run.stop(INTERRUPTED)
@@ -118,6 +142,7 @@ def propagate_stop(
         if on_interrupt == "raise":
             cancelled = Cancelled(f"{error} Therefore {message}. {RESULT_HINT}")
             cancelled.result = result
+            _latest_result.append(result)
             raise cancelled
     elif error is not None and not is_complete:
         raise TrainingError(f"{error} Therefore {message}.")
@@ -141,4 +166,5 @@ def propagate_signal(signum: int | None, message: str, result: Any) -> None:
     if signum == signal.SIGTERM:
         log.warning("%s; terminating because of SIGTERM", message)
         os.kill(os.getpid(), signum)
+    _latest_result.append(result)
     raise Interrupted(f"{message}. {RESULT_HINT}", result)
