@@ -34,6 +34,8 @@ def executed(path: Path, folder: Path, env: dict[str, str], more: str = "") -> A
             for output in cell.outputs:
                 if "text" in output:  # the dashboard URL is valid only during the run
                     output.text = re.sub(r"^dashboard: .*\n", "", output.text, flags=re.MULTILINE)
+                if page := output.get("data", {}).get("text/html"):
+                    output.data["text/html"] = re.sub(r"<div[^>]*>dashboard: .*\n", "", page)
     return notebook
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 
+from sparkdl._text import build_attribute_error
 from sparkdl._typing import Array, Label
 from sparkdl.api.filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
 from sparkdl.api.frames import convert_frame, convert_like
@@ -32,6 +33,7 @@ from sparkdl.defaults.resolved import ResolvedSettings, format_rows, settings_fr
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, OperatorGraph, summary
+from sparkdl.nn.bags import count_bags
 from sparkdl.nn.operators.buffers import read_buffer
 from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.torch_types import is_torch_module
@@ -208,6 +210,19 @@ class TrainedModel:
         parts = [*self._format_quality(), f"{self.model.layout.num_parameters:,} parameters"]
         return f"<TrainedModel that {prediction}: {', '.join(parts)}>"
 
+    def _repr_html_(self) -> str:
+        from sparkdl.dashboard.card import render_model_card
+
+        prediction = self._task.describe_prediction(self.model.loss, self.data)
+        return render_model_card(prediction, self.data.spec.features, self._describe_outcome(), self.stop_reason)
+
+    if not TYPE_CHECKING:  # a type checker would accept every attribute
+
+        def __getattr__(self, name: str) -> Any:
+            if hasattr(type(self), name):  # a property has failed, so raise its error
+                return object.__getattribute__(self, name)
+            raise build_attribute_error("'TrainedModel' object", name, vars(TrainedModel))
+
     def _format_quality(self) -> Iterator[str]:
         """Yield the main metrics of the saved epoch, on the validation rows if there are any, with the baseline's."""
         record = self.saved_record
@@ -238,11 +253,17 @@ class TrainedModel:
         return "\n".join(lines if self.verdict is None else [*lines, str(self.verdict)])
 
     def _describe_outcome(self) -> dict[str, Any]:
-        """Return the saved epoch, the verdict and the settings as entries of the dashboard data."""
+        """Return the saved epoch, the verdict, the size and the settings as entries of the dashboard data."""
         verdict = self.verdict and self.verdict._to_json() | {"summary": self.verdict._summary}
         saved = {name: value for name, value in self.saved_record.items() if isinstance(value, int | float)}
         outcome = {"saved_epoch": self.saved_epoch, "saved": stringify_non_finite(saved), "verdict": verdict}
-        return outcome if self.settings is None else outcome | {"resolved": format_rows(self.settings, max_chars=200)}
+        layout = self.model.layout
+        outcome |= {"parameters": layout.num_parameters, "networks": count_bags(layout.shapes())}
+        if self.settings is not None:
+            outcome["resolved"] = format_rows(self.settings, max_chars=200)
+            if "model.name" in self.settings:
+                outcome["network"] = self.settings["model.name"].value
+        return outcome
 
     @property
     def classes(self) -> tuple[Label, ...]:

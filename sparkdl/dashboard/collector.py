@@ -20,6 +20,7 @@ from sparkdl.dashboard.log_capture import LogEntry, listener
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.series import EpochMetricSeries, StepMetricSeries, round_for_display
 from sparkdl.dashboard.workers import WorkerTimeline
+from sparkdl.errors import Cancelled
 from sparkdl.train import INTERRUPTED, Callback, FitSpec, History, TrainState
 from sparkdl.train.callbacks.base import Logs
 
@@ -28,7 +29,7 @@ log = logging.getLogger(__name__)
 FORMAT_VERSION = 1
 MAX_MESSAGES = 50
 BRIEF_RECORDS = 30
-Status = Literal["preparing", "training", "done", "stopped", "failed"]
+Status = Literal["preparing", "training", "finishing", "done", "stopped", "failed"]
 F = TypeVar("F", bound=Callable[..., None])
 _numbers = itertools.count(1)
 
@@ -67,9 +68,10 @@ class Collector(Callback):
     Used as a context manager, it also captures logged warnings and failures that occur before training starts.
     """
 
-    def __init__(self, name: str = "") -> None:
+    def __init__(self, name: str = "", *, network: str = "") -> None:
         self.number = next(_numbers)
         self.name = name
+        self.network = network
         self.status: Status = "preparing"
         self._began = time.time()
         self._clock = time.monotonic()
@@ -97,8 +99,8 @@ class Collector(Callback):
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: object) -> None:
         listener.unsubscribe(self._messages.append)
-        if error is not None and self._ended is None:
-            self._record_final_status("failed", f"{type(error).__name__}: {error}")
+        if error is not None and self.status != "failed":
+            self._record_error(error)
 
     @property
     def has_ended(self) -> bool:
@@ -110,13 +112,17 @@ class Collector(Callback):
         """Record the network, data and hyperparameters of the fit."""
         self._about = describe_fit(task.model, task.info, settings)
 
-    def record_outcome(self, outcome: Mapping[str, Any]) -> None:
+    def record_outcome(self, outcome: Mapping[str, Any], *, stop_reason: str | None = None) -> None:
         """Record the saved epoch, its metrics and the verdict of the finished fit."""
         self._outcome = outcome
+        self._record_end(stop_reason)
 
     @_log_and_suppress_errors
     def start_phase(self, name: str) -> None:
         self._phase = name
+        if self.status == "done":  # further networks follow the training loop
+            self.status = "finishing"
+            self._ended = None
 
     @_log_and_suppress_errors
     def begin(self, run: TrainState) -> None:
@@ -152,11 +158,11 @@ class Collector(Callback):
 
     @_log_and_suppress_errors
     def end(self, run: TrainState) -> None:
-        self._record_final_status("stopped" if run.stop_reason == INTERRUPTED else "done", run.stop_reason or "")
+        self._record_end(run.stop_reason)
 
     @_log_and_suppress_errors
     def on_failure(self, run: TrainState, error: BaseException) -> None:
-        self._record_final_status("failed", f"{type(error).__name__}: {error}")
+        self._record_error(error)
 
     def to_json_or_none(self) -> dict[str, Any] | None:
         """Return the dashboard data to store with the trained model, or None if building the data fails."""
@@ -179,6 +185,7 @@ class Collector(Callback):
                 "version": FORMAT_VERSION,
                 "number": self.number,
                 "name": self.name,
+                "network": self.network,
                 "status": self.status,
                 "phase": self._phase,
                 "reason": self._reason,
@@ -210,6 +217,8 @@ class Collector(Callback):
                 "status": self.status,
                 "seconds": round_for_display(self._get_elapsed_seconds()),
                 "records": [*records[:-1:step], *records[-1:]],
+                "network": self.network,
+                "parameters": self._outcome.get("parameters") or (self._about or {}).get("parameters"),
                 "saved": self._outcome.get("saved"),
                 "about": {"settings": {key: self.settings[key] for key in keys if key in self.settings}},
             }
@@ -244,6 +253,15 @@ class Collector(Callback):
         if self.status != "training" or not done or not total:
             return float("nan")
         return (seconds - at) / done * max(0, total - self._position["step"])
+
+    def _record_end(self, stop_reason: str | None) -> None:
+        self._record_final_status("stopped" if stop_reason == INTERRUPTED else "done", stop_reason or "")
+
+    def _record_error(self, error: BaseException) -> None:
+        if isinstance(error, KeyboardInterrupt | Cancelled):
+            self._record_end(INTERRUPTED)
+        else:
+            self._record_final_status("failed", f"{type(error).__name__}: {error}")
 
     def _record_final_status(self, status: Status, reason: str) -> None:
         with self._lock:

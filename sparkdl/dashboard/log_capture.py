@@ -23,27 +23,28 @@ class WarningForwardingHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
-        self._subscribers: dict[Callable[[LogEntry], None], int] = {}
+        self._subscribers: dict[Callable[[LogEntry], bool | None], int] = {}
 
-    def subscribe(self, callback: Callable[[LogEntry], None]) -> None:
-        """Subscribe a callback to the warnings of the current thread."""
+    def subscribe(self, callback: Callable[[LogEntry], bool | None]) -> None:
+        """Subscribe a callback to the warnings of the current thread. It returns True if it has shown a warning."""
         self._subscribers[callback] = threading.get_ident()
         logging.getLogger(PACKAGE).addHandler(self)
 
-    def unsubscribe(self, callback: Callable[[LogEntry], None]) -> None:
+    def unsubscribe(self, callback: Callable[[LogEntry], bool | None]) -> None:
         """Unsubscribe a callback."""
         self._subscribers.pop(callback, None)
         if not self._subscribers:
             logging.getLogger(PACKAGE).removeHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Notify the subscribers. If logging is unconfigured, also print the record as Python would."""
+        """Notify the subscribers. If none shows the record and logging is unconfigured, print it as Python would."""
         message = (time.time(), record.levelname.lower(), redact_text(record.getMessage()))
+        is_shown = False
         for callback, thread in [*self._subscribers.items()]:
             if record.thread == thread or (record.threadName or "").startswith(PACKAGE):
-                callback(message)
+                is_shown |= bool(callback(message))
         unconfigured = not logging.getLogger().handlers and logging.getLogger(PACKAGE).handlers == [self]
-        if unconfigured and logging.lastResort is not None:
+        if unconfigured and not is_shown and logging.lastResort is not None:
             logging.lastResort.handle(record)
 
 

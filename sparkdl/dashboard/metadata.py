@@ -12,6 +12,7 @@ from sparkdl.credentials import redact
 from sparkdl.dashboard.network import describe_network
 from sparkdl.data import DataInfo
 from sparkdl.nn import Model
+from sparkdl.nn.bags import count_bags
 
 MAX_NAMES = 60  # column or class names listed on the page
 LIBRARIES = ("numpy", "pyarrow", "pyspark")
@@ -22,6 +23,7 @@ def describe_fit(model: Model, info: DataInfo, settings: Mapping[str, Any]) -> d
     return {
         "network": describe_network(model),
         "parameters": model.layout.num_trainable,
+        "networks": count_bags(model.layout.shapes()),
         "data": _describe_data(info),
         "settings": {key: str(value)[:200] for key, value in redact(dict(settings)).items() if value is not None},
         "versions": {

@@ -111,6 +111,9 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
     trained: TrainedModel
     summary: TrainingSummary
 
+    def _repr_html_(self) -> str:
+        return self.trained._repr_html_()
+
     @property
     def hasSummary(self) -> bool:
         """Always True, because the training summary is saved with the model."""

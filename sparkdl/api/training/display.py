@@ -2,56 +2,96 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
+from typing import Any
 
 from typing_extensions import Self
 
 from sparkdl.api.model import TrainedModel
+from sparkdl.api.training.plan import FitPlan
+from sparkdl.api.training.recipes.selection import describe_network
 from sparkdl.dashboard.board import board
+from sparkdl.dashboard.cell import CellDisplay, can_update_cell
 from sparkdl.dashboard.collector import Collector
+from sparkdl.defaults.resolved import MAX_VALUE_CHARS, format_rows
 from sparkdl.train import Callback, Progress, Training
 from sparkdl.train.callbacks.progress import in_notebook
 from sparkdl.train.config import parse_listen_address
+
+log = logging.getLogger(__name__)
 
 
 class FitProgressDisplay:
     """Context manager that adds progress and dashboard callbacks to the user's `callbacks` for one fit.
 
-    The dashboard opens its port only when its URL is printed or an address is configured, so short, quiet fits open
-    none.
+    A notebook gets live curves instead of lines, unless the user passes a `Progress`. The dashboard opens its port only
+    when its URL is shown or an address is configured, so short, quiet fits open none.
+
+    Args:
+        callbacks: The user's callbacks.
+        training: The options with the dashboard's address.
+        name: The title of the fit.
+        network: The title of its network.
+        choices: Lines that say what the fit has inferred.
     """
 
-    def __init__(self, callbacks: Sequence[Callback], training: Training | None, name: str) -> None:
-        self.collector = Collector(name)
+    def __init__(
+        self,
+        callbacks: Sequence[Callback],
+        training: Training | None,
+        name: str,
+        *,
+        network: str = "",
+        choices: Sequence[str] = (),
+    ) -> None:
+        self.collector = Collector(name, network=network)
         self._progress = Progress.find_or_create(callbacks)
         self._setting = (training or Training()).dashboard
+        self._choices = choices
         own = () if self._progress in callbacks else (self._progress,)
+        self._cell = CellDisplay(self.collector, choices) if own and can_update_cell() else None
+        self._progress.quiet |= self._cell is not None
         self.callbacks: Sequence[Callback] = (*callbacks, *own, self.collector)
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
         self._stack.enter_context(self._progress)
+        if self._cell is not None:
+            self._stack.enter_context(self._cell)  # before the collector, so that its last update has the final status
         self._stack.enter_context(self.collector)
-        address = parse_listen_address(self._setting)
-        if address is not None:
-            if board.is_serving:
-                board.add(self.collector)
-            line = partial(self._open_dashboard, *address)
-            if self._setting is not True:
-                line = partial(str, line())  # a configured address opens even if progress is quiet
-            self._progress.write_header_line(line)
+        if self._choices:
+            log.info("%s", "; ".join(self._choices))
+            self._progress.write_notice("\n".join(self._choices))
+        if (address := parse_listen_address(self._setting)) is not None:
+            self._offer_dashboard(*address)
         return self
 
     def __exit__(self, *error: object) -> None:
         self._stack.__exit__(*error)  # type: ignore[arg-type]
 
+    def show_plan(self, plan: FitPlan) -> None:
+        """Show the chosen settings in the notebook cell, if there is one."""
+        if self._cell is not None:
+            self._cell.show_settings(str(plan), format_rows(plan.describe_settings(), MAX_VALUE_CHARS))
+
     def show_outcome(self, model: TrainedModel) -> None:
         """Show the saved epoch and the verdict of the finished fit."""
-        self.collector.record_outcome(model._describe_outcome())
+        self.collector.record_outcome(model._describe_outcome(), stop_reason=model.stop_reason)
         self._progress.write_outcome(model.format_outcome())
+
+    def _offer_dashboard(self, host: str, port: int) -> None:
+        if board.is_serving:
+            board.add(self.collector)
+        line = partial(self._open_dashboard, host, port)
+        if self._cell is not None:
+            self._cell.dashboard = line()
+        elif self._setting is not True:
+            line = partial(str, line())  # a configured address opens even if progress is quiet
+        self._progress.write_header_line(line)
 
     def _open_dashboard(self, host: str, port: int) -> str:
         """Start the dashboard server and return a line of text with its URL, or "" if nothing should be printed.
@@ -62,3 +102,10 @@ class FitProgressDisplay:
         url, new = board.serve(host, port)
         show_url = new or (in_notebook() and threading.current_thread() is threading.main_thread())
         return f"dashboard: {url}" if url and show_url else ""
+
+
+def title_network(net: Any) -> str:
+    """Return the name of the network of a `FitSettings` in the model zoo, or else that of its function or class."""
+    config = describe_network(net)
+    name = None if config is None else config.name or config.function
+    return name or str(getattr(net, "__name__", type(net).__name__))

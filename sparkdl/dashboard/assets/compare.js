@@ -12,8 +12,13 @@ function differing(fits) {
 /** Compare by validation loss if every fit has one, otherwise by training loss. */
 const comparisonMetric = (fits) => (fits.every((fit) => fit.records.some((record) => isNumber(record.val_loss))) ? "val_loss" : "loss");
 
-/** Return the fit's name, with its number appended if the name is not unique. */
-const displayName = (fit, fits) => (fits.filter((each) => each.name === fit.name).length > 1 ? `${fit.name} ${fit.number}` : fit.name);
+const nameWithNetwork = (fit) => (fit.network && fit.network !== fit.name ? `${fit.name} (${fit.network})` : fit.name);
+
+/** Return the fit's name and network, with its number appended if another fit has the same ones. */
+function displayName(fit, fits) {
+  const name = nameWithNetwork(fit);
+  return fits.filter((each) => nameWithNetwork(each) === name).length > 1 ? `${name} ${fit.number}` : name;
+}
 
 /** `choose` is called with the number of the fit that the user selects. */
 function comparePanel(choose) {
@@ -35,10 +40,10 @@ function comparePanel(choose) {
       });
       const row = (fit) => h("tr", { class: fit === chosen ? "chosen" : "" },
         h("th", { scope: "row" }, h("button", { type: "button", "aria-pressed": String(fit === chosen), click: () => choose(fit.number) }, displayName(fit, fits))),
-        h("td", {}, STATUS[fit.status]), h("td", {}, formatDuration(fit.seconds)),
+        h("td", {}, STATUS[fit.status]), h("td", {}, formatDuration(fit.seconds)), h("td", {}, countParameters(fit) ?? "–"),
         metrics.map((metric) => h("td", {}, formatNumber(savedRecord(fit)[metric]))),
         keys.map((key) => h("td", {}, fit.about?.settings[key] ?? "–")));
-      const heads = ["", "", "time", ...metrics.map(splitTitle), ...keys];
+      const heads = ["", "", "time", "parameters", ...metrics.map(splitTitle), ...keys];
       root.replaceChildren(h("h2", {}, `Comparison of ${fits.length} fits: ${splitTitle(name)}`), chart.root,
         h("div", { class: "scroll tall" }, h("table", {}, h("thead", {}, h("tr", {}, heads.map((head) => h("th", { scope: "col" }, head)))), h("tbody", {}, fits.map(row)))));
       chart.yTitle = capitalize(splitTitle(name));

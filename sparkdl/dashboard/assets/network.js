@@ -59,7 +59,7 @@ function networkPanel() {
       const heads = ["layer", "output", "parameters", "operations", ...(times ? ["time"] : [])];
       root.replaceChildren(
         h("h2", {}, "Network"),
-        h("p", { class: "soft" }, `${fit.about.parameters.toLocaleString("en")} parameters, ${formatCount(works)} operations per sample. ${times ? "Times are sampled from a few steps on one worker." : ""}`),
+        h("p", { class: "soft" }, `${fit.about.networks < fit.networks ? `One of ${fit.networks} networks: ` : ""}${fit.about.parameters.toLocaleString("en")} parameters, ${formatCount(works)} operations per sample. ${times ? "Times are sampled from a few steps on one worker." : ""}`),
         h("div", { class: "scroll tall" }, h("div", { class: "drawn" }, drawGraph(layers),
           h("table", {}, h("thead", {}, h("tr", {}, heads.map((name) => h("th", { scope: "col" }, name)))), h("tbody", {}, layers.map(row))))));
     },

@@ -1,7 +1,7 @@
 // Header and metric charts. Each panel is created once and returns {root, show(fit)}.
 
 const NO_METRICS = new Set(["epoch", "step", "rows", "lr", "seconds", "samples_per_s", "slowest_rank", "skipped"]);
-const STATUS = { preparing: "preparing", training: "training", done: "finished", stopped: "stopped", failed: "failed" };
+const STATUS = { preparing: "preparing", training: "training", finishing: "finishing", done: "finished", stopped: "stopped", failed: "failed" };
 
 /** Say whether the workers ran compiled kernels or the NumPy fallback. */
 function describeKernels(statuses) {
@@ -11,12 +11,17 @@ function describeKernels(statuses) {
   return slow ? `Kernels: NumPy fallback on ${slow} of ${reported.length} workers` : "Kernels: compiled";
 }
 
-/** Summarize the task, the model size and the kernel path in one line. */
-function describeFit({ name, about, kernels }) {
+/** The size of the finished model, or until then of the network in training. */
+const countParameters = (fit) => (fit.parameters ?? fit.about?.parameters)?.toLocaleString("en");
+
+/** Summarize the task, the network, its size and the kernel path in one line. */
+function describeFit(fit) {
+  const { name, network, networks, about, kernels } = fit;
   if (!about) return name;
   const { label, classes } = about.data;
   const task = about.data.task ? capitalize(about.data.task) : `${classes.length ? "Classification" : "Regression"} of column “${label}”`;
-  return [name !== label && name, task, `${about.parameters.toLocaleString("en")} parameters`, describeKernels(kernels)].filter(Boolean).join(" · ");
+  const size = `${countParameters(fit)} parameters${networks > 1 ? ` in ${networks} networks` : ""}`;
+  return [name !== label && name, task, network !== name && network, size, describeKernels(kernels)].filter(Boolean).join(" · ");
 }
 
 /** The metrics of the saved model, or of the latest epoch while there is none. */
@@ -38,7 +43,7 @@ function headPanel() {
       root.replaceChildren(
         h("h1", {}, pageTitle()),
         h("span", { class: `status ${fit.status}` }, STATUS[fit.status]),
-        h("span", { class: "soft" }, fit.status === "training" ? place : fit.reason || fit.phase),
+        h("span", { class: "soft" }, fit.status === "training" ? place : fit.phase || fit.reason),
         connection ? h("span", { class: "status lost" }, connection) : "",
         h("dl", {}, figures.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
         h("p", { class: "soft" }, describeFit(fit)),

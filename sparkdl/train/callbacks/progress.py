@@ -100,7 +100,8 @@ MIN_EPOCH_S = 1.0  # shorter epochs count as this long when looking for straggle
 class Progress(Callback):
     """Show the current phase, a progress bar and a summary line per epoch.
 
-    `fit` adds this callback automatically. The bar appears in terminals and in notebooks with ipywidgets; log files and
+    `fit` adds this callback automatically, except in a notebook, where passing it replaces the live curves.
+    The bar appears in terminals and in notebooks with ipywidgets; log files and
     spark-submit get only lines. About 20 evenly spaced epochs get a line, and slow epochs also get intermediate lines.
     A fit outside the main thread, such as one started by CrossValidator, writes a single line at the end. Used as a
     context manager, the callback clears its bar even if training fails.
@@ -157,6 +158,11 @@ class Progress(Callback):
         else:
             self._lines.write_if_due(name)
             self._status = _PeriodicStatusRefresher(partial(self._write_phase_elapsed_time, name, time.monotonic()))
+
+    def write_notice(self, text: str) -> None:
+        """Write text even if the fit is too short to show any progress, unless the callback is quiet."""
+        if not self.quiet:
+            ThrottledWriter(self._lines.stream).write(text)
 
     def write_header_line(self, line: Callable[[], str]) -> None:
         """Write a header line, such as the dashboard URL, before any further progress output.
@@ -239,7 +245,7 @@ class Progress(Callback):
     def _write_phase_elapsed_time(self, phase: str, start_time: float) -> None:
         """Write how long a preparation phase, such as reading the data, has been running. Output is rate-limited."""
         if self._lines.is_line_due:
-            self._lines.write(f"{phase}  {_format_duration(time.monotonic() - start_time)}")
+            self._lines.write(f"{phase}  {format_duration(time.monotonic() - start_time)}")
 
     def _close_progress_bars(self) -> None:
         for shown in (self._status, self._bar):
@@ -281,7 +287,7 @@ def format_epoch_line(
     epoch = str(logs["epoch"])
     parts = [f"epoch {epoch.rjust(len(str(epochs)))}/{epochs}" if epochs else f"epoch {epoch}"]
     parts += [
-        f"{labels.get(name, name)} {_format_metric(name, value)}"
+        f"{labels.get(name, name)} {format_metric(name, value)}"
         for name, value in logs.items()
         if name not in NOT_SHOWN and not name.endswith("_s") and isinstance(value, int | float)
     ]
@@ -295,11 +301,11 @@ def format_epoch_line(
     if waited > STRAGGLER_WAIT_FRACTION and "slowest_rank" in logs and not is_warm_up:
         parts.append(f"rank {logs['slowest_rank']} is slow: others wait {100 * waited:.0f} %")
     if remaining_s is not None:
-        parts.append(f"eta {_format_duration(remaining_s)}")
+        parts.append(f"eta {format_duration(remaining_s)}")
     return "  ".join(parts)
 
 
-def _format_metric(name: str, value: float) -> str:
+def format_metric(name: str, value: float) -> str:
     """Format a metric value: losses and errors with four decimals, scores such as accuracy with three."""
     if name.removeprefix("val_").startswith(("loss", "mse", "mae")):
         return f"{value:.4f}" if 1e-3 <= abs(value) < 1e4 or value == 0 else f"{value:.3e}"
@@ -310,13 +316,14 @@ def _format_metric(name: str, value: float) -> str:
 
 def _format_step_metrics(logs: Logs) -> str:
     # A dedicated parameter server processes no rows and reports a loss of 0, which is not shown.
-    parts = [f"train_loss {_format_metric('loss', logs['loss'])}"] if logs.get("loss") else []
+    parts = [f"train_loss {format_metric('loss', logs['loss'])}"] if logs.get("loss") else []
     if "samples_per_s" in logs:
         parts.append(f"{logs['samples_per_s']:,.0f} samples/s")
     return "  ".join(parts)
 
 
-def _format_duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
+    """Format seconds as H:MM:SS."""
     minutes, s = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{s:02}"
