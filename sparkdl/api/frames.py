@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import pyarrow as pa
 
+from sparkdl.api.array_pairs import convert_array_pair, is_array_pair
 from sparkdl.data.io.arrow import is_list
 from sparkdl.errors import DataError
 
@@ -46,11 +47,14 @@ def is_rdd(data: object) -> bool:
 def convert_frame(data: Any, spec: DataSpec | None = None) -> Any:
     """Read an Arrow stream into a table, and convert an RDD or pandas-on-Spark to a Spark DataFrame.
 
-    Anything else is returned unchanged. `spec` names the columns of an RDD of vectors, pairs or LabeledPoints.
+    Anything else is returned unchanged. `spec` names the columns of a pair of arrays, and of an RDD of vectors, pairs
+    or LabeledPoints.
 
     Raises:
         DataError: If the stream fails or has a type that Arrow lacks, or if the RDD's elements do not form a table.
     """
+    if spec is not None and is_array_pair(data):
+        return convert_array_pair(data, spec)
     if is_rdd(data):
         from sparkdl.api._rdds import convert_rdd
 

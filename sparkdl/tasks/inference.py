@@ -1,4 +1,4 @@
-"""Inference of the task from the label column, for the command line."""
+"""Inference of the task from the label column."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _is_regression(label: str, dtype: pa.DataType, batches: Iterable[Sequence[An
         if len(distinct) > MAX_INTEGER_CLASSES:
             log.warning(
                 "label %r has more than %d integer values, so the task is regression. If they are classes, pass "
-                "--task classification.",
+                '--task classification, or in Python task="classification".',
                 label,
                 MAX_INTEGER_CLASSES,
             )

@@ -14,7 +14,8 @@ from PIL import Image
 import sparkdl
 from sparkdl import pretrained
 from sparkdl.__main__ import main
-from sparkdl.cli import _encoders, _engine, _image_columns, autoconfig
+from sparkdl.api.autoconfig import columns
+from sparkdl.cli import _encoders, _engine, _image_columns
 from sparkdl.cli.commands import train
 from sparkdl.data import read_path
 from sparkdl.data.spark.files import read_files
@@ -29,7 +30,7 @@ CLASSES = {"red, dark": 0, "sky blue": 2}  # the bright channel of each
 def pictures(tmp_path, monkeypatch):
     """Write pictures/CLASS/N.jpg to the working directory, and choose a tiny default encoder."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(autoconfig, "DEFAULT_ENCODER", str(GOLDEN / "resnet"))
+    monkeypatch.setattr(columns, "DEFAULT_ENCODER", str(GOLDEN / "resnet"))
     rng = np.random.default_rng(0)
     for name, channel in CLASSES.items():
         Path("pictures", name).mkdir(parents=True)

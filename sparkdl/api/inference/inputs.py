@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
+from sparkdl.api.array_pairs import convert_features
 from sparkdl.api.frames import ArrowStream, convert_frame, is_rdd
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
     LocalData: TypeAlias = pa.Table | pd.DataFrame | ArrowStream | str | os.PathLike[str]
-    Dataset: TypeAlias = LocalData | DataFrame | RDD[Any]
+    Dataset: TypeAlias = LocalData | DataFrame | RDD[Any] | tuple[Any, Any]
     Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
 
 
@@ -44,6 +45,8 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         if not len(frame.columns):  # Arrow would lose the rows
             require_columns_exactly_once(names, ())
         return reject_image_paths(read_rows(frame, info), info)
+    if hasattr(type(x), "tocsr"):
+        return read_rows(convert_features(x, list(names)), info)
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
     is_filled = bool(getattr(x, "ndim", 1) and len(x))
@@ -52,9 +55,12 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
     if is_filled and info.spec.pad and getattr(x, "shape", ())[1:] != info.shape:
         lists = [row.tolist() if isinstance(row, np.ndarray) else row for row in x]
         return read_rows(convert_dicts_to_dataframe({info.spec.features[0]: lists}), info)
+    needs_names = isinstance(info.shape, Inputs) and not info.spec.entries
+    if is_filled and needs_names and len(names) == 1 and np.isscalar(x[0]):  # the values of the only column
+        return convert_prediction_input({names[0]: list(x)}, info)
     try:
         array = np.asarray(x)
-        needs_names = isinstance(info.shape, Inputs) and not info.spec.entries  # the scorer lists the required columns
+        # The scorer lists the required columns.
         return array if needs_names or array.dtype.kind in "biuf" else array.astype(np.float64)
     except (TypeError, ValueError) as e:
         raise DataError(f"An array of samples must contain numbers, in rows of equal length: {e}") from e

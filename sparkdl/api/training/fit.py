@@ -2,34 +2,40 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields, replace
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 from typing_extensions import Never
 
 from sparkdl._compat import resolve_renamed_argument
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
+from sparkdl.api.autoconfig.short_form import complete_call
 from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, supervise
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler, convert_torch_optimization
 from sparkdl.api.training.dataset import read_data
-from sparkdl.api.training.display import FitProgressDisplay
+from sparkdl.api.training.display import FitProgressDisplay, title_network
 from sparkdl.api.training.execution import Outcome, train
 from sparkdl.api.training.finishing import awaits_refit
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
+from sparkdl.api.training.keywords import (
+    ARGUMENT_HINTS,
+    accept_separate_labels,
+    explain_unsupported_keywords,
+    merge_learning_rate,
+    merge_training,
+)
 from sparkdl.api.training.patterns import warn_of_unmatched_patterns
 from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recording import record_call
 from sparkdl.api.training.refit import refit_on_all_rows
-from sparkdl.api.training.request import resolve_arguments, resolve_spec
+from sparkdl.api.training.request import resolve_arguments
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import (
     Build,
@@ -44,7 +50,6 @@ from sparkdl.data import DataSpec
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.defaults.sources import Decision
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
-from sparkdl.errors import InvalidTypeError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer
 from sparkdl.optim import Optimizer, Schedule
@@ -70,51 +75,23 @@ if TYPE_CHECKING:
     from sparkdl.nn.onnx import ImportedNetwork
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
-
-def explain_unsupported_keywords(hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Return a decorator that explains unsupported keyword arguments, such as `fit(epochs=3)`, in a TypeError.
-
-    `hints` maps each such keyword to what the caller should write instead.
-    """
-
-    def add_keyword_check(function: Callable[P, R]) -> Callable[P, R]:
-        known = inspect.signature(function).parameters
-
-        @functools.wraps(function)
-        def call_with_keyword_check(*args: P.args, **kwargs: P.kwargs) -> R:
-            for name in kwargs:
-                if name not in known and name in hints:
-                    raise InvalidTypeError(f"{function.__name__}() has no argument {name!r}. Write {hints[name]}.")
-            return function(*args, **kwargs)
-
-        return call_with_keyword_check
-
-    return add_keyword_check
-
-
 log = logging.getLogger(__name__)
 
 
-# Keywords that `fit` takes in other frameworks, and where they belong here.
-ARGUMENT_HINTS = {
-    **{f.name: f"sparkdl.DataSpec({f.name}=...) as the third argument" for f in fields(DataSpec)},
-    **{f.name: f"checkpoints=sparkdl.CheckpointPlan({f.name}=...)" for f in fields(CheckpointPlan)},
-    **{f.name: f"training=sparkdl.Training({f.name}=...)" for f in fields(Training)},
-    "lr": 'optimizer={"lr": ...}',
-    "early_stopping": "callbacks=[sparkdl.EarlyStopping(...)]",
-    "time_budget_s": "callbacks=[sparkdl.train.TimeBudget(...)]",
-}
-
-
 @explain_unsupported_keywords(ARGUMENT_HINTS)
+@accept_separate_labels
 def fit(
     data: Dataset,
-    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | Preset | ImportedNetwork,
-    spec: DataSpec | HistorySpec | Mapping[str, Any],
+    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | Preset | ImportedNetwork | None = None,
+    spec: DataSpec | HistorySpec | Mapping[str, Any] | None = None,
     *,
+    label: str | Sequence[str] | None = None,
+    features: str | Sequence[str] | None = None,
+    exclude: str | Sequence[str] = (),
+    task: str | None = None,
+    epochs: int | None = None,
+    batch_size: int | None = None,
+    lr: float | None = None,
     valid: Dataset | None = None,
     classes: Sequence[Label] | None = None,
     loss: LossArgument = None,
@@ -125,7 +102,7 @@ def fit(
     metrics: Sequence[Metric | str | Mapping[str, Any]] = (),
     callbacks: Sequence[Callback] | Callback = (),
     checkpoints: CheckpointPlan | Mapping[str, Any] | str | os.PathLike[str] | None = None,
-    weights: str | os.PathLike[str] | None = None,
+    weights: TrainedModel | str | os.PathLike[str] | None = None,
     freeze: Sequence[str] = (),
     workers: int = 0,
     backend: Master | Backend = "threads",
@@ -137,20 +114,31 @@ def fit(
 ) -> TrainedModel:
     """Train a neural network on a Spark DataFrame or an RDD, or on local data without Spark.
 
-    Wherever an argument is an object, a name or a dict with the keys of the configuration file works too, as in
-    `loss="mse"` or `training={"epochs": 5}`.
+    The label is enough: `fit(df, label="churn")` infers the features, the task and the network, as `sparkdl train
+    --data` does, and reports them. Wherever an argument is an object, a name in any letter case or a dict with the keys
+    of the configuration file works too, as in `loss="mse"` or `training={"seed": 5}`.
 
     Args:
         data: A Spark or pandas-on-Spark DataFrame, or an RDD of Rows, LabeledPoints or pairs of a vector and a label.
             A path, a pandas DataFrame, or any frame that exports an Arrow stream, as those of PyArrow, Polars and
-            DuckDB do, trains without Spark.
+            DuckDB do, trains without Spark. So does a pair of NumPy arrays `(x, y)`.
         net: A layer that outputs logits or regression values, a list of layers, a function `(input_shape, outputs) ->
             Layer`, or a network from `nn.zoo`, such as `{"name": "mlp", "hidden": [64]}`. The "tabular" preset also
             chooses every hyperparameter that is not given, and bags five networks on a small table. A `torch.nn.Module`
             trains from its current weights, with the feature columns as the arguments of `forward`; it is not modified.
             So does the result of `nn.onnx.from_onnx`. "anomaly" and "autoencoder" train without a label.
+            Defaults to a network that suits the features.
         spec: The feature and label columns, and their preprocessing. The network "forecaster" takes a `TimeSeries`,
-            and "recommender" takes `Interactions`.
+            and "recommender" takes `Interactions`. Beside `label`, a dict sets further options of `DataSpec`, such as
+            `{"valid_fraction": 0.2}`.
+        label: The column or columns to predict.
+        features: The feature columns. Defaults to all other usable columns.
+        exclude: Columns that are no features, such as ids.
+        task: "classification", "regression" or another task of `DataSpec`. Defaults to the one that `loss` or else the
+            values of `label` imply.
+        epochs: Short for `training={"epochs": ...}`.
+        batch_size: Short for `training={"batch_size": ...}`. It counts the rows of all workers.
+        lr: Short for `optimizer={"lr": ...}`.
         valid: A separate validation set of the same type as `data`.
         classes: Class labels in index order. Use this if some classes may be absent from the data.
         loss: Defaults to softmax cross-entropy, or to mean squared error for regression. It may also be a NumPy
@@ -166,8 +154,9 @@ def fit(
         metrics: Metrics to report, such as `("auc", "f1")`. Defaults to accuracy, or to MSE and MAE for regression.
         callbacks: Callbacks, which run on the driver.
         checkpoints: A checkpoint folder or a `CheckpointPlan`. Repeating the call resumes from that folder.
-        weights: A saved model to fine-tune. Its classes and feature scaling are kept, and the output layer grows for
-            new labels. A .safetensors file, or a state dict in a .pt or .pth file, supplies only the weights.
+        weights: A model to fine-tune, or its folder. Its classes and feature scaling are kept, and the output layer
+            grows for new labels. It also supplies an omitted `net` or `spec`. A .safetensors file, or a state dict in
+            a .pt or .pth file, supplies only the weights.
         freeze: Name patterns of parameters that are not trained.
         workers: Number of concurrent training tasks. 0 uses as many of the available task slots as shorten the fit.
         backend: Where workers run without Spark: "threads", "processes" or a `Backend`.
@@ -177,7 +166,7 @@ def fit(
         on_interrupt: What follows the final checkpoint after Ctrl-C, SIGTERM or the cancellation of the fit's Spark
             jobs. "raise" propagates the signal or raises `Cancelled`, and "return" returns the partially trained model.
         effort: For "tabular" on a small table: "fast" trains one network, "default" five, and "best" selects an
-            ensemble from 32 varied networks. It sets `training.effort`.
+            ensemble of 12 by cross-validation. It sets `training.effort`.
 
     Returns:
         The trained model. Its `verdict` compares it with a baseline that ignores the features, and its `settings`
@@ -188,30 +177,49 @@ def fit(
         DataError: If the data cannot be used for training.
         TrainingError: If training fails.
         Cancelled: If the Spark jobs were cancelled. It is a `TrainingError` with a `result` like `Interrupted`.
-        Interrupted: After Ctrl-C. Its `result` attribute holds the partially trained model.
+        Interrupted: After Ctrl-C. Its `result` and `get_partial_result()` give the partially trained model.
 
     Example:
         >>> import pyarrow as pa
         >>> import sparkdl
         >>> rows = pa.table({"x": [-2.0, -1.0, 1.0, 2.0], "y": ["low", "low", "high", "high"]})
-        >>> model = sparkdl.fit(rows, "mlp", sparkdl.DataSpec(["x"], "y"), training={"epochs": 2}, workers=1)
+        >>> model = sparkdl.fit(rows, "mlp", label="y", epochs=2)
         >>> model.classes, model.predict(rows).shape
         (('high', 'low'), (4, 2))
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
-    data_spec = resolve_spec(spec)
+    training = merge_training(training, epochs=epochs, batch_size=batch_size)
+    optimizer = merge_learning_rate(optimizer, lr)
+    weights = getattr(weights, "trained", weights)  # a Spark ML model
+    columns = {"label": label, "features": features, "task": task}
+    call = complete_call(
+        data,
+        net,
+        spec,
+        columns,
+        exclude=exclude,
+        loss=loss,
+        classes=classes,
+        weights=weights,
+        has_validation_set=valid is not None,
+    )
+    if call.keeps_recipe and isinstance(optimizer, Mapping) and "name" not in optimizer and training.recipe is None:
+        training = replace(training, recipe=True)
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
-    converted = convert_torch_optimization(net, given)
+    converted = convert_torch_optimization(call.net, given)
     rules = converted["optimizer"], converted["schedule"]
     training = resolve_training_options(converted["training"], effort)
     return run_fit(
-        data,
-        data_spec,
-        FitSettings(net, loss, *rules, training, metrics, resolve_callbacks(callbacks), scale_lr),
+        call.data,
+        call.spec,
+        FitSettings(call.net, call.loss, *rules, training, metrics, resolve_callbacks(callbacks), scale_lr),
         valid=valid,
         on_start=on_start,
         on_interrupt=on_interrupt,
+        hints=call.hints,
+        earlier=call.decisions,
+        choices=call.choices,
         classes=classes,
         strategy=strategy,
         checkpoints=checkpoints,
@@ -232,12 +240,19 @@ def run_fit(
     on_interrupt: OnInterrupt,
     hints: ColumnHints = NO_HINTS,
     earlier: Sequence[Decision] = (),
+    choices: Sequence[str] = (),
     **options: Any,
 ) -> TrainedModel:
-    """Take the steps of `fit`. `options` go to `resolve_arguments`, and `earlier` decisions precede the arguments."""
+    """Take the steps of `fit`.
+
+    `options` go to `resolve_arguments`, and `earlier` decisions precede the arguments. `choices` are lines that tell
+    the user what was inferred.
+    """
     data = convert_training_frame(data, spec)
     valid = convert_training_frame(valid, spec)
-    display = FitProgressDisplay(settings.callbacks, settings.training, name_fit(spec))
+    display = FitProgressDisplay(
+        settings.callbacks, settings.training, name_fit(spec), network=title_network(settings.net), choices=choices
+    )
 
     def announce(fit_spec: FitSpec, run: TrainState) -> None:
         # This fit made the import, and `run` has the weights now. A second stage starts from them again.
@@ -258,6 +273,7 @@ def run_fit(
                 plan = plan_training(request, dataset)
                 plan = replace(plan, arguments=record_call(spec, settings, request, plan, dataset.start))
                 log.info("%s", plan)
+                display.show_plan(plan)
                 warn_of_unmatched_patterns(request.settings.optimizer, plan.fit_spec.model.layout)
                 stop.raise_if_aborted()
                 train(plan, dataset, outcome, announce)

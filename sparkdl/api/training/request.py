@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Label
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.training._loss_groups import GROUPS, fill_groups
@@ -55,7 +56,7 @@ class FitRequest:
     strategy: Strategy
     classes: Sequence[Label] | None
     checkpoints: CheckpointPlan | None
-    weights: str | os.PathLike[str] | None
+    weights: TrainedModel | str | os.PathLike[str] | None
     freeze: Sequence[str]
     workers: int
     backend: Master | Backend
@@ -78,7 +79,7 @@ def resolve_arguments(
     classes: Sequence[Label] | None = None,
     strategy: Strategy | str | Mapping[str, Any] | None = None,
     checkpoints: CheckpointPlan | Mapping[str, Any] | str | os.PathLike[str] | None = None,
-    weights: str | os.PathLike[str] | None = None,
+    weights: TrainedModel | str | os.PathLike[str] | None = None,
     freeze: Sequence[str] = (),
     workers: int = 0,
     backend: Master | Backend = "threads",

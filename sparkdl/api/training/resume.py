@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import json
 import logging
 import math
 import os
@@ -16,7 +17,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api.filesystem import resolve_read_path
-from sparkdl.api.model import parse_data_info
+from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training._frozen_weights import restore_frozen_weights, save_frozen_weights
 from sparkdl.api.training.presets import SAVED_SIZES, find_legacy_target_scale
 from sparkdl.api.training.recipes.base import Origin
@@ -39,15 +40,18 @@ from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Layout, OperatorGraph, freeze, has_affine_output
 from sparkdl.nn.bags import BAG_PREFIX, infer_tabular_arguments
-from sparkdl.nn.codec import decode_layer
+from sparkdl.nn.codec import decode_layer, encode
 from sparkdl.nn.imported import get_import_record
+from sparkdl.nn.transforms.quantize import export_int8_tensors
 from sparkdl.storage.location import Location
 from sparkdl.storage.lock import Lock
+from sparkdl.storage.tensors import compute_checksum, from_safetensors
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import get_task
 from sparkdl.train import CheckpointManager, FitSpec, TimeBudget, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.checkpoint.deprecated import accept_config_hash
+from sparkdl.train.checkpoint.model_io import serialize_weights
 from sparkdl.train.checkpoint.reader import Checkpoint, read_latest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
 from sparkdl.train.update import learning_rate_at
@@ -400,7 +404,7 @@ def get_target_scaling(known: DataInfo, network_config: Settings) -> dict[str, A
 
 def find_starting_point(
     plan: CheckpointPlan | None,
-    weights: str | os.PathLike[str] | SavedWeights | None,
+    weights: TrainedModel | str | os.PathLike[str] | SavedWeights | None,
     settings: Settings,
     epochs: int | None,
     backend: Backend,
@@ -411,7 +415,7 @@ def find_starting_point(
 
     Args:
         plan: Checkpoint configuration.
-        weights: Model folder or file of weights to fine-tune, or its contents.
+        weights: Model, model folder or file of weights to fine-tune, or its contents.
         settings: Flattened hyperparameters, to compare with the checkpoint's.
         epochs: Planned number of epochs, or None if a preset derives it from the data.
         backend: Backend that provides the file systems.
@@ -424,8 +428,13 @@ def find_starting_point(
     if isinstance(weights, str | os.PathLike):
         path = resolve_read_path(os.fspath(weights))
         weights = read_weights(backend.files(path), path)
+    elif isinstance(weights, TrainedModel):
+        weights = _extract_weights(weights)
     if not isinstance(weights, SavedWeights | None):
-        raise ConfigError(f"weights must be the path of a saved model; got a {type(weights).__name__}. Save it first.")
+        raise ConfigError(
+            f"weights must be a trained model or its path; got a {type(weights).__name__}. For sample weights, name "
+            'their column in spec={"weight": ...}.'
+        )
     saved = weights and weights._replace(tensors=dict(weights.tensors))  # `release_tensors` must spare the caller's
     if saved is not None and saved.data is None:
         log.info("%s contains only weights; classes and scaling are taken from the new data", saved.path)
@@ -464,6 +473,21 @@ def find_starting_point(
                 checkpoint.path,
             )
     return replace(start, known=known and restore_encoders(known, None if saved is None else saved.encoders))
+
+
+def _extract_weights(model: TrainedModel) -> SavedWeights:
+    """Return a copy of the weights and their description, as if they were read from the model's folder."""
+    if export_int8_tensors(model.model):
+        raise ConfigError("weights must be floats; got a quantized model. Start from the unquantized model.")
+    state = model._serializable_state
+    raw = serialize_weights(state)
+    try:
+        net = encode(state.model.net)
+    except ValueError:  # a custom layer that cannot be saved
+        net = None
+    checksum = compute_checksum(raw)["crc32"]
+    data = json.loads(json.dumps(state.data))
+    return SavedWeights("the model in weights", from_safetensors(raw), checksum, data, net, dict(state.encoders))
 
 
 def _forget_objective(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:

@@ -132,7 +132,7 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
     keys = {key.strip(): value.strip(" \"'") for key, _, value in (override.partition("=") for override in args.set)}
     images = [name for name, column in inferred.features.items() if column["kind"] == "image"]
-    reads_pixels = "data.image" in keys or get_image_side(keys.get("model.name")) is not None
+    reads_pixels = "data.image" in keys or get_image_side(keys.get("model.name", "").lower()) is not None
     if images and reads_pixels and not inferred.task:  # the network needs no encoder
         defaults["data"].pop("columns", None)
         defaults["model"]["name"] = "cnn"

@@ -116,13 +116,19 @@ def save_model(files: Files, path: str, state: ModelState, overwrite: bool = Fal
         ) from e
 
 
+def serialize_weights(state: ModelState) -> bytes:
+    """Serialize a model's parameters in the safetensors format."""
+    metadata = None if state.scaling is None else {SCALING: json.dumps(state.scaling)}
+    tensors = state.model.layout.view_by_name(state.params) | export_int8_tensors(state.model)
+    return to_safetensors(tensors, metadata=metadata)
+
+
 def serialize_model_files(state: ModelState) -> dict[str, bytes]:
     """Serialize a model to a mapping from file name to contents, in the order in which to write the files."""
     model = state.model
     params = state.params
     assert params.shape == (model.layout.size,), (params.shape, model.layout.size)
-    metadata = None if state.scaling is None else {SCALING: json.dumps(state.scaling)}
-    weights = to_safetensors(model.layout.view_by_name(params) | export_int8_tensors(model), metadata=metadata)
+    weights = serialize_weights(state)
     history = (state.history.to_json() + "\n").encode()
     description = {
         "format_version": FORMAT_VERSION if model.constants else FLOATS_VERSION,

@@ -92,13 +92,18 @@ class SavedWeights(NamedTuple):
             log.warning("%s: %s. The output layer is trained from scratch.", self.path, report)
 
 
+def is_weights_file(path: str) -> bool:
+    """Return whether a path names a standalone file of weights instead of a model folder."""
+    return path.endswith((".safetensors", *TORCH_SUFFIXES))
+
+
 def read_weights(files: Files, path: str) -> SavedWeights:
     """Read the weights of a model folder, or a safetensors, .pt or .pth file, which may be a torchvision ResNet or VGG.
 
     Raises:
         ModelFormatError: If the weights are missing, corrupt, quantized or in a newer format.
     """
-    standalone = path.endswith((".safetensors", *TORCH_SUFFIXES))
+    standalone = is_weights_file(path)
     folder = path if standalone else find_complete_folder(files, path, (MODEL, WEIGHTS))
     name = path if standalone else posixpath.join(folder, WEIGHTS)
     try:

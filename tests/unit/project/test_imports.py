@@ -130,7 +130,7 @@ LIBRARIES = {
     "tqdm": {"train"},
     "numba": {"compiled"},
     "llvmlite": {"compiled"},
-    "jinja2": {"cli", "dashboard", "lake"},
+    "jinja2": {"api", "cli", "dashboard", "lake"},
     "obstore": {"storage"},
     "cryptography": {"comm", "storage"},
     "tomli": {"versions"},

@@ -80,7 +80,7 @@ def test_history_records_the_rate_used_in_each_epoch() -> None:
 
 def test_steps_per_epoch_counts_accumulated_updates() -> None:
     """100 rows in minibatches of 10, 4 to an update: updates of 4, 4 and 2 minibatches."""
-    training = Training(epochs=1, batch_size=10, accumulate=4, steps_per_epoch=3)
+    training = Training(epochs=1, batch_size=10, accumulate=4, steps_per_color=3)
     assert fit(table(100), training=training).updates == 3
     with pytest.raises(ConfigError, match=r"steps_per_epoch must be at most 3"):
         fit(table(100), training=Training(epochs=1, batch_size=10, accumulate=4, steps_per_epoch=4))
@@ -231,16 +231,16 @@ def test_common_mistakes_get_advice(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "remedy"),
     [
-        ("epochs", r"training=sparkdl\.Training\(epochs=\.\.\.\)"),
-        ("label", r"sparkdl\.DataSpec\(label=\.\.\.\) as the third argument"),
+        ("seed", r"training=sparkdl\.Training\(seed=\.\.\.\)"),
+        ("shape", r"spec=\{\"shape\": \.\.\.\}"),
         ("folder", r"checkpoints=sparkdl\.CheckpointPlan\(folder=\.\.\.\)"),
-        ("lr", r"optimizer=\{\"lr\": \.\.\.\}"),
+        ("epoch", r"epochs=\.\.\."),
     ],
 )
 def test_misplaced_keyword_gets_a_hint(name: str, remedy: str) -> None:
     with pytest.raises(TypeError, match=rf"fit\(\) has no argument '{name}'\. Write {remedy}"):
         sparkdl.fit(table(10), "mlp", ROWS, **{name: 3})  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="unexpected keyword argument 'epoch'"):
+    with pytest.raises(TypeError, match="unexpected keyword argument 'color'"):
         sparkdl.fit(table(10), "mlp", ROWS, epoch=3)  # type: ignore[call-arg]
 
 
@@ -254,11 +254,11 @@ def test_a_prediction_does_not_depend_on_other_rows() -> None:
         np.testing.assert_allclose(model.predict(rows.slice(start, stop - start)), whole[start:stop], rtol=1e-5)
 
 
-def test_net_accepts_a_dict_and_weights_requires_a_path() -> None:
+def test_net_accepts_a_dict_and_weights_requires_a_model() -> None:
     named = fit(table(60), {"name": "mlp", "hidden": [7]})
     assert named.model.layout.shapes()["dense_2/b"] == (7,)
-    with pytest.raises(ConfigError, match=r"weights .* got a TrainedModel"):
-        fit(table(60), "mlp", weights=named)
+    with pytest.raises(ConfigError, match=r"weights .* got a ndarray"):
+        fit(table(60), "mlp", weights=named.params)
 
 
 def test_dicts_paths_and_arrays_are_converted_to_objects(tmp_path: Path) -> None:

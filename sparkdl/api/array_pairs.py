@@ -1,0 +1,124 @@
+"""Conversion of features and labels in separate arrays, as scikit-learn and Keras take them, to an Arrow table."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Array
+from sparkdl.data.io.in_memory import VECTOR, to_arrow_table
+from sparkdl.errors import DataError
+
+if TYPE_CHECKING:
+    from sparkdl.data import DataSpec
+
+log = logging.getLogger(__name__)
+
+FEATURES = "features"
+LABEL = "label"
+MAX_BATCH_VALUES = 1 << 24  # far below what the 32-bit offsets of a list can address
+
+
+def is_array_pair(data: object) -> bool:
+    """Return whether `data` is a tuple of local features and their labels."""
+    if not isinstance(data, tuple) or len(data) != 2:
+        return False
+    x, y = data
+    has_labels = hasattr(type(y), "__array__") or (isinstance(y, list) and bool(y) and np.isscalar(y[0]))
+    return has_labels and (isinstance(x, list) or hasattr(type(x), "__array__") or hasattr(type(x), "tocsr"))
+
+
+def name_labels(y: Any) -> list[str]:
+    """Return the column names for the labels `y`: their own, or else one for each column of a matrix."""
+    if hasattr(y, "columns"):
+        return [name if isinstance(name, str) else f"{LABEL}_{name}" for name in y.columns]
+    if isinstance(getattr(y, "name", None), str) and y.name:
+        return [y.name]
+    y = np.asarray(y)
+    if y.ndim != 2 or y.shape[1] == 1:
+        return [LABEL]
+    if np.isin(y, (0, 1)).all() and (y.sum(axis=1) == 1).all():
+        log.warning("y looks one-hot encoded, but its columns are independent labels. For classes, pass y.argmax(1)")
+    return [f"{LABEL}_{i}" for i in range(y.shape[1])]
+
+
+def convert_array_pair(pair: tuple[Any, Any], spec: DataSpec) -> pa.Table:
+    """Join features and labels by position. Arrays get the column names of `spec`, and a frame `x` keeps its own.
+
+    Raises:
+        DataError: If the shapes of the arrays do not suit each other or `spec`.
+    """
+    x, y = pair
+    sources = {entry: name for name, entries in spec.entries.items() for entry in entries}
+    features = list(dict.fromkeys(sources.get(name, name) for name in spec.features))
+    table = convert_features(x, features)
+    if hasattr(y, "loc") and {*spec.label_columns} <= {*getattr(y, "columns", ())}:
+        y = y[list(spec.label_columns)]
+    labels = _to_array("y", y)
+    if len(labels) != table.num_rows:
+        raise DataError(f"x and y must have the same number of rows; got {table.num_rows:,} and {len(labels):,}.")
+    if labels.shape[1:] == (1,):
+        labels = labels[:, 0]
+    for name, column in _split_columns("y", labels, list(spec.label_columns) or [LABEL]).items():
+        if name in table.column_names:
+            raise DataError(f"x must not contain the label; got the column {name!r}. Drop it from x, or rename y.")
+        table = table.append_column(name, column)
+    return table
+
+
+def convert_features(x: Any, names: list[str]) -> pa.Table:
+    """Convert a frame, an array or a SciPy sparse matrix. An array fills one column of `names`, or one per entry."""
+    if hasattr(x, "columns"):
+        return to_arrow_table(x) if hasattr(x, "loc") else pa.table(x)
+    if not hasattr(x, "tocsr"):
+        return pa.table(_split_columns("x", _to_array("x", x), names))
+    x = x.tocsr(copy=True)
+    x.sum_duplicates()  # which also sorts the indices
+    rows, size = x.shape
+    offsets = pa.array(x.indptr, pa.int32())
+    indices = pa.ListArray.from_arrays(offsets, pa.array(x.indices, pa.int32()))
+    values = pa.ListArray.from_arrays(offsets, pa.array(x.data.astype(np.float64)))
+    parts = [np.zeros(rows, np.int8), np.full(rows, size, np.int32), indices, values]
+    return pa.table({names[0]: pa.StructArray.from_arrays(parts, fields=list(VECTOR))})
+
+
+def _to_array(name: str, values: Any) -> Array:
+    has_strings = isinstance(values, list) and bool(values) and isinstance(values[0], str | bytes)
+    try:
+        array = np.asarray(values, object if has_strings else None)
+    except ValueError as e:
+        raise DataError(f"The rows of {name} must have one shape: {e} Pad them, or pass a DataFrame of lists.") from e
+    if not array.ndim or not array.size:
+        raise DataError(f"{name} must have a row for each sample; got the shape {array.shape}.")
+    return array
+
+
+def _split_columns(name: str, values: Array, columns: list[str]) -> dict[str, pa.ChunkedArray]:
+    if len(columns) == 1:
+        return {columns[0]: _to_column(name, values)}
+    if values.shape[1:] != (len(columns),):
+        raise DataError(f"{name} must have the shape (rows, {len(columns)}) for {columns}; got {values.shape}.")
+    return {column: _to_column(name, values[:, i]) for i, column in enumerate(columns)}
+
+
+def _to_column(name: str, values: Array) -> pa.ChunkedArray:
+    """Convert an array (N, ...) to N scalars or nested lists."""
+    try:
+        if values.ndim == 1:
+            return pa.table({name: pa.array(values, from_pandas=True)})[name]
+        if values.dtype.kind not in "iuf" or values.dtype == np.float16:
+            values = values.astype(np.float64)
+    except (TypeError, ValueError, pa.ArrowException) as e:
+        raise DataError(f"{name} must hold numbers, or be one column of one type: {e}. Pass a DataFrame.") from e
+    rows = max(1, MAX_BATCH_VALUES // values[0].size)
+    return pa.chunked_array([_nest_lists(values[start : start + rows]) for start in range(0, len(values), rows)])
+
+
+def _nest_lists(values: Array) -> pa.Array:
+    lists = pa.array(values.ravel())
+    for size in reversed(values.shape[1:]):
+        lists = pa.ListArray.from_arrays(np.arange(0, len(lists) + 1, size, dtype=np.int32), lists)
+    return lists

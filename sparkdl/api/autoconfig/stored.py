@@ -1,0 +1,42 @@
+"""The network, the columns and the loss with which to train a stored model further."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from sparkdl.api.model import TrainedModel, load
+from sparkdl.api.training.presets import map_layer_types_to_config_keys
+from sparkdl.config.choices import DEFAULT
+from sparkdl.config.settings import flatten_settings
+from sparkdl.defaults.repeating import build_arguments
+from sparkdl.defaults.resolved import settings_to_json
+from sparkdl.nn import unwrap_loss
+from sparkdl.train.checkpoint.warm_start import is_weights_file
+
+
+def restore_structure(weights: Any) -> dict[str, Any]:
+    """Return the arguments `net`, `spec` and `loss` of the model in `weights`, or {} if `weights` is no model.
+
+    A model records the arguments that a configuration can express. The others follow from its layers and its data.
+    """
+    if isinstance(weights, str | os.PathLike) and not is_weights_file(os.fspath(weights)):
+        weights = load(weights)
+    if not isinstance(weights, TrainedModel):
+        return {}
+    model = weights.model
+    net = weights._task.network or model.net
+    loss = None if weights._task.network else unwrap_loss(model.loss)
+    if weights._module is not None:
+        net = weights.to_torch()
+    elif net is model.net and "members" in map_layer_types_to_config_keys(flatten_settings(model=net)):
+        net = DEFAULT
+    derived = {"net": net, "spec": weights.data.spec, "loss": loss}
+    record = weights.settings and settings_to_json(weights.settings)["arguments"]
+    if not record:
+        return derived
+    replacements = {name: derived.get(name) for name in record["missing"]}
+    if "function" in record["values"].get("net", {}):  # only the user may allow importing it
+        replacements["net"] = net
+    arguments = build_arguments(record, replacements)
+    return {name: arguments.get(name) for name in derived}

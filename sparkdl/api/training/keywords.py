@@ -1,0 +1,110 @@
+"""The keywords of `fit` that abbreviate a setting, and hints for the keywords of other frameworks."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import fields
+from typing import Any, ParamSpec, TypeVar
+
+from sparkdl._text import find_closest_choice
+from sparkdl.api.array_pairs import is_array_pair
+from sparkdl.api.training.resume import CheckpointPlan
+from sparkdl.api.training.settings import resolve_training_options
+from sparkdl.data import DataSpec
+from sparkdl.defaults.omissions import apply_defaults
+from sparkdl.errors import ConfigError, InvalidTypeError
+from sparkdl.train import Training
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+TYPO_CUTOFF = 0.8
+# Keywords that `fit` takes in other frameworks, and where they belong here.
+ARGUMENT_HINTS = {
+    **{f.name: f'spec={{"{f.name}": ...}}, or set it in your DataSpec' for f in fields(DataSpec)},
+    **{f.name: f"checkpoints=sparkdl.CheckpointPlan({f.name}=...)" for f in fields(CheckpointPlan)},
+    **{f.name: f"training=sparkdl.Training({f.name}=...)" for f in fields(Training)},
+    **{name: f'net={{"name": "mlp", "{name}": ...}}' for name in ("hidden", "dropout")},
+    **dict.fromkeys(("x", "y"), 'fit((x, y)) for arrays, or fit(df, label="column") for a table'),
+    **dict.fromkeys(("verbose", "quiet"), "callbacks=[sparkdl.Progress(quiet=True)] to hide the progress"),
+    **dict.fromkeys(
+        ("early_stopping", "early_stopping_rounds", "patience"), "callbacks=[sparkdl.EarlyStopping(patience=...)]"
+    ),
+    **dict.fromkeys(("time_budget_s", "time_limit"), "callbacks=[sparkdl.train.TimeBudget(seconds)]"),
+    **dict.fromkeys(("device", "gpus", "use_gpu"), "the call without it, because sparkdl trains on CPUs"),
+    "target": "label=...",
+    "weight": 'spec={"weight": "column"}, with the name of a column of sample weights',
+    "class_weight": 'loss={"name": "cross_entropy", "class_weights": [...]}, in the order of the classes',
+    "weight_decay": 'optimizer={"weight_decay": ...}',
+    "momentum": 'optimizer={"name": "sgd", "momentum": ...}',
+    "shuffle": "the call without it, because every epoch shuffles the rows",
+}
+
+
+def explain_unsupported_keywords(hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Return a decorator that explains unsupported keyword arguments, such as `fit(seed=3)`, in a TypeError.
+
+    `hints` maps each such keyword to what the caller should write instead. A misspelled keyword, or that of another
+    framework, gets the hint of its equivalent.
+    """
+
+    def add_keyword_check(function: Callable[P, R]) -> Callable[P, R]:
+        known = [p.name for p in inspect.signature(function).parameters.values() if p.kind is not p.VAR_KEYWORD]
+        remedies = {**hints, **{name: f"{name}=..." for name in known}}
+
+        @functools.wraps(function)
+        def call_with_keyword_check(*args: P.args, **kwargs: P.kwargs) -> R:
+            for name in kwargs:
+                if name not in known and (meant := find_closest_choice(name, remedies, cutoff=TYPO_CUTOFF)):
+                    raise InvalidTypeError(f"{function.__name__}() has no argument {name!r}. Write {remedies[meant]}.")
+            return function(*args, **kwargs)
+
+        return call_with_keyword_check
+
+    return add_keyword_check
+
+
+def accept_separate_labels(function: Callable[P, R]) -> Callable[P, R]:
+    """Make `function(x, y, ...)` mean `function((x, y), ...)` if both are arrays, as in scikit-learn and Keras."""
+
+    @functools.wraps(function)
+    def call_with_pair(*args: Any, **kwargs: Any) -> R:
+        if is_array_pair(args[:2]):
+            args = (args[:2], *args[2:])
+        return function(*args, **kwargs)
+
+    return call_with_pair
+
+
+def merge_training(training: Training | Mapping[str, Any] | None, **keywords: int | None) -> Training:
+    """Return the training options with those `keywords` that are not None. Raise ConfigError for a conflict."""
+    given = {name: value for name, value in keywords.items() if value is not None}
+    checked = resolve_training_options(given)
+    merged = apply_defaults(resolve_training_options(training), **{name: getattr(checked, name) for name in given})
+    for name, value in given.items():
+        require_agreement(name, value, "training", getattr(merged, name))
+    return merged
+
+
+def merge_learning_rate(optimizer: Any, lr: float | None) -> Any:
+    """Return the optimizer argument with the rate `lr`, unless that is None. Raise ConfigError for a conflict."""
+    if lr is None:
+        return optimizer
+    if not isinstance(optimizer, str | Mapping | None):
+        raise ConfigError(
+            f"An optimizer object has its own learning rate; got one and lr={lr!r}. Pass lr to its constructor, or "
+            'name the optimizer, as in optimizer="adam".'
+        )
+    keys: dict[str, Any] = {"name": optimizer} if isinstance(optimizer, str) else dict(optimizer or {})
+    require_agreement("lr", lr, "optimizer", keys.setdefault("lr", lr))
+    return keys
+
+
+def require_agreement(name: str, value: object, argument: str, other: object) -> None:
+    """Raise ConfigError unless the keyword `name` has the value that `argument` gives to the same setting."""
+    if value is not other and value != other:
+        raise ConfigError(
+            f"{name} must have one value; got {name}={value!r}, and {other!r} in {argument}. Remove one of them."
+        )
