@@ -9,10 +9,12 @@ from importlib.machinery import PathFinder
 
 HEAVY_PACKAGES = {
     "faiss",
+    "jupyterlab",
     "mlflow",
     "mpi4py",
     "onnxscript",
     "optuna",
+    "playwright",
     "sentence_transformers",
     "tensorboard",
     "tensorboardX",
