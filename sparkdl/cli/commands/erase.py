@@ -34,6 +34,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         metavar="KEY",
         help="take this section or key from the file instead of the production version",
     )
+    parser.add_argument(
+        "--mask", action="append", default=[], metavar="TEXT", help="also remove this name or id from the log's reasons"
+    )
     add_config_options(parser)
     add_master_option(parser)
     return parser.parse_args(argv)
@@ -59,6 +62,7 @@ def run(args: argparse.Namespace) -> int:
         all_versions=args.all,
         accept_worse=args.accept_worse,
         use_current=[*args.use_current, *overridden],
+        mask=args.mask,
         spark=spark,
     )
     if result.is_empty:
@@ -71,6 +75,7 @@ def run(args: argparse.Namespace) -> int:
             "Remove it from the query, and repeat the erasure with --all."
         )
     elif result.is_done:
+        print("If someone has typed a name or an id into a --reason, remove it with --mask TEXT.")
         print("The erasure is complete. Stored predictions and request logs are unchanged.")
     return 0
 

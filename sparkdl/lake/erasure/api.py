@@ -32,6 +32,7 @@ def erase(
     all_versions: bool = False,
     accept_worse: bool = False,
     use_current: Collection[str] = (),
+    mask: Collection[str] = (),
     spark: SparkSession | None = None,
 ) -> Erasure:
     """Delete the versions that may hold rows which the lake no longer has, and replace the production version.
@@ -49,6 +50,8 @@ def erase(
         accept_worse: Whether to proceed if the replacement is much worse than production on the latest rows.
         use_current: Sections or keys, such as "data.features", that the replacement takes from `config` instead of
             the production version.
+        mask: Texts, such as a name, to remove from the reasons in the registry's log. The categories that only the
+            deleted versions knew are always removed.
         spark: Session to use. Defaults to the active session or a new local one.
 
     Returns:
@@ -75,6 +78,7 @@ def erase(
             all_versions=all_versions,
             accept_worse=accept_worse,
             use_current=[use_current] if isinstance(use_current, str) else use_current,
+            mask=[mask] if isinstance(mask, str) else mask,
         )
 
 
@@ -89,13 +93,17 @@ def erase_lost_rows(
     all_versions: bool = False,
     accept_worse: bool = False,
     use_current: Collection[str] = (),
+    mask: Collection[str] = (),
 ) -> Erasure:
     """Plan an erasure and, once it is confirmed, carry it out. See `erase` for the arguments."""
     assert config.registry is not None
+    quotes = QuoteRemover(registry, {text.strip() for text in mask})
+    reason = quotes.mask(reason)
 
     def make_plan() -> tuple[Erasure, Replacement | None]:
         with open_lake(config) as lake:
-            return plan_erasure(config, registry, lake, as_of, all_versions, use_current)
+            plan, replacement = plan_erasure(config, registry, lake, as_of, all_versions, use_current)
+        return replace(plan, has_quotes=quotes.has_work()), replacement
 
     confirmed, _ = make_plan()
     # The lock comes after the question, which must not block the scheduled runs.
@@ -112,19 +120,21 @@ def erase_lost_rows(
             if replacement is not None:
                 with open_lake(replacement.config) as lake:
                     result = replace_production(replacement, registry, lake, lock, reason, accept_worse)
-            quoted_by = _delete(plan, registry, config.registry.mlflow, reason)
+            quoted_by = _delete(plan, registry, config.registry.mlflow, reason, quotes.values)
         finally:
             maintain_registry(config.registry, registry, prunes=False)
     return replace(plan, is_done=True, replacement=result, quoted_by=quoted_by)
 
 
-def _delete(plan: Erasure, registry: Registry, mlflow_uri: str | None, reason: str) -> tuple[str, ...]:
+def _delete(
+    plan: Erasure, registry: Registry, mlflow_uri: str | None, reason: str, mask: Collection[str]
+) -> tuple[str, ...]:
     """Delete what the plan lists. Return the remaining versions whose query, which scoring needs, quotes the rows."""
     remaining = {version.name: version for version in registry.versions() if version.name not in plan.versions}
     erased = collect_categories(registry, plan.versions)
     if erased:
         erased -= collect_categories(registry, remaining)
-    quotes = QuoteRemover(registry, erased)
+    quotes = QuoteRemover(registry, {*erased, *mask})
     if mlflow_uri:
         sync_champion_alias(registry, mlflow_uri)
         delete_mirrored_versions(registry, mlflow_uri, plan.mlflow_versions)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import sparkdl
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.erasure.quotes import QuoteRemover, remove_messages
+from sparkdl.lake.erasure.quotes import remove_messages
 from sparkdl.lake.erasure.replacement import Replacement, plan_replacement
 from sparkdl.lake.erasure.settings import restore_config
 from sparkdl.lake.partitions.manifest import Loss, Manifest, format_partition_values
@@ -39,7 +39,7 @@ class Erasure:
         differences: One sentence for each difference between the replacement, production and the configuration.
         unverified: Those of `versions` whose training data is not fully on record.
         has_quotes: Whether there are checkpoints, results of the monitor or messages, which may quote the rows.
-        quoted_by: After the erasure, the remaining versions whose `lake.sql` names an erased category.
+        quoted_by: After the erasure, the remaining versions whose `lake.sql` names an erased value.
     """
 
     partitions: tuple[str, ...]
@@ -130,7 +130,6 @@ def plan_erasure(
         as_of=None,
         left_out=(),
         unverified=tuple(name for name in sorted(holders) if not compared[name][1]),
-        has_quotes=QuoteRemover(registry).has_work(),
     )
     if production.name not in deleted:
         return plan, None

@@ -77,13 +77,13 @@ def remove_messages(record: Mapping[str, Any]) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class QuoteRemover:
-    """Removes the messages of runs, and masks the erased categories `values` in the reasons that people gave."""
+    """Removes the messages of runs, and masks the erased `values` in the reasons that people gave."""
 
     registry: Registry
-    values: Collection[str] = frozenset()
+    values: Collection[str]
 
     def mask(self, text: str) -> str:
-        """Replace each erased category that stands in a text as whole words, and not as part of a number or date."""
+        """Replace each erased value that stands in a text as whole words, and not as part of a number or date."""
         starts = [match.start() for match in re.finditer(r"(?<!\w)(?<!\d[.,-])\S", text)]
         ends = [match.end() for match in re.finditer(r"\S(?!\w)(?![.,-]\d)", text)]
         # There may be millions of values, so the text's phrases are looked up instead.

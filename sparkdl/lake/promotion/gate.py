@@ -367,6 +367,7 @@ def _reject_large_loss(
     for where, part in losses.items():
         # Of several new partitions, only the last may show the change.
         if not any(damage.is_excused(part, gained, needs_proof=False) for gained in (fresh, fresh[-1:])):
+            assert part.champion is not None
             reason = (
                 f"it is far worse than production, with {verdict.metric} {format_number(part.challenger)} against "
                 f"{format_number(part.champion)} on {part.rows:,} held-out {verdict.unit}{where}"

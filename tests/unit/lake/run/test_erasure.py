@@ -222,6 +222,13 @@ def test_the_reasons_of_people_lose_only_the_erased_id(job):
     assert job.registry.read_status().pin.reason == "until [erased] has left shop-3-2."
 
 
+def test_a_name_that_no_version_knows_is_masked_on_request(job):
+    job.erase()
+    job.registry.pin("Ann Lee (id 17) objects since 2024-01-17")
+    job.erase(mask=["Ann Lee", "17"])
+    assert job.registry.read_log()[-1].reason == "[erased] (id [erased]) objects since 2024-01-17"
+
+
 def test_a_query_that_names_the_erased_id_is_reported(job):
     job.sections["lake"] = {"sql": "SELECT * FROM {lake} WHERE tag != 'person-3-2.'"}
     job.lake.delete_person(3)
