@@ -19,7 +19,7 @@ FAULTS = {
     "all of its 300 labels are 0": lambda y: 0 * y,
     "300 of its 300 rows have no label": lambda y: np.nan * y,
     "its labels correlate with the predictions by": np.random.default_rng(0).permutation,
-    "its labels are 100 times as large as usual": lambda y: 100 * y,
+    "its labels are 103 times as large as usual": lambda y: 100 * y,
 }
 
 
