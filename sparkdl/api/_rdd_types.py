@@ -35,9 +35,13 @@ class _Mixed(T.DataType):
 
 
 class RddTypes:
-    """Finds a type for each column. `used` names the columns and the fields that a model reads, and None means all."""
+    """Finds a type for each column.
 
-    def __init__(self, used: Collection[str] | None) -> None:
+    `used` names the columns and the fields that a model reads, and None means all but the `excluded` ones.
+    """
+
+    def __init__(self, used: Collection[str] | None, excluded: Collection[str] = ()) -> None:
+        self._excluded = tuple(name.lower() + "." for name in excluded)
         self._used = None if used is None else [name.replace("`", "").lower() + "." for name in used]
 
     def infer(self, name: str, value: Any) -> T.DataType:
@@ -118,7 +122,9 @@ class RddTypes:
 
     def _is_used(self, name: str) -> bool:
         path = name.lower() + "."
-        return self._used is None or any(used.startswith(path) or path.startswith(used) for used in self._used)
+        if self._used is None:
+            return not path.startswith(self._excluded)
+        return any(used.startswith(path) or path.startswith(used) for used in self._used)
 
     def _reject_if_used(self, name: str, rule: str) -> T.DataType:
         if self._is_used(name):

@@ -17,6 +17,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import types as T
 
 from sparkdl.api._rdd_types import RddTypes, Types, cast_value
+from sparkdl.api.array_pairs import list_feature_columns
 from sparkdl.data.names import get_field_names
 from sparkdl.errors import DataError
 from sparkdl.spark.session import fail_if_no_executors, use_driver_python
@@ -29,8 +30,10 @@ if TYPE_CHECKING:
 Record = dict[str, Any]
 
 
-def convert_rdd(rdd: RDD[Any], spec: DataSpec | None) -> DataFrame:
+def convert_rdd(rdd: RDD[Any], spec: DataSpec | None, *, all_except: Collection[str] | None = None) -> DataFrame:
     """Convert an RDD. A vector and a label without names get those in `spec`, or else "features" and "label".
+
+    With `all_except`, the features are not chosen yet, so every other column counts as used.
 
     Raises:
         DataError: If the RDD is empty, an element is unsupported, or a column that `spec` uses mixes types other
@@ -39,10 +42,10 @@ def convert_rdd(rdd: RDD[Any], spec: DataSpec | None) -> DataFrame:
     spark = SparkSession.builder.getOrCreate()
     use_driver_python(spark)
     records = rdd.map(partial(_to_record, *_name_columns(spec)))
-    used = None if spec is None else spec.required_columns
+    used = spec.required_columns if spec is not None and all_except is None else None
+    inference = RddTypes(used, all_except or ())
     with fail_if_no_executors(rdd.context):
-        partitions = records.mapPartitions(partial(_infer_partition_types, used=used)).collect()
-    inference = RddTypes(used)
+        partitions = records.mapPartitions(partial(_infer_partition_types, inference=inference)).collect()
     types: Types = {}
     for result in partitions:
         if isinstance(result, DataError):
@@ -60,8 +63,7 @@ def _name_columns(spec: DataSpec | None) -> tuple[list[str], str]:
     """Return the feature columns, and the name for the label of a pair."""
     if spec is None:
         return ["features"], "label"
-    sources = {entry: name for name, entries in spec.entries.items() for entry in entries}
-    features = list(dict.fromkeys(sources.get(name, name) for name in spec.features))
+    features = list_feature_columns(spec)
     labels = [name for name in spec.label_columns if name not in features]
     return features, labels[0] if len(labels) == 1 else "label"
 
@@ -125,11 +127,9 @@ def _to_python(value: Any) -> Any:
     return list(value if set(map(type, value)) <= {int, float} else map(_to_python, value))
 
 
-def _infer_partition_types(
-    records: Iterable[Record], used: Collection[str] | None = None
-) -> Iterator[Types | DataError]:
+def _infer_partition_types(records: Iterable[Record], inference: RddTypes | None = None) -> Iterator[Types | DataError]:
     """Yield the types of a partition, or its error, which Spark would retry and wrap in a Java stack trace."""
-    inference = RddTypes(used)
+    inference = inference or RddTypes(None)
     types: Types = {}
     try:
         for record in records:

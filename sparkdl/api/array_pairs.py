@@ -52,9 +52,7 @@ def convert_array_pair(pair: tuple[Any, Any], spec: DataSpec) -> pa.Table:
         DataError: If the shapes of the arrays do not suit each other or `spec`.
     """
     x, y = pair
-    sources = {entry: name for name, entries in spec.entries.items() for entry in entries}
-    features = list(dict.fromkeys(sources.get(name, name) for name in spec.features))
-    table = convert_features(x, features)
+    table = convert_features(x, list_feature_columns(spec))
     if hasattr(y, "loc") and {*spec.label_columns} <= {*getattr(y, "columns", ())}:
         y = y[list(spec.label_columns)]
     labels = _to_array("y", y)
@@ -67,6 +65,17 @@ def convert_array_pair(pair: tuple[Any, Any], spec: DataSpec) -> pa.Table:
             raise DataError(f"x must not contain the label; got the column {name!r}. Drop it from x, or rename y.")
         table = table.append_column(name, column)
     return table
+
+
+def convert_unlabeled_array(data: Any, spec: DataSpec) -> Any:
+    """Convert a NumPy array to a table with the features of `spec`. Anything else is returned unchanged."""
+    return convert_features(data, list_feature_columns(spec)) if isinstance(data, np.ndarray) else data
+
+
+def list_feature_columns(spec: DataSpec) -> list[str]:
+    """Return the columns that hold the features, with a vector in place of its entries."""
+    sources = {entry: name for name, entries in spec.entries.items() for entry in entries}
+    return list(dict.fromkeys(sources.get(name, name) for name in spec.features))
 
 
 def convert_features(x: Any, names: list[str]) -> pa.Table:

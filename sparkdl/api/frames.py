@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import pyarrow as pa
 
-from sparkdl.api.array_pairs import convert_array_pair, is_array_pair
+from sparkdl.api.array_pairs import convert_array_pair, convert_unlabeled_array, is_array_pair
 from sparkdl.data.io.arrow import is_list
 from sparkdl.errors import DataError
 
@@ -81,7 +81,7 @@ def convert_training_frame(data: Any, spec: DataSpec) -> Any:
 
     Local data gets them when it is read.
     """
-    data = convert_frame(data, spec)
+    data = convert_frame(convert_unlabeled_array(data, spec), spec)
     if not is_instance(data, "pyspark.sql", "DataFrame"):
         return data
     from sparkdl.data.spark.columns import match_columns

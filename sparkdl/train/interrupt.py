@@ -50,6 +50,17 @@ def get_partial_result() -> Any:
     return _latest_result[0]
 
 
+@contextmanager
+def warn_of_earlier_result() -> Iterator[None]:
+    """If an interrupt ends the block without a result, say that `get_partial_result` returns another fit's."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        if _latest_result:
+            log.warning("this fit was stopped without a model; get_partial_result() returns that of an earlier fit")
+        raise
+
+
 class Stoppable(Protocol):
     """Interface of a training run or hyperparameter search that can be asked to stop, for example by Ctrl-C."""
 

@@ -26,7 +26,7 @@ from sparkdl.data.io.arrow import (
 )
 from sparkdl.data.io.columns import measure_value
 from sparkdl.data.io.files import FileDataset
-from sparkdl.data.names import match_batch
+from sparkdl.data.names import match_batch, select_sources
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import SEGMENTATION
 from sparkdl.data.stats.input_profile import is_image_shape
@@ -97,6 +97,13 @@ def infer_columns(rows: DataFrame | FileDataset | pa.Table, data: DataConfig, gi
     sample, labels = _read_sample_rows_and_labels(rows, data.spec.label_columns)
     label = data.spec.label_name
     spec = data.spec
+    if not sample.num_rows:
+        raise DataError(f"{data.train or 'The data'} must have rows; got no rows. Check the path and any row filter.")
+    # A list of columns may include the label, in another letter case.
+    sources = select_sources(sample.column_names, spec.label_columns)
+    twins = {name for name in sources if name.lower() in map(str.lower, spec.label_columns)} - {*spec.label_columns}
+    if listed := twins & {*given.features, *given.exclude}:
+        raise DataError(f"Column {min(listed)!r} is the label, so it must not be listed. Remove it from the list.")
     sample = match_batch(sample, [*spec.required_columns, *given.features, *given.exclude])
     require_columns_exactly_once([*given.features, *given.exclude], sample.column_names)
     excluded = {*spec.label_columns, spec.weight, spec.valid_column, *given.exclude}

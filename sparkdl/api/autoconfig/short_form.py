@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._text import format_names, match_name
-from sparkdl.api.array_pairs import FEATURES, LABEL, convert_features, is_array_pair, name_labels
+from sparkdl.api.array_pairs import FEATURES, LABEL, convert_unlabeled_array, is_array_pair, name_labels
 from sparkdl.api.autoconfig.columns import UNLABELED_TASKS, Selection, infer_columns
 from sparkdl.api.autoconfig.config import InferredConfig
 from sparkdl.api.autoconfig.images import is_image_folder
@@ -55,8 +55,8 @@ class Call(NamedTuple):
         hints: What the first rows suggest about the columns.
         decisions: The settings that did not come from the user.
         choices: Lines that tell the user what was chosen.
-        keeps_recipe: Whether a key of the optimizer, such as its rate, leaves the recipe of deep networks in force.
-            In the long form, such a key selects plain training.
+        keeps_recipe: Whether the recipe of deep networks also applies with `weights` or a key of the optimizer, such
+            as its rate. In the long form, either selects plain training.
     """
 
     data: Any
@@ -92,30 +92,34 @@ def complete_call(
     if isinstance(net, DataSpec | HistorySpec) and spec is None:
         net, spec = None, net
     keywords = {name: value for name, value in columns.items() if value is not None}
-    excluded = _list_names(exclude)
+    excluded = [] if exclude is None else _list_names(exclude)
     _check_network(net, has_label=spec is not None or "label" in keywords or is_array_pair(data))
     names_features = spec is not None and (not isinstance(spec, Mapping) or "features" in spec)
     if spec is not None and names_features and not keywords and not excluded:
         resolved = resolve_spec(spec)
         if net is None:
-            net = restore_structure(weights).get("net") or getattr(find_named_task(resolved), "network", None)
+            net = getattr(find_named_task(resolved), "network", None)
+            net = net and restore_structure(weights).get("net", net)
         if net is not None:
             return Call(data, net, resolved, loss)
     options = _merge_keywords(spec, keywords)
+    stored = restore_structure(weights)
     if "task" in keywords:
-        _check_loss(options["task"], resolve_component("loss", loss))
-    if stored := restore_structure(weights):
+        _check_loss(options["task"], resolve_component("loss", stored.get("loss") if loss is None else loss))
+    if stored:
         return _continue_model(data, net, options, excluded, loss, stored, has_validation_set)
-    if classes is not None and loss is None:
+    has_own_task = isinstance(spec, DataSpec) and spec.label is not None
+    if has_own_task or (classes is not None and loss is None):
         options.setdefault("task", "classification")
-    call = _infer_call(data, net, options, excluded, loss, has_validation_set)
-    return call._replace(keeps_recipe=call.keeps_recipe and weights is None)
+    return _infer_call(data, net, options, excluded, loss, has_validation_set)
 
 
 def _check_network(net: Any, *, has_label: bool) -> None:
-    """Raise ConfigError if the second argument of `fit` is a trained model, or likely the label."""
+    """Raise ConfigError if the second argument of `fit` is a trained model, a file, or likely the label."""
     if isinstance(net, TrainedModel):
         raise ConfigError("net must be a network; got a trained model. To train it further, write weights=model.")
+    if isinstance(net, str | os.PathLike) and os.fspath(net).endswith(".onnx"):
+        raise ConfigError("net must be a network; got an ONNX file. Pass sparkdl.nn.onnx.from_onnx(path).")
     if isinstance(net, str) and not has_label and match_name(net, NETWORKS) not in NETWORKS:
         raise ConfigError(f"The second argument must be a network; got {net!r}. For a column, write label={net!r}.")
 
@@ -141,8 +145,6 @@ def _merge_keywords(spec: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
     options = dict(spec or {}) if isinstance(spec, Mapping | None) else resolve_spec(spec).to_dict()
     if options.get("target") == "values":
         options.setdefault("task", "regression")
-    elif isinstance(spec, DataSpec) and spec.label is not None and "task" not in keywords:
-        options.setdefault("task", "classification")  # as with a network
     for name, value in keywords.items():
         is_column = is_instance(value, "pandas", "Series") or is_instance(value, "pyspark.sql", "Column")
         if is_column or (name == "label" and isinstance(value, np.ndarray)):
@@ -165,14 +167,16 @@ def _continue_model(
 ) -> Call:
     """Complete a call with the `stored` arguments of the model to fine-tune."""
     spec: DataSpec = stored["spec"]
-    if used := [name for name in excluded if name in spec.features]:
-        raise ConfigError(f"A fine-tuned model keeps its features; got exclude={used}. Remove exclude or weights.")
+    prefixes = tuple(f"{name.lower()}." for name in excluded)
+    if used := [name for name in spec.features if f"{name.lower()}.".startswith(prefixes)]:
+        raise ConfigError(f"A fine-tuned model keeps its features; exclude names {used}. Remove exclude or weights.")
     if (options or has_validation_set) and spec.task_state is None:
         replaced = SPLIT_KEYS if has_validation_set or options.keys() & {*SPLIT_KEYS} else ()
         spec = resolve_spec({key: value for key, value in spec.to_dict().items() if key not in replaced} | options)
     elif options:
         raise ConfigError(f"The model in weights names its own columns; got {', '.join(options)}. Remove them.")
     call = Call(data, stored["net"] if net is None else net, spec, stored["loss"] if loss is None else loss)
+    call = call._replace(keeps_recipe=_has_recipe(name_network(FitSettings(call.net).net)))
     return _explain(call, STORED_MODEL, options, net, loss, {})
 
 
@@ -186,7 +190,11 @@ def _infer_call(
     draft = resolve_spec({"features": [FEATURES]} | names)
     find_named_task(draft)  # which rejects an unknown name
     is_matrix = is_array_pair(data)
-    data = convert_features(data, list(draft.features)) if isinstance(data, np.ndarray) else convert_frame(data, draft)
+    if is_rdd(data) and "features" not in given:
+        from sparkdl.api._rdds import convert_rdd
+
+        data = convert_rdd(data, draft, all_except=excluded)
+    data = convert_frame(convert_unlabeled_array(data, draft), draft)
     vectors = _list_ml_vectors(data)
     if FEATURES in vectors and FEATURES not in excluded:  # in Spark ML, the other columns are inputs of its stages
         given.setdefault("features", [FEATURES])
@@ -207,9 +215,13 @@ def _infer_call(
     call = Call(data, network if net is None else net, spec, implied if loss is None else loss)
     call = call._replace(
         hints=NO_HINTS if "ambiguous" in given else ColumnHints(inferred.ambiguous),
-        keeps_recipe=network in ZOO and network != DEFAULT,
+        keeps_recipe=_has_recipe(network),
     )
     return _explain(call, INFERRED, options, net, loss, inferred.skipped)
+
+
+def _has_recipe(network: str | None) -> bool:
+    return network in ZOO and network != DEFAULT
 
 
 def _list_ml_vectors(data: Any) -> list[str]:

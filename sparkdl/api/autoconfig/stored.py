@@ -9,6 +9,7 @@ from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.training.presets import map_layer_types_to_config_keys
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import flatten_settings
+from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.nn import unwrap_loss
@@ -39,4 +40,8 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     if "function" in record["values"].get("net", {}):  # only the user may allow importing it
         replacements["net"] = net
     arguments = build_arguments(record, replacements)
+    if share := weights.data.spec.valid_fraction:  # so that the same rows stay held out
+        arguments["spec"] = apply_defaults(arguments["spec"], valid_fraction=share)
+    if "net" in replacements and arguments.get("loss") is None and weights._module is None:
+        arguments["loss"] = loss  # which an imported network may have implied
     return {name: arguments.get(name) for name in derived}

@@ -23,7 +23,7 @@ from sparkdl.config.choices import INFERRED_ARGUMENTS, allow_model_function_impo
 from sparkdl.data import DataSpec, Number, PaddedTensor, Tensor
 from sparkdl.data.io.arrow import get_logical_type
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid
+from sparkdl.nn import BinaryCrossEntropy, GraphLoss, Layer, Loss, OperatorGraph, Sigmoid, Softmax
 from sparkdl.nn.imported import ImportRecord, get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.nn.operators.program import REFERENCE, Argument, Step
@@ -88,6 +88,21 @@ def _outputs_one_probability(net: Any) -> bool:
     return record is not None and record.outputs == ((1,),) and split_final_activation(net)[1] == Sigmoid()
 
 
+def _check_final_activation(net: Any, loss: Loss | None) -> None:
+    """Raise ConfigError if the loss would replace the softmax of an ONNX network by sigmoids, or the reverse."""
+    activation = split_final_activation(net)[1]
+    if isinstance(activation, Softmax) and predicts_probabilities(loss):
+        raise ConfigError(
+            "A network that ends in a softmax needs one class per row; got independent labels. Pass the classes, "
+            'as in y.argmax(1), with the loss "cross_entropy".'
+        )
+    if isinstance(activation, Sigmoid) and takes_classes(loss):
+        raise ConfigError(
+            "A network that ends in a sigmoid needs labels of 0 and 1; got classes. Map the labels to 0 and 1, and use "
+            'the loss "binary_cross_entropy".'
+        )
+
+
 def _reject_module_options(spec: DataSpec, graph: OperatorGraph | None) -> None:
     """Raise ConfigError for the data options that need a PyTorch module, in a fit that has none."""
     if spec.arguments:
@@ -124,6 +139,8 @@ def _adapt_to_graph(
         loss = convert_loss(given, spec, labels, classes, graph, imported and imported.outputs, are_padded)
     loss = resolve_loss(spec, loss)
     _check_loss(loss, spec, graph)
+    if not is_foreign_loss(given):
+        _check_final_activation(settings.net, loss)
     _warn_of_padded_labels(loss, features, labels)
     if imported is not None:
         imported.attach_loss(given, loss)

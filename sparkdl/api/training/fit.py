@@ -50,6 +50,7 @@ from sparkdl.data import DataSpec
 from sparkdl.data.io.warnings import warn_once
 from sparkdl.defaults.sources import Decision
 from sparkdl.defaults.version_choice import warn_of_lost_omissions
+from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer
 from sparkdl.optim import Optimizer, Schedule
@@ -67,7 +68,7 @@ from sparkdl.train import (
 )
 from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.train.config import Effort
-from sparkdl.train.interrupt import propagate_stop
+from sparkdl.train.interrupt import propagate_stop, warn_of_earlier_result
 from sparkdl.train.step.allocator import release_freed_memory
 
 if TYPE_CHECKING:
@@ -129,11 +130,11 @@ def fit(
             So does the result of `nn.onnx.from_onnx`. "anomaly" and "autoencoder" train without a label.
             Defaults to a network that suits the features.
         spec: The feature and label columns, and their preprocessing. The network "forecaster" takes a `TimeSeries`,
-            and "recommender" takes `Interactions`. Beside `label`, a dict sets further options of `DataSpec`, such as
+            and "recommender" takes `Interactions`. With `label`, a dict sets further options of `DataSpec`, such as
             `{"valid_fraction": 0.2}`.
         label: The column or columns to predict.
         features: The feature columns. Defaults to all other usable columns.
-        exclude: Columns that are no features, such as ids.
+        exclude: Columns to leave out, such as ids.
         task: "classification", "regression" or another task of `DataSpec`. Defaults to the one that `loss` or else the
             values of `label` imply.
         epochs: Short for `training={"epochs": ...}`.
@@ -189,6 +190,8 @@ def fit(
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     backend = resolve_renamed_argument(fit, deprecated, "backend", backend)
+    if isinstance(valid, float):
+        raise ConfigError(f'valid must be a validation set; got {valid}. Write spec={{"valid_fraction": {valid}}}.')
     training = merge_training(training, epochs=epochs, batch_size=batch_size)
     optimizer = merge_learning_rate(optimizer, lr)
     weights = getattr(weights, "trained", weights)  # a Spark ML model
@@ -204,7 +207,9 @@ def fit(
         weights=weights,
         has_validation_set=valid is not None,
     )
-    if call.keeps_recipe and isinstance(optimizer, Mapping) and "name" not in optimizer and training.recipe is None:
+    sets_keys = isinstance(optimizer, Mapping) and "name" not in optimizer
+    fine_tunes = optimizer is None and weights is not None
+    if call.keeps_recipe and (sets_keys or fine_tunes) and training.recipe is None:
         training = replace(training, recipe=True)
     given = {"optimizer": optimizer, "schedule": schedule, "training": training, "freeze": freeze}
     converted = convert_torch_optimization(call.net, given)
@@ -263,7 +268,7 @@ def run_fit(
         if on_start is not None:
             on_start(fit_spec)
 
-    with supervise(data) as stop:
+    with warn_of_earlier_result(), supervise(data) as stop:
         request = resolve_arguments(data, spec, replace(settings, callbacks=display.callbacks), valid=valid, **options)
         request = replace(request, hints=hints, decisions=[*earlier, *request.decisions])
         warn_of_lost_omissions(spec, settings.training, request.strategy)

@@ -97,6 +97,7 @@ def merge_learning_rate(optimizer: Any, lr: float | None) -> Any:
             f"An optimizer object has its own learning rate; got one and lr={lr!r}. Pass lr to its constructor, or "
             'name the optimizer, as in optimizer="adam".'
         )
+    lr = lr.item() if hasattr(lr, "item") else lr
     keys: dict[str, Any] = {"name": optimizer} if isinstance(optimizer, str) else dict(optimizer or {})
     require_agreement("lr", lr, "optimizer", keys.setdefault("lr", lr))
     return keys

@@ -17,6 +17,7 @@ from sparkdl.codec import resolve_path
 from sparkdl.data import DataSpec
 from sparkdl.defaults.repeating import record_arguments
 from sparkdl.defaults.version_choice import pin_version
+from sparkdl.nn.imported import get_import_record
 from sparkdl.strategies import Auto
 
 UNRECORDED = object()  # an argument that the user must pass again
@@ -34,7 +35,8 @@ def record_call(
     if set(request.hints.possible_codes) & set(info.spec.ambiguous):
         spec = replace(spec, **{name: getattr(info.spec, name) for name in HINTED})
     weights = request.weights
-    net = describe_network(settings.net)
+    # A list of layers lacks the weights of an imported network.
+    net = describe_network(settings.net) if get_import_record(settings.net) is None else None
     arguments = {
         **vars(settings),
         "net": UNRECORDED if net is None or repr(mask_arguments(net)) != repr(net.args) else net,

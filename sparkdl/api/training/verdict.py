@@ -189,8 +189,8 @@ def _list_warnings(verdict: Verdict, label: str) -> Iterator[str]:
     for name in verdict.leaks[:MAX_NAMED_LEAKS]:
         yield (
             f"column {name!r} alone nearly determines the label {label!r} on held-out rows, which suggests a leak. If "
-            "it is derived from the label or unknown at prediction time, remove it from data.features or pass it to "
-            "--exclude"
+            "it is derived from the label or unknown at prediction time, remove it from data.features, or pass it to "
+            "--exclude or fit(exclude=...)"
         )
 
 

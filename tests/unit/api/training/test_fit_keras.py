@@ -39,6 +39,20 @@ def test_fit_starts_at_the_probabilities_of_keras(name: str, tmp_path: Path) -> 
     np.testing.assert_allclose(predictions.reshape(6, -1), KERAS[f"{name}/y"], atol=1e-5)
 
 
+@pytest.mark.parametrize("name", ["mlp", "binary"])
+def test_the_model_alone_continues_the_fit(name: str) -> None:
+    rows = make_rows(name)
+    model = sparkdl.fit(rows, read(name), label="y", workers=1, **UNCHANGED)
+    predictions = sparkdl.fit(rows, weights=model, workers=1, **UNCHANGED).predict(rows)
+    np.testing.assert_allclose(predictions.reshape(6, -1), KERAS[f"{name}/y"], atol=1e-5)
+
+
+def test_one_hot_labels_do_not_turn_the_softmax_into_sigmoids() -> None:
+    one_hot = np.eye(KERAS["mlp/y"].shape[1])[[0, 1] * 3]
+    with pytest.raises(sparkdl.errors.ConfigError, match="argmax"):
+        sparkdl.fit(KERAS["mlp/x"], one_hot, read("mlp"))
+
+
 def test_regression_keeps_the_final_sigmoid() -> None:
     rows = make_rows("binary")
     model = sparkdl.fit(rows, read("binary"), SPEC, loss="mse", workers=1, **UNCHANGED)

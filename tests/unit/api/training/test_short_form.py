@@ -102,6 +102,9 @@ def test_many_integer_labels_are_classes_if_any_argument_says_so():
         ({"label": None, "net": "churn"}, "label='churn'"),
         ({"label": ROWS.churn}, "fit((x, y))"),
         ({"label": "chrun"}, "Did you mean 'churn'"),
+        ({"label": "Churn", "features": ROWS.columns}, "'churn' is the label"),
+        ({"valid": 0.2}, '"valid_fraction": 0.2'),
+        ({"net": "net.onnx"}, "from_onnx"),
         ({"learning_rate": 0.1}, "Write lr="),
         ({"maxIter": 3}, "Write epochs="),
         ({"target": "y"}, "Write label="),
@@ -175,15 +178,33 @@ def test_a_model_as_weights_equals_its_folder_and_supplies_the_rest(net, tmp_pat
     model = fit(ROWS, net, label="price", features=["a", "city"], loss="mae")
     model.save(tmp_path / "model")
     before = model.params.copy()
-    expected = fit(ROWS, net or "tabular", DataSpec(["a", "city"], "price"), loss="mae", weights=tmp_path / "model")
-    for weights in (model, tmp_path / "model", replace(model, settings=None)):
-        np.testing.assert_array_equal(fit(ROWS, weights=weights).params, expected.params)
+    spec = DataSpec(["a", "city"], "price")
+    expected = fit(ROWS, net or "tabular", spec, loss="mae", optimizer="adam", weights=tmp_path / "model")
+    for weights, given in ((model, None), (tmp_path / "model", spec), (replace(model, settings=None), None)):
+        np.testing.assert_array_equal(fit(ROWS, spec=given, optimizer="adam", weights=weights).params, expected.params)
+    for name, value in (("exclude", "CITY"), ("task", "classification")):
+        with pytest.raises(ConfigError, match=name):
+            fit(ROWS, weights=model, **{name: value})
     np.testing.assert_array_equal(model.params, before)
     with pytest.raises(ConfigError, match="weights=model"):
         fit(ROWS, model)
 
 
-def test_the_partial_model_outlives_later_errors_and_fits():
+def test_a_named_network_keeps_its_validation_rows_and_its_optimizer():
+    rows = pd.DataFrame({"a": np.arange(1200.0), "y": np.arange(1200) % 2})
+    model = fit(rows, "mlp", label="y")
+    continued = fit(rows, weights=model)
+    assert continued.settings["optimizer.name"].value == model.settings["optimizer.name"].value
+    assert fit(rows, weights=model, optimizer="sgd").data.valid_rows == model.data.valid_rows > 0
+
+
+def test_an_array_without_labels_validates_and_trains_further():
+    model = fit(X, "autoencoder", valid=X[:30], effort=None)
+    assert model.data.valid_rows == 30
+    assert fit(X, weights=model, effort=None).predict(X).shape == X.shape
+
+
+def test_the_partial_model_outlives_later_errors_and_fits(caplog):
     class Interrupt(sparkdl.Callback):
         def epoch_end(self, run, logs):
             signal.raise_signal(signal.SIGINT)
@@ -196,6 +217,9 @@ def test_the_partial_model_outlives_later_errors_and_fits():
     with pytest.raises(DataError):
         fit(ROWS, label="absent")
     assert fit(ROWS, weights=sparkdl.get_partial_result(), effort=None).verdict is not None
+    with pytest.raises(KeyboardInterrupt):
+        fit(ROWS, label="churn", callbacks=[Interrupt(), Interrupt()])
+    assert "that of an earlier fit" in caplog.text
     assert sparkdl.get_partial_result() is caught.value.result
 
 
@@ -208,6 +232,16 @@ def test_spark_frames_assembled_vectors_and_rdds(spark):
     assembled = VectorAssembler(inputCols=["a", "price"], outputCol="features").transform(frame)
     assert fit(assembled, label="churn").data.spec.required_columns == ("features", "churn")
     assert fit(spark.sparkContext.parallelize(zip(X.tolist(), Y.tolist(), strict=True), 1)).classes == (0, 1)
+
+
+def test_an_rdd_of_json_has_the_same_types_in_training_and_scoring(spark):
+    records = [{"user": {"age": i / 7}, "mass": i or "n/a", "y": i % 2} for i in range(60)]
+    rdd = spark.sparkContext.parallelize(records, 1)
+    with pytest.raises(DataError, match="'mass' of an RDD must have one type"):
+        fit(rdd, label="y")
+    model = fit(rdd, label="y", exclude="mass")
+    assert model.data.spec.features == ("user.age",)
+    assert len(model.transform(rdd).collect()) == 60
 
 
 @pytest.mark.long
