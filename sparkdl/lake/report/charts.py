@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from sparkdl._plotting import create_subplots, escape_label, save_figure
+from sparkdl.dashboard.axis import Axis
 from sparkdl.lake.report.rendering import render_template
 from sparkdl.lake.validation.distribution import HistogramComparison
 
@@ -16,7 +17,6 @@ from sparkdl.lake.validation.distribution import HistogramComparison
 HEIGHT = 180
 BOTTOM = 24
 TOP = 10
-LINES = 4  # approximate number of grid lines
 MAX_DATES = 5  # labels of the x-axis
 MAX_SPARSE_RUNS = 45  # with more runs, points are small and have no error bars
 MIN_VALUES_TO_CLIP = 20
@@ -43,7 +43,7 @@ def draw_line_chart(runs: Sequence[str], series: Sequence[Sequence[ChartPoint]],
         return ""
     if all(point.value >= 0 for points in series for point in points):  # an interval must not add a negative axis
         values = [max(0.0, value) for value in values]
-    return _render_chart(runs, _YAxisScale.from_values(_drop_outliers(values)), title, series, ())
+    return _render_chart(runs, Axis.from_values(_drop_outliers(values)), title, series, ())
 
 
 def draw_bar_chart(runs: Sequence[str], points: Sequence[ChartPoint], title: str) -> str:
@@ -51,7 +51,7 @@ def draw_bar_chart(runs: Sequence[str], points: Sequence[ChartPoint], title: str
     bars = _select_finite(points)
     if not bars:
         return ""
-    scale = _YAxisScale.from_values([0.0, *_drop_outliers([bar.value for bar in bars])])
+    scale = Axis.from_values([0.0, *_drop_outliers([bar.value for bar in bars])])
     return _render_chart(runs, scale, title, (), bars)
 
 
@@ -70,63 +70,25 @@ def _drop_outliers(values: Sequence[float]) -> Sequence[float]:
     return [value for value in values if low - margin <= value <= high + margin]
 
 
-@dataclass(frozen=True)
-class _YAxisScale:
-    """A linear y-axis with grid lines at round values."""
-
-    low: float
-    step: float
-    lines: int
-
-    @classmethod
-    def from_values(cls, values: Sequence[float]) -> _YAxisScale:
-        low, high = min(values), max(values)
-        spread = (high - low) or abs(high) or 1.0
-        power = 10.0 ** math.floor(math.log10(spread / LINES))
-        step = next(power * factor for factor in (1, 2, 5, 10) if power * factor * LINES >= spread * 0.999)
-        first = math.floor(low / step + 1e-9)
-        return cls(first * step, step, max(1, math.ceil(high / step - 1e-9) - first))
-
-    def value_to_pixel(self, value: float) -> float:
-        """Convert a value to pixels from the top of the chart. Values beyond the axis are at its ends."""
-        share = min(1.0, max(0.0, (value - self.low) / (self.step * self.lines)))
-        return round(TOP + (1 - share) * (HEIGHT - TOP - BOTTOM), 1)
-
-    def mark_overflow(self, value: float) -> str:
-        """Return an arrow if a value is beyond the axis, or else ""."""
-        position = (value - self.low) / self.step
-        return "▲" if position > self.lines + 0.01 else "▼" if position < -0.01 else ""
-
-    def format_tick_label(self, tick_index: int) -> str:
-        """Format the label of a grid line, with enough digits to tell it from its neighbors."""
-        value = self.low + tick_index * self.step
-        for unit, suffix in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
-            if self.step >= unit / 2:
-                return f"{value / unit:g}{suffix}" if value else "0"
-        digits = max(0, -math.floor(math.log10(self.step)))
-        return f"{value:,.{digits}f}"
-
-
 def _render_chart(
     runs: Sequence[str],
-    scale: _YAxisScale,
+    scale: Axis,
     title: str,
     lines: Sequence[Sequence[ChartPoint]],
     bars: Sequence[ChartPoint],
 ) -> str:
     slot = 100 / max(1, len(runs))
-    ticks = [(scale.low + line * scale.step, scale.format_tick_label(line)) for line in range(scale.lines + 1)]
     return render_template(
         "chart.svg.jinja",
         title=title,
         runs=runs,
         is_dense=len(runs) > MAX_SPARSE_RUNS,
         labeled_runs=range(len(runs) - 1, -1, -max(1, math.ceil(len(runs) / MAX_DATES))),
-        ticks=ticks,
+        ticks=scale.list_ticks(),
         height=HEIGHT,
         bar_width=round(min(8.0, slot if len(runs) > MAX_SPARSE_RUNS else 0.7 * slot), 3),
         x=lambda run: round(slot * (run + 0.5), 2),
-        y=scale.value_to_pixel,
+        y=lambda value: scale.locate(value, HEIGHT - BOTTOM, TOP),
         overflow=scale.mark_overflow,
         lines=lines,
         bars=bars,
