@@ -51,7 +51,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("conf", nargs="?", help="TOML configuration file")
     add_data_options(parser, required=False)
     parser.add_argument("--output", metavar="FOLDER", help="folder to save the model in")
-    parser.add_argument("--effort", choices=get_args(Effort), help="on a small table: 1 network, 5, or the best of 32")
+    parser.add_argument(
+        "--effort", choices=get_args(Effort), help="on a small table: 1 network, 5, or 12 selected ones"
+    )
     parser.add_argument("--overwrite", action="store_true", help="replace an existing model")
     parser.add_argument("--profile", action="store_true", help="print the time spent per phase and layer")
     parser.add_argument("--contamination", type=float, metavar="SHARE", help="share of rows that --task anomaly flags")
