@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -14,7 +13,6 @@ from pyspark.ml.param import Params
 from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
-from sparkdl._typing import Shape
 from sparkdl.api import TrainedModel, load
 from sparkdl.api.frames import convert_frame, is_rdd
 from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame
@@ -30,24 +28,10 @@ from sparkdl.data.spark.columns import match_columns
 from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
 from sparkdl.defaults.columns import may_keep_layers_sparse
 from sparkdl.errors import ConfigError, InvalidTypeError
-from sparkdl.inputs import Input, Inputs
+from sparkdl.ml._perceptron import build_perceptron
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
-from sparkdl.nn import (
-    Dense,
-    EmbeddingBag,
-    Flatten,
-    GlorotUniform,
-    Graph,
-    Layer,
-    Loss,
-    Node,
-    Parameter,
-    Sequential,
-    Sigmoid,
-    Zeros,
-)
-from sparkdl.nn.layers.tabular import escape_column_name
+from sparkdl.nn import Loss
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.optim import Optimizer
 from sparkdl.storage.encryption import create_plain_temporary_folder
@@ -220,10 +204,11 @@ def _choose_network(
     if "layers" in param_values:
         if "network" in param_values:
             raise ConfigError("layers and network both define the network. Set only one of them.")
-        if len(spec.features) == 1 and not spec.columns and may_keep_layers_sparse(spec):
-            kinds = _detect_sparse_vectors(df, spec, param_values.get("initialModel"))
+        is_new = param_values.get("initialModel") is None  # otherwise the fit takes the kinds from that model
+        if is_new and len(spec.features) == 1 and not spec.columns and may_keep_layers_sparse(spec):
+            kinds = _detect_sparse_vectors(df, spec, None)
             spec = replace(spec, columns={name: replace(kind, scale="none") for name, kind in kinds.items()})
-        return spec, partial(_build_perceptron, tuple(param_values["layers"]))
+        return spec, partial(build_perceptron, tuple(param_values["layers"]))
     if "network" in param_values:
         return spec, param_values["network"]
     if choose_task(spec, None).network is not None:
@@ -257,27 +242,3 @@ def _detect_sparse_vectors(df: DataFrame, spec: DataSpec, initial_model: Any) ->
     if model is not None and not model.data.spec.columns:
         return {}
     return {name: kind for name, kind in kinds.items() if isinstance(kind, SparseVector)}
-
-
-def _build_perceptron(sizes: Sequence[int], shape: Shape, outputs: int) -> Layer:
-    """Build MLlib's multilayer perceptron, whose hidden layers have sigmoid activations."""
-    parts = shape.parts if isinstance(shape, Inputs) else ()
-    is_sparse = len(parts) == 1 and parts[0].sparse
-    inputs = parts[0].size if is_sparse else math.prod(shape)
-    if (sizes[0], sizes[-1]) != (inputs, outputs):
-        raise ConfigError(
-            f"layers must start with the number of features ({inputs}) and end with the number of outputs "
-            f"({outputs}); got {list(sizes)}."
-        )
-    first = [_build_sparse_dense(parts[0], sizes[1])] if is_sparse else [Flatten(), Dense(sizes[1])]
-    rest = (layer for units in sizes[2:] for layer in (Sigmoid(), Dense(units)))
-    return Sequential((*first, *rest))
-
-
-def _build_sparse_dense(x: Input, units: int) -> Layer:
-    """Build the equivalent of `Dense(units)` that reads only the nonzero entries of a sparse input."""
-    name = escape_column_name(x)
-    product = Node(f"{name}_bag", x.name, EmbeddingBag(x.size, units, init=GlorotUniform()))
-    bias = Node(f"{name}_bias", product.name, Parameter((units,), init=Zeros()))
-    total = Node(f"{name}_sum", (product.name, bias.name), merge="add")
-    return Graph((product, bias, total), total.name, (x,))

@@ -25,6 +25,7 @@ from sparkdl.api.sources import is_spark_frame
 from sparkdl.data.ml_attributes import list_vector_sizes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
+from sparkdl.ml._perceptron import to_dense_form, to_sparse_form
 from sparkdl.ml.arguments import (
     build_fit_arguments,
     convert_dataset,
@@ -80,7 +81,11 @@ class NetworkEstimator(NetworkParams, FitParams, SetParamsMixin, StagePersistenc
             Keyword arguments. They may refer to temporary files that exist until the context exits.
         """
         arguments = build_fit_arguments(self, dataset, self.create_model_and_default_loss()[1])
-        with initial_model_as_path(get_param_values(self).get("initialModel", arguments["weights"])) as weights:
+        values = get_param_values(self)
+        initial = values.get("initialModel", arguments["weights"])
+        if "layers" in values and isinstance(trained := getattr(initial, "trained", initial), TrainedModel):
+            initial = to_sparse_form(trained)
+        with initial_model_as_path(initial) as weights:
             yield arguments | {"weights": weights}
 
     def wrap_model(self, trained: TrainedModel, seconds: Mapping[str, float]) -> NetworkModel:
@@ -94,7 +99,7 @@ class NetworkEstimator(NetworkParams, FitParams, SetParamsMixin, StagePersistenc
             A Spark ML model with this estimator's uid and params.
         """
         model = self.create_model_and_default_loss()[0]
-        model.trained = trained
+        model.trained = to_dense_form(trained) if "layers" in get_param_values(self) else trained
         saved = trained.saved_record
         model.summary = TrainingSummary(trained.history, seconds, trained.stop_reason, savedMetrics=saved)
         return self._copyValues(model._resetUid(self.uid))
@@ -159,7 +164,7 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
             dataset = rename_inputs_to_training_names(
                 dataset, info, info.evaluation_spec.required_columns, self._map_training_columns_to_current_names()
             )
-        return self.trained.evaluate(dataset)
+        return to_sparse_form(self.trained).evaluate(dataset)
 
     def predict(self, value: Vector) -> float:
         """Predict for a single row, without starting a Spark job.
@@ -192,7 +197,8 @@ class NetworkModel(NetworkParams, StagePersistenceMixin):
         return transform(dataset, self._create_scorer(outputs), renamed=self._map_training_columns_to_current_names())
 
     def _create_scorer(self, outputs: OutputColumns) -> Scorer:
-        return Scorer(self.trained.model, self.trained.params, self.trained.data, outputs)
+        trained = to_sparse_form(self.trained)
+        return Scorer(trained.model, trained.params, trained.data, outputs)
 
     def _map_training_columns_to_current_names(self) -> dict[str, str]:
         """Map column names from training to the names in the current params."""

@@ -8,9 +8,21 @@ from typing import Any
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.config.choices import MODULE_FACTORY_RULE
 from sparkdl.data import DataInfo
+from sparkdl.data.tabular.kinds.sparse_vectors import has_vector_numbers
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import FunctionLoss, Graph, GraphLoss, Layer, Loss, Model, Sequential, TableEmbedding
+from sparkdl.nn import (
+    FunctionLoss,
+    Graph,
+    GraphLoss,
+    Layer,
+    Loss,
+    MemberDense,
+    MemberMean,
+    Model,
+    Sequential,
+    TableEmbedding,
+)
 from sparkdl.nn.bags import get_first_bag
 from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.keras_types import reject_keras_model
@@ -27,6 +39,10 @@ def build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo)
     Raises:
         ConfigError: If the network, loss or metrics do not fit the data.
     """
+    # Programs pass `model.model.net` without its loss, since the default network of such vectors used to be linear.
+    has_members = isinstance(net, Sequential) and any(isinstance(last, MemberDense) for last in net.layers[-1:])
+    if has_members and has_vector_numbers(info.spec.columns) and not isinstance(loss, MemberMean):
+        loss = MemberMean(loss)
     task = get_task(info, loss)
     try:
         # A user's function gets the outputs as they are, whatever its predictions mean.
