@@ -18,10 +18,11 @@ from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number
 from sparkdl.data.io.in_memory import convert_vectors
 from sparkdl.data.io.periods import find_period_starts, get_period
 from sparkdl.data.io.values import DECIMAL_COMMA, TIME_FORMATS
-from sparkdl.data.ml_attributes import get_attributes_by_type
+from sparkdl.data.ml_attributes import MAX_ENTRIES, count_declared_entries, get_attributes_by_type
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
+from sparkdl.data.tabular.kinds.sparse_vectors import unpack_vectors
 from sparkdl.data.tabular.string_columns import (
     Findings,
     apply_unit,
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 VECTOR_SAMPLE_BYTES = 32 << 20
+DENSITY_ROWS = 10
+MAX_WORD_DENSITY = 0.1  # share of stored entries; the pixels of handwritten digits have twice as many
 INFERRED = RuleSource("inferred from the rows", __name__)
 
 
@@ -196,6 +199,29 @@ def warn_of_undeclared_numbers(spec: DataSpec, source: Source) -> None:
                 "kind in data.columns",
                 field.name,
                 list(numbers),
+            )
+
+
+def suggest_sparse_kinds(spec: DataSpec, source: Source) -> None:
+    """Name the setting for sparse vectors that are read as dense numbers, which keeps the model exportable to ONNX."""
+    if spec.shape:
+        return
+    for field in source.get_fields([name for name in spec.features if name not in spec.columns]):
+        name = field.name
+        is_vector = is_ml_vector_type(get_logical_type(field.type))
+        if not is_vector or 0 < count_declared_entries(source.rows, name) <= MAX_ENTRIES:
+            continue
+        vectors = [row[0] for row in source.sample_rows([name], DENSITY_ROWS)]
+        lengths, _, _, stored = unpack_vectors(convert_vectors(vectors))
+        size = int(lengths.max(initial=0))
+        if size > MAX_ENTRIES and len(stored) < MAX_WORD_DENSITY * lengths.sum():
+            kind = {"kind": "sparse_vector", "size": size, "numbers": list(_find_vector_numbers(source, name, size))}
+            log.warning(
+                "sparse vector %r is read as dense numbers. If it holds words, setting data.columns to %s is usually "
+                "more accurate, but rules out ONNX export. Set data.shape to [%d] to keep it dense",
+                name,
+                {name: kind},
+                size,
             )
 
 

@@ -17,6 +17,7 @@ from sparkdl.api.training.column_kinds import (
     detect_kinds_and_numbers,
     infer_column_kinds,
     infer_label_unit,
+    suggest_sparse_kinds,
     warn_of_undeclared_numbers,
 )
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
@@ -312,13 +313,16 @@ def _infer_columns(spec: DataSpec, source: Source, inference: Inference, is_new:
         )
     if is_new and inference.detects_text:
         warn_of_undeclared_numbers(spec, source)
-    return adapt_spec_to_text_columns(
+    spec = adapt_spec_to_text_columns(
         spec,
         partial(detect_kinds_and_numbers, source) if may_find_vector_numbers(spec) else source.detect_column_kinds,
         should_detect=is_new and inference.detects_text,
         choose_holdout=inference.chooses_holdout,
         has_monitored_metric=inference.has_monitored_metric,
     )
+    if is_new and inference.detects_text:
+        suggest_sparse_kinds(spec, source)
+    return spec
 
 
 def _flatten_request(request: FitRequest, spec: DataSpec) -> Settings:
