@@ -11,7 +11,7 @@ from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.batch_ensemble import MemberDense
 from sparkdl.nn.layers.shape import Reshape
 
-BAG_PREFIX = re.compile(r"^concat_0/sequential_\d+/(?=table_embedding_0/|members_1/|dense_\d+/|member_dense_\d+/)")
+BAG_PREFIX = re.compile(r"^concat_0/sequential_\d+/(?=table_embedding_0/|graph_0/|members_1/|(?:member_)?dense_\d+/)")
 
 
 def join_bags(net: Layer, bags: int, in_shape: Shape) -> Sequential:

@@ -91,9 +91,10 @@ class TabularRecipe(DefaultRecipe):
             return filled
         if self.build_network(info, origin).keywords["frequency_scale"]:
             optimizer = replace(optimizer, exclude=(*optimizer.exclude, *defaults.FREQUENCIES_AND_PHASES))
+        optimizer = choose_input_recipe(info).adapt_optimizer(optimizer, info)
         if self.preset.args.get("bags", (origin.network_config or {}).get(SAVED_BAGS, 1)) != 1:
-            return filled._replace(optimizer=_match_nested_names(optimizer))
-        return filled._replace(optimizer=choose_input_recipe(info).adapt_optimizer(optimizer, info))
+            optimizer = _match_nested_names(optimizer)
+        return filled._replace(optimizer=optimizer)
 
     def name_rule(self, spec: DataSpec) -> Source:
         return defaults.SOURCE

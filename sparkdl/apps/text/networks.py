@@ -12,6 +12,7 @@ from sparkdl.data import DataInfo
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input, Inputs
+from sparkdl.nn.bags import get_first_bag
 from sparkdl.nn.layers.tabular import escape_column_name
 
 BAG_DIM = 64
@@ -30,6 +31,8 @@ def replace_input_layer_with_column_encoders(net: nn.Layer, info: DataInfo) -> n
         return net
     if isinstance(net, nn.Sequential) and net.layers:
         return nn.Sequential((replace_input_layer_with_column_encoders(net.layers[0], info), *net.layers[1:]))
+    if isinstance(net, nn.Concat):  # the copies of a bagged network
+        return replace(net, branches=tuple(replace_input_layer_with_column_encoders(bag, info) for bag in net.branches))
     if not isinstance(net, nn.TableEmbedding):
         return net
     inputs, nodes = zip(*_build_input_branches(net, layers), strict=True)
@@ -38,6 +41,7 @@ def replace_input_layer_with_column_encoders(net: nn.Layer, info: DataInfo) -> n
 
 def check_network_supports_columns(net: nn.Layer, info: DataInfo) -> None:
     """Raise ConfigError if a network would treat the n-grams, tokens or pixels of a column as plain numbers."""
+    net = get_first_bag(net)
     while isinstance(net, nn.Sequential) and net.layers:
         net = net.layers[0]
     nodes: Sequence[nn.Node] = net.nodes if isinstance(net, nn.Graph) else ()
