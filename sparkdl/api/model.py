@@ -631,6 +631,10 @@ class TrainedModel:
         """
         from sparkdl.api.inspection.evaluate import evaluate
 
+        if np.ndim(workers):
+            raise ConfigError(
+                "workers must be a number; got an array. For features and labels, write evaluate((x, y))."
+            )
         if label is not None:
             return self._with_label(label).evaluate(data, workers)
         task = self._task

@@ -15,10 +15,11 @@ from typing_extensions import Self
 
 from sparkdl.api import TrainedModel
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
+from sparkdl.api.training.keywords import explain_unsupported_keywords
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER
 from sparkdl.errors import ConfigError
-from sparkdl.ml.params import NameOrDict, NetworkLike, add_param_setters, declare_param
+from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters, declare_param
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule
@@ -117,6 +118,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
 
     _input_kwargs: dict[str, Any]
 
+    @explain_unsupported_keywords(PARAM_HINTS)
     @keyword_only
     def __init__(
         self,

@@ -21,6 +21,16 @@ C = TypeVar("C", bound=type)
 NameOrDict = str | Mapping[str, Any]
 NetworkLike = Layer | NameOrDict | Sequence[Layer | NameOrDict] | ModelConfig | Callable[[Shape, int], Layer]
 
+# The params for those keywords of `sparkdl.fit` that Spark ML names differently.
+PARAM_HINTS = {
+    "epochs": "maxIter=...",
+    "lr": "stepSize=...",
+    "label": "labelCol=...",
+    "features": "featuresCol=...",
+    "net": "network=...",
+    "workers": "numWorkers=...",
+}
+
 
 def add_param_getters(cls: C) -> C:
     """Class decorator that adds a missing `getX` method for each param `x`."""

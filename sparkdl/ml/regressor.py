@@ -11,7 +11,8 @@ from pyspark.ml.regression import RegressionModel, Regressor
 
 from sparkdl.api import TrainedModel
 from sparkdl.api.torch.optimizers import TorchOptimizer, TorchScheduler
-from sparkdl.ml.params import NameOrDict, NetworkLike, add_param_setters
+from sparkdl.api.training.keywords import explain_unsupported_keywords
+from sparkdl.ml.params import PARAM_HINTS, NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import MSE, Loss
 from sparkdl.optim import Optimizer, Schedule
@@ -42,6 +43,7 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
 
     _input_kwargs: dict[str, Any]
 
+    @explain_unsupported_keywords(PARAM_HINTS)
     @keyword_only
     def __init__(
         self,

@@ -17,7 +17,8 @@ from sparkdl.api.autoconfig.images import is_image_folder
 from sparkdl.api.autoconfig.stored import restore_structure
 from sparkdl.api.frames import convert_frame, is_instance, is_rdd
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import is_spark_frame, supervise
+from sparkdl.api.sources import _open_source, is_spark_frame, supervise
+from sparkdl.api.training.column_kinds import find_sparse_kinds
 from sparkdl.api.training.display import title_network
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
@@ -205,6 +206,9 @@ def _infer_call(
     suggested = sections.get("model", {}).get("name", DEFAULT)
     if net is None:
         network = _choose_network(inferred, given, is_matrix or inferred.features.keys() <= {*vectors}) or suggested
+        if network == "mlp" and (kinds := _find_word_vectors(data, inferred, given)):
+            network = DEFAULT
+            given["columns"] = kinds
     chosen = {key: value for key, value in sections["data"].items() if key in ("features", "task")}
     if network == suggested or network in (DEFAULT, *TABLE_NETWORKS):  # other networks take the columns as they are
         chosen["columns"] = sections["data"].get("columns", {}) | dict(given.pop("columns", {}))
@@ -232,11 +236,21 @@ def _choose_network(inferred: InferredConfig, given: Mapping[str, Any], is_matri
     """Return the network that the user's options imply, or that a NumPy or Spark ML feature matrix does, or None."""
     if inferred.task:
         return None
+    if given.get("columns"):
+        return DEFAULT
     if "shape" in given or given.get("image", "none") != "none":
         return "cnn" if "image" in given or np.size(given["shape"]) == 3 else None
     shape = next(iter(inferred.features.values())).get("shape", ())
     is_table = is_matrix and len(shape) == 1 and shape[0] <= MAX_TABLE_WIDTH and not given.keys() & {*SCALING}
     return DEFAULT if is_table else None
+
+
+def _find_word_vectors(data: Any, inferred: InferredConfig, given: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return the kind of a frame's only feature if it holds sparse vectors, unless the user treats it as an array."""
+    if isinstance(data, str | os.PathLike) or given.keys() & {"shape", "columns", *SCALING}:
+        return {}
+    spec = DataSpec(tuple(inferred.features))
+    return find_sparse_kinds(spec, _open_source(data, None, spec, info=None, labels=None, preprocess=None))
 
 
 def _select_images(inferred: InferredConfig, network: str, given: Mapping[str, Any]) -> InferredConfig:

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api.array_pairs import convert_features
-from sparkdl.api.frames import ArrowStream, convert_frame, is_rdd
+from sparkdl.api.frames import ArrowStream, convert_frame, is_instance, is_rdd
 from sparkdl.api.inference.image_requests import reject_image_paths
 from sparkdl.api.sources import is_spark_frame, read_rows
 from sparkdl.data import DataInfo
@@ -47,6 +47,8 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return reject_image_paths(read_rows(frame, info), info)
     if hasattr(type(x), "tocsr"):
         return read_rows(convert_features(x, list(names)), info)
+    if is_instance(x, "torch", "Tensor") or (is_instance(x, "pandas", "Series") and _is_only_column(x, names)):
+        x = np.asarray(x)
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
     is_filled = bool(getattr(x, "ndim", 1) and len(x))
@@ -64,6 +66,11 @@ def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa
         return array if needs_names or array.dtype.kind in "biuf" else array.astype(np.float64)
     except (TypeError, ValueError) as e:
         raise DataError(f"An array of samples must contain numbers, in rows of equal length: {e}") from e
+
+
+def _is_only_column(series: Any, names: Sequence[str]) -> bool:
+    """Return whether a pandas Series is a model's only feature, as opposed to a row."""
+    return len(names) == 1 and names[0] not in series.index
 
 
 def match_rows(x: Any, names: Sequence[str]) -> dict[str, Any] | list[dict[str, Any]] | None:

@@ -204,8 +204,19 @@ def warn_of_undeclared_numbers(spec: DataSpec, source: Source) -> None:
 
 def suggest_sparse_kinds(spec: DataSpec, source: Source) -> None:
     """Name the setting for sparse vectors that are read as dense numbers, which keeps the model exportable to ONNX."""
-    if spec.shape:
-        return
+    for name, kind in ({} if spec.shape else find_sparse_kinds(spec, source)).items():
+        log.warning(
+            "sparse vector %r is read as dense numbers. If it holds words, setting data.columns to %s is usually "
+            "more accurate, but rules out ONNX export. Set data.shape to [%d] to keep it dense",
+            name,
+            {name: kind},
+            kind["size"],
+        )
+
+
+def find_sparse_kinds(spec: DataSpec, source: Source) -> dict[str, dict[str, Any]]:
+    """Return the entries of `data.columns` for the undeclared vectors that are long and sparse, like hashed words."""
+    kinds = {}
     for field in source.get_fields([name for name in spec.features if name not in spec.columns]):
         name = field.name
         is_vector = is_ml_vector_type(get_logical_type(field.type))
@@ -215,14 +226,9 @@ def suggest_sparse_kinds(spec: DataSpec, source: Source) -> None:
         lengths, _, _, stored = unpack_vectors(convert_vectors(vectors))
         size = int(lengths.max(initial=0))
         if size > MAX_ENTRIES and len(stored) < MAX_WORD_DENSITY * lengths.sum():
-            kind = {"kind": "sparse_vector", "size": size, "numbers": list(_find_vector_numbers(source, name, size))}
-            log.warning(
-                "sparse vector %r is read as dense numbers. If it holds words, setting data.columns to %s is usually "
-                "more accurate, but rules out ONNX export. Set data.shape to [%d] to keep it dense",
-                name,
-                {name: kind},
-                size,
-            )
+            numbers = list(_find_vector_numbers(source, name, size))
+            kinds[name] = {"kind": "sparse_vector", "size": size, "numbers": numbers}
+    return kinds
 
 
 def _find_vector_numbers(source: Source, name: str, size: int) -> tuple[int, ...]:

@@ -52,13 +52,14 @@ def explain_unsupported_keywords(hints: Mapping[str, str]) -> Callable[[Callable
 
     def add_keyword_check(function: Callable[P, R]) -> Callable[P, R]:
         known = [p.name for p in inspect.signature(function).parameters.values() if p.kind is not p.VAR_KEYWORD]
+        title = function.__qualname__.removesuffix(".__init__")
         remedies = {**hints, **{name: f"{name}=..." for name in known}}
 
         @functools.wraps(function)
         def call_with_keyword_check(*args: P.args, **kwargs: P.kwargs) -> R:
             for name in kwargs:
                 if name not in known and (meant := find_closest_choice(name, remedies, cutoff=TYPO_CUTOFF)):
-                    raise InvalidTypeError(f"{function.__name__}() has no argument {name!r}. Write {remedies[meant]}.")
+                    raise InvalidTypeError(f"{title}() has no argument {name!r}. Write {remedies[meant]}.")
             return function(*args, **kwargs)
 
         return call_with_keyword_check

@@ -117,5 +117,5 @@ def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
         return match_batch(table, required_columns)
     raise ConfigError(
         "The data must be a Spark DataFrame, an RDD, a pandas DataFrame, a frame that exports an Arrow stream "
-        f"(PyArrow, Polars, DuckDB), or a path; got {type(data).__name__}."
+        f"(PyArrow, Polars, DuckDB), a tuple of arrays (x, y), or a path; got {type(data).__name__}."
     )

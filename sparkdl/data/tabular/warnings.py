@@ -161,8 +161,8 @@ def _build_identifier_warning(column: TableColumn, counts: pa.Table, non_null_ro
     if not column.kind.list_length and len(values) >= MIN_SHARE * non_null_rows >= MIN_SHARE * MIN_ID_ROWS:
         return (
             f"column {name!r} has {len(values):,} different values in {non_null_rows:,} rows. If it is an identifier, "
-            "remove it from data.features: a model cannot learn from values that occur once. If it is free text, set "
-            'its kind to "text" in data.columns.'
+            "exclude it or remove it from data.features: a model cannot learn from values that occur once. If it is "
+            'free text, set its kind to "text" in data.columns.'
         )
     return None
 

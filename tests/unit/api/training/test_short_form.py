@@ -130,6 +130,20 @@ def test_attributes_of_other_frameworks_name_their_equivalent():
             getattr(owner, name)
 
 
+def test_habits_of_keras_in_other_calls_name_the_fix():
+    with pytest.raises(TypeError, match="Write maxIter="):
+        sparkdl.ml.NeuralNetworkClassifier(epochs=2)
+    with pytest.raises(ConfigError, match=re.escape("evaluate((x, y))")):
+        fit(X, Y).evaluate(X, Y)
+
+
+def test_a_number_among_few_hashed_words_is_learned():
+    years = np.random.default_rng(0).integers(1990, 2025, (900, 1))
+    x = scipy.sparse.hstack([scipy.sparse.random(900, 1024, 0.005, random_state=0).ceil(), years]).tocsr()
+    y = years > 2007
+    assert fit(x[:600], y[:600], epochs=5).evaluate((x[600:], y[600:]))["accuracy"] > 0.9
+
+
 def test_completion_lists_what_exists():
     assert {"nn", "optim", "ml", "fit"} <= {name for name in dir(sparkdl) if getattr(sparkdl, name)}
 
@@ -139,7 +153,7 @@ def test_completion_lists_what_exists():
     [
         (np.where(X > 2, np.nan, X), Y.tolist(), "tabular", 2),
         (np.asfortranarray(X), X[:, :1], "tabular", 1),
-        (X[:, 0], X, "tabular", 3),
+        (ROWS.city, X, "tabular", 3),
         (ROWS[["a", "city"]][::-1], ROWS.churn, "tabular", 2),
         (IMAGES, Y.astype(str), "cnn", 2),
         (IMAGES[:, :, :3], Y > 0, "mlp", 2),
@@ -250,4 +264,4 @@ def test_a_module_takes_the_columns_unscaled_and_trains_further():
     x = torch.tensor(10 * X, dtype=torch.float32)
     model = fit(x, torch.tensor(Y), torch.nn.Linear(3, 2), loss=torch.nn.CrossEntropyLoss())
     model = fit(x, Y, weights=model)
-    np.testing.assert_allclose(model.predict(x.numpy()), model.to_torch()(x).softmax(1).detach(), atol=1e-5)
+    np.testing.assert_allclose(model.predict(x), model.to_torch()(x).softmax(1).detach(), atol=1e-5)
