@@ -129,6 +129,12 @@ class TrainedModel:
         Raises:
             DataError: If a column is missing, a type or shape is wrong, or a row is invalid (see
                 `with_invalid_rows_allowed`).
+
+        Example:
+            >>> import sparkdl
+            >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, ["left", "right"] * 50, "mlp")
+            >>> model.predict([[-1.0]]).round().tolist()
+            [[1.0, 0.0]]
         """
         row = x[0] if isinstance(x, list) and len(x) == 1 else x
         if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
@@ -150,6 +156,12 @@ class TrainedModel:
 
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
+
+        Example:
+            >>> import sparkdl
+            >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, ["left", "right"] * 50, "mlp")
+            >>> model.predict_labels([[1.0], [-1.0]]).tolist()
+            ['right', 'left']
         """
         if self.data.spec.has_masks:  # the probabilities of all pixels need not fit in memory
             return self._scorer.predict_labels(convert_prediction_input(x, self.data))
@@ -325,6 +337,12 @@ class TrainedModel:
         Raises:
             DataError: If a feature is missing, has the wrong type or is encoded differently than in training, or an
                 output column already exists.
+
+        Example:
+            >>> import sparkdl
+            >>> df = spark.createDataFrame([(-1.0, "left"), (1.0, "right")] * 50, ["x", "side"])
+            >>> sparkdl.fit(df, "mlp", label="side").transform(df).columns
+            ['x', 'side', 'prediction', 'probability']
         """
         check_choice("transform", "output_types", output_types, ("ml", "plain"))
         kind = f"{type(df).__module__.partition('.')[0]}.{type(df).__name__}"
@@ -628,6 +646,12 @@ class TrainedModel:
         Raises:
             ConfigError: If `label` is given for another kind of model.
             DataError: If the data is invalid or none of its labels is in `classes`.
+
+        Example:
+            >>> import sparkdl
+            >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, ["left", "right"] * 50, "mlp")
+            >>> model.evaluate(([[-1.0], [1.0]], ["left", "left"]))["accuracy"]
+            0.5
         """
         from sparkdl.api.inspection.evaluate import evaluate
 
@@ -733,6 +757,11 @@ class TrainedModel:
         Raises:
             ConfigError: If the path exists and `overwrite` is false, if it holds other files and no model,
                 or if it belongs to a Delta or Iceberg table.
+
+        Example:
+            >>> import sparkdl
+            >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, ["left", "right"] * 50, "mlp")
+            >>> model.save("sides", overwrite=True)
         """
         path = os.fspath(path)
         identify(path).require_room_for_model()
@@ -837,6 +866,13 @@ class TrainedModel:
 
         Raises:
             ConfigError: If the network was not imported from PyTorch, or `module` is missing or has other parameters.
+
+        Example:
+            >>> import torch
+            >>> import sparkdl
+            >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, [0, 1] * 50, torch.nn.Linear(1, 2))
+            >>> model.to_torch()
+            Linear(in_features=1, out_features=2, bias=True)
         """
         state = self.state_dict()
         module = self._module if module is None else module
@@ -901,6 +937,13 @@ def load(
 
     Raises:
         ModelFormatError: If the folder is missing or corrupt, needs an unknown custom class, or has a newer format.
+
+    Example:
+        >>> import sparkdl
+        >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, ["left", "right"] * 50, "mlp")
+        >>> model.save("sides", overwrite=True)
+        >>> sparkdl.load("sides").classes
+        ('left', 'right')
     """
     path = resolve_read_path(os.fspath(path))
     state = load_model(resolve_filesystem(path), path, layers, losses)

@@ -66,6 +66,11 @@ def load(
 
     Raises:
         ConfigError: If the file is unreadable or invalid. The message names the file and the key.
+
+    Example:
+        >>> from sparkdl import config
+        >>> config.load("conf/digits.toml", ["optimizer.lr=0.05"]).optimizer.lr
+        0.05
     """
     table = upgrade_keys(copy.deepcopy(defaults or {}) if path is None else parse_file(path))
     overridden: dict[str, OverriddenConfigSection] = {}

@@ -19,7 +19,13 @@ from sparkdl.ops.gelu import gelu, gelu_tanh, gelu_tanh_grad, gelu_with_derivati
 
 @dataclass(frozen=True)
 class ReLU(SameShapeLayer):
-    """Rectified linear unit, applied element-wise: `y = max(x, 0)`. The gradient at 0 is 0."""
+    """Rectified linear unit, applied element-wise: `y = max(x, 0)`. The gradient at 0 is 0.
+
+    Example:
+        >>> from sparkdl import nn
+        >>> nn.Sequential([nn.Dense(16), nn.ReLU()]).out_shape((4,))
+        (16,)
+    """
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         y = act.relu(x)

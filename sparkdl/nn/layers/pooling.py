@@ -35,6 +35,11 @@ class MaxPool2D(Layer):
         padding: "valid" (none), "same", p, (ph, pw) or ((top, bottom), (left, right)).
         ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
         dilation: Spacing between kernel elements, as an integer or one per spatial axis.
+
+    Example:
+        >>> from sparkdl import nn
+        >>> nn.MaxPool2D(2).out_shape((28, 28, 8))
+        (14, 14, 8)
     """
 
     size: window.PairLike = 2

@@ -19,7 +19,13 @@ from sparkdl.nn.layers.base import CopyLayer, ViewLayer
 
 @dataclass(frozen=True)
 class Flatten(ViewLayer):
-    """Flattens each sample to a vector in row-major order: (N, ...) -> (N, D)."""
+    """Flattens each sample to a vector in row-major order: (N, ...) -> (N, D).
+
+    Example:
+        >>> from sparkdl import nn
+        >>> nn.Flatten().out_shape((4, 4, 8))
+        (128,)
+    """
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return (math.prod(in_shape),)

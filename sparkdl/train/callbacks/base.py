@@ -192,6 +192,13 @@ class EarlyStopping(Callback):
 
     Raises:
         ConfigError: If an argument is invalid.
+
+    Example:
+        >>> import sparkdl
+        >>> stop = sparkdl.EarlyStopping("accuracy", patience=2)
+        >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, [0, 1] * 50, "mlp", epochs=100, callbacks=stop)
+        >>> model.stop_reason
+        'accuracy has not improved for 2 epochs ...'
     """
 
     monitor: str = "val_loss"

@@ -112,6 +112,10 @@ class Progress(Callback):
         interval_s: Initial time between intermediate lines. The interval grows as training continues.
         rare: Whether to limit all output to those intervals, which gives about a dozen lines in 15 minutes. `fit` uses
             this by default outside terminals and notebooks.
+
+    Example:
+        >>> import sparkdl
+        >>> model = sparkdl.fit([[-1.0], [1.0]] * 50, [0, 1] * 50, "mlp", callbacks=sparkdl.Progress(quiet=True))
     """
 
     def __init__(
