@@ -26,6 +26,7 @@ RECORD = np.dtype(
         ("outcome_at", "f8", RECENT_OUTCOMES),  # of the latest requests to the current version, or 0
         ("was_refused", "i8", RECENT_OUTCOMES),
         ("switches", "i8"),
+        ("excess_refusals", "i8"),  # over the answers of the current version
         ("load_failures", "i8"),
         ("buffered_rows", "i8"),
         ("lost_rows", "i8"),
@@ -79,6 +80,7 @@ class Board:
 
     def add_outcome(self, *, is_refused: bool) -> None:
         """Note whether a request has got predictions, in place of this worker's oldest outcome."""
+        self.own["excess_refusals"] += 1 if is_refused else -1
         oldest = self.own["outcome_at"].argmin()
         self.own["was_refused"][oldest] = is_refused
         self.own["outcome_at"][oldest] = time.monotonic()
@@ -87,6 +89,7 @@ class Board:
         """Note that another version answers from now on, and forget the outcomes of the previous one."""
         self.own["switches"] += 1
         self.own["outcome_at"] = 0
+        self.own["excess_refusals"] = 0
 
     def list_refusals(self) -> list[bool]:
         """Tell for each of the whole server's latest requests whether it was refused."""

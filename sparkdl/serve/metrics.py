@@ -83,6 +83,7 @@ def _is_refusing(board: Board) -> bool:
     """
     refusals = board.list_refusals()
     is_suspect = board.sum("switches") > 0 or board.sum("rows") == board.sum("unscored_rows")
+    is_suspect &= board.sum("excess_refusals") > 0  # otherwise the version has worked, and a client is at fault
     return is_suspect and sum(refusals) >= MIN_REFUSALS and 2 * sum(refusals) > len(refusals)
 
 

@@ -140,6 +140,7 @@ def test_a_server_is_degraded_while_it_refuses_most_requests_after_a_switch(old,
     assert send(NEW, *[OLD] * 30) == "degraded"
     assert "sparkdl_refusing 1.0" in ServerMetrics(board).encode().decode()
     assert send(*[NEW] * 10) == "ok"
+    assert send(*[NEW] * 40, *[OLD] * 11) == "ok"  # a faulty client of a version that has worked
 
 
 def test_an_omitted_field_can_be_read_as_missing(old):
