@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from sparkdl._compat import translate_deprecated_key
 from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
 from sparkdl.config import load
-from sparkdl.errors import ConfigError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import Erasure, erase
 
 
@@ -69,15 +69,26 @@ def run(args: argparse.Namespace) -> int:
         print(result)
     if result.replacement is not None:
         print(result.replacement)
-    if result.quoted_by:
-        print(
-            f"The erasure is incomplete: the lake.sql of versions {', '.join(result.quoted_by)} names an erased value. "
-            "Remove it from the query, and repeat the erasure with --all."
-        )
-    elif result.is_done:
-        print("If someone has typed a name or an id into a --reason, remove it with --mask TEXT.")
-        print("The erasure is complete. Stored predictions and request logs are unchanged.")
+    _require_complete(result)
+    if result.is_done and not args.mask:
+        print("To check that an id is gone, and to remove it from the reasons in the log, pass --mask ID.")
+    if result.is_done:
+        finding = "" if result.versions else "No version was deleted, because none has learned a lost row. "
+        print(f"The erasure is complete. {finding}Stored predictions and request logs are unchanged.")
     return 0
+
+
+def _require_complete(result: Erasure) -> None:
+    if result.known_to:
+        raise DataError(
+            f"The erasure is incomplete: a text of --mask is still a category of {', '.join(result.known_to)}. Delete "
+            "its rows from every partition of the lake, and repeat the erasure."
+        )
+    if result.quoted_by:
+        raise DataError(
+            f"The erasure is incomplete: the lake.sql of {', '.join(result.quoted_by)} names an erased value. Delete "
+            "its rows from the source, then remove the value from the query, and repeat the erasure with --all."
+        )
 
 
 def _ask(question: str) -> str:

@@ -15,6 +15,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.lake.api import load_retraining_config, open_lake_and_registry, parse_partition_argument
 from sparkdl.lake.erasure.plan import Erasure, plan_erasure
 from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories
+from sparkdl.lake.erasure.remains import find_quoting_queries, find_versions_with_categories, record_quoting_queries
 from sparkdl.lake.erasure.replacement import Replacement, replace_production
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.registry.mlflow import delete_mirrored_versions, sync_champion_alias
@@ -55,7 +56,7 @@ def erase(
         spark: Session to use. Defaults to the active session or a new local one.
 
     Returns:
-        The list of what is deleted, and whether it has been.
+        The list of what is deleted, and whether it has been. With `quoted_by` or `known_to`, it is incomplete.
 
     Raises:
         ConfigError: If the configuration is invalid, no version is in production, a run holds the registry's lock, or
@@ -97,7 +98,7 @@ def erase_lost_rows(
 ) -> Erasure:
     """Plan an erasure and, once it is confirmed, carry it out. See `erase` for the arguments."""
     assert config.registry is not None
-    quotes = QuoteRemover(registry, {text.strip() for text in mask})
+    quotes = QuoteRemover(registry, (), {text.strip() for text in mask} - {""})
     reason = quotes.mask(reason)
 
     def make_plan() -> tuple[Erasure, Replacement | None]:
@@ -106,8 +107,10 @@ def erase_lost_rows(
         return replace(plan, has_quotes=quotes.has_work()), replacement
 
     confirmed, _ = make_plan()
+    if confirmed.is_empty:
+        return _add_remains(confirmed, quotes)
     # The lock comes after the question, which must not block the scheduled runs.
-    if confirmed.is_empty or not (confirm(confirmed) if callable(confirm) else confirm):
+    if not (confirm(confirmed) if callable(confirm) else confirm):
         return confirmed
     with registry.lock() as lock:
         plan, replacement = make_plan()
@@ -120,27 +123,29 @@ def erase_lost_rows(
             if replacement is not None:
                 with open_lake(replacement.config) as lake:
                     result = replace_production(replacement, registry, lake, lock, reason, accept_worse)
-            quoted_by = _delete(plan, registry, config.registry.mlflow, reason, quotes.values)
+            _delete(plan, registry, config.registry.mlflow, reason, quotes.texts)
         finally:
             maintain_registry(config.registry, registry, prunes=False)
-    return replace(plan, is_done=True, replacement=result, quoted_by=quoted_by)
+    return _add_remains(replace(plan, is_done=True, replacement=result), quotes)
 
 
-def _delete(
-    plan: Erasure, registry: Registry, mlflow_uri: str | None, reason: str, mask: Collection[str]
-) -> tuple[str, ...]:
-    """Delete what the plan lists. Return the remaining versions whose query, which scoring needs, quotes the rows."""
-    remaining = {version.name: version for version in registry.versions() if version.name not in plan.versions}
+def _add_remains(result: Erasure, quotes: QuoteRemover) -> Erasure:
+    known_to = find_versions_with_categories(quotes.registry, quotes.texts)
+    return replace(result, quoted_by=tuple(find_quoting_queries(quotes)), known_to=known_to)
+
+
+def _delete(plan: Erasure, registry: Registry, mlflow_uri: str | None, reason: str, mask: Collection[str]) -> None:
+    """Delete what the plan lists."""
+    remaining = [version.name for version in registry.versions() if version.name not in plan.versions]
     erased = collect_categories(registry, plan.versions)
     if erased:
         erased -= collect_categories(registry, remaining)
-    quotes = QuoteRemover(registry, {*erased, *mask})
+    quotes = QuoteRemover(registry, erased, mask)
     if mlflow_uri:
         sync_champion_alias(registry, mlflow_uri)
         delete_mirrored_versions(registry, mlflow_uri, plan.mlflow_versions)
     quotes.remove(skipped=plan.versions)
+    record_quoting_queries(quotes, plan.versions)
     # The versions show that there is something to erase. They go last, so that a call after a crash finds them.
     if plan.versions:
         registry.erase_versions(plan.versions, quotes.mask(reason))
-    queries = {name: version.about.get("config", {}).get("lake", {}).get("sql") for name, version in remaining.items()}
-    return tuple(name for name, sql in queries.items() if sql and quotes.mask(sql) != sql)

@@ -40,6 +40,7 @@ class Erasure:
         unverified: Those of `versions` whose training data is not fully on record.
         has_quotes: Whether there are checkpoints, results of the monitor or messages, which may quote the rows.
         quoted_by: After the erasure, the remaining versions whose `lake.sql` names an erased value.
+        known_to: After the erasure, the remaining versions that have a text of `mask` as a category.
     """
 
     partitions: tuple[str, ...]
@@ -54,6 +55,7 @@ class Erasure:
     unverified: tuple[str, ...] = field(default=(), kw_only=True)
     has_quotes: bool = field(default=False, kw_only=True)
     quoted_by: tuple[str, ...] = field(default=(), kw_only=True)
+    known_to: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
     def is_empty(self) -> bool:
@@ -82,7 +84,7 @@ class Erasure:
             lines.append(f"Delete MLflow's versions {', '.join(self.mlflow_versions)}, with their files and runs.")
         if not self.is_empty:
             lines.append(
-                f"Delete the checkpoints, the monitor's cache, and the messages in {self.run_records} run records, in "
+                "Delete the checkpoints, the monitor's cache, and the messages in the run records, in "
                 "the log and in the remaining versions, with their reports."
             )
         return "\n".join(lines)

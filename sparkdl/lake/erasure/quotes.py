@@ -36,6 +36,7 @@ REMOVED = "the details were removed by an erasure."
 MASK = "[erased]"
 MIN_VALUE_LENGTH = 3  # shorter categories would match ordinary words and numbers
 MAX_VALUE_WORDS = 32
+MAX_DATE_DIGITS = 4  # a longer number is no part of a date
 LOG_FOLDER = "serving"
 TEMPORARY = re.compile(r"\..+\.(json|html)\.[0-9a-f]{8}")  # what a killed writer leaves; see `make_temporary_path`
 
@@ -77,12 +78,22 @@ def remove_messages(record: Mapping[str, Any]) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class QuoteRemover:
-    """Removes the messages of runs, and masks the erased `values` in the reasons that people gave."""
+    """Removes the messages of runs, and masks erased `values` and the user's `texts` in people's reasons."""
 
     registry: Registry
     values: Collection[str]
+    texts: Collection[str] = ()
 
     def mask(self, text: str) -> str:
+        """Replace the erased values, and each of `texts` in any letter case unless it is part of a word or a number."""
+        for wanted in sorted(self.texts, key=len, reverse=True):
+            pattern = rf"(?<![^\W_]){re.escape(wanted)}(?![^\W_])"
+            if wanted.isdigit() and len(wanted) <= MAX_DATE_DIGITS:
+                pattern = rf"(?<!\d[.,-]){pattern}(?![.,-]\d)"
+            text = re.sub(f"{re.escape(MASK)}|{pattern}", MASK, text, flags=re.IGNORECASE)
+        return MASK.join(map(self._mask_values, text.split(MASK)))
+
+    def _mask_values(self, text: str) -> str:
         """Replace each erased value that stands in a text as whole words, and not as part of a number or date."""
         starts = [match.start() for match in re.finditer(r"(?<!\w)(?<!\d[.,-])\S", text)]
         ends = [match.end() for match in re.finditer(r"\S(?!\w)(?![.,-]\d)", text)]
@@ -90,7 +101,7 @@ class QuoteRemover:
         for start in starts:
             for end in reversed(ends[bisect(ends, start) :][:MAX_VALUE_WORDS]):
                 if text[start:end] in self.values:
-                    return text[:start] + MASK + self.mask(text[end:])
+                    return text[:start] + MASK + self._mask_values(text[end:])
         return text
 
     def has_work(self) -> bool:

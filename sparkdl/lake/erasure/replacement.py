@@ -147,9 +147,13 @@ def _repeat_runs(plan: Replacement, scratch: Registry, lake: RetrainingDataSourc
         try:
             draft = run.train_draft(lock, parent)
         except DataError as e:
-            has_nothing_to_add = isinstance(e, OnlyBrokenDataError) or str(e).startswith(NO_NEW_DATA)
+            is_empty = run.record.get("rows") == 0
+            has_nothing_to_add = isinstance(e, OnlyBrokenDataError) or str(e).startswith(NO_NEW_DATA) or is_empty
             if as_of == plan.cutoffs[-1] and (draft is None or not has_nothing_to_add):
-                raise DataError(f"Nothing was deleted, because there is no replacement: {e}") from e
+                raise DataError(
+                    f"Nothing was deleted, because there is no replacement: {e} To relax a check for the erasure, "
+                    "pass --set checks.KEY=VALUE."
+                ) from e
             continue  # the next run takes over this one's partitions
         seconds.update(draft.metadata["seconds"])
         if as_of != plan.cutoffs[-1]:

@@ -41,7 +41,8 @@ def restore_config(config: Config, production: Version, use_current: Collection[
     table = to_dict(config)
     now = json.loads(json.dumps(stringify_non_finite(redact(table))))  # as the registry stores it
     stored = upgrade_keys(production.about["config"], warn=False)
-    notes = []
+    known = {*CURRENT, *(f"{section}.{key}" for each in (stored, now) for section in each for key in each[section])}
+    notes = [f"Ignore {key}, which neither configuration sets." for key in sorted(current - known) if "." in key]
     is_changed = False
     for section, key in _iter_differences(stored, now):
         names = {section, f"{section}.{key}"}
@@ -53,7 +54,8 @@ def restore_config(config: Config, production: Version, use_current: Collection[
             is_changed = True
             # Releases differ in the keys that they store and that they mark as unset, which is no user's change.
             if old not in (None, new) or f"{section}.{key}" in config.given:
-                notes.append(f"Keep production's {section}.{key}, which differs from the configuration.")
+                values = f"{_format_value(old)}, where the file has {_format_value(new)}"
+                notes.append(f"Keep production's {section}.{key} = {values}.")
         elif names & {*RESTORED, *COMPARED} and not names & {*CURRENT} and old != new:
             notes.append(f"Use {section}.{key} = {_format_value(new)}, where production has {_format_value(old)}.")
     if not is_changed:

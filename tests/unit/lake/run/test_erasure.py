@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.__main__ import main
+from sparkdl.cli.commands.erase import _require_complete
 from sparkdl.data.info import get_statistics
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.monitoring.store import MonitorStore
@@ -233,6 +234,30 @@ def test_a_query_that_names_the_erased_id_is_reported(job):
     job.sections["lake"] = {"sql": "SELECT * FROM {lake} WHERE tag != 'person-3-2.'"}
     job.lake.delete_person(3)
     assert job.erase().quoted_by == ("000004",)
+    job.run(5)
+    assert job.erase().quoted_by == ("000004", "000005")
+    with pytest.raises(DataError, match=r"incomplete: the lake\.sql of 000004, 000005"):
+        _require_complete(job.erase())
+    del job.sections["lake"]
+    assert not job.erase(all_versions=True).quoted_by
+    assert not list(Path(job.registry.root).glob("quoting*"))
+
+
+def test_a_masked_id_that_the_lake_still_has_leaves_the_erasure_incomplete(job):
+    job.registry.pin("complaint_C99417, c99417 and C99417-2, but not C994170")
+    for _ in range(2):
+        with pytest.raises(DataError, match="still a category of 000002, 000003"):
+            _require_complete(job.erase(mask=["person-3-2.", "C99417", "erased"]))
+    assert job.registry.read_status().pin.reason == "complaint_[erased], [erased] and [erased]-2, but not C994170"
+    job.lake.delete_person(3)
+    assert not job.erase(mask=["person-3-2."]).known_to
+
+
+def test_the_deletion_may_empty_the_newest_partition(job):
+    job.lake.write(4, job.lake[4][:0])
+    assert "Ignore data.featurs" in str(job.erase(use_current=["data.featurs"]))
+    assert job.list_learned() == [1, 2, 3]
+    assert find_tags(job.registry.root) <= job.lake.list_tags()
 
 
 def test_each_leftover_file_is_erased_although_all_versions_are_clean(job):

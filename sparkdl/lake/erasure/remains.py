@@ -1,0 +1,50 @@
+"""The erased values that remaining versions need for scoring, and that therefore make an erasure incomplete."""
+
+from __future__ import annotations
+
+import hashlib
+import posixpath
+from collections.abc import Collection
+
+from sparkdl._compat import check_format_version
+from sparkdl.lake.erasure.quotes import QuoteRemover, collect_categories
+from sparkdl.lake.registry.store import Registry
+from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
+
+FORMAT_VERSION = 1
+QUERIES = "quoting_queries.json"  # a later erasure no longer knows the values that these queries name
+
+
+def find_quoting_queries(quotes: QuoteRemover, deleted: Collection[str] = ()) -> dict[str, str]:
+    """Return by version the hash of each `lake.sql` that names a value of this erasure or of an earlier one."""
+    registry = quotes.registry
+    path = posixpath.join(registry.root, QUERIES)
+    known = []
+    if registry.files.exists(path):
+        record = read_checksummed_json(registry.files, path)
+        check_format_version(record, FORMAT_VERSION, path)
+        known = record["sha256"]
+    hashes = {}
+    for version in registry.versions():
+        sql = version.about.get("config", {}).get("lake", {}).get("sql") or ""
+        digest = hashlib.sha256(sql.encode()).hexdigest()
+        if version.name not in deleted and (digest in known or quotes.mask(sql) != sql):
+            hashes[version.name] = digest
+    return hashes
+
+
+def record_quoting_queries(quotes: QuoteRemover, deleted: Collection[str]) -> None:
+    """Store the hashes of `find_quoting_queries`, or delete their file if there are none."""
+    files = quotes.registry.files
+    path = posixpath.join(quotes.registry.root, QUERIES)
+    if hashes := sorted({*find_quoting_queries(quotes, deleted).values()}):
+        files.write_bytes(path, encode_checksummed_json({"format_version": FORMAT_VERSION, "sha256": hashes}))
+    elif files.exists(path):
+        files.delete(path)
+
+
+def find_versions_with_categories(registry: Registry, texts: Collection[str]) -> tuple[str, ...]:
+    """Return the versions that have one of `texts` as a category, in any letter case."""
+    wanted = {text.lower() for text in texts}
+    names = (version.name for version in registry.versions() if wanted)
+    return tuple(name for name in names if wanted & {value.lower() for value in collect_categories(registry, [name])})
