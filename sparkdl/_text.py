@@ -64,7 +64,7 @@ def match_name(name: str, choices: Collection[str]) -> str:
 
 
 def find_equivalent(name: str, choices: Iterable[str]) -> str | None:
-    """Return the choice that differs from `name` only in case and punctuation, or that another framework calls so."""
+    """Return the choice that differs from `name` only in case and separators, or that another framework calls so."""
     word = _strip_spelling(name)
     known = {_strip_spelling(choice): choice for choice in choices}
     translations = [_strip_spelling(own) for own, others in FOREIGN_NAMES.items() if word in _split_names(others)]
@@ -76,13 +76,17 @@ def _split_names(names: str) -> list[str]:
 
 
 def _strip_spelling(name: str) -> str:
-    return re.sub(r"[\W_]", "", name.lower())
+    return re.sub(r"[-_ ]", "", name.lower())
 
 
 def find_closest_choice(name: str, choices: Iterable[str], *, cutoff: float = 0.6) -> str | None:
-    """Return the equivalent of `name` or else the most similar choice. Return None if no ratio reaches `cutoff`."""
-    names = list(choices)
-    return find_equivalent(name, names) or next(iter(difflib.get_close_matches(name, names, n=1, cutoff=cutoff)), None)
+    """Return the choice most similar to `name`, or None if no similarity ratio reaches `cutoff`."""
+    return next(iter(difflib.get_close_matches(name, list(choices), n=1, cutoff=cutoff)), None)
+
+
+def suggest_name(name: str, choices: Collection[str], *, cutoff: float = 0.6) -> str | None:
+    """Return the equivalent of `name`, or else the closest choice, or None."""
+    return find_equivalent(name, choices) or find_closest_choice(name, choices, cutoff=cutoff)
 
 
 def build_attribute_error(owner: str, name: str, choices: Iterable[str]) -> AttributeError:
@@ -96,7 +100,7 @@ def build_attribute_error(owner: str, name: str, choices: Iterable[str]) -> Attr
 def format_suggestion(name: str, choices: Iterable[str], *, noun: str = "choices") -> str:
     """Build the hint for an unknown name: "Did you mean 'adam'?" or "Available choices: adam, sgd."."""
     names = list(choices)
-    if (closest := find_closest_choice(name, names)) is not None:
+    if (closest := suggest_name(name, names)) is not None:
         return f"Did you mean {closest!r}?"
     return f"Available {noun}: {format_names(names)}."
 

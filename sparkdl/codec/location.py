@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from sparkdl._text import find_closest_choice
+from sparkdl._text import suggest_name
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_CONFIG_DEPTH
@@ -114,7 +114,7 @@ class ConfigLocation(NamedTuple):
             The error, for the caller to raise.
         """
         keys = list(known)
-        closest = find_closest_choice(name, keys, cutoff=SUGGESTION_CUTOFF)
+        closest = suggest_name(name, keys, cutoff=SUGGESTION_CUTOFF)
         hint = (
             f"did you mean {self.locate_child(closest).key}?"
             if closest
@@ -133,7 +133,7 @@ class ConfigLocation(NamedTuple):
             The error, for the caller to raise.
         """
         choices = list(options)
-        closest = find_closest_choice(str(value), choices, cutoff=SUGGESTION_CUTOFF)
+        closest = suggest_name(str(value), choices, cutoff=SUGGESTION_CUTOFF)
         hint = f" Did you mean {format_value(closest, python=self.python)}?" if closest else ""
         return self.build_value_error(format_choices(choices, python=self.python), value, hint)
 

@@ -9,7 +9,7 @@ from sparkdl._text import format_suggestion
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.lazy import LazyRegistry
-from sparkdl.nn import InBatchContrastive, Loss
+from sparkdl.nn import FunctionLoss, GraphLoss, InBatchContrastive, Loss
 from sparkdl.tasks._quantile import QuantileRegression
 from sparkdl.tasks._regression import Regression
 from sparkdl.tasks.base import Task
@@ -230,6 +230,11 @@ def rules_out_classes(spec: DataSpec) -> bool:
 def takes_classes(loss: Loss | None) -> bool:
     """Return whether a loss takes one class per row. None stands for the default loss, which does."""
     return loss is None or loss.target == "classes"
+
+
+def applies_activation(loss: Loss) -> bool:
+    """Return whether a built-in loss takes logits. A user's function gets the outputs as they are."""
+    return loss.from_logits and not isinstance(loss, FunctionLoss | GraphLoss)
 
 
 def predicts_probabilities(loss: Loss | None) -> bool:

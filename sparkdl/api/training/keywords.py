@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import fields
 from typing import Any, ParamSpec, TypeVar
 
-from sparkdl._text import find_closest_choice
+from sparkdl._text import suggest_name
 from sparkdl.api.array_pairs import is_array_pair
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import resolve_training_options
@@ -58,7 +58,7 @@ def explain_unsupported_keywords(hints: Mapping[str, str]) -> Callable[[Callable
         @functools.wraps(function)
         def call_with_keyword_check(*args: P.args, **kwargs: P.kwargs) -> R:
             for name in kwargs:
-                if name not in known and (meant := find_closest_choice(name, remedies, cutoff=TYPO_CUTOFF)):
+                if name not in known and (meant := suggest_name(name, remedies, cutoff=TYPO_CUTOFF)):
                     raise InvalidTypeError(f"{title}() has no argument {name!r}. Write {remedies[meant]}.")
             return function(*args, **kwargs)
 

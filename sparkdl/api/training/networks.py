@@ -14,7 +14,6 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import (
     FunctionLoss,
     Graph,
-    GraphLoss,
     Layer,
     Loss,
     MemberDense,
@@ -29,7 +28,7 @@ from sparkdl.nn.keras_types import reject_keras_model
 from sparkdl.nn.losses.basic import OutputShapeError
 from sparkdl.nn.torch_types import is_torch_module
 from sparkdl.nn.transforms.logits import split_final_activation
-from sparkdl.tasks.registry import get_task
+from sparkdl.tasks.registry import applies_activation, get_task
 from sparkdl.train import Metric, MetricSet
 
 
@@ -45,9 +44,7 @@ def build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo)
         loss = MemberMean(loss)
     task = get_task(info, loss)
     try:
-        # A user's function gets the outputs as they are, whatever its predictions mean.
-        takes_logits = loss.from_logits and not isinstance(loss, FunctionLoss | GraphLoss)
-        source = _drop_imported_activation(net) if takes_logits else net
+        source = _drop_imported_activation(net) if applies_activation(loss) else net
         built = build_network(source, info, task.count_outputs(loss, info))
         choose_input_recipe(info).check_network(built, info)
         loss, info = task.adapt_loss(loss, built, info)

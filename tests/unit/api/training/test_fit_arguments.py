@@ -80,7 +80,7 @@ def test_history_records_the_rate_used_in_each_epoch() -> None:
 
 def test_steps_per_epoch_counts_accumulated_updates() -> None:
     """100 rows in minibatches of 10, 4 to an update: updates of 4, 4 and 2 minibatches."""
-    training = Training(epochs=1, batch_size=10, accumulate=4, steps_per_color=3)
+    training = Training(epochs=1, batch_size=10, accumulate=4, steps_per_epoch=3)
     assert fit(table(100), training=training).updates == 3
     with pytest.raises(ConfigError, match=r"steps_per_epoch must be at most 3"):
         fit(table(100), training=Training(epochs=1, batch_size=10, accumulate=4, steps_per_epoch=4))
@@ -241,7 +241,7 @@ def test_misplaced_keyword_gets_a_hint(name: str, remedy: str) -> None:
     with pytest.raises(TypeError, match=rf"fit\(\) has no argument '{name}'\. Write {remedy}"):
         sparkdl.fit(table(10), "mlp", ROWS, **{name: 3})  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="unexpected keyword argument 'color'"):
-        sparkdl.fit(table(10), "mlp", ROWS, epoch=3)  # type: ignore[call-arg]
+        sparkdl.fit(table(10), "mlp", ROWS, color=3)  # type: ignore[call-arg]
 
 
 def test_a_prediction_does_not_depend_on_other_rows() -> None:
@@ -285,7 +285,7 @@ def test_explicit_defaults_in_a_dict_override_the_preset() -> None:
         ({"training": {"virtual_workers": 10**9}}, "virtual_workers"),
         ({"optimizer": optim.Adam}, r"Write Adam\(\.\.\.\)"),
         ({"callbacks": [print]}, "callbacks must be Callback instances"),
-        ({"net": None}, "net must be a layer"),
+        ({"net": 3}, "net must be a layer"),
         ({"on_interrupt": "ignore"}, "on_interrupt must be one of"),
     ],
 )
@@ -294,6 +294,6 @@ def test_invalid_argument_is_rejected_before_reading_data(options: dict[str, Any
         fit("missing.parquet", **options)
 
 
-def test_a_spec_of_none_is_refused():
-    with pytest.raises(ConfigError, match="spec must name the columns; got None"):
+def test_a_call_without_spec_and_label_is_refused():
+    with pytest.raises(ConfigError, match="got no label"):
         sparkdl.fit(pa.table({"x": [1.0, 2.0], "y": [0, 1]}), "tabular", None)
