@@ -27,9 +27,9 @@ LISTED = [
     for module, names in modules.items()
     for name in names
 ]
-# upgrading.md is about the names of earlier releases, and formats.md is for contributors.
+# The upgrading pages are about the names of earlier releases, and formats.md is for contributors.
 GUIDES = [ROOT / "README.md", *(ROOT / "docs").glob("modes/*.md"), *(ROOT / "docs").glob("*.md")]
-GUIDES = [page for page in GUIDES if page.name not in ("upgrading.md", "formats.md")]
+GUIDES = [page for page in GUIDES if page.name not in ("upgrading.md", "upgrading-older.md", "formats.md")]
 
 
 def read_public_modules():
