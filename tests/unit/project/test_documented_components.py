@@ -27,7 +27,7 @@ PLACES = {
     "Compressor": ("modes/README.md", None),
     "Distribution": ("tuning.md", "tune"),
     "Initializer": ("networks.md", None),
-    "Kind": ("tables.md", "data"),
+    "Kind": ("tables-reference.md", "data"),
     "Layer": ("networks.md", None),
     "Loss": ("networks.md", "loss"),
     "Metric": ("python.md", "training"),
