@@ -33,8 +33,8 @@ class Task(TaskLifecycle, ABC):
     A subclass sets `name`, `default_loss` and `primary_metric`, and is passed to `register_task`. The methods have
     defaults for real-valued targets; for class labels, subclass `Classification`.
 
-    A task has no state: whatever it learns from the data belongs in the `DataSpec` or the loss, which are saved with
-    the model.
+    A custom task has no state: whatever it learns from the data belongs in the `DataSpec` or the loss, which are
+    saved with the model.
 
     Attributes:
         name: The value of `DataSpec.task` that selects the task. Saved models store it.
