@@ -10,6 +10,7 @@ LONG   ?= -m "not long" -p tests.support.without_heavy_packages
 # Only the command line sets these, because an environment may use the names for something else.
 CPU     :=
 PACKAGE :=
+SUBJECT := *
 
 # The tests must pass with the rounding of other processors: CPU=avx2 keeps every library from using AVX-512, and
 # CPU=numpy switches the compiled kernels off.
@@ -135,9 +136,12 @@ docs: ## build the documentation in out/docs
 	@$(BIN)/python -m sphinx -q -W --keep-going -d out/doctrees docs out/docs
 	@echo "documentation: out/docs/index.html"
 
-bench: env ## run all benchmarks; install the other frameworks with `.venv/bin/pip install -e .[bench]`
-	@failed=; for script in bench/[!_]*.py; do \
-	    echo "== $$script"; $(BIN)/python "$$script" $(ARGS) || failed="$$failed $$script"; \
+BENCHMARKS = $(sort $(filter-out bench/data/% bench/support/%,$(wildcard bench/$(SUBJECT)/[a-z]*.py)))
+
+bench: env ## run the benchmarks: SUBJECT=tables selects a folder; bench/README.md has their rivals and data
+	$(if $(BENCHMARKS),,$(error SUBJECT must be a folder of benchmarks in bench/, such as tables; got $(SUBJECT)))
+	@failed=; for script in $(subst /,.,$(BENCHMARKS:.py=)); do \
+	    echo "== $$script"; $(BIN)/python -m "$$script" $(ARGS) || failed="$$failed $$script"; \
 	done; [ -z "$$failed" ] || { echo "failed:$$failed" >&2; exit 1; }
 
 dist: ## build dist/*.whl, and dist/sparkdl.zip for spark-submit --py-files

@@ -95,7 +95,8 @@ def test_one_word_of_the_readme_command_selects_the_job_type() -> None:
 
 def test_benchmark_index_lists_every_script() -> None:
     links = LINK.findall((ROOT / "bench" / "README.md").read_text(encoding="utf-8"))
-    assert {link for link in links if link.endswith(".py")} == {path.name for path in ROOT.glob("bench/[!_]*.py")}
+    scripts = [path for path in ROOT.glob("bench/*/[!_]*.py") if path.parent.name not in ("data", "support")]
+    assert {link for link in links if link.endswith(".py")} == {f"{path.parent.name}/{path.name}" for path in scripts}
 
 
 def anchors(page: Path) -> set[str]:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pytest
 
 import sparkdl
+from bench.lake.gate import CANDIDATES, measure_rejections
 from sparkdl import nn
 from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.lake.partitions.rows import PARTITION
@@ -135,15 +133,6 @@ def test_a_production_model_without_a_finite_metric_can_be_replaced(regressors):
     assert check_safety(broken, candidate, make_rows([1] * 8), SAFETY).reasons == ("its mse is nan",)
 
 
-@pytest.fixture
-def bench(monkeypatch):
-    spec = importlib.util.spec_from_file_location("bench_gate", Path(__file__).parents[4] / "bench" / "gate.py")
-    module = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(sys.modules, spec.name, module)
-    spec.loader.exec_module(module)
-    return module
-
-
 @pytest.mark.parametrize(
     ("candidate", "tail", "low", "high"),
     [
@@ -154,5 +143,5 @@ def bench(monkeypatch):
         ("4 times, all from one partition", 0.75, 0.88, 1.0),
     ],
 )
-def test_rejection_rates_on_eight_partitions_of_15_rows(bench, candidate, tail, low, high):
-    assert low <= bench.measure_rejections(bench.CANDIDATES[candidate], (8, 15), 60, tail=tail) <= high
+def test_rejection_rates_on_eight_partitions_of_15_rows(candidate, tail, low, high):
+    assert low <= measure_rejections(CANDIDATES[candidate], (8, 15), 60, tail=tail) <= high

@@ -456,7 +456,7 @@ def test_dynamic_sizes_and_missing_batch_axis_are_reported() -> None:
 
 @pytest.mark.long
 def test_onnx_conformance_cases_pass_or_are_rejected() -> None:
-    """The pooling cases take seconds to generate and run in bench/onnx_models.py instead."""
+    """The pooling cases take seconds to generate and run in bench/importers/onnx_models.py instead."""
     cases = collect_supported_cases(without=("averagepool", "maxpool"))
     passed = [case for case in cases if not list_import_errors(case)]
     assert len(passed) >= 400, f"{len(passed)} of {len(cases)}"

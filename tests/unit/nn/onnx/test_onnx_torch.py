@@ -1,7 +1,7 @@
 """Import, run, train and re-export small PyTorch networks.
 
-bench/onnx_models.py wrote tests/golden/onnx with both exporters of torch 2.13, for a dynamic batch size and for a batch
-size of 2. The networks are also exported with the installed torch and compared with its outputs.
+bench/importers/onnx_models.py wrote tests/golden/onnx with both exporters of torch 2.13, for a dynamic batch size and
+for a batch size of 2. The networks are also exported with the installed torch and compared with its outputs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from tests.support.case_groups import within
 from tests.support.onnx_cases import outputs
 from tests.support.onnx_foreign import close, onnx_outputs
 
-ROOT = Path(__file__).resolve().parents[4]
 FILES = sorted((GOLDEN / "onnx").glob("*.onnx"))
 
 
@@ -104,14 +103,14 @@ def test_damaged_files_give_a_network_or_a_clear_error() -> None:
         ("resnet", "dynamo"),
     ],
 )
-def test_fresh_exports_match_torch(name: str, exporter: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fresh_exports_match_torch(name: str, exporter: str) -> None:
     torch = pytest.importorskip("torch")
     pytest.importorskip("onnxscript")
-    monkeypatch.syspath_prepend(ROOT / "bench")
-    bench = pytest.importorskip("onnx_models")
-    make, inputs = bench.NETS[name]
+    from bench.importers.onnx_models import NETS, exported
+
+    make, inputs = NETS[name]
     torch.manual_seed(0)
     net, x = make().eval(), inputs()
-    got = from_onnx(bench.exported(net, x, exporter, "any"))
+    got = from_onnx(exported(net, x, exporter, "any"))
     with torch.no_grad():
         close(outputs(got, x.numpy().astype(np.float32)), net(x).numpy())

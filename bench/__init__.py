@@ -1,0 +1,1 @@
+"""Benchmarks. Run one from the repository root with `python -m bench.SUBJECT.NAME`."""

@@ -1,0 +1,1 @@
+"""Fits on Spark: overhead, failures and checkpoints."""

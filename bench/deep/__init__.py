@@ -1,0 +1,1 @@
+"""Deep networks on images, sound and text."""

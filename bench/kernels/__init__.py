@@ -1,0 +1,1 @@
+"""The speed and the precision of one worker."""

@@ -1,0 +1,69 @@
+"""Measure how long the first training step on a fresh host waits for kernel compilation.
+
+    python -m bench.kernels.first_use
+
+Each network runs in three new processes: one with an empty kernel cache, one with the cache that the first filled, and
+one with only the portable code that `sparkdl pack` ships. Times are CPU seconds and include importing numba.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import os
+import subprocess
+import sys
+import tempfile
+import time
+
+import numpy as np
+
+from sparkdl import nn
+from sparkdl._text import format_table
+from sparkdl.compiled import kernel_status
+from sparkdl.nn.zoo import ZOO
+from sparkdl.optim import Adam
+
+SHAPES = {"mlp": (16,), "cnn": (8, 8, 1), "resnet20": (32, 32, 3), "mobilenet_v1": (32, 32, 3)}
+BATCH_SIZE, CLASSES = 32, 10
+
+
+def run_first_step(name: str) -> None:
+    """Print the CPU time of one training step, the number of kernels that it loaded, and a hash of the new weights."""
+    shape, rng, optimizer = SHAPES[name], np.random.default_rng(0), Adam()
+    model = nn.Model(ZOO[name](shape, CLASSES), nn.SoftmaxCrossEntropy(), shape)
+    params, size = model.init(rng, np.float32), model.layout.num_trainable
+    x, y = rng.standard_normal((BATCH_SIZE, *shape), np.float32), rng.integers(CLASSES, size=BATCH_SIZE)
+    grad, start = np.zeros_like(params), time.process_time()
+    model.accumulate_gradients(params, grad, x, y, None, nn.Ctx(train=True, rng=rng))
+    optimizer.step(params[:size], grad[:size], optimizer.init(params[:size]), optimizer.lr, ())
+    print(f"{time.process_time() - start:.2f}", kernel_status().loaded, hashlib.sha256(params.tobytes()).hexdigest())
+
+
+def run_in_new_process(cache: str, *arguments: str) -> list[str]:
+    """Run Python with a kernel cache folder, and return the words that it prints."""
+    env = os.environ | {"NUMBA_CACHE_DIR": cache, "OPENBLAS_NUM_THREADS": "1"}
+    return subprocess.check_output([sys.executable, *arguments], env=env, text=True).split()
+
+
+def main() -> None:
+    """Print one table row per network."""
+    rows = [("network", "kernels", "empty cache (s)", "filled cache (s)", "portable code (s)", "identical weights")]
+    with tempfile.TemporaryDirectory() as packed:
+        run_in_new_process(packed, "-m", "sparkdl.compiled", "--portable", "--only", "float32")
+        for name in SHAPES:
+            with tempfile.TemporaryDirectory() as cache:
+                cold, warm, portable = (
+                    run_in_new_process(at, "-m", __spec__.name, name) for at in (cache, cache, packed)
+                )
+            rows.append((name, cold[1], cold[0], warm[0], portable[0], str(cold[2] == warm[2])))
+    print(format_table(rows))
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("network", nargs="?", choices=SHAPES, help="run only its first step, in this process")
+    if network := parser.parse_args().network:
+        run_first_step(network)
+    else:
+        main()

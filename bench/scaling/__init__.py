@@ -1,0 +1,1 @@
+"""Collectives, many workers, and the error of the simulator."""

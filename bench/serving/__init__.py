@@ -1,0 +1,1 @@
+"""Scoring single rows and DataFrames."""

@@ -1,0 +1,1 @@
+"""The training strategies against each other."""

@@ -1,0 +1,1 @@
+"""Anomaly detection, forecasting and recommendation."""
