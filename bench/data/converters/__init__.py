@@ -1,0 +1,1 @@
+"""Functions from source files to the rows of a data set."""
