@@ -2,67 +2,94 @@
 
     python -m bench.tasks.backtests [NAME ...] [--held-out]
 
-A set is backtests/NAME.parquet, with the columns id, t and y. backtests/rivals.json has its horizon, its cutoffs,
-whether each cutoff gets a new fit, and the best rival with its mean absolute error. The sets of HELD_OUT played no part
-in choosing the defaults. Their rivals run here, which needs statsforecast.
+A set is backtests/NAME.parquet, with the columns id, t and y. Its cutoffs are one horizon apart, and the last horizon
+ends with the data. The sets of HELD_OUT played no part in choosing the defaults. Needs statsforecast.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import statistics
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import product
-from typing import Any
 
 import pandas as pd
 
 import sparkdl
-from bench.support.report import DATA
+from bench.data.folder import require_all
 
-FOLDER = DATA / "backtests"
-HELD_OUT = {  # the season, the horizon and the number of cutoffs
-    "shares-monthly": (12, 12, 3),
-    "shares-weekly": (52, 8, 3),
-    "avocado-prices": (52, 13, 2),
-    "avocado-sales": (52, 13, 2),
-    "m4-weekly": (52, 13, 1),
-    "m1-quarterly": (4, 8, 1),
+
+@dataclass(frozen=True)
+class Backtest:
+    """The settings of a set. `seasons` ascend, and only MSTL uses more than the first.
+
+    Without `refit`, sparkdl trains only at the first cutoff. The rivals are always fitted again.
+    """
+
+    frequency: str
+    seasons: tuple[int, ...]
+    horizon: int
+    cutoffs: int
+    refit: bool = True
+
+
+DEVELOPMENT = {
+    "us-retail": Backtest("MS", (12,), horizon=24, cutoffs=3),
+    "page-views": Backtest("D", (7, 365), horizon=90, cutoffs=4, refit=False),
+    "stores": Backtest("7D", (52,), horizon=12, cutoffs=1),
+    "carparts": Backtest("MS", (12,), horizon=6, cutoffs=1),
 }
+HELD_OUT = {
+    "shares-monthly": Backtest("MS", (12,), horizon=12, cutoffs=3),
+    "shares-weekly": Backtest("7D", (52,), horizon=8, cutoffs=3),
+    "avocado-prices": Backtest("7D", (52,), horizon=13, cutoffs=2),
+    "avocado-sales": Backtest("7D", (52,), horizon=13, cutoffs=2),
+    "m4-weekly": Backtest("7D", (52,), horizon=13, cutoffs=1),
+    "m1-quarterly": Backtest("QS", (4,), horizon=8, cutoffs=1),
+}
+SETS = DEVELOPMENT | HELD_OUT
 MAX_ETS_SEASON = 24
 
 
-def find_best_rival(rows: pd.DataFrame, season: int, horizon: int, count: int) -> dict[str, Any]:
-    """Backtest statsforecast's models, and return the settings of a set as rivals.json has them."""
+def list_cutoffs(rows: pd.DataFrame, settings: Backtest) -> pd.DatetimeIndex:
+    """Return the first time of each horizon, in ascending order."""
+    times = pd.date_range(end=rows.t.max(), periods=settings.cutoffs * settings.horizon, freq=settings.frequency)
+    return times[:: settings.horizon]
+
+
+def find_best_rival(rows: pd.DataFrame, settings: Backtest) -> tuple[float, str]:
+    """Backtest statsforecast's models, and return the lowest mean absolute error with the name of its model."""
     from statsforecast import models
 
-    cutoffs = sorted(rows.t.unique())[-horizon::-horizon][:count]
     errors = defaultdict(list)
-    for cutoff, (_, series) in product(cutoffs, rows.sort_values("t").groupby("id")):
-        past = series.y[series.t < cutoff].to_numpy()
-        actual = series.y[series.t >= cutoff].to_numpy()[:horizon]
-        own = season if len(past) > 2 * season else 1
+    for cutoff, (_, series) in product(list_cutoffs(rows, settings), rows.sort_values("t").groupby("id")):
+        # The rivals see no times, so a gap that is not filled would shift their seasons.
+        y = series.set_index("t").y.asfreq(settings.frequency)
+        past = y[y.index < cutoff].interpolate().to_numpy()
+        actual = y[y.index >= cutoff].head(settings.horizon)
+        seasons = [season for season in settings.seasons if len(past) > 2 * season]
+        shortest = min(seasons, default=1)
         rivals = {
-            "Theta": models.Theta(own),
-            "AutoETS": models.AutoETS(own if own <= MAX_ETS_SEASON else 1),
-            "MSTL": models.MSTL(own) if own > 1 else models.AutoETS(),
+            "Theta": models.Theta(shortest),
+            "AutoETS": models.AutoETS(shortest if shortest <= MAX_ETS_SEASON else 1),
+            "MSTL": models.MSTL(seasons) if seasons else models.AutoETS(),
             "ADIDA": models.ADIDA(),
         }
         for name, rival in rivals.items():
-            errors[name].extend(abs(rival.forecast(past, horizon)["mean"][: len(actual)] - actual))
-    mae, best = min((statistics.fmean(values), name) for name, values in errors.items())
-    return {"horizon": horizon, "cutoffs": cutoffs, "refit": True, "rival": best, "mae": mae}
+            predicted = rival.forecast(past, settings.horizon)["mean"][: len(actual)]
+            errors[name].extend(abs(actual - predicted)[actual.notna()])
+    return min((statistics.fmean(values), name) for name, values in errors.items())
 
 
-def forecast_cutoffs(rows: pd.DataFrame, settings: Mapping[str, Any]) -> Iterator[pd.DataFrame]:
+def forecast_cutoffs(rows: pd.DataFrame, settings: Backtest) -> Iterator[pd.DataFrame]:
     """Yield the forecasts from each cutoff."""
-    spec = sparkdl.TimeSeries("id", "t", "y", horizon=settings["horizon"])
+    spec = sparkdl.TimeSeries("id", "t", "y", horizon=settings.horizon)
     model = None
-    for cutoff in settings["cutoffs"]:
+    for cutoff in list_cutoffs(rows, settings):
         past = rows[rows.t < cutoff]
-        if model is None or settings["refit"]:
+        if model is None or settings.refit:
             model = sparkdl.fit(past, "forecaster", spec, workers=1, training={"dashboard": False})
         yield model.forecast(past, quantiles=[0.1, 0.9], mean=True)
 
@@ -73,18 +100,22 @@ def main() -> None:
     parser.add_argument("names", nargs="*")
     parser.add_argument("--held-out", action="store_true", help="measure the sets of HELD_OUT")
     args = parser.parse_args()
-    sets = {} if args.held_out else json.loads((FOLDER / "rivals.json").read_text())
+    if unknown := set(args.names) - SETS.keys():
+        parser.error(f"NAME must be one of {', '.join(SETS)}; got {', '.join(sorted(unknown))}")
+    names = args.names or list(HELD_OUT if args.held_out else DEVELOPMENT)
+    paths = require_all(*(f"backtests/{name}.parquet" for name in names))
     print("| Data | Series | Best rival | MAE relative to it | Coverage of the 80 % interval | Sum of means / actual |")
     print("|---|---|---|---|---|---|")
     ratios = []
-    for name in args.names or sets or HELD_OUT:
-        rows = pd.read_parquet(FOLDER / f"{name}.parquet")
-        settings = sets.get(name) or find_best_rival(rows, *HELD_OUT[name])
+    for name, path in zip(names, paths, strict=True):
+        rows = pd.read_parquet(path)
+        settings = SETS[name]
+        rival_mae, rival = find_best_rival(rows, settings)
         scored = pd.concat(forecast_cutoffs(rows, settings)).merge(rows)
-        ratios.append((scored.prediction - scored.y).abs().mean() / settings["mae"])
+        ratios.append((scored.prediction - scored.y).abs().mean() / rival_mae)
         coverage = scored.y.between(scored.p10, scored.p90).mean()
         results = f"{ratios[-1]:.2f} | {100 * coverage:.0f} % | {scored['mean'].sum() / scored.y.sum():.2f}"
-        print(f"| {name} | {rows.id.nunique()} | {settings['rival']} | {results} |", flush=True)
+        print(f"| {name} | {rows.id.nunique()} | {rival} | {results} |", flush=True)
     print(f"geometric mean {statistics.geometric_mean(ratios):.2f} (target 0.95), worst {max(ratios):.2f} (target 1.1)")
 
 
