@@ -30,7 +30,7 @@ import pandas as pd
 from pyspark.sql import SparkSession
 
 import sparkdl
-from bench.support.report import DATA
+from bench.data.folder import require_all, require_data
 from sparkdl.config import Config, from_dict
 from sparkdl.lake import Registry, replay, retrain
 
@@ -43,7 +43,7 @@ STEADY_ROWS = 100  # per partition
 
 
 @contextmanager
-def open_lake(table: pd.DataFrame) -> Iterator[Config]:
+def open_lake(table: pd.DataFrame, policy: str | None = None) -> Iterator[Config]:
     """Write a table as a temporary lake, and yield a configuration that leaves everything else to the defaults."""
     task = "classification" if table.y.dtype == bool else "regression"
     sections = {
@@ -51,6 +51,8 @@ def open_lake(table: pd.DataFrame) -> Iterator[Config]:
         "lake": {"path": "lake", "partition": "part", "type": "int"},
         "registry": {"path": "registry", "name": "model"},
     }
+    if policy is not None:
+        sections["window"] = {"policy": policy}
     with tempfile.TemporaryDirectory() as folder:
         table.to_parquet(f"{folder}/lake", partition_cols=["part"], index=False)
         yield from_dict(sections, folder=folder)
@@ -75,15 +77,15 @@ def replay_lightgbm(table: pd.DataFrame, half_life: float) -> float:
     return float(np.concatenate(losses).mean())
 
 
-def compare_with_lightgbm(names: list[str], spark: SparkSession) -> None:
+def compare_with_lightgbm(names: list[str], policy: str | None, spark: SparkSession) -> None:
     """Print a Markdown table of the mean losses."""
     print("| Table | Retrained | Never retrained | LightGBM | LightGBM by recency | Ratio | Median run |")
     print("|---|---|---|---|---|---|---|")
     ratios = []
     for name in names:
-        table = pd.read_parquet(DATA / "replays" / f"{name}.parquet")
+        table = pd.read_parquet(require_data(f"replays/{name}.parquet"))
         rivals = [replay_lightgbm(table, half_life) for half_life in (math.inf, 4)]  # first, in case it is missing
-        with open_lake(table) as config:
+        with open_lake(table, policy) as config:
             result = replay(config, str(FIRST), str(table.part.max()), spark=spark)
         ours, never, _ = result.means.values()
         assert ours is not None
@@ -96,7 +98,7 @@ def compare_with_lightgbm(names: list[str], spark: SparkSession) -> None:
 
 def shuffle_flights() -> pd.DataFrame:
     """Return the table "flights" in random order, which removes all drift."""
-    return pd.read_parquet(DATA / "replays" / "flights.parquet").sample(frac=1, random_state=0, ignore_index=True)
+    return pd.read_parquet(require_data("replays/flights.parquet")).sample(frac=1, random_state=0, ignore_index=True)
 
 
 def count_bytes_read(spark: SparkSession) -> int:
@@ -144,9 +146,12 @@ def main() -> None:
     """Run the selected comparison."""
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("tables", nargs="*", default=list(TABLES))
+    options.add_argument("--policy", help="window.policy in the comparison with LightGBM, such as holdout")
     options.add_argument("--history", action="store_true")
     options.add_argument("--steady", type=int, metavar="RUNS")
     args = options.parse_args()
+    names = ["flights"] if args.history or args.steady else args.tables
+    require_all(*(f"replays/{name}.parquet" for name in names))
     settings = {"spark.ui.enabled": "false", "spark.ui.showConsoleProgress": "false"}
     spark = SparkSession.builder.master("local[1]").config(map=settings).getOrCreate()
     spark.sparkContext.setLogLevel("OFF")
@@ -155,7 +160,7 @@ def main() -> None:
     elif args.steady:
         compare_with_fresh_fit(args.steady, spark)
     else:
-        compare_with_lightgbm(args.tables, spark)
+        compare_with_lightgbm(args.tables, args.policy, spark)
     spark.stop()
 
 

@@ -1,6 +1,6 @@
 """ROC AUC of the network "anomaly" and of scikit-learn's IsolationForest, both with default settings, on one thread.
 
-    python -m bench.tasks.anomalies [FILE ...] [--mixed]
+    python -m bench.tasks.anomalies [FILE ...] [--held-out] [--mixed] [--defaults-version N]
 
 A Parquet file has numeric features, `anomaly` and `_test`. An ADBench file (.npz) is cut to 12,000 random rows, of
 which half the normal ones are for training. With `--mixed`, a random half of all rows is for training instead.
@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 import time
 from pathlib import Path
 
@@ -21,8 +20,9 @@ from sklearn.metrics import roc_auc_score
 from threadpoolctl import threadpool_limits
 
 import sparkdl
+from bench.data.catalog import select_datasets
+from bench.data.folder import require_all
 
-DATA = Path(os.environ.get("SPARKDL_DATA", "datasets"))
 MAX_ROWS = 12_000
 TARGET_GAIN = 0.02
 MIXED_TARGET_GAIN = 0.0
@@ -32,7 +32,7 @@ def read_rows(file: Path, is_mixed: bool) -> pd.DataFrame:
     """Read the features, `anomaly` and `_test`."""
     rng = np.random.default_rng(0)
     if file.suffix == ".npz":
-        arrays = np.load(file)
+        arrays = np.load(file, allow_pickle=False)
         rows = pd.DataFrame(arrays["X"].astype(float)).add_prefix("x").assign(anomaly=arrays["y"] > 0)
         rows = rows.iloc[rng.permutation(len(rows))[:MAX_ROWS]]
         rows = rows.assign(_test=rows.anomaly | (rng.random(len(rows)) < 0.5))
@@ -47,9 +47,11 @@ def measure(file: Path, args: argparse.Namespace) -> tuple[float, float]:
     features = rows.drop(columns=["anomaly", "_test"])
     train = features[~rows._test]
     test = features[rows._test]
+    version = {} if args.defaults_version is None else {"defaults_version": args.defaults_version}
+    spec = sparkdl.DataSpec(list(train), **version)
     start = time.process_time()
     training = {"seed": args.seed, "dashboard": False}
-    model = sparkdl.fit(train, "anomaly", sparkdl.DataSpec(list(train)), training=training, workers=1)
+    model = sparkdl.fit(train, "anomaly", spec, training=training, workers=1)
     cpu_s = time.process_time() - start
     forest = IsolationForest(random_state=args.seed).fit(train)
     ours = roc_auc_score(rows.anomaly[rows._test], model.predict(test))
@@ -61,16 +63,18 @@ def measure(file: Path, args: argparse.Namespace) -> tuple[float, float]:
 def main() -> None:
     """Compare the two on each file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("files", nargs="*", type=Path, default=sorted((DATA / "anomalies").glob("*.parquet")))
+    parser.add_argument("files", nargs="*", type=Path)
+    parser.add_argument("--held-out", action="store_true", help="use 24 ADBench sets that no default was tuned on")
+    parser.add_argument("--defaults-version", type=int, help="version of sparkdl's defaults; the newest if absent")
     parser.add_argument("--mixed", action="store_true", help="leave the anomalies among the training rows")
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
-    if not args.files:
-        parser.error(f"{DATA / 'anomalies'} has no Parquet files. See bench/README.md.")
+    datasets = select_datasets(["adbench" if args.held_out else "anomalies"])
+    files = args.files or require_all(*(dataset.path for dataset in datasets))
     logging.getLogger("sparkdl").setLevel(logging.ERROR)
     print(f"{'data':18} {'training rows':14} {'sparkdl':>8} {'forest':>7} {'CPU s':>6}")
     with threadpool_limits(1):
-        ours, theirs = np.array([measure(file, args) for file in args.files]).T
+        ours, theirs = np.array([measure(file, args) for file in files]).T
     target = MIXED_TARGET_GAIN if args.mixed else TARGET_GAIN
     print(f"mean AUC {ours.mean():.3f} against {theirs.mean():.3f}: {np.mean(ours - theirs):+.3f} (target {target:+})")
     print(f"better on {(ours > theirs).sum()} of {len(ours)} sets")
