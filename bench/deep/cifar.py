@@ -1,6 +1,6 @@
 """Compare ResNet-20 accuracy and training time with PyTorch on a subset of CIFAR-10.
 
-python -m bench.deep.cifar [--data DIR] [--rows 10000] [--epochs 10] [--seeds 3] [--json FILE]
+python -m bench.deep.cifar [--rows 10000] [--epochs 10] [--seeds 3] [--json FILE]
 
 Both libraries start from the same weights and see the same augmented minibatches (random crops with padding 4, flips).
 They use SGD with momentum 0.9, weight decay 1e-4 on weight matrices, linear warm-up and cosine decay. Rounding soon
@@ -19,10 +19,10 @@ import multiprocessing
 import statistics
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from pathlib import Path
 
+from bench.data.folder import require_all
 from bench.deep._resnet_trainers import Run, ours, rival
-from bench.support.report import DATA, Row, arguments, report
+from bench.support.report import Row, arguments, report
 
 GOAL = 1.0  # allowed difference in mean accuracy, in points
 SIDES = {"ours": ours, "torch": rival}
@@ -39,7 +39,6 @@ def train_in_process(side: str, run: Run) -> tuple[float, float]:
 def main() -> None:
     """Measure and print."""
     parser = arguments(__doc__ or "")
-    parser.add_argument("--data", type=Path, default=DATA / "cifar10", help="train.parquet, test.parquet")
     parser.add_argument("--rows", type=int, default=10_000, help="number of training rows")
     parser.add_argument("--epochs", type=int, default=10)
     parser.add_argument("--seeds", type=int, default=3, help="runs per library")
@@ -47,7 +46,8 @@ def main() -> None:
     parser.add_argument("--lr", type=float, default=0.1)
     parser.add_argument("--warm-up", type=int, default=80, help="number of warm-up updates")
     args = parser.parse_args()
-    first = Run(args.data, args.rows, args.epochs, args.batch, args.lr, args.warm_up, 0)
+    train_file, _ = require_all("cifar10/train.parquet", "cifar10/test.parquet")
+    first = Run(train_file.parent, args.rows, args.epochs, args.batch, args.lr, args.warm_up, 0)
     results = [
         {side: train_in_process(side, replace(first, seed=seed)) for side in SIDES} for seed in range(args.seeds)
     ]

@@ -38,7 +38,7 @@ import pyarrow as pa
 from PIL import Image
 
 import sparkdl
-from bench.support.report import DATA
+from bench.data.folder import require_data
 from sparkdl.data import (
     BatchPlan,
     DataInfo,
@@ -81,7 +81,7 @@ RECIPES = {
 
 def read_rows(name: str) -> tuple[pd.DataFrame, pd.DataFrame]:
     """Return the training and the test rows."""
-    rows = pd.read_parquet(DATA / "deep" / f"{name}.parquet")
+    rows = pd.read_parquet(require_data(f"deep/{name}.parquet"))
     if name == "flowers":
         rows["y"] = np.unique(rows.y, return_inverse=True)[1]
     return rows[~rows["_test"]], rows[rows["_test"]]

@@ -20,7 +20,8 @@ import numpy as np
 import pandas as pd
 
 import sparkdl
-from bench.support.report import DATA, Row, arguments, report
+from bench.data.folder import require_data
+from bench.support.report import Row, arguments, report
 from sparkdl.data.vision.decode import decode_image
 from sparkdl.nn.zoo import ZOO
 from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
@@ -38,7 +39,7 @@ Split = tuple[pd.DataFrame, pd.DataFrame]
 
 def read_split(name: str, train_rows: int, test_rows: int | None = None) -> Split:
     """Return the first training and test rows of a data set."""
-    rows = pd.read_parquet(DATA / "deep" / f"{name}.parquet")
+    rows = pd.read_parquet(require_data(f"deep/{name}.parquet"))
     return rows[~rows["_test"]][:train_rows], rows[rows["_test"]][:test_rows]
 
 

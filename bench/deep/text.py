@@ -26,6 +26,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 import sparkdl
+from bench.data.folder import require_data
 from sparkdl import pretrained
 from sparkdl.train.step import allocator
 
@@ -36,7 +37,7 @@ BATCH, STEPS = 32, 8
 
 def read(name: str, split: str, rows: int | None = None) -> pa.Table:
     """Read a table, or a random sample of its rows."""
-    table = pq.read_table(Path(os.environ.get("SPARKDL_DATA", "datasets"), name, f"{split}.parquet"))
+    table = pq.read_table(require_data(f"{name}/{split}.parquet"))
     return table if rows is None else table.take(np.random.default_rng(0).permutation(len(table))[:rows])
 
 

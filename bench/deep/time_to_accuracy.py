@@ -1,6 +1,6 @@
 """Time to accuracy of `fast_cnn` on all of CIFAR-10.
 
-python -m bench.deep.time_to_accuracy [spark] [short] [torch] [large] [--data FILE] [--validate]
+python -m bench.deep.time_to_accuracy [spark] [short] [torch] [large] [--validate]
 
 spark  conf/cifar10-fast.toml on two Spark workers. Its CPU time is that of the whole machine, which must be idle.
 short  Half the filters, 8 epochs and less augmentation, on one core.
@@ -28,7 +28,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from bench.support.report import DATA
+from bench.data.folder import require_data
 from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.config import load
 from sparkdl.data import BatchPlan, augment
@@ -176,10 +176,9 @@ def main() -> None:
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("runs", nargs="*", default=list(runs))
-    parser.add_argument("--data", type=Path, default=DATA / "deep" / "cifar.parquet")
     parser.add_argument("--validate", action="store_true", help="score held-out training rows, to choose settings")
     args = parser.parse_args()
-    rows = pd.read_parquet(args.data)
+    rows = pd.read_parquet(require_data("deep/cifar.parquet"))
     train = rows[~rows["_test"]]
     test = train.sample(VALID_ROWS, random_state=0) if args.validate else rows[rows["_test"]]
     seconds = {}

@@ -23,7 +23,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 import sparkdl
-from bench.support.report import DATA, Row, arguments, report
+from bench.data.folder import require_data
+from bench.support.report import Row, arguments, report
 from sparkdl import nn, pretrained
 from sparkdl.compiled.precision import PRECISIONS, Precision
 
@@ -64,8 +65,8 @@ PROBLEMS = {
 def read_rows(name: str, part: str, precision: Precision) -> pa.Table:
     """Read a split. Texts are encoded by MiniLM in the given precision, once for all seeds."""
     if file := PROBLEMS[name].file:
-        return pq.read_table(DATA / file, filters=[("_test", "=", part == "test")]).drop_columns("_test")
-    rows = pq.read_table(DATA / name / f"{part}.parquet")
+        return pq.read_table(require_data(file), filters=[("_test", "=", part == "test")]).drop_columns("_test")
+    rows = pq.read_table(require_data(f"{name}/{part}.parquet"))
     if "text" not in rows.column_names:
         return rows
     encoder = replace(pretrained.load(MINILM), precision=precision)
@@ -99,9 +100,6 @@ def main() -> None:
     args = parser.parse_args()
     rows = []
     for name in args.sets or PROBLEMS:
-        if not (path := DATA / (PROBLEMS[name].file or name)).exists():
-            print(f"left out: {path} does not exist")
-            continue
         exact, rounded = (statistics.mean(measure(name, precision, args.seeds)) for precision in PRECISIONS)
         rows.append(Row.more_is_better(f"{name}, bfloat16 against float32", rounded, exact, "accuracy"))
     report(rows, args.json)

@@ -32,7 +32,8 @@ import pyarrow as pa
 import pyarrow.csv
 import pyarrow.parquet
 
-from bench.support.report import DATA, Row, arguments, report
+from bench.data.folder import require_data
+from bench.support.report import Row, arguments, report
 
 ROOT = Path(__file__).resolve().parents[2]
 STEPS_PER_TURN = 30
@@ -42,7 +43,7 @@ def read_table(name: str | None) -> tuple[pa.Table, str]:
     """Return the training rows of a large table, or else of the census sample, and the name of the label."""
     if name is None:
         return pyarrow.csv.read_csv(ROOT / "data/income/train.csv"), "income"
-    table = pyarrow.parquet.read_table(DATA / f"large/{name}.parquet", filters=[("_test", "==", False)])
+    table = pyarrow.parquet.read_table(require_data(f"large/{name}.parquet"), filters=[("_test", "==", False)])
     return table.drop_columns(["_test"]), "y"
 
 
@@ -105,6 +106,8 @@ def main() -> None:
     parser.add_argument("--table", choices=("flights", "soccer"), help="a large table, instead of the census sample")
     parser.add_argument("--defaults-version", type=int, help="version of the defaults that both sides use")
     args = parser.parse_args()
+    if args.table:
+        require_data(f"large/{args.table}.parquet")
     if args.against is None:
         print("left out: --against names no other checkout")
         return

@@ -20,8 +20,8 @@ from pathlib import Path
 import pandas as pd
 from pyspark.sql import SparkSession
 
+from bench.data.folder import require_all, require_data
 from bench.lake.retraining import FIRST, TABLES, open_lake
-from bench.support.report import DATA
 from sparkdl.config.retraining import MonitorConfig
 from sparkdl.lake import Observation, Registry, ServedModel, monitor, retrain
 
@@ -56,7 +56,7 @@ def name_columns(observation: Observation) -> tuple[Set[str], Set[str]]:
 
 def measure_table(name: str, spark: SparkSession) -> None:
     """Print one row of the results."""
-    rows = pd.read_parquet(DATA / "replays" / f"{name}.parquet").drop(columns="part")
+    rows = pd.read_parquet(require_data(f"replays/{name}.parquet")).drop(columns="part")
     rows = rows.astype(dict.fromkeys(rows.select_dtypes("number"), float)).sample(frac=1, random_state=0)
     faults = list(list_faults(rows.drop(columns="y")))
     start = FIRST + 1 + STEADY
@@ -94,6 +94,7 @@ def main() -> None:
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("tables", nargs="*", default=list(TABLES))
     args = options.parse_args()
+    require_all(*(f"replays/{name}.parquet" for name in args.tables))
     spark = SparkSession.builder.config("spark.ui.showConsoleProgress", "false").getOrCreate()
     print("| Table | Rows per partition | False alarms | Unit | Swap | Emptied | Time |")
     print("|---|---|---|---|---|---|---|")

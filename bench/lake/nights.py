@@ -1,6 +1,6 @@
 """Replay 60 daily retraining runs on retail order lines, with injected faults, and verify every row count.
 
-python -m bench.lake.nights [--data DIR] [--nights 60] [--first 2011-02-01] [--out out/nights] [--scratch 1]
+python -m bench.lake.nights [--nights 60] [--first 2011-02-01] [--out out/nights] [--scratch 1]
 
 Each run adds one day to the lake and retrains `conf/retrain-retail.toml`. The faults are a late day, a rewritten day, a
 corrupt file, a schema change, a kill and two concurrent runs. Each version's partitions are compared with an
@@ -10,8 +10,7 @@ Prints a Markdown table with each run's rows, decision, time and mean absolute e
 are last week's sales and, every `--scratch` runs (0: never), a model trained from scratch on all days. Then prints the
 table of `sparkdl replay`: each day's error under the version that was in production before it arrived.
 
-DIR, by default $SPARKDL_DATA/retail, must hold the UCI Online Retail data set as Parquet, in one `day=YYYY-MM-DD`
-folder per day.
+`python -m bench.data retail` prepares the data, which is UCI Online Retail.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
+from bench.data.folder import require_data
 from bench.lake._retail_lake import LABEL_DELAY, Lake, Truth
-from bench.support.report import DATA
 from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
@@ -212,16 +211,14 @@ def _wait(ready: Callable[[], Any], job: subprocess.Popen[bytes]) -> None:
 def main() -> None:
     """Replay the runs and print the table."""
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--data", type=Path, default=DATA / "retail")
     options.add_argument("--out", type=Path, default=ROOT / "out" / "nights")
     options.add_argument("--nights", type=int, default=60)
     options.add_argument("--first", type=date.fromisoformat, default=date(2011, 2, 1))
     options.add_argument("--scratch", type=int, default=1)
     args = options.parse_args()
-    if not args.data.is_dir():
-        sys.exit(f"{args.data} does not exist: the data are not shipped. Name their folder by --data.")
+    source = require_data("retail")
     shutil.rmtree(args.out, ignore_errors=True)
-    lake = Lake(args.data, args.out / "lake")
+    lake = Lake(source, args.out / "lake")
     start = lake.days.index(args.first)
     for day in lake.days[:start]:
         lake.put(day)

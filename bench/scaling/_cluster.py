@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import sparkdl
-from bench.scaling._fits import DATA, Problem, load_clicks, load_large_table
+from bench.data.folder import require_data
+from bench.scaling._fits import Problem, load_clicks, load_large_table
 from bench.scaling._idle_share import compute_idle_share, read_cpu_times
 from sparkdl.api.training.dataset import Dataset, read_data
 from sparkdl.api.training.plan import FitPlan, plan_for_data
@@ -145,9 +146,9 @@ def load_problem(name: str, folder: Path, sample_rows: int | None = None) -> tup
         return clicks._replace(spec=spec), 10_000_000
     if name == "resnet20":
         images = sparkdl.DataSpec(["image"], "label", image="encoded", shape=(32, 32, 3), scale=1 / 255)
-        return Problem(str(DATA / "cifar10/train.parquet"), None, images, "resnet20", ""), 1_000_000
+        return Problem(str(require_data("cifar10/train.parquet")), None, images, "resnet20", ""), 1_000_000
     texts = sparkdl.DataSpec(["text"], "label", columns={"text": {"kind": "text", "encoder": MINILM, "tune": "lora"}})
-    return Problem(str(DATA / "banking77/train.parquet"), None, texts, "tabular", ""), 1_000_000
+    return Problem(str(require_data("banking77/train.parquet")), None, texts, "tabular", ""), 1_000_000
 
 
 @contextmanager

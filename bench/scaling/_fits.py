@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import tempfile
@@ -19,11 +18,11 @@ import pyarrow.dataset as ds
 import pyarrow.parquet as pq
 
 import sparkdl
+from bench.data.folder import require_data
 from bench.scaling import _click_rows
 from sparkdl.data import Category
 
 ROOT = Path(__file__).resolve().parents[2]
-DATA = Path(os.environ.get("SPARKDL_DATA", "datasets"))
 CLICK_IDS = 100_000
 CLICK_TEST_ROWS = 200_000
 
@@ -51,7 +50,7 @@ def measure_income_cpu_s(slots: int) -> float:
 
 def load_retail() -> Problem:
     """Predict log(Quantity) of an order line. A random tenth of the lines is the test set."""
-    lines = ds.dataset(DATA / "retail", format="parquet", partitioning=None).to_table()
+    lines = ds.dataset(require_data("retail"), format="parquet", partitioning=None).to_table()
     lines = lines.filter(pc.greater(lines["Quantity"], 0))
     lines = lines.append_column("y", pc.ln(lines["Quantity"].cast(pa.float64())))
     is_test = np.random.default_rng(0).random(len(lines)) < 0.1
@@ -62,7 +61,7 @@ def load_retail() -> Problem:
 
 def load_large_table(name: str) -> Problem:
     """Predict `y` from the other columns of large/NAME.parquet, without its test rows."""
-    rows = pq.read_table(DATA / f"large/{name}.parquet", filters=~pc.field("_test")).drop_columns("_test")
+    rows = pq.read_table(require_data(f"large/{name}.parquet"), filters=~pc.field("_test")).drop_columns("_test")
     features = [column for column in rows.column_names if column != "y"]
     return Problem(rows, None, sparkdl.DataSpec(features, "y"), "tabular", "")
 

@@ -14,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from bench.data.folder import require_all
 from bench.strategies._strategy_fits import RATE, SLOWER, Bench, Result
 from bench.strategies._strategy_plots import plot
 from bench.strategies._strategy_report import goals, heading, line
@@ -54,7 +55,7 @@ def read(paths: list[Path]) -> list[Result]:
 
 def measure_all(args: argparse.Namespace) -> tuple[list[Result], list[str]]:
     """Run all selected strategies and settings. Return the results and the names of the failures."""
-    bench = Bench(*load(args.data, args.rows), args.epochs, args.workers, args.pace, args.target)
+    bench = Bench(*load(args.rows), args.epochs, args.workers, args.pace, args.target)
     wanted = [m for m in MODES if not args.modes or any(name in m.name for name in args.modes)]
     print(f"{args.rows} rows, {args.epochs} epochs, {args.workers} workers", end="; ")
     print(f"each gradient is padded to {args.pace * 1e3:g} ms; target: {args.target:.1%} of the validation rows")
@@ -85,12 +86,9 @@ def run_strategies(bench: Bench, setting: str, modes: list[Mode]) -> Iterator[Re
                 yield f"({setting}) {mode.name}"
 
 
-def load(folder: Path, rows: int) -> tuple[pa.Table, pa.Table, pa.Table]:
+def load(rows: int) -> tuple[pa.Table, pa.Table, pa.Table]:
     """Load the training, validation and test sets."""
-    files = [folder / f"{part}.parquet" for part in ("train", "test")]
-    missing = [str(file) for file in files if not file.is_file()]
-    if missing:
-        raise SystemExit(f"MNIST files are missing: {', '.join(missing)}. Name its folder with --data.")
+    files = require_all("mnist/train.parquet", "mnist/test.parquet")
     table, test = (pq.read_table(file) for file in files)
     if not 0 < rows <= len(table) - VALID_ROWS:
         raise SystemExit(

@@ -18,7 +18,8 @@ import time
 from typing import Any
 
 import sparkdl
-from bench.support.report import DATA, Row, arguments, report
+from bench.data.folder import require_all
+from bench.support.report import Row, arguments, report
 from bench.support.throttled_hosts import CIDR, DRIVER, INTERFACE, NET, Enter, can_throttle, throttled_hosts
 from sparkdl import nn, optim
 from sparkdl.backends import ProcessBackend
@@ -26,14 +27,15 @@ from sparkdl.comm import TransportOptions
 from sparkdl.strategies import DistBelief, ModelParallel, MultiSite, Strategy
 from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward
 
-TRAIN, TEST = (str(DATA / "mnist" / f"{split}.parquet") for split in ("train", "test"))
+MNIST = ("mnist/train.parquet", "mnist/test.parquet")
 STEP_S = 0.03  # emulated compute time of a fast replica, so that four workers do not compete for cores
 
 
 def train(strategy: Strategy, backend: ProcessBackend, batch_size: int) -> tuple[float, float]:
     """Train an MLP for three epochs on four workers; return the training seconds and the test accuracy in percent."""
+    train_file, test_file = map(str, require_all(*MNIST))
     model = sparkdl.fit(
-        TRAIN,
+        train_file,
         [nn.Dense(128), nn.ReLU(), nn.Dense(64), nn.ReLU(), nn.Dense(10)],
         sparkdl.DataSpec(features=("features",), label="label", scale=1 / 255),
         optimizer=optim.Adam(0.003),
@@ -43,7 +45,7 @@ def train(strategy: Strategy, backend: ProcessBackend, batch_size: int) -> tuple
         workers=4,
         backend=backend,
     )
-    return sum(model.history["seconds"]), 100 * model.evaluate(TEST)["accuracy"]
+    return sum(model.history["seconds"]), 100 * model.evaluate(test_file)["accuracy"]
 
 
 def compare(name: str, ours: tuple[float, ...], rival: tuple[float, ...]) -> list[Row]:
@@ -102,10 +104,11 @@ def bench_lbfgs() -> list[Row]:
 
     from sparkdl.ml import NeuralNetworkClassifier
 
+    files = map(str, require_all(*MNIST))
     os.environ["PYSPARK_PYTHON"] = sys.executable
     spark = SparkSession.builder.master("local[2]").config("spark.driver.memory", "4g").getOrCreate()
     pixels = array_to_vector(functions.transform("features", lambda value: value / 255))
-    rows, test = (spark.read.parquet(p).withColumn("features", pixels).repartition(2).cache() for p in (TRAIN, TEST))
+    rows, test = (spark.read.parquet(p).withColumn("features", pixels).repartition(2).cache() for p in files)
     rows.count()
 
     def measure(estimator: Any) -> tuple[float, float]:

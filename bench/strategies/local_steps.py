@@ -38,8 +38,8 @@ import numpy as np
 import pandas as pd
 
 import sparkdl
+from bench.data.folder import require_data
 from bench.support.paced_gradients import Paced, paced, sent_bytes
-from bench.support.report import DATA
 from bench.support.throttled_hosts import DRIVER, Enter, throttled_hosts
 from sparkdl.backends import LocalBackend, ProcessBackend
 from sparkdl.comm import TransportOptions
@@ -97,7 +97,7 @@ class Problem(NamedTuple):
 
 def load_retail() -> Problem:
     """Predict the log quantity of an order line. A random tenth of the lines is the test set."""
-    lines = pd.read_parquet(DATA / "retail").query("Quantity > 0 and UnitPrice > 0")
+    lines = pd.read_parquet(require_data("retail")).query("Quantity > 0 and UnitPrice > 0")
     columns = {
         "product": "p" + lines.StockCode,
         "customer": "c" + lines.CustomerID.fillna(0).astype(int).astype(str),
@@ -113,7 +113,7 @@ def load_retail() -> Problem:
 
 def load_table(file: str, label: str, metric: str) -> Problem:
     """Predict a column of a small table from the others. A random fifth of the rows is the test set."""
-    rows = pd.read_parquet(DATA / file)
+    rows = pd.read_parquet(require_data(file))
     is_test = np.random.default_rng(0).random(len(rows)) < 0.2
     if file.startswith("tables/"):
         is_test = rows["_test"]
@@ -124,13 +124,13 @@ def load_table(file: str, label: str, metric: str) -> Problem:
 
 def load_banking() -> Problem:
     """Predict the intent of a query to a bank."""
-    train, test = (pd.read_parquet(DATA / f"banking77/{split}.parquet") for split in ("train", "test"))
+    train, test = (pd.read_parquet(require_data(f"banking77/{split}.parquet")) for split in ("train", "test"))
     return Problem(train, test, "tabular", {"features": ["text"], "label": "label"}, "log_loss")
 
 
 def load_flowers() -> Problem:
     """Classify photos at 32 x 32 pixels."""
-    rows = pd.read_parquet(DATA / "deep/flowers.parquet")
+    rows = pd.read_parquet(require_data("deep/flowers.parquet"))
     spec = {"features": ["x"], "label": "y", "shape": [32, 32, 3]}
     return Problem(rows[~rows["_test"]], rows[rows["_test"]], "fast_cnn", spec, "loss")
 

@@ -1,6 +1,6 @@
 """Compare the speed and accuracy of all strategies on MNIST, with the same number of samples.
 
-python -m bench.strategies.modes [--data DIR] [--setting a|b|ab] [--modes NAME ...] [--rows N] [--epochs N]
+python -m bench.strategies.modes [--setting a|b|ab] [--modes NAME ...] [--rows N] [--epochs N]
     [--workers P] [--json FILE] [--plot FILE.png]
 
 Setting (a) has equal workers on loopback links. Setting (b) has 100 Mbit/s links between network namespaces (needs root
@@ -31,8 +31,6 @@ import os
 import sys
 from pathlib import Path
 
-from bench.support.report import DATA
-
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ[_name] = "1"
 
@@ -40,7 +38,6 @@ for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 def arguments() -> argparse.Namespace:
     """Define the command-line options."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, default=DATA / "mnist", help="train.parquet, test.parquet")
     parser.add_argument("--setting", choices=["a", "b", "ab"], default="ab")
     parser.add_argument("--modes", nargs="*", metavar="NAME", help="select strategies by substring")
     parser.add_argument("--rows", type=int, default=56_000, help="number of training rows")

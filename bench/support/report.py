@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import statistics
 import time
 from collections.abc import Callable, Iterable
@@ -12,9 +11,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 __all__ = ["Row", "alternate", "arguments", "report"]
-
-
-DATA = Path(os.environ.get("SPARKDL_DATA", "datasets"))  # README.md in this folder lists the sources
 
 
 @dataclass(frozen=True)

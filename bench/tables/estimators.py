@@ -1,11 +1,10 @@
 """Compare end-to-end fit time and accuracy with XGBoost's Spark estimator on census data.
 
-python -m bench.tables.estimators [--json FILE] [--data DIR] [--runs 3] [--bags 1] [--master local[2]]
+python -m bench.tables.estimators [--json FILE] [--runs 3] [--bags 1] [--master local[2]]
 
 Both sides get the same DataFrame and their defaults, except that sparkdl trains one network instead of five. XGBoost
 uses every task slot, and sparkdl plans its worker count. The first fit of each starts Python workers and is not
-counted. Accuracy is that on the test rows. The data is tabular/adult-*.csv (UCI Adult) in DIR, by default
-$SPARKDL_DATA. Needs xgboost.
+counted. Accuracy is that on the test rows. The data is tabular/adult-*.csv (UCI Adult). Needs xgboost.
 """
 
 from __future__ import annotations
@@ -22,7 +21,8 @@ from pyspark.ml.feature import StringIndexer, VectorAssembler
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from bench.support.report import DATA, Row, alternate, arguments, report
+from bench.data.folder import require_all
+from bench.support.report import Row, alternate, arguments, report
 from bench.tables._table_data import ADULT, TARGET
 from sparkdl.ml import NeuralNetworkClassifier
 
@@ -58,18 +58,15 @@ def rows(spark: SparkSession, path: Path) -> DataFrame:
 def main() -> None:
     """Measure both sides in turn and print."""
     parser = arguments(__doc__ or "")
-    parser.add_argument("--data", type=Path, default=DATA, help="folder with tabular/")
     parser.add_argument("--master", default="local[2]")
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--bags", type=int, default=1, help="sparkdl's number of networks")
     args = parser.parse_args()
-    if not (args.data / "tabular").is_dir():
-        print(f"left out: there is no folder {args.data / 'tabular'}")
-        return
+    paths = require_all("tabular/adult-train.csv", "tabular/adult-test.csv")
     builder = SparkSession.builder.master(args.master).config("spark.ui.enabled", "false")
     spark = builder.config("spark.sql.shuffle.partitions", "2").getOrCreate()
     spark.sparkContext.setLogLevel("OFF")
-    train, test = (rows(spark, args.data / f"tabular/adult-{part}.csv") for part in ("train", "test"))
+    train, test = (rows(spark, path) for path in paths)
     models: dict[str, Model] = {}
     seconds = alternate(
         lambda: models.update(ours=ours(train, args.bags)), lambda: models.update(rival=rival(train)), runs=args.runs

@@ -1,13 +1,13 @@
 """Default fits on two real tables of three million rows, against boosted trees.
 
-python -m bench.tables.large_tables [--json FILE] [--data DIR] [--tables flights soccer] [--parts spark trees growth]
+python -m bench.tables.large_tables [--json FILE] [--tables flights soccer] [--parts spark trees growth]
 
 spark: test log loss and seconds against default `xgboost.spark`, from a DataFrame in the same session. The time to
 reach XGBoost's loss is that of the first epoch whose weights do so on the test rows, which are scored after the fit.
 trees: test log loss of LightGBM with 400 trees of 255 leaves. growth: test log loss with 0.1, 0.3
 and 1 million training rows. The test rows are the flights of June, and other matches of soccer.
 
-The data is large/NAME.parquet in DIR, by default $SPARKDL_DATA. Needs xgboost and lightgbm.
+`python -m bench.data large` prepares the data. Needs xgboost and lightgbm.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from pyspark.ml.functions import vector_to_array
 from pyspark.sql import DataFrame, SparkSession
 
 import sparkdl
-from bench.support.report import DATA, Row, arguments, report
+from bench.data.folder import require_all
+from bench.support.report import Row, arguments, report
 
 FIRST_TEST_DAY = "2001-06-01"
 PARTS = ("spark", "trees", "growth")
@@ -137,19 +138,15 @@ def compare_locally(name: str, table: pd.DataFrame, is_test: pd.Series, parts: l
 def main() -> None:
     """Measure the chosen parts and print."""
     parser = arguments(__doc__ or "")
-    parser.add_argument("--data", type=Path, default=DATA, help="folder with large/")
     parser.add_argument("--tables", nargs="+", default=["flights", "soccer"])
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--master", default="local[2]")
     args = parser.parse_args()
-    if not (args.data / "large").is_dir():
-        print(f"left out: there is no folder {args.data / 'large'}")
-        return
+    paths = require_all(*(f"large/{name}.parquet" for name in args.tables))
     builder = SparkSession.builder.master(args.master).config("spark.driver.memory", "4g")
     builder = builder.config("spark.ui.enabled", "false").config("spark.ui.showConsoleProgress", "false")
     rows = list[Row]()
-    for name in args.tables:
-        path = args.data / f"large/{name}.parquet"
+    for name, path in zip(args.tables, paths, strict=True):
         table = pd.read_parquet(path)
         is_test = table.pop("_test")
         if "date" in table:

@@ -8,14 +8,13 @@ Reads tables/{bike,bank,telco,facebook}.parquet from SPARKDL_DATA. The 0.9 quant
 from __future__ import annotations
 
 import argparse
-import os
 import sys
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
 
 import sparkdl
+from bench.data.folder import require_data
 from sparkdl import nn
 
 __all__ = ["main"]
@@ -29,7 +28,7 @@ def main() -> int:
     argparse.ArgumentParser(description=__doc__).parse_known_args()
     missed = False
     for name, label in LABELS.items():
-        rows = pd.read_parquet(Path(os.environ.get("SPARKDL_DATA", "datasets")) / "tables" / f"{name}.parquet")
+        rows = pd.read_parquet(require_data(f"tables/{name}.parquet"))
         train, test = rows[~rows["_test"]], rows[rows["_test"]]
         spec = sparkdl.DataSpec([column for column in rows if column not in {label, *UNUSED}], label)
         model = sparkdl.fit(train, "tabular", spec, loss=nn.Quantile([0.1, 0.5, 0.9]), workers=1)

@@ -9,7 +9,6 @@ takes the file and the season, trains on 384,000 windows and prints its CPU seco
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import resource
 import subprocess
@@ -22,8 +21,8 @@ import pandas as pd
 from threadpoolctl import threadpool_limits
 
 import sparkdl
+from bench.data.folder import require_all
 
-DATA = Path(os.environ.get("SPARKDL_DATA", "datasets"))
 TARGETS = {"m4-hourly": 0.82, "tourism-monthly": 1.46}
 RECIPE_WINDOWS = 384_000
 
@@ -72,12 +71,12 @@ def measure(file: Path, args: argparse.Namespace) -> None:
 def main() -> None:
     """Measure each file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("files", nargs="*", type=Path, default=[DATA / f"series/{name}.parquet" for name in TARGETS])
+    parser.add_argument("files", nargs="*", type=Path)
     parser.add_argument("--recipe", type=Path)
     parser.add_argument("--copies", type=int, default=1)
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
-    for file in args.files:
+    for file in args.files or require_all(*(f"series/{name}.parquet" for name in TARGETS)):
         measure(file, args)
 
 

@@ -21,7 +21,6 @@ import resource
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -29,6 +28,7 @@ import pandas as pd
 import psutil
 
 import sparkdl
+from bench.data.folder import require_data
 
 __all__ = ["main"]
 
@@ -52,7 +52,7 @@ def run_set(name: str, seed: int, uses_time: bool) -> bool:
     """Print the accuracy and the speed on one set, and return whether both targets are met."""
     from bench.tasks._recommend_rival import measure_epoch_cpu_s
 
-    events = pd.read_parquet(Path(os.environ.get("SPARKDL_DATA", "datasets")) / "events" / f"{name}.parquet")
+    events = pd.read_parquet(require_data(f"events/{name}.parquet"))
     train = events[~events["_test"]]
     clock = EpochClock()
     started = time.process_time()
