@@ -28,7 +28,7 @@ import pandas as pd
 import psutil
 
 import sparkdl
-from bench.data.folder import require_data
+from bench.data.folder import require_all, require_data
 
 __all__ = ["main"]
 
@@ -113,6 +113,7 @@ def main() -> int:
     parser.add_argument("--no-time", action="store_true", help="train the set encoder, which has no target")
     parser.add_argument("--users", type=int, default=10_000, help="of the smaller generated table; 0 skips both")
     args, _ = parser.parse_known_args()
+    require_all(*(f"events/{name}.parquet" for name in args.sets))
     results = [run_scaling(args.users)] if args.users else []
     results += [run_set(name, args.seed, not args.no_time) for name in args.sets]
     return int(not all(results))
