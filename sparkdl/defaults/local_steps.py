@@ -1,6 +1,6 @@
 """The defaults of model averaging and gossip, as a policy, because the number of replicas is known only at launch.
 
-The values were chosen on the validation rows of the data in `bench/local_steps.py`.
+The values were chosen on the validation rows of the data in `bench/strategies/local_steps.py`.
 """
 
 from __future__ import annotations

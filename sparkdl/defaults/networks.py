@@ -1,6 +1,6 @@
 """The recipe of deep networks: Muon with a linear decay, and a batch size and epochs that follow from the rows.
 
-The values were chosen on validation rows of the data in `bench/networks.py`. At MANY_ROWS, the batch size and the
+The values were chosen on validation rows of the data in `bench/deep/networks.py`. At MANY_ROWS, the batch size and the
 epochs reach those of the large-batch rule, which they follow from there on.
 """
 

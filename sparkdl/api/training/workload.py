@@ -2,7 +2,7 @@
 
 The estimate counts operations and bytes instead of timing anything. The same fit therefore always gets the same worker
 count, and the driver compiles no kernels. The constants describe one AVX-512 core and a 10 Gbit/s network, and
-`bench/scaling.py` compares them with measured steps.
+`bench/scaling/workers.py` compares them with measured steps.
 """
 
 from __future__ import annotations

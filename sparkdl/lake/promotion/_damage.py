@@ -2,7 +2,7 @@
 
 A significance test cannot find every large loss: one that comes from a few rows or one partition widens its own
 interval, so that its probability stays the same however large it grows. The limits here do not grow with the loss.
-`bench/gate.py` measures their error rates.
+`bench/lake/gate.py` measures their error rates.
 """
 
 from __future__ import annotations
