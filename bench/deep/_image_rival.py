@@ -15,7 +15,7 @@ from torchvision import tv_tensors
 from torchvision.io import decode_jpeg
 from torchvision.transforms import v2
 
-from bench.deep.time_to_accuracy import build_module
+from bench.deep._fast_cnn_rival import build_module
 
 MEAN = (0.485, 0.456, 0.406)
 STD = (0.229, 0.224, 0.225)

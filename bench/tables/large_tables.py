@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -28,23 +28,13 @@ from pyspark.sql import DataFrame, SparkSession
 
 import sparkdl
 from bench.data.folder import require_all
+from bench.support.epochs import EpochRecorder
 from bench.support.report import Row, arguments, report
 
 FIRST_TEST_DAY = "2001-06-01"
 PARTS = ("spark", "trees", "growth")
 SIZES = (100_000, 300_000, 1_000_000)
 WARM_UP_ROWS = 20_000
-
-
-@dataclass
-class EpochRecorder(sparkdl.train.Callback):
-    """Keeps the time and the weights of each epoch."""
-
-    epochs: list[tuple[float, Any]] = field(default_factory=list)
-
-    def epoch_end(self, run: sparkdl.train.TrainState, logs: Any) -> None:
-        """Record the epoch."""
-        self.epochs.append((time.perf_counter(), run.copy_model_params()))
 
 
 def fit_network(train: Any, **options: Any) -> sparkdl.TrainedModel:
