@@ -6,7 +6,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -77,13 +76,14 @@ def load_clicks(folder: Path, rows: int) -> Problem:
     return Problem(str(files), test, spec, "tabular", "auc")
 
 
-def measure_accuracy(problem: Problem, defaults_version: int) -> dict[str, float]:
-    """Train on one worker with a version of the defaults. Return the batch size, updates, CPU time and metric."""
+def measure_accuracy(problem: Problem, **training: Any) -> dict[str, float]:
+    """Train on one worker with these training options. Return the batch size, updates, CPU time and metric."""
     started: dict[str, float] = {}
     model = sparkdl.fit(
         problem.train,
         problem.net,
-        replace(problem.spec, defaults_version=defaults_version),
+        problem.spec,
+        training=training,
         metrics=[problem.metric],
         workers=1,
         on_start=lambda task: started.update(cpu_s=time.process_time(), batch=task.training.batch_size),

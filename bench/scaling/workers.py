@@ -6,7 +6,7 @@ python -m bench.scaling.workers [PART ...] [--models NAME ...] [--layout HOSTS R
 income      CPU time of `sparkdl train conf/income.toml` on 32 slots against 2. Needs an idle machine and psutil.
 ranks       Up to 64 real ranks with paced compute under `ulimit -n 256`, and the simulator's error for them.
 statistics  Bytes that reach the driver when 256 shards are written.
-retail      Accuracy of the large-batch defaults against the small-batch ones, on the retail data.
+retail      Accuracy of the large-batch defaults against batches of 256 rows, on the retail data.
 clicks      The same on 10 million click rows. It takes most of an hour, so it runs only if named.
 cluster     Planned fits of two large tables, click rows, ResNet-20 and MiniLM, simulated from measured step times.
 hosts       The error of that simulation on 4 to 16 network namespaces. It needs root, so it runs only if named.
@@ -34,13 +34,13 @@ from bench.scaling._fits import Problem, load_clicks, load_retail, measure_accur
 from bench.scaling._hosts import LAYOUTS, check_hosts, preload_in_ranks
 from bench.scaling._ranks import measure_rank_scaling
 from bench.support.throttled_hosts import can_throttle
-from sparkdl.defaults.versions import NEWEST_VERSION
 
 Row = dict[str, Any]
 Rows = list[Row]
 NAMED_ONLY = ("clicks", "hosts")
 CHECKED_MODELS = ("flights", "clicks")  # with small and with large messages
 CHECKED_ROWS = 100_000  # all ranks share this machine's memory, and each holds the target statistics
+SMALL_BATCH_SIZE = 256
 SLOTS = (1, 4, 16, 64, 256)
 SMALLER_ROWS = (1_000, 30_000)  # data sizes at which more slots must not slow a fit
 
@@ -58,10 +58,10 @@ def measure_ranks(_: argparse.Namespace) -> Rows:
     return [each._asdict() | {"simulator error": each.simulated_step_s / each.step_s - 1} for each in results]
 
 
-def compare_defaults(problem: Problem) -> Rows:
-    """Train with the small-batch defaults and the current ones."""
-    versions = (2, NEWEST_VERSION)
-    return [{"defaults_version": version} | measure_accuracy(problem, version) for version in versions]
+def compare_batch_sizes(problem: Problem) -> Iterator[Row]:
+    """Train with the default batch size, and with a small one."""
+    yield measure_accuracy(problem)
+    yield measure_accuracy(problem, batch_size=SMALL_BATCH_SIZE)
 
 
 def simulate_cluster(args: argparse.Namespace) -> Iterator[Row]:
@@ -92,8 +92,8 @@ PARTS: dict[str, Callable[[argparse.Namespace], Iterable[Row]]] = {
     "income": measure_income,
     "ranks": measure_ranks,
     "statistics": lambda _: [{"shards": 256, "driver MiB": measure_driver_bytes(256) / 2**20}],
-    "retail": lambda _: compare_defaults(load_retail()),
-    "clicks": lambda args: compare_defaults(load_clicks(args.data, 10_000_000)),
+    "retail": lambda _: compare_batch_sizes(load_retail()),
+    "clicks": lambda args: compare_batch_sizes(load_clicks(args.data, 10_000_000)),
     "cluster": simulate_cluster,
     "hosts": check_simulation,
 }
