@@ -1,11 +1,12 @@
 """Compare the time of a training step of the table model with that of another sparkdl checkout.
 
-python -m bench.kernels.step --against DIR [--rows 1 256] [--turns 20] [--table NAME] [--defaults-version N]
+python -m bench.kernels.step [--against DIR] [--rows 1 256] [--turns 20] [--table NAME] [--defaults-version N]
     [--json FILE]
 
 DIR holds the other `sparkdl` package, for example from `git worktree add DIR COMMIT`. Both sides fit the default table
 model with one worker in separate processes, and take turns every few steps. A step includes reading the minibatch, the
 metrics, the update and the callbacks. The script also reports whether both sides end with the same weights.
+Without DIR, both sides are this checkout, and their ratio shows the noise.
 
 The rows are those of the census sample, or the training rows of large/NAME.parquet in $SPARKDL_DATA. If the checkouts
 have different defaults, --defaults-version makes both train the same network.
@@ -100,7 +101,7 @@ def compare(rows: int, args: argparse.Namespace) -> Row:
 def main() -> None:
     """Measure and print."""
     parser = arguments(__doc__ or "")
-    parser.add_argument("--against", type=Path, help="folder with the other sparkdl package")
+    parser.add_argument("--against", type=Path, default=ROOT, help="folder with the other sparkdl package")
     parser.add_argument("--rows", type=int, nargs="+", default=[1, 256], help="batch sizes")
     parser.add_argument("--turns", type=int, default=20, help=f"turns of {STEPS_PER_TURN} steps per side")
     parser.add_argument("--table", choices=("flights", "soccer"), help="a large table, instead of the census sample")
@@ -108,9 +109,6 @@ def main() -> None:
     args = parser.parse_args()
     if args.table:
         require_data(f"large/{args.table}.parquet")
-    if args.against is None:
-        print("left out: --against names no other checkout")
-        return
     report([compare(rows, args) for rows in args.rows], args.json)
 
 
