@@ -12,6 +12,7 @@ import pandas as pd
 
 from sparkdl.data import BatchPlan, augment
 from sparkdl.data.vision.decode import decode_image
+from sparkdl.train.step.allocator import retain_freed_memory
 
 SCORED_BATCH_SIZE = 200
 
@@ -67,6 +68,7 @@ def train_epochs(config: Any, x: Any, y: Any, *, workers: int = 1, compiles: boo
     """
     import torch
 
+    retain_freed_memory()  # as sparkdl's workers do
     muon = config.optimizer
     training = config.training.settings
     net = build_module(config.model.args["filters"])

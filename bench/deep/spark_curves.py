@@ -5,10 +5,12 @@ python -m bench.deep.spark_curves [--modes eager compile] [--rows N] [--epochs N
 Both sides train the short run of time_to_accuracy.py in float32, with one thread per worker and the same network,
 optimizer, schedule, batch size and augmentation. sparkdl takes a DataFrame and uses ring allreduce. PyTorch runs under
 TorchDistributor, with DistributedDataParallel over Gloo and channels-last tensors, and each rank decodes its own half
-of the file.
+of the file. Both sides retain freed memory. sparkdl divides Muon's matrices among the workers, and each rank of PyTorch
+updates all of them.
 
-The time starts at the call, and includes starting the workers and decoding the images. Each side first trains on a few
-rows, which fills its cache of compiled kernels. The weights of each epoch are scored after the fit. Needs torch.
+The time starts at the call, and includes decoding the images. Each side first trains on a few rows, which fills its
+cache of compiled kernels. sparkdl then reuses Spark's Python workers, while TorchDistributor starts new processes, so
+the script also compares the epochs after the first. The weights of each epoch are scored after the fit. Needs torch.
 """
 
 from __future__ import annotations
@@ -127,6 +129,9 @@ def main() -> None:
     for name in (RIVALS[mode] for mode in args.modes):
         rival_s, rival_accuracy = curves[name][-1]
         results.append(Row.less_is_better(name, seconds, rival_s, "s"))
+        if args.epochs > 1:
+            later_s = seconds - curves["sparkdl"][0][0]
+            results.append(Row.less_is_better(name, later_s, rival_s - curves[name][0][0], "s after the first epoch"))
         results.append(Row.more_is_better(name, accuracy, rival_accuracy, "accuracy"))
     report(results, args.json)
     if args.plot:

@@ -118,6 +118,8 @@ def _torch(entry: Any, x: Any, y: Any, mode: str) -> Callable[[], object]:
     """Build a PyTorch training step."""
     import torch
 
+    if "retain" in mode:
+        memory.retain_freed_memory()
     torch.manual_seed(0)
     net, inputs, labels = entry.rival(), torch.tensor(x), torch.tensor(y)
     if inputs.ndim == 4:

@@ -8,6 +8,7 @@ Both libraries train the same networks on the same batches in separate processes
 retains freed memory as a worker does, and uses compiled kernels if they are ready (SPARKDL_COMPILED=0 selects NumPy).
 PyTorch uses fused optimizers and the fastest of its modes: eager in either memory format, torch.compile, and bfloat16
 autocast if the CPU has bfloat16 instructions. Compiling takes minutes, so the result is cached in out/torch-compile.
+Each mode retains freed memory as sparkdl does, and eager mode also runs with the allocator's default settings.
 Memory is the peak above the level after both libraries are imported, compared with PyTorch's most frugal mode.
 The share of the peak rate counts six operations per multiply-add of a direct forward pass. The peak rate is timed in
 turns with each network.
@@ -87,7 +88,9 @@ def list_torch_modes(images: bool, eager_only: bool) -> list[str]:
     modes = ["eager"] if eager_only else ["eager", "compile"]
     if not eager_only and cpu_features() & {"avx512bf16", "amx-bf16", "bf16"}:
         modes += [f"{mode}+bfloat16" for mode in modes]
-    return ["eager", *(f"{mode}+channels_last" for mode in modes)] if images else modes
+    if images:
+        modes = ["eager", *(f"{mode}+channels_last" for mode in modes)]
+    return ["eager", *(f"{mode}+retain" for mode in modes)]
 
 
 def measure(name: str, seconds: float, threads: int, eager_only: bool, precision: str) -> tuple[Row, Row, float]:
