@@ -1,6 +1,6 @@
 """Replay 60 daily retraining runs on retail order lines, with injected faults, and verify every row count.
 
-python -m bench.lake.nights [--nights 60] [--first 2011-02-01] [--out out/nights] [--scratch 1]
+python -m bench.lake.nights [--nights 60] [--first 2011-02-01] [--out DIR] [--scratch 1]
 
 Each run adds one day to the lake and retrains `conf/retrain-retail.toml`. The faults are a late day, a rewritten day, a
 corrupt file, a schema change, a kill and two concurrent runs. Each version's partitions are compared with an
@@ -211,13 +211,17 @@ def _wait(ready: Callable[[], Any], job: subprocess.Popen[bytes]) -> None:
 def main() -> None:
     """Replay the runs and print the table."""
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--out", type=Path, default=ROOT / "out" / "nights")
+    options.add_argument("--out", type=Path, help="a new folder for the results; by default, out/nights is replaced")
     options.add_argument("--nights", type=int, default=60)
     options.add_argument("--first", type=date.fromisoformat, default=date(2011, 2, 1))
     options.add_argument("--scratch", type=int, default=1)
     args = options.parse_args()
     source = require_data("retail")
-    shutil.rmtree(args.out, ignore_errors=True)
+    if args.out is None:
+        args.out = ROOT / "out" / "nights"
+        shutil.rmtree(args.out, ignore_errors=True)
+    elif args.out.exists():
+        options.error(f"--out must be a new folder; got {args.out}. Name another one.")
     lake = Lake(source, args.out / "lake")
     start = lake.days.index(args.first)
     for day in lake.days[:start]:
