@@ -141,7 +141,7 @@ BENCHMARKS = $(sort $(filter-out bench/data/% bench/support/%,$(wildcard bench/$
 bench: env ## run the benchmarks: SUBJECT=tables selects a folder; bench/README.md has their rivals and data
 	$(if $(BENCHMARKS),,$(error SUBJECT must be a folder of benchmarks in bench/, such as tables; got $(SUBJECT)))
 	@failed=; for script in $(subst /,.,$(BENCHMARKS:.py=)); do \
-	    echo "== $$script"; $(BIN)/python -m "$$script" $(ARGS) || failed="$$failed $$script"; \
+	    echo "== $$script"; PATH="$(BIN):$$PATH" $(BIN)/python -m "$$script" $(ARGS) || failed="$$failed $$script"; \
 	done; [ -z "$$failed" ] || { echo "failed:$$failed" >&2; exit 1; }
 
 dist: ## build dist/*.whl, and dist/sparkdl.zip for spark-submit --py-files

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import importlib.util
 import json
 import os
 import secrets
@@ -192,10 +191,7 @@ def _time_rounds(
 
 @contextlib.contextmanager
 def _gloo(place: Place) -> Iterator[dict[str, Run]]:
-    """torch.distributed's allreduce, where torch is installed."""
-    if importlib.util.find_spec("torch") is None:
-        yield {}
-        return
+    """torch.distributed's allreduce."""
     import torch
     import torch.distributed as dist
 
@@ -253,12 +249,11 @@ def _command(args: argparse.Namespace, place: Place) -> list[str]:
 
 
 def _mpi(args: argparse.Namespace, size: int) -> dict[int, float]:
-    """Return the seconds of MPI over TCP by vector size. If MPI is unavailable, print why and return no times."""
+    """Return the seconds of MPI over TCP by vector size."""
     launcher = args.mpi.with_name("mpiexec")
     probe = [args.mpi, "-c", "import mpi4py"]
     if not launcher.exists() or subprocess.run(probe, stderr=subprocess.DEVNULL, check=False).returncode:
-        print(f"\nno MPI for {size} ranks: {args.mpi} has no mpi4py, or no mpiexec beside it")
-        return {}
+        sys.exit(f"--mpi needs mpi4py, and mpiexec beside it; got {args.mpi}. Install bench/requirements.txt.")
     # For MPICH and Open MPI: use sockets instead of shared memory, and allow oversubscription.
     env = os.environ | {
         "MPIR_CVAR_NOLOCAL": "1",
@@ -274,8 +269,7 @@ def _mpi(args: argparse.Namespace, size: int) -> dict[int, float]:
     command = [launcher, "-n", str(size), args.mpi, *worker]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300, check=False)
     if done.returncode:
-        print(f"\nno MPI for {size} ranks: {done.stderr.strip()[-300:]}")
-        return {}
+        sys.exit(f"MPI failed on {size} ranks: {done.stderr.strip()[-300:]}")
     reports = [Report(*json.loads(line)) for line in done.stdout.splitlines() if line.startswith("[")]
     return {r.nbytes: r.seconds["mpi"] for r in reports}
 

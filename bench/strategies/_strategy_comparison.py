@@ -62,7 +62,8 @@ def measure_all(args: argparse.Namespace) -> tuple[list[Result], list[str]]:
     results, failed = list[Result](), list[str]()
     for setting in args.setting:
         if setting == "b" and not can_throttle():
-            print("\n(b) skipped: network namespaces need root, and the commands ip and tc")
+            print("\n(b) failed: network namespaces need root, and the commands ip and tc")
+            failed.append("(b)")
             continue
         for outcome in run_strategies(bench, setting, [m for m in wanted if setting in m.settings]):
             if isinstance(outcome, str):

@@ -183,11 +183,13 @@ def main() -> None:
     parser.add_argument("--ids", type=int, default=20_000_000)
     args = parser.parse_args()
     wanted, rows = [args.only] if args.only else ["idle", "slices", "sums", "memory", "tables"], list[Row]()
+    if {"slices", "sums"} & set(wanted) and not can_throttle():
+        parser.error("The parts slices and sums need root, `ip` and `tc`. Select another part with --only.")
     if "idle" in wanted:
         rows += idle_rows()
-    if "slices" in wanted and can_throttle():
+    if "slices" in wanted:
         rows += slices_rows()
-    if "sums" in wanted and can_throttle():
+    if "sums" in wanted:
         rows += sums_rows()
     if "memory" in wanted:
         rows.append(layers_row(args.units))
