@@ -1,6 +1,6 @@
 """ROC AUC of the network "anomaly" and of scikit-learn's IsolationForest, both with default settings, on one thread.
 
-    python -m bench.tasks.anomalies [FILE ...] [--held-out] [--mixed] [--defaults-version N]
+    python -m bench.tasks.anomalies [FILE ...] [--held-out] [--mixed]
 
 A Parquet file has numeric features, `anomaly` and `_test`. An ADBench file (.npz) is cut to 12,000 random rows, of
 which half the normal ones are for training. With `--mixed`, a random half of all rows is for training instead.
@@ -47,8 +47,7 @@ def measure(file: Path, args: argparse.Namespace) -> tuple[float, float]:
     features = rows.drop(columns=["anomaly", "_test"])
     train = features[~rows._test]
     test = features[rows._test]
-    version = {} if args.defaults_version is None else {"defaults_version": args.defaults_version}
-    spec = sparkdl.DataSpec(list(train), **version)
+    spec = sparkdl.DataSpec(list(train))
     start = time.process_time()
     training = {"seed": args.seed, "dashboard": False}
     model = sparkdl.fit(train, "anomaly", spec, training=training, workers=1)
@@ -65,7 +64,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("files", nargs="*", type=Path)
     parser.add_argument("--held-out", action="store_true", help="use 24 ADBench sets that no default was tuned on")
-    parser.add_argument("--defaults-version", type=int, help="version of sparkdl's defaults; the newest if absent")
     parser.add_argument("--mixed", action="store_true", help="leave the anomalies among the training rows")
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()

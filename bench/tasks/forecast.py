@@ -1,18 +1,14 @@
 """Accuracy, interval coverage and cost of the forecaster with default settings, on one thread.
 
-    python -m bench.tasks.forecast [FILE.parquet ...] [--recipe SCRIPT] [--copies 10]
+    python -m bench.tasks.forecast [FILE.parquet ...] [--copies 10]
 
-A file has the columns unique_id, ds, y and _test, which marks the horizon. `--recipe` runs a PyTorch script that
-takes the file and the season, trains on 384,000 windows and prints its CPU seconds. `--copies` repeats every series.
+A file has the columns unique_id, ds, y and _test, which marks the horizon. `--copies` repeats every series.
 """
 
 from __future__ import annotations
 
 import argparse
-import re
 import resource
-import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -24,7 +20,6 @@ import sparkdl
 from bench.data.folder import require_all
 
 TARGETS = {"m4-hourly": 0.82, "tourism-monthly": 1.46}
-RECIPE_WINDOWS = 384_000
 
 
 def measure(file: Path, args: argparse.Namespace) -> None:
@@ -61,18 +56,12 @@ def measure(file: Path, args: argparse.Namespace) -> None:
         f"CPU s: {prepare_s:.1f} preparing, {train_s:.1f} training on {windows:,} windows, {forecast_s:.1f} forecasting"
     )
     print(f"peak memory {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3:,.0f} MB")
-    if args.recipe:
-        output = subprocess.check_output([sys.executable, args.recipe, file, str(season)], text=True)
-        recipe_s = float(re.findall(r"([\d.]+) CPU s", output)[0])
-        share = train_s / windows / (recipe_s / RECIPE_WINDOWS)
-        print(f"recipe: {', '.join(output.splitlines())}; our time per window is {share:.0%} of it (target 70 %)")
 
 
 def main() -> None:
     """Measure each file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("files", nargs="*", type=Path)
-    parser.add_argument("--recipe", type=Path)
     parser.add_argument("--copies", type=int, default=1)
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
