@@ -115,12 +115,16 @@ def spark(tmp_path_factory: pytest.TempPathFactory, spark_settings: dict[str, st
 
 
 @pytest.fixture(scope="session")
-def shared_data() -> Path:
-    """The folder of optional larger data sets, named by SPARKDL_DATA."""
-    folder = Path(os.environ.get("SPARKDL_DATA", ROOT.parent / "shared" / "data"))
-    if not folder.is_dir():
-        pytest.skip("the optional data sets are absent; set SPARKDL_DATA")
-    return folder
+def find_data():
+    """A function that returns the path of an optional larger data set, or skips the test."""
+
+    def find(name):
+        path = Path(os.environ.get("SPARKDL_DATA", ROOT / "datasets")) / name
+        if not path.exists():
+            pytest.skip(f"the optional data sets lack {name}; set SPARKDL_DATA")
+        return path
+
+    return find
 
 
 @pytest.fixture(scope="session")

@@ -9,7 +9,6 @@ import logging
 import math
 import os
 import re
-from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -392,8 +391,8 @@ def test_scoring_in_spark_packs_the_same_features(spark, path):
 
 
 @pytest.mark.long
-def test_mnist_is_ingested_completely(spark, shared_data: Path):
-    df = spark.read.parquet(str(shared_data / "mnist" / "test.parquet"))
+def test_mnist_is_ingested_completely(spark, find_data):
+    df = spark.read.parquet(str(find_data("mnist/test.parquet")))
     spec = DataSpec(("features",), "label", shape=(28, 28, 1), scale=1 / 255)
     with write_shards(df, spec, 2) as shards:
         assert shards.info.train_rows == 10_000

@@ -233,9 +233,9 @@ def test_random_history_matches_the_writer_and_a_dict_of_rows(spark, tmp_path, m
         )
 
 
-def test_public_delta_tables_give_the_reference_rows(spark, shared_data):
+def test_public_delta_tables_give_the_reference_rows(spark, find_data):
     """The reference is the result published with a table, or else deltalake's scan of the whole table."""
-    tables, rejected = sorted(log.parent for log in (shared_data / "delta-public").rglob("_delta_log")), {}
+    tables, rejected = sorted(log.parent for log in find_data("delta-public").rglob("_delta_log")), {}
     assert len(tables) == 31
     for path in tables:
         source = open_source(spark, LakeConfig("unused", path=str(path), format="delta"))
