@@ -1,4 +1,4 @@
-"""`fast_cnn` and its training in PyTorch, in one process or with DistributedDataParallel."""
+"""`fast_cnn` and its training in PyTorch, with DistributedDataParallel."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ def normalize(config: Any, images: Any) -> Any:
     return torch.from_numpy((images - np.float32(spec.mean)) / np.float32(spec.std)).permute(0, 3, 1, 2)
 
 
-def train_epochs(config: Any, x: Any, y: Any, *, workers: int = 1, compiles: bool = False) -> Iterator[Any]:
+def train_epochs(config: Any, x: Any, y: Any, *, workers: int, compiles: bool) -> Iterator[Any]:
     """Train on one worker's shard, and yield a copy of the state dict after each epoch.
 
-    Several workers need a process group, and shards of equal size.
+    The workers need a process group, and shards of equal size.
     """
     import torch
 
@@ -72,7 +72,7 @@ def train_epochs(config: Any, x: Any, y: Any, *, workers: int = 1, compiles: boo
     muon = config.optimizer
     training = config.training.settings
     net = build_module(config.model.args["filters"])
-    forward: Any = torch.nn.parallel.DistributedDataParallel(net) if workers > 1 else net
+    forward: Any = torch.nn.parallel.DistributedDataParallel(net)
     if compiles:
         forward = torch.compile(forward, dynamic=False)
     momenta = {p: torch.zeros_like(p) for p in net.parameters() if p.ndim == 4}

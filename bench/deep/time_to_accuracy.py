@@ -1,13 +1,13 @@
 """Time to accuracy of `fast_cnn` on all of CIFAR-10.
 
-python -m bench.deep.time_to_accuracy [spark] [short] [torch] [large] [--validate]
+python -m bench.deep.time_to_accuracy [spark] [short] [large] [--validate]
 
 spark  conf/cifar10-fast.toml on two Spark workers. Its CPU time is that of the whole machine, which must be idle.
 short  Half the filters, 8 epochs and less augmentation, on one core.
-torch  The short run with PyTorch's layers in float32 and channels-last order, and the same Muon and augmentation.
 large  The short run with a batch of 2,048, in groups of 32 rows as on 64 workers.
 
-The runs on one core count the CPU time of their epochs, without reading the files.
+The runs on one core count the CPU time of their epochs, without reading the files. spark_curves.py compares the
+short run with PyTorch.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from typing import Any
 import pandas as pd
 
 from bench.data.folder import require_data
-from bench.deep._fast_cnn_rival import decode_rows, score_state, train_epochs
 from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.config import load
 from sparkdl.train import Callback, TrainState
@@ -91,24 +90,11 @@ def train_on_spark(train: pd.DataFrame, test: pd.DataFrame) -> tuple[float, floa
     return model.evaluate(test)["accuracy"], seconds
 
 
-def train_with_torch(train: pd.DataFrame, test: pd.DataFrame) -> tuple[float, float]:
-    """Return the accuracy and the CPU seconds of the short run in PyTorch."""
-    config = configure(SHORT)
-    x, y = decode_rows(train)
-    # An epoch of one batch keeps PyTorch's imports out of the measurement.
-    next(train_epochs(config, x[:2], y[:2]))
-    started = time.process_time()
-    states = list(train_epochs(config, x, y))
-    seconds = time.process_time() - started
-    return score_state(config, states[-1], *decode_rows(test)), seconds
-
-
 def main() -> None:
     """Measure and print."""
     runs: dict[str, Any] = {
         "spark": train_on_spark,
         "short": partial(train_locally, SHORT),
-        "torch": train_with_torch,
         "large": partial(train_locally, LARGE),
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
