@@ -1,8 +1,7 @@
 """Compare training throughput (forward, backward and update) with PyTorch's fastest mode on the same CPU.
 
 python -m bench.kernels.ops [NET ...] [--threads 1] [--seconds 8] [--quick] [--eager] [--imported] [--as-set]
-    [--json FILE]
-    [--precision bfloat16]
+    [--default-allocator] [--precision bfloat16] [--json FILE]
 
 Both libraries train the same networks on the same batches in separate processes, alternating every few steps. sparkdl
 retains freed memory as a worker does, and uses compiled kernels if they are ready (SPARKDL_COMPILED=0 selects NumPy).
@@ -83,20 +82,19 @@ def describe_blas() -> str:
     return f"{blas['internal_api']} {blas['version']} for {blas.get('architecture', 'any processor')}{set_by_hand}"
 
 
-def list_torch_modes(images: bool, eager_only: bool) -> list[str]:
+def list_torch_modes(images: bool, eager_only: bool, default_allocator: bool) -> list[str]:
     """List the PyTorch modes that can be the fastest on this CPU."""
     modes = ["eager"] if eager_only else ["eager", "compile"]
     if not eager_only and cpu_features() & {"avx512bf16", "amx-bf16", "bf16"}:
         modes += [f"{mode}+bfloat16" for mode in modes]
     if images:
         modes = ["eager", *(f"{mode}+channels_last" for mode in modes)]
-    return ["eager", *(f"{mode}+retain" for mode in modes)]
+    return modes if default_allocator else ["eager", *(f"{mode}+retain" for mode in modes)]
 
 
-def measure(name: str, seconds: float, threads: int, eager_only: bool, precision: str) -> tuple[Row, Row, float]:
+def measure(name: str, seconds: float, threads: int, modes: list[str], precision: str) -> tuple[Row, Row, float]:
     """Measure both libraries' throughput and peak memory on one network, and meanwhile the peak FLOP/s."""
     entry = SUITE[name]
-    modes = list_torch_modes(len(entry.in_shape) == 3, eager_only)
     compiler = Side(f"ours+{precision}", name, threads)  # fills the kernel cache, or compiling would count as memory
     compiler.wait_until_ready()
     compiler.close()
@@ -131,6 +129,7 @@ def main() -> None:
     parser.add_argument("--as-set", action="store_true", help="leave OPENBLAS_CORETYPE as the environment has it")
     parser.add_argument("--quick", action="store_true", help="one second for each net")
     parser.add_argument("--eager", action="store_true", help="compare with eager float32 PyTorch only")
+    parser.add_argument("--default-allocator", action="store_true", help="do not make PyTorch retain freed memory")
     parser.add_argument("--imported", action="store_true", help="compare imported modules with native networks")
     parser.add_argument("--precision", choices=("float32", "bfloat16"), default="float32", help="of sparkdl")
     args = parser.parse_args()
@@ -144,8 +143,9 @@ def main() -> None:
     memory = []
     print(f"NumPy multiplies with {describe_blas()}")
     for name in args.nets or SUITE:
-        row, mb, peak = measure(name, seconds, args.threads, args.eager, args.precision)
         entry = SUITE[name]
+        modes = list_torch_modes(len(entry.in_shape) == 3, args.eager, args.default_allocator)
+        row, mb, peak = measure(name, seconds, args.threads, modes, args.precision)
         # A multiply-add is two operations, and the backward pass makes two for each of the forward pass.
         work = 6 * entry.ours().count_multiply_adds(entry.in_shape)
         print(
