@@ -72,9 +72,8 @@ def train_epochs(config: Any, x: Any, y: Any, *, workers: int, compiles: bool) -
     muon = config.optimizer
     training = config.training.settings
     net = build_module(config.model.args["filters"])
-    forward: Any = torch.nn.parallel.DistributedDataParallel(net)
-    if compiles:
-        forward = torch.compile(forward, dynamic=False)
+    # Compiling the wrapper instead would leave a Sequential of built-in layers in eager mode.
+    forward = torch.nn.parallel.DistributedDataParallel(torch.compile(net, dynamic=False) if compiles else net)
     momenta = {p: torch.zeros_like(p) for p in net.parameters() if p.ndim == 4}
     groups = [
         {"params": [p for p in net.parameters() if p.ndim == axes], "weight_decay": decay}
@@ -97,6 +96,8 @@ def train_epochs(config: Any, x: Any, y: Any, *, workers: int, compiles: bool) -
             for group in adamw.param_groups:
                 group["lr"] = lr
             adamw.step()
+        if compiles and not torch._dynamo.utils.counters["stats"]["unique_graphs"]:
+            raise RuntimeError("torch.compile must compile the network; got no graph. Run with TORCH_LOGS=dynamo.")
         yield copy.deepcopy(net.state_dict())
 
 
