@@ -79,9 +79,9 @@ class HostCheck(NamedTuple):
     idle: float
 
 
-def preload_in_ranks(module: str) -> None:
-    """Import a module once in the fork server, which must not run yet, instead of in every rank."""
-    PRELOADED.append(module)
+def preload_in_ranks() -> None:
+    """Import this module once in the fork server, which must not run yet, instead of in every rank."""
+    PRELOADED.append(__name__)
 
 
 def check_hosts(simulation: Simulation, rows: int, hosts: int, per_host: int) -> HostCheck:

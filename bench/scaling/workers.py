@@ -80,7 +80,7 @@ def check_simulation(args: argparse.Namespace) -> Iterator[Row]:
     """Compare real and simulated steps of each model on each layout of hosts."""
     if not can_throttle():
         sys.exit("the part `hosts` needs root, `ip` and `tc`")
-    preload_in_ranks(__spec__.name)
+    preload_in_ranks()
     for name in args.models or CHECKED_MODELS:
         problem, size = load_problem(name, args.data, CHECKED_ROWS)
         with open_simulation(problem) as simulation:
