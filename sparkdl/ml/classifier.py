@@ -103,7 +103,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         tol: Convergence tolerance of L-BFGS.
         blockSize: Accepted for compatibility with MLlib, and ignored.
         indexByLabel: Whether `probability[k]` belongs to integer label k, as Spark's evaluators assume.
-        effort: On a small table, "fast" trains one network, "default" five, and "best" selects from 32.
+        effort: On a small table, "fast" trains one network, "default" five, and "best" selects 12 by cross-validation.
         attributionsCol: Output column that maps each feature to its attribution. See `TrainedModel.explain`.
         attributionTarget: The class, tag, label column or quantile that the attributions explain.
         topK: Add the columns `topLabels` and `topProbabilities` with this many entries, best first.

@@ -185,7 +185,9 @@ class FitParams(Params):
     """Params that only apply during `fit` and are not copied to the model."""
 
     effort = declare_param(
-        "effort", 'networks for a small table: "fast" (1), "default" (5) or "best" (selected from 32)', _validate_effort
+        "effort",
+        'networks for a small table: "fast" (1), "default" (5) or "best" (12, selected by cross-validation)',
+        _validate_effort,
     )
     callbacks = _declare_object("callbacks", "a list of callbacks, as objects or dicts")
     initialModel = declare_param(
