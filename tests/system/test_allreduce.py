@@ -11,7 +11,7 @@ import socket
 import stat
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +35,7 @@ from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import AllReduce
 from sparkdl.train import Callback, Training, TrainState
 from sparkdl.versions import create_dataframe
+from tests.support.leaks import track_storage
 from tests.support.reference import blobs, mlp, tolerance
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.2)
@@ -114,13 +115,13 @@ class Resources:
     """The resources that a fit must not leak."""
 
     spark: SparkSession
+    find_leaks: Callable[[], set[Any]]
 
     def now(self) -> dict[str, Any]:
         context = self.spark.sparkContext
         scratch = Path(str(context.getConf().get("spark.local.dir")))
         return {
-            "persistent RDDs": set(context._jsc.getPersistentRDDs()),
-            "broadcasts": set(Path(context._temp_dir).iterdir()),
+            "new RDDs and broadcasts": self.find_leaks(),
             "threads": {t.name for t in threading.enumerate() if t.name.startswith("sparkdl")},
             "listening": sum(map(_listens, os.listdir("/proc/self/fd"))),
             "shards": {name for _, _, names in os.walk(scratch) for name in names if name.startswith("shard-")},
@@ -140,9 +141,10 @@ def _listens(fd: str) -> bool:
 
 @pytest.fixture(autouse=True)
 def _check_for_leaks(spark: SparkSession) -> Iterator[None]:
-    resources = Resources(spark)
-    before, descriptors = resources.now(), len(os.listdir("/proc/self/fd"))
-    yield
+    with track_storage(spark) as find_leaks:
+        resources = Resources(spark, find_leaks)
+        before, descriptors = resources.now(), len(os.listdir("/proc/self/fd"))
+        yield
     deadline = time.monotonic() + NOTICED_S
     while (after := resources.now()) != before and time.monotonic() < deadline:
         time.sleep(0.05)  # the JVM ends a task's process, and its connections, on its own time

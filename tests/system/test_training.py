@@ -41,6 +41,7 @@ from sparkdl.optim import SGD, Adam, Cosine
 from sparkdl.strategies import TreeAggregate
 from sparkdl.train import Callback, EarlyStopping, Training, TrainState
 from sparkdl.versions import create_dataframe
+from tests.support.leaks import track_storage
 from tests.support.reference import blobs, mlp, tolerance
 
 SPEC = DataSpec(features=("features",), label="label")
@@ -134,13 +135,12 @@ def test_digits_pass_97_percent_and_survive_saving(
 def test_fit_cleans_up_its_spark_resources(spark: SparkSession) -> None:
     context = spark.sparkContext
     df = spark.createDataFrame(blobs(32))
-    folder = Path(context._temp_dir)  # where PySpark keeps the files of broadcasts
     scratch = Path(str(context.getConf().get("spark.local.dir")))
-    before = set(folder.iterdir()), set(context._jsc.getPersistentRDDs())
-    train(df)
-    with pytest.raises(TrainingError):
-        train(df, callbacks=[Raises()])
-    assert (set(folder.iterdir()), set(context._jsc.getPersistentRDDs())) == before
+    with track_storage(spark) as find_leaks:
+        train(df)
+        with pytest.raises(TrainingError):
+            train(df, callbacks=[Raises()])
+    assert not find_leaks()
     assert not list(scratch.rglob("shard-*"))
 
 

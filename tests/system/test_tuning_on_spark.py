@@ -14,6 +14,7 @@ from sparkdl.config import load
 from sparkdl.strategies import AllReduce
 from sparkdl.train import Training
 from sparkdl.tuning import GridSearch, SuccessiveHalving, search
+from tests.support.leaks import track_storage
 from tests.support.reference import blobs
 from tests.support.search_cases import SPACE, SPEC, fragile
 from tests.support.spark_processes import ROOT
@@ -21,17 +22,17 @@ from tests.support.spark_processes import ROOT
 
 def test_trials_share_one_materialization_and_clean_up(spark: SparkSession, caplog: pytest.LogCaptureFixture) -> None:
     context, rows = spark.sparkContext, blobs(160)
-    folder, scratch = Path(context._temp_dir), Path(str(context.getConf().get("spark.local.dir")))
-    before = set(folder.iterdir()), set(context._jsc.getPersistentRDDs())
+    scratch = Path(str(context.getConf().get("spark.local.dir")))
     caplog.set_level("INFO", "sparkdl.data.spark.materialize")
     common: dict[str, Any] = {"sampler": SuccessiveHalving(5, 2, 2), "training": Training(epochs=2, seed=2)}
-    result = search(spark.createDataFrame(rows).repartition(3), "mlp", SPEC, SPACE, **common, slots=1)
+    with track_storage(spark) as find_leaks:
+        result = search(spark.createDataFrame(rows).repartition(3), "mlp", SPEC, SPACE, **common, slots=1)
     same = search(rows, "mlp", SPEC, SPACE, **common, slots=1)  # ASHA's promotions depend on the order of completion
     assert result.best.trial.values == same.best.trial.values
     np.testing.assert_allclose(result.model.params, same.model.params, atol=1e-6)
     assert result.model.verdict.baseline == pytest.approx(same.model.verdict.baseline)
     assert caplog.text.count("validation rows to") == 1
-    assert (set(folder.iterdir()), set(context._jsc.getPersistentRDDs())) == before
+    assert not find_leaks()
     assert not list(scratch.rglob("shard-*"))
 
 
