@@ -141,9 +141,12 @@ def _list_names(names: Any) -> list[str]:
 
 def _merge_keywords(spec: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of `DataSpec` that `spec` and the keywords set. Raise ConfigError if they disagree."""
-    if isinstance(spec, HistorySpec):
-        raise ConfigError(f"A {type(spec).__name__} names its own columns. Remove label, features, exclude and task.")
-    options = dict(spec or {}) if isinstance(spec, Mapping | None) else resolve_spec(spec).to_dict()
+    resolved = None if isinstance(spec, Mapping | None) else resolve_spec(spec)
+    if resolved is not None and resolved.task_state is not None:  # which `to_dict` would drop
+        raise ConfigError(
+            f"A spec for {resolved.task_name} names its own columns. Remove label, features, exclude and task."
+        )
+    options = dict(spec or {}) if resolved is None else resolved.to_dict()
     if options.get("target") == "values":
         options.setdefault("task", "regression")
     for name, value in keywords.items():

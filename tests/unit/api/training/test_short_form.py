@@ -13,6 +13,7 @@ import sparkdl
 from sparkdl import DataSpec, nn, optim
 from sparkdl.config import from_dict
 from sparkdl.errors import ConfigError, DataError, Interrupted, SparkdlError, TrainingError
+from sparkdl.tasks.registry import describe_histories
 from sparkdl.train import interrupt
 from tests.support.commands import require_success
 
@@ -265,3 +266,14 @@ def test_a_module_takes_the_columns_unscaled_and_trains_further():
     model = fit(x, torch.tensor(Y), torch.nn.Linear(3, 2), loss=torch.nn.CrossEntropyLoss())
     model = fit(x, Y, weights=model)
     np.testing.assert_allclose(model.predict(x), model.to_torch()(x).softmax(1).detach(), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "source", [sparkdl.TimeSeries("key", "day", "value", horizon=2), sparkdl.Interactions("key", "value")], ids=type
+)
+@pytest.mark.parametrize("keywords", [{"label": "value"}, {"exclude": "day"}])
+def test_a_spec_of_histories_rejects_column_keywords(source, keywords):
+    rows = {"key": [1, 1, 1], "day": [1, 2, 3], "value": [4, 5, 6]}
+    for spec in (source, describe_histories(source)):  # a model holds the second form
+        with pytest.raises(ConfigError, match=f"{source.task_name} names its own columns"):
+            sparkdl.fit(rows, spec=spec, **keywords)
