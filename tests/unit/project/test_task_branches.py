@@ -1,0 +1,68 @@
+"""Code outside tasks/ and apps/ calls the hooks of a task instead of asking which task it is."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from pathlib import Path
+
+import sparkdl
+from sparkdl.tasks import Task
+from sparkdl.tasks.registry import APPLICATIONS, IMPLIED_BY_LOSS, REGRESSION, TASKS
+
+# The branches on a task that are counted separately, by file. Remove an entry with its branch, and never add one.
+SETUP_BRANCHES = Counter(
+    {
+        # They match the user's arguments with a task, its network and its recipe.
+        "api/training/recipes/selection.py": 1,
+        "api/training/request.py": 1,
+        "config/load.py": 2,
+        "ml/arguments.py": 1,
+        "tuning/settings.py": 1,
+        # They read what the label columns of a task without a label hold.
+        "api/torch/modules.py": 1,
+        "api/training/recipes/base.py": 1,
+        "data/schema.py": 1,
+        "data/shards/pack.py": 1,
+    }
+)
+
+
+def find_branches():
+    """List the file of each line outside tasks/ and apps/ that asks which application a task is."""
+    apps = [TASKS[app.name] for app in APPLICATIONS]
+    # The flags on which the plain tasks agree and an application differs. Whether a label is needed is no such
+    # question, because the extension API lets every task decide it.
+    defaults = {name: getattr(REGRESSION, name) for name in dir(Task) if not name.startswith("_")}
+    flags = {
+        name: default
+        for name, default in defaults.items()
+        if isinstance(default, bool | None)
+        and not name.startswith("needs_label")
+        and all(getattr(task, name) is default for task in IMPLIED_BY_LOSS)
+        and any(getattr(task, name) is not default for task in apps)
+    }
+    switches = "|".join(name for name, default in flags.items() if default is not None)
+    optional = "|".join(["estimator", *(name for name, default in flags.items() if default is None)])
+    classes = "|".join(type(task).__name__ for task in apps)
+    names = "|".join(task.name for task in apps)
+    kinds = (
+        rf"\.({switches})\b",
+        rf"(task|own|\))\.({optional}) (is|in|not in|==|!=) ",
+        rf"isinstance\([^,]+, (\w+Task|{classes}|Denois\w+|HistorySpec|TimeSeries|Interactions)\)",
+        rf"task is (not )?[A-Z]{{2}}|[=!]= \"({names})\"",
+        r"(\.get\(|\[)\w*task\.evaluation_unit|task\.evaluation_unit [=!]=",
+        r"= \S*\.describe_outcome\(\)|(describe_outcome\(\)|describe_input\(\w+\)\.\w+)\)? is ",
+        r"\"probability\" (not )?in \S*params",
+    )
+    branch = re.compile("|".join(kinds))
+    package = Path(sparkdl.__file__).parent
+    paths = [path for path in package.rglob("*.py") if path.relative_to(package).parts[0] not in ("tasks", "apps")]
+    lines = ((path, line) for path in sorted(paths) for line in path.read_text().splitlines())
+    return [str(path.relative_to(package)) for path, line in lines if branch.search(line)]
+
+
+def test_few_branches_on_a_task_remain_outside_its_package():
+    found = Counter(find_branches())
+    assert {name: found[name] for name in SETUP_BRANCHES} == SETUP_BRANCHES
+    assert 0 < (found - SETUP_BRANCHES).total() <= 5, found - SETUP_BRANCHES
