@@ -12,7 +12,7 @@ def list_stored(context):
 
 @contextmanager
 def track_storage(spark):
-    """Yield a function that returns the persisted RDDs and the broadcast files that are new in the `with` block.
+    """Yield a function that returns the persisted RDDs and the broadcast files added since the block began.
 
     Garbage collection frees those of earlier tests at any time. One RDD and one broadcast that stay referenced stand
     for the user's own, and must survive the block.
@@ -22,6 +22,6 @@ def track_storage(spark):
     broadcast = context.broadcast(0)
     before = list_stored(context)
     yield lambda: list_stored(context) - before
-    assert {rdd.id(), Path(broadcast._path)} <= list_stored(context)
+    assert {rdd.id(), Path(broadcast._path)} <= list_stored(context), "the block freed an RDD or a broadcast in use"
     rdd.unpersist()
     broadcast.destroy()
