@@ -316,6 +316,16 @@ def test_a_task_without_a_label_makes_its_own_targets(monkeypatch, tmp_path):
     assert error < 0.01
 
 
+def test_a_task_with_a_state_and_no_network_asks_for_one(monkeypatch):
+    class Stateful(Summing):
+        def to_json(self):
+            return {"terms": 2}
+
+    monkeypatch.setitem(TASKS, "summing", Stateful())
+    with pytest.raises(ConfigError, match="summing has no default network"):
+        sparkdl.fit(make_rows("regression"), spec=DataSpec(["x", "z"], task=TASKS["summing"]))
+
+
 def test_a_model_of_an_unregistered_task_names_the_remedy(tmp_path, monkeypatch):
     train("rating", epochs=1).save(tmp_path / "model")
     monkeypatch.delitem(TASKS, "rating")

@@ -103,6 +103,8 @@ def complete_call(
             net = net and restore_structure(weights).get("net", net)
         if net is not None:
             return Call(data, net, resolved, loss)
+        if resolved.task_state is not None:
+            raise ConfigError(f"The task {resolved.task_name} has no default network. Pass net.")
     options = _merge_keywords(spec, keywords)
     stored = restore_structure(weights)
     if "task" in keywords:
