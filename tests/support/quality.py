@@ -17,6 +17,7 @@ import pandas as pd
 
 import sparkdl
 from sparkdl import nn
+from tests.support.releases import VERSION
 
 SEEDS = range(3)
 DATA_SEED = 1
@@ -265,13 +266,15 @@ NEWER_PROGRAMS = {
     "recommendation": recommend,
 }
 # No release can run these programs, so each has a limit on its error instead. A release moves them to PROGRAMS.
-UNRELEASED_PROGRAMS = {"segmentation": (segment, 0.125)}  # the best error from single pixels is 0.18
+UNRELEASED_PROGRAMS = {}
+FIRST_VERSIONS = dict.fromkeys(NEWER_PROGRAMS, (0, 3)) | {"segmentation": (0, 6)}
 PROGRAMS = {
     "classification": classify,
     "regression": regress_typed_columns,
     "multilabel": predict_tags,
     "quantile": predict_quantiles,
     **NEWER_PROGRAMS,
+    "segmentation": segment,
     "text": classify_text,
     "ids_as_numbers": partial(learn_codes, {"shop_id": lambda i: 7 * i, "user_id": lambda i: 12000.0 + i}),
     "ids_as_float_strings": partial(learn_codes, {"customer": lambda i: f"{17850 + i}.0"}),
@@ -313,7 +316,7 @@ def record(folder):
     path = folder / "quality.json"
     results = json.loads(path.read_text())["programs"] if path.exists() else {}
     for name in PROGRAMS:
-        if name in results or (name in NEWER_PROGRAMS and sparkdl.__version__ == "0.2.0"):
+        if name in results or FIRST_VERSIONS.get(name, VERSION) > VERSION:
             continue
         spark = SparkSession.builder.master("local[1]").config("spark.ui.enabled", "false").getOrCreate()
         outcomes = [PROGRAMS[name](seed) for seed in SEEDS]

@@ -16,6 +16,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.support.history import extract_commit
 from tests.support.releases import GOLDEN, VERSION
 from tests.support.spark_processes import ROOT, environment
 
@@ -30,16 +31,6 @@ PARTS = {
     "module": ("releases:record_module", (0, 3)),  # needs PyTorch
 }
 OUTPUT = "records"
-
-
-def extract_release(commit, checkout):
-    """Write the commit's files to a new folder, with today's scenarios in place of its tests."""
-    checkout.mkdir()
-    archive = subprocess.check_output(["git", "archive", commit, "--", ".", ":!tests"], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", checkout], input=archive, check=True)
-    for name in ("tests/support", "tests/golden/pretrained"):
-        shutil.copytree(ROOT / name, checkout / name)
-    (checkout / "tests/__init__.py").touch()
 
 
 def run_part(part):
@@ -82,8 +73,7 @@ def main():
     if unknown := set(args.parts) - PARTS.keys():
         parser.error(f"a part must be one of {', '.join(PARTS)}; got {', '.join(sorted(unknown))}")
     with tempfile.TemporaryDirectory() as temporary:
-        checkout = Path(temporary, "release")
-        extract_release(args.commit, checkout)
+        checkout = extract_commit(ROOT, args.commit, Path(temporary, "release"))
         for part in args.parts or PARTS:
             print(f"recording {part}", flush=True)
             record_part(part, checkout, GOLDEN / args.commit)

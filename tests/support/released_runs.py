@@ -20,6 +20,7 @@ from sparkdl import tuning
 from sparkdl.tasks import registry
 from tests.support import releases
 from tests.support.commands import require_success
+from tests.support.pictures import draw_squares
 
 TRAINING = {"epochs": 3, "batch_size": 16, "dtype": "float64", "dashboard": False}
 RATES = [0.01, 1e-6]  # the recorded trial is the one that learns
@@ -58,6 +59,10 @@ TASKS = {
         "recommender", sparkdl.Interactions("key", "item", time="day", width=4, window=4, negatives=8)
     ),
 }
+if releases.VERSION >= (0, 6):
+    TASKS["segmentation"] = Case(
+        {"name": "unet", "filters": [2, 2]}, describe_table("segmentation", "mask", features=("pixels",))
+    )
 REGRESSION = TASKS["regression"]
 FITS = TASKS | {
     "bagged": REGRESSION._replace(net=TABULAR | {"bags": 2}, blocks=12),  # enough rows for the defaults of bagging
@@ -66,6 +71,8 @@ FITS = TASKS | {
 }
 if releases.VERSION >= (0, 5):
     FITS["best"] = REGRESSION._replace(options={"effort": "best"})
+if releases.VERSION >= (0, 6):
+    FITS["deep_recipe"] = Case({"name": "mlp", "hidden": [4, 4]}, sparkdl.DataSpec(("a", "value"), "label"))
 COMMAND = "train_command"
 
 
@@ -73,7 +80,14 @@ def copy_encoder():
     shutil.copytree(releases.GOLDEN.parent / "pretrained" / "bert", ENCODER["encoder"])
 
 
+def make_masks(seed):
+    pixels, masks = draw_squares(48, seed, size=(4, 4))
+    return pa.table({"pixels": pixels.tolist(), "mask": masks.tolist()})
+
+
 def make_rows(case):
+    if case is TASKS.get("segmentation"):
+        return make_masks(0)
     if isinstance(case.spec, sparkdl.DataSpec):
         return pa.concat_tables(releases.make_mixed_rows(48 * block) for block in range(case.blocks))
     return releases.make_histories()
@@ -122,6 +136,8 @@ def search(name, folder, on_trial):
 def score(name, model):
     if name == COMMAND:
         return model.predict(make_command_rows(100)[:6]).tolist()
+    if name == "segmentation":
+        return model.predict(make_masks(1)[:1]).ravel().tolist()
     kinds = {"forecasting": "forecaster", "recommendation": "recommender"}
     return releases.score_later_model(kinds.get(name, name), model)
 
