@@ -46,10 +46,10 @@ def train(table: pa.Table, strategy: Any, workers: int = WORKERS, **settings: An
     )
 
 
-def minibatches(table: pa.Table, folder: Path) -> list[list[tuple[Array, Array, Array]]]:
+def minibatches(table: pa.Table, folder: Path, workers: int = WORKERS) -> list[list[tuple[Array, Array, Array]]]:
     """Return each worker's minibatches over all epochs."""
     per_worker = []
-    with write_local_shards(iter(table.to_batches()), SPEC, WORKERS, folder, labels=LABELS) as shards:
+    with write_local_shards(iter(table.to_batches()), SPEC, workers, folder, labels=LABELS) as shards:
         plan = BatchPlan(table.num_rows, BATCH, 3)
         for handle in shards.handles:
             reader, start = ShardReader(handle, shards.info), shards.info.get_shard_start_row(handle.part)

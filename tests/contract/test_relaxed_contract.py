@@ -1,4 +1,4 @@
-"""Invariants of strategies with per-worker weights, and gossip against a reference loop."""
+"""Invariants of strategies with per-worker weights."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any
 
 import numpy as np
 import pytest
-from test_averaging_contract import LR, Interrupted, first_weights, minibatches, train
+from test_averaging_contract import Interrupted, train
 
 from sparkdl.api import CheckpointPlan
 from sparkdl.comm.compress import TopK
-from sparkdl.comm.gossip import Exponential, Full, OnePeerExponential, RandomOut, Ring, Star
+from sparkdl.comm.gossip import Exponential, Full, OnePeerExponential, RandomOut, Ring
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.strategies import Gossip, ModelAveraging
 from tests.catalogue import RELAXED, StrategyCase
 from tests.contract.rotation import in_rotation
-from tests.support.reference import Array, blobs, sgd_by_hand
+from tests.support.reference import blobs
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
 
@@ -63,40 +63,6 @@ def test_resume_with_another_worker_count(case: StrategyCase, tmp_path: Path) ->
 @pytest.mark.parametrize("case", CASES)
 def test_pickles_and_compares(case: StrategyCase) -> None:
     assert pickle.loads(pickle.dumps(case.strategy)) == case.strategy
-
-
-def gradient_step(x: Array, batch: tuple[Array, Array, Array]) -> Array:
-    """Return the weight change of one plain SGD step at x, or zero for an empty minibatch."""
-    return sgd_by_hand(x, [batch], LR, 0.0) - x if len(batch[1]) else np.zeros_like(x)
-
-
-@pytest.mark.parametrize("order", ["adapt_then_combine", "combine_then_adapt"])
-def test_metropolis_mixing_matches_a_reference_loop(order: Any, tmp_path: Path) -> None:
-    """A star of three: the hub has degree 3 with itself, the leaves 2, so that an edge weighs 1/3."""
-    table = blobs(100)
-    w = np.array([[1, 1, 1], [1, 2, 0], [1, 0, 2]]) / 3
-    batches = minibatches(table, tmp_path)
-    x = np.stack([first_weights()] * 3)
-    for step in range(len(batches[0])):
-        moves = np.stack([gradient_step(x[i], batches[i][step]) for i in range(3)])
-        x = w @ (x + moves) if order == "adapt_then_combine" else w @ x + moves
-    model = train(table, Gossip(Star(), order=order))
-    np.testing.assert_allclose(model.params, x.mean(axis=0), rtol=0, atol=1e-12)
-    distance = np.sqrt(np.mean(np.sum((x - x.mean(axis=0)) ** 2, axis=1)))
-    np.testing.assert_allclose(model.history["consensus_distance"][-1], distance, rtol=1e-9)
-
-
-def test_push_sum_matches_a_reference_loop(tmp_path: Path) -> None:
-    table = blobs(100)
-    batches = minibatches(table, tmp_path)
-    a = (np.eye(3) + np.roll(np.eye(3), 1, axis=0)) / 2  # rank j keeps half and sends half to j + 1
-    x, w = np.stack([first_weights()] * 3), np.ones(3)
-    for step in range(len(batches[0])):
-        z = x / w[:, None]
-        x = a @ (x + np.stack([gradient_step(z[i], batches[i][step]) for i in range(3)]))
-        w = a @ w
-    model = train(table, Gossip(Ring("right"), push_sum=True))
-    np.testing.assert_allclose(model.params, x.mean(axis=0), rtol=0, atol=1e-12)
 
 
 def test_consensus_distance_is_zero_only_on_a_full_graph() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
@@ -11,12 +11,11 @@ from sparkdl._typing import Array
 from sparkdl.comm.collectives import allreduce
 from sparkdl.comm.compress import CompressionTraffic, Compressor, CompressorState, Segment, create_message_rng
 from sparkdl.comm.gossip.base import Topology
+from sparkdl.comm.gossip.exchange import Mixer, find_peers
 from sparkdl.comm.gossip.weights import mixing_weights
-from sparkdl.comm.transport.base import Transport, reduce_into
+from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.errors import InvalidValueError
-
-BLOCK = 32768  # elements
 
 
 def gossip_average(t: Transport, topology: Topology, vec: Array, step: int, tag: int = 0) -> None:
@@ -34,32 +33,7 @@ def gossip_average(t: Transport, topology: Topology, vec: Array, step: int, tag:
     Raises:
         CommError: If communication fails.
     """
-    targets, sources = topology(step, t.rank, t.size)
-    own, weights = mixing_weights(topology, step, t.rank, t.size)
-    sends = [t.isend(peer, tag, vec) for peer in targets]
-    others, factor = np.empty_like(vec), 0.0  # the neighbours' part of the sum is factor * others
-    for source, weight in zip(sources, weights, strict=True):
-        if not factor:
-            t.recv(source, tag, others)
-            factor = weight
-        else:
-            incoming = np.empty_like(vec)
-            t.recv(source, tag, incoming)
-            _weighted_sum_in_place(others, factor, incoming, weight)
-            factor = 1.0
-    for send in sends:
-        send.wait()
-    if factor:
-        _weighted_sum_in_place(vec, own, others, factor)
-
-
-def _weighted_sum_in_place(a: Array, weight_a: float, b: Array, weight_b: float) -> None:
-    """Compute a = weight_a * a + weight_b * b in place, in cache-sized blocks. Overwrites b."""
-    for at in range(0, a.size, BLOCK):
-        part, other = a[at : at + BLOCK], b[at : at + BLOCK]
-        part *= weight_a
-        other *= weight_b
-        reduce_into(part, other, "sum")
+    Mixer([vec], tag=tag).mix(t, find_peers(t, topology, step))
 
 
 def push_sum_average(t: Transport, topology: Topology, vec: Array, weight: float, step: int, tag: int = 0) -> float:
@@ -181,7 +155,11 @@ def consensus_distance(t: Transport, vec: Array, tag: int = 0) -> float:
     """
     mean = vec.astype(np.float64)
     allreduce(t, mean, "mean", tag=tag)
-    mean -= vec
-    square = np.array([np.sum(np.square(mean))])
-    allreduce(t, square, "mean", "tree", tag=tag)
+    return measure_distance_from_mean(vec, mean, lambda square: allreduce(t, square, "mean", "tree", tag=tag))
+
+
+def measure_distance_from_mean(vec: Array, mean: Array, average: Callable[[Array], object]) -> float:
+    """Return the root mean square distance of the ranks' vectors from their mean. `average` reduces in place."""
+    square = np.array([np.linalg.norm(vec - mean) ** 2], np.float64)
+    average(square)
     return math.sqrt(square[0])

@@ -3,19 +3,20 @@
 Active ranks start exchanges, and passive ranks serve them with one thread and transport per active rank. Passive ranks
 never wait for a third rank, so there can be no deadlock.
 
-Let x_a and x_p be the vectors of the active and the passive rank. The passive rank sends x_p and adds (x_a - x_p) / 2
-under one lock. The active rank adds (x_p - x_a) / 2, using the x_a that it sent. The two changes are exact negatives,
-so concurrent training updates are not lost.
+Let x_a and x_p be the vectors that the active and the passive rank send. The active rank adds (x_p - x_a) / 2, and the
+passive rank the exact negative, so concurrent training updates are not lost.
 """
 
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.comm.gossip.exchange import Mixer, Peers
 from sparkdl.comm.transport.base import Transport
 from sparkdl.fields import NATURAL, check_fields
 
@@ -83,17 +84,7 @@ def request_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, t
         lock: Guards `vec` against other threads.
         tag: Message tag, which must match on all ranks.
     """
-    with lock:
-        own = vec.copy()
-    sends = [t.isend(peer, tag, np.array([REQUEST])), t.isend(peer, tag, own)]
-    change = np.empty_like(own)
-    t.recv(peer, tag, change)
-    for send in sends:
-        send.wait()
-    change -= own
-    change /= 2
-    with lock:
-        vec += change
+    start_exchange(t, peer, Mixer([vec], lock, tag=tag).mix, tag)
 
 
 def serve_averaging_request(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> bool:
@@ -109,16 +100,24 @@ def serve_averaging_request(t: Transport, peer: int, vec: Array, lock: threading
     Returns:
         True after an exchange, or False if the peer has finished.
     """
+    return answer_exchange(t, peer, Mixer([vec], lock, tag=tag).mix, tag)
+
+
+def start_exchange(t: Transport, peer: int, mix: Callable[[Transport, Peers], None], tag: int = 0) -> None:
+    """Ask a passive rank for an exchange, and take part in the exchange with `mix`."""
+    t.isend(peer, tag, np.array([REQUEST])).wait()
+    mix(t, Peers([peer], {peer: 0.5}))
+    # The passive rank must have finished too before this rank may enter a collective.
+    t.recv(peer, tag, np.empty(1, np.int64))
+
+
+def answer_exchange(t: Transport, peer: int, mix: Callable[[Transport, Peers], None], tag: int = 0) -> bool:
+    """Wait for an active rank's request, and answer it with `mix`. Return False if that rank has finished."""
     t.recv(peer, tag, request := np.empty(1, np.int64))
     if request[0] == DONE:
         return False
-    t.recv(peer, tag, change := np.empty_like(vec))
-    with lock:
-        own = vec.copy()
-        change -= own
-        change /= 2
-        vec += change
-    t.isend(peer, tag, own).wait()
+    mix(t, Peers([peer], {peer: 0.5}))
+    t.isend(peer, tag, request).wait()
     return True
 
 

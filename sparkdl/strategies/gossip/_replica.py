@@ -8,15 +8,15 @@ next change.
 
 from __future__ import annotations
 
-import math
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
-from sparkdl.comm.compress.cast import pack_bfloat16, unpack_bfloat16
+from sparkdl.comm.gossip.exchange import Mixer, Peers
+from sparkdl.comm.gossip.mixing import measure_distance_from_mean
 from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.strategies._local_steps import adapt_to_replicas
@@ -37,11 +37,11 @@ class Replica(EmbeddingExchange):
         mixes_optimizer_state: Whether exchanges include the optimizer state.
         hops: For how many exchanges a changed embedding row spreads, or None to exchange whole tables.
         bits: Bits per value in an exchange: 16 for bfloat16, or else all.
+        is_asynchronous: Whether this rank may train during an exchange.
 
     Attributes:
         vectors: What an exchange mixes.
         lock: Guards `vectors`.
-        is_rounded: Whether exchanges are in bfloat16.
     """
 
     def __init__(
@@ -51,6 +51,8 @@ class Replica(EmbeddingExchange):
         mixes_optimizer_state: bool,
         hops: int | None,
         bits: int = EXACT_BITS,
+        *,
+        is_asynchronous: bool = False,
     ) -> None:
         run = context.run
         tables = context.task.sparse_embeddings
@@ -60,7 +62,7 @@ class Replica(EmbeddingExchange):
         slots = [slot for _, slot in sorted(without_average(run.opt_state).items()) if slot.dtype.kind == "f"]
         self.vectors = [run.params, *slots] if mixes_optimizer_state else [run.params]
         self.lock = threading.Lock()
-        self.is_rounded = bits != EXACT_BITS
+        self._mixer = Mixer(self.vectors, self.lock if is_asynchronous else None, bits != EXACT_BITS, TAG)
         self._mean = run.params.copy()
         self._mean_step: int | None = None
         self._hops = hops or 0
@@ -95,23 +97,16 @@ class Replica(EmbeddingExchange):
             # An exchange may have changed the weights from which the gradient was computed.
             return gradient._replace(params=None).apply(self._task, self._context.run)
 
-    def mix(self, t: Transport, targets: Sequence[int], weights: Mapping[int, float]) -> None:
-        """Send this rank's vectors to `targets`, and move them toward those of each source by its weight, in place.
-
-        For the weights, both sides use the values that they have sent. Two ranks that mix with each other therefore
-        change by opposite amounts, even if they train meanwhile, and rounding the messages does not change the mean.
-        """
-        selections = self._agree_on_rows(t, sorted({*targets, *weights}), list(weights))
+    def mix(self, t: Transport, peers: Peers) -> None:
+        """Mix this rank's vectors with its peers', in place. Of sparse tables, only spreading rows are mixed."""
+        if self._nothing is None:
+            self._mixer.mix(t, peers)
+            return
+        selections = self._agree_on_rows(t, peers, self._nothing)
+        self._mixer.mix(t, peers, selections)
         with self.lock:
-            own = {peer: self._gather(working) for peer, working in selections.items()}
-        sends = [t.isend(peer, TAG, own[peer]) for peer in targets]
-        for source, weight in weights.items():
-            t.recv(source, TAG, theirs := np.empty_like(own[source]))
-            values, sent = map(self._unpack, (theirs, own[source]))
-            with self.lock:
-                self._move_toward(selections[source], values, sent, weight)
-        for send in sends:
-            send.wait()
+            for source in peers.weights:
+                self._is_changed[selections[source].rows] = True
 
     def compute_mean(self, weight: float = 1.0) -> Array:
         """Return the mean of all ranks' weights, each times its `weight`. All ranks must call this between steps.
@@ -141,8 +136,7 @@ class Replica(EmbeddingExchange):
 
     def measure_consensus_distance(self, mean: Array) -> float:
         """Return the root mean square distance of the ranks' weights from their mean. All ranks must call this."""
-        square = np.array([np.linalg.norm(self.vectors[0] - mean) ** 2], np.float64)
-        return math.sqrt(self._average_over_ranks(square)[0])
+        return measure_distance_from_mean(self.vectors[0], mean, self._average_over_ranks)
 
     def _average_over_ranks(self, vec: Array) -> Array:
         self._allreduce(vec)
@@ -150,51 +144,24 @@ class Replica(EmbeddingExchange):
         return vec
 
     def _agree_on_rows(
-        self, t: Transport, peers: Sequence[int], sources: Sequence[int]
-    ) -> dict[int, EmbeddingWorkingSet | None]:
+        self, t: Transport, peers: Peers, nothing: EmbeddingWorkingSet
+    ) -> dict[int, EmbeddingWorkingSet]:
         """Select for each peer the rows that are spreading from either side, and count one hop for those rows."""
-        if self._nothing is None:
-            return dict.fromkeys(peers)
         with self.lock:
             rows = np.flatnonzero(self._hops_left)
             self._hops_left[rows] -= 1
             own = np.concatenate([rows, self._hops_left[rows]])
         length = np.array([own.size])
-        sends = [t.isend(peer, TAG, part) for peer in peers for part in (length, own)]
-        selections: dict[int, EmbeddingWorkingSet | None] = {}
-        for peer in peers:
+        sends = [t.isend(peer, TAG, part) for peer in peers.ranks for part in (length, own)]
+        selections = {}
+        for peer in peers.ranks:
             t.recv(peer, TAG, count := np.empty(1, np.int64))
             t.recv(peer, TAG, message := np.empty(count[0], np.int64))
             their_rows, hops_left = np.split(message, 2)
-            selections[peer] = self._nothing.union_with_rows([rows, their_rows])
-            if peer in sources:
+            selections[peer] = nothing.union_with_rows([rows, their_rows])
+            if peer in peers.weights:
                 with self.lock:
                     self._hops_left[their_rows] = np.maximum(self._hops_left[their_rows], hops_left)
         for send in sends:
             send.wait()
         return selections
-
-    def _gather(self, working: EmbeddingWorkingSet | None) -> Array:
-        """Return a message with the replica's vectors, or with the part of each that `working` selects."""
-        parts = self.vectors if working is None else [working.gather_from_full_vector(vec) for vec in self.vectors]
-        values = np.concatenate(parts)
-        return pack_bfloat16(values) if self.is_rounded else values
-
-    def _unpack(self, message: Array) -> Array:
-        return unpack_bfloat16(message).astype(self.vectors[0].dtype, copy=False) if self.is_rounded else message
-
-    def _move_toward(self, working: EmbeddingWorkingSet | None, theirs: Array, sent: Array, weight: float) -> None:
-        """Move the replica's vectors toward a peer's, in place. `theirs` and `sent` have the layout of `_gather`."""
-        start = 0
-        for vec in self.vectors:
-            part = vec if working is None else working.gather_from_full_vector(vec)
-            at = slice(start, start + part.size)
-            # The optimizer state may have decayed since it was sent, and a second moment must not become negative.
-            theirs[at] -= sent[at] if start == 0 else part
-            theirs[at] *= weight
-            part += theirs[at]
-            start = at.stop
-            if working is not None:
-                working.scatter_into_full_vector(part, vec)
-        if working is not None:
-            self._is_changed[working.rows] = True

@@ -8,13 +8,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-import numpy as np
-
 from sparkdl._typing import Array
 from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.gossip import BipartitePairing, notify_averaging_done
-from sparkdl.comm.gossip.pairwise import DONE, REQUEST
+from sparkdl.comm.gossip.pairwise import answer_exchange, start_exchange
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer, ServiceThread
@@ -36,7 +34,8 @@ class AsyncGossipTrainer(ReplicaSteps, AsyncWorkerTrainer):
         self._period = period
         self._pairs = pairs
         hops = 2 * math.ceil(math.log2(size))  # random pairs may meet again before they meet others
-        self._replica = Replica(context, self.allreduce, needs_shared_optimizer_state(context.task, size), hops, bits)
+        mixes_state = needs_shared_optimizer_state(context.task, size)
+        self._replica = Replica(context, self.allreduce, mixes_state, hops, bits, is_asynchronous=True)
         self._updates = self._sent = 0
         self._active = pairs.initiates_exchanges(rank)
         self._peers = list(pairs.peers(rank, size))
@@ -109,10 +108,7 @@ class AsyncGossipTrainer(ReplicaSteps, AsyncWorkerTrainer):
         turn = self._updates // self._period
         passive = self._pairs.draw_partner(turn, self.context.comm.rank, self.context.comm.size)
         assert passive is not None
-        self._pair_comm.isend(passive, TAG, np.array([REQUEST])).wait()
-        self._replica.mix(self._pair_comm, [passive], {passive: 0.5})
-        # The passive rank must have finished too before this rank may enter a collective.
-        self._pair_comm.recv(passive, TAG, np.empty(1, np.int64))
+        start_exchange(self._pair_comm, passive, self._replica.mix, TAG)
         return time.perf_counter() - started
 
     def _serve_requests(self, transport: Transport) -> None:
@@ -122,8 +118,5 @@ class AsyncGossipTrainer(ReplicaSteps, AsyncWorkerTrainer):
             rank = transport.wait_any(present)
             assert rank is not None
             present.remove(rank)
-            transport.recv(rank, TAG, request := np.empty(1, np.int64))
-            if request[0] != DONE:
-                self._replica.mix(transport, [rank], {rank: 0.5})
-                transport.isend(rank, TAG, request).wait()
+            if answer_exchange(transport, rank, self._replica.mix, TAG):
                 present.append(rank)  # round-robin for fairness

@@ -18,6 +18,7 @@ from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.comm import gossip
 from sparkdl.comm.compress import Compressor, Uncompressed
+from sparkdl.comm.gossip.exchange import find_peers
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.defaults.local_steps import EXACT_BITS
 from sparkdl.defaults.omissions import allow_omitting, declare_omitted_names
@@ -301,11 +302,6 @@ class _GossipTrainer(_local_steps.ReplicaSteps):
             gossip.compressed_gossip_average(
                 t, topology, strategy.compressor, run.params, self._memory, seed, turn, strategy.rate
             )
-        elif self._replica.is_sparse or self._replica.is_rounded:
-            targets, sources = topology(turn, t.rank, t.size)
-            weights = gossip.mixing_weights(topology, turn, t.rank, t.size).sources
-            self._replica.mix(t, targets, dict(zip(sources, weights, strict=True)))
         else:
-            for vec in self._replica.vectors:
-                gossip.gossip_average(t, topology, vec, turn)
+            self._replica.mix(t, find_peers(t, topology, turn))
         return time.perf_counter() - started

@@ -28,6 +28,7 @@ from sparkdl.comm.gossip import (
     serve_averaging_request,
     spectral_gap,
 )
+from sparkdl.comm.gossip.exchange import Mixer, find_peers
 from tests.support.ranks import group, on_ranks, run
 
 
@@ -302,3 +303,17 @@ def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
     assert (np.ptp(vecs, axis=0) <= updated[0] + 1e-12).all()  # after the last update, averaging only brings together
     if size == 2:
         np.testing.assert_array_equal(vecs[0], vecs[1])
+
+
+@pytest.mark.parametrize(("is_rounded", "tolerance"), [(False, 1e-12), (True, 2**-8)])
+def test_weights_and_optimizer_state_mix_by_the_same_matrix(is_rounded, tolerance):
+    start = np.random.default_rng(0).random((2, 5, 7))
+    ring = (np.eye(5) + np.roll(np.eye(5), 1, 0) + np.roll(np.eye(5), -1, 0)) / 3
+    vectors = start.astype(np.float32 if is_rounded else np.float64)
+
+    def work(t):
+        Mixer(list(vectors[:, t.rank]), is_rounded=is_rounded).mix(t, find_peers(t, gossip.Ring(), 0))
+
+    with group("inproc", 5) as transports:
+        run(transports, work)
+    np.testing.assert_allclose(vectors, ring @ start, rtol=0, atol=tolerance)
