@@ -258,7 +258,12 @@ def augment(steps: Sequence[Augmentation], x: Array, rows: Array, seed: int, epo
     """
     if x.ndim != 4:
         raise InvalidValueError(f"augmentation needs images (H, W, C); got samples {x.shape[1:]}. Set data.shape.")
-    for step, u in draw_for_steps(steps, seed, epoch, rows):
+    return apply_steps(x, draw_for_steps(steps, seed, epoch, rows))
+
+
+def apply_steps(x: Array, draws: Sequence[tuple[Augmentation, Array]]) -> Array:
+    """Apply each augmentation with its random numbers to images (N, H, W, C), possibly in place."""
+    for step, u in draws:
         x = step(x, u)
     return x
 

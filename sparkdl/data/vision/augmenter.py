@@ -17,7 +17,7 @@ from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.encoder import TableEncoder
 from sparkdl.data.tabular.kinds.pretrained import Image
 from sparkdl.data.text.values import join_payloads, split_row_bytes_by_column
-from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation, RandomResizedCrop, draw_for_steps
+from sparkdl.data.vision.augment import AUGMENTATIONS, Augmentation, RandomResizedCrop, apply_steps, draw_for_steps
 from sparkdl.data.vision.payloads import MASK_DTYPE, PayloadDecoder
 
 NO_CLASS = int(np.iinfo(MASK_DTYPE).min)  # of the pixels that come from outside an image, which the loss ignores
@@ -52,9 +52,9 @@ class Augmenter:
         else:
             x, y = decoder.decode(x, y)
         if self.channels_first:
-            x = np.moveaxis(_apply(np.moveaxis(x, 1, 3), draws), 3, 1)
+            x = np.moveaxis(apply_steps(np.moveaxis(x, 1, 3), draws), 3, 1)
         else:
-            x = _apply(x, draws)
+            x = apply_steps(x, draws)
         return x, y if self._label_axis is None else self._move_labels(y, self._label_axis, draws)
 
     def list_objections(self, has_real_targets: bool, safe: Sequence[Augmentation]) -> Iterator[str]:
@@ -116,7 +116,7 @@ class Augmenter:
                 images = np.array(list(map(kind.unpack_payload, stored)), np.uint8).reshape(
                     -1, *kind.get_encoder().in_shape
                 )
-            for row, image in zip(present, _apply(images, own), strict=True):
+            for row, image in zip(present, apply_steps(images, own), strict=True):
                 columns[i][row] = image.tobytes()
         return attach_variable_length_bytes(records, join_payloads(records, columns))
 
@@ -129,12 +129,6 @@ def _crop_originals(decoder: PayloadDecoder, x: Array, y: Array, draws: Draws) -
             crops = [partial(step.choose_box, each, size) for each in u.tolist()]
             return *decoder.decode(x, y, crops), draws[:i] + draws[i + 1 :]
     return *decoder.decode(x, y), draws
-
-
-def _apply(x: Array, draws: Draws) -> Array:
-    for step, u in draws:
-        x = step(x, u)
-    return x
 
 
 def _moves_labels(step: Augmentation) -> bool:

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
 import pyarrow as pa
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 import sparkdl
 from sparkdl import DataSpec, data, nn
+from sparkdl.data.vision.augment import augment as augment_images
+from sparkdl.data.vision.augment import sample_uniform_per_row
 from sparkdl.data.vision.augmenter import Augmenter
 from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 from tests.support.pictures import draw_squares, to_files
 
 STEPS = [data.Flip(), data.RandomCrop(4), data.RandomCrop(4, "reflect"), data.RandomResizedCrop()]
+CHAIN = [data.RandomCrop(2), data.Flip(), data.ColorJitter(), data.Cutout(2)]
 LABELS = {
     "(H, W)": lambda x: x[..., 0],
     "(H, W, K)": lambda x: x,
@@ -33,9 +39,75 @@ class Transpose(data.Augmentation):
         return x.swapaxes(1, 2)
 
 
-def augment(step, x, y, channels_first=False):
+@dataclass(frozen=True)
+class Watch(nn.Layer):
+    """Notes the training inputs of each epoch."""
+
+    seen: dict = field(compare=False)
+
+    def forward(self, p, x, ctx):
+        if ctx.train:
+            self.seen.setdefault(ctx.step_key[2], []).extend(np.array(x))
+        return x, None
+
+    def backward(self, p, cache, dy, g, ctx):
+        return dy
+
+
+def build_augmenter(steps, x, y, seed=0, channels_first=False):
     info = data.DataInfo(DataSpec("x", "y"), x.shape[1:], y.shape[1:], (len(x),), (0,), data.Preprocess("float32"))
-    return Augmenter([step], info, 0, channels_first)(np.arange(len(x)), 0, PayloadDecoder(), x.copy(), y.copy())
+    return Augmenter(steps, info, seed, channels_first)
+
+
+def augment(step, x, y, channels_first=False):
+    augmenter = build_augmenter([step], x, y, channels_first=channels_first)
+    return augmenter(np.arange(len(x)), 0, PayloadDecoder(), x.copy(), y.copy())
+
+
+def augment_rows(x, rows, seed, epoch):
+    y = np.zeros(len(x))
+    return build_augmenter(CHAIN, x, y, seed)(rows, epoch, PayloadDecoder(), x.copy(), y)[0]
+
+
+@settings(max_examples=30)
+@given(st.permutations(range(8)), st.integers(0, 7), st.integers(0), st.integers(0, 3))
+def test_augmentation_is_independent_of_batch_position(order, cut, seed, epoch):
+    x = np.random.default_rng(1).integers(0, 256, (8, 6, 7, 3), np.uint8)
+    rows = np.arange(100, 108)
+    whole = augment_rows(x, rows, seed, epoch)
+    assert np.array_equal(augment_images(CHAIN, x.copy(), rows, seed, epoch), whole)
+    for part in (order[:cut], order[cut:]):
+        assert np.array_equal(augment_rows(x[part], rows[part], seed, epoch), whole[part])
+
+
+def test_augmentation_varies_with_epoch_seed_and_row():
+    x = np.random.default_rng(1).integers(0, 256, (1, 6, 7, 3), np.uint8).repeat(3, axis=0)
+    rows = np.array([4, 5, 6])
+    first = augment_rows(x, rows, 0, 0)
+    assert not np.array_equal(first[0], first[1])
+    for seed, epoch in ((0, 1), (1, 0)):
+        assert not np.array_equal(augment_rows(x, rows, seed, epoch), first)
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_a_fit_flips_each_row_by_the_draw_of_its_seed_epoch_and_position(workers, tmp_path):
+    """Image i holds the pixels (i, 0), so the network's input tells both the row and its flip."""
+    count = 41
+    rows = pa.table({"x": [[[[i], [0.0]]] for i in range(1, count + 1)], "y": np.arange(count) % 2})
+    spec = DataSpec("x", "y")
+    with (
+        data.write_local_shards(rows.to_batches(), spec, 1, tmp_path) as shards,
+        closing(data.ShardReader(shards.handles[0], shards.info)) as reader,
+    ):
+        by_position = reader.read_training_batch(np.arange(count))[0][:, 0, 0, 0]
+    seen = {}
+    training = {"epochs": 3, "batch_size": 16, "seed": 5, "augment": ["flip"]}
+    sparkdl.fit(rows, [Watch(seen), nn.Flatten(), nn.Dense(2)], spec, training=training, workers=workers)
+    for epoch in range(3):
+        pixels = np.reshape(seen[epoch], (count, 2))
+        is_flipped = sample_uniform_per_row(5, epoch, np.arange(count), 1)[:, 0] < 0.5
+        assert set(pixels[:, 1]) - {0} == set(by_position[is_flipped])
+        assert set(pixels[:, 0]) - {0} == set(by_position[~is_flipped])
 
 
 def measure_overlap(a, b):

@@ -8,8 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, augment
 from sparkdl.data.vision.augment import AUGMENTATIONS, sample_uniform_per_row
@@ -190,27 +188,6 @@ def test_cutout_fills_a_square_with_the_mean() -> None:
     inside[2:5, :2] = True
     assert np.array_equal(y[:, ~inside], x[:, ~inside])
     np.testing.assert_allclose(y[:, inside], np.repeat(x.mean(axis=(1, 2))[:, None], 6, axis=1))
-
-
-STEPS = (RandomCrop(2), Flip(), ColorJitter(), Cutout(2))
-
-
-@settings(max_examples=30)
-@given(st.permutations(range(8)), st.integers(0, 7), st.integers(0), st.integers(0, 3))
-def test_augmentation_is_independent_of_batch_position(order: list[int], cut: int, seed: int, epoch: int) -> None:
-    x, rows = np.random.default_rng(1).integers(0, 256, (8, 6, 7, 3), np.uint8), np.arange(100, 108)
-    whole = augment(STEPS, x.copy(), rows, seed, epoch)
-    for part in (order[:cut], order[cut:]):
-        assert np.array_equal(augment(STEPS, x[part], rows[part], seed, epoch), whole[part])
-
-
-def test_augmentation_varies_with_epoch_seed_and_row() -> None:
-    x = np.repeat(batch(1), 3, axis=0)
-    rows = np.array([4, 5, 6])
-    first = augment(STEPS, x.copy(), rows, 0, 0)
-    assert not np.array_equal(first[0], first[1])
-    for seed, epoch in ((0, 1), (1, 0)):
-        assert not np.array_equal(augment(STEPS, x.copy(), rows, seed, epoch), first)
 
 
 def test_random_numbers_are_uniform_and_independent() -> None:
