@@ -69,7 +69,7 @@ class TrainedModel:
     """A trained network together with its preprocessing. Returned by `fit` and `load`.
 
     Attributes:
-        model: The network, loss and input shape.
+        model: The network, loss and input shape. Its inputs are the results of `data.preprocess`.
         params: Flat parameter vector, arranged as `model.layout` describes.
         data: Columns, shapes, class labels and preprocessing learned from the training data.
         metrics: Metrics that `evaluate` computes in addition to the loss.
@@ -111,6 +111,9 @@ class TrainedModel:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "data", set_encoder_precision(self.data, self.model.precision))
+        if self.data.has_default_scaling:
+            scaling = cast(Any, self.data.preprocess)
+            object.__setattr__(self, "model", self.model.expect_standardized_inputs(scaling.mean, scaling.std))
 
     def predict(self, x: Features) -> Array:
         """Predict class probabilities or regression values in this process, without Spark.

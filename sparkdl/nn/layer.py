@@ -29,6 +29,9 @@ from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.row_sample import RowSample
 
+if TYPE_CHECKING:
+    from sparkdl.nn.step_plan import StepPlan
+
 Initializer = Callable[[np.random.Generator, Shape], Array]
 Params = Mapping[str, Any]  # name -> array, or name of a sublayer -> Params
 
@@ -139,6 +142,8 @@ class Ctx:
     step_key: tuple[int, ...] | None = field(default=None, kw_only=True, compare=False, repr=False)
     # The rows of all forward passes of the step, on all workers. None means that there is only this pass.
     step_rows: int | None = field(default=None, kw_only=True, compare=False, repr=False)
+    # A worker's parameter views and accumulators, which spare a `Model` from building them in every step.
+    _plan: StepPlan | None = field(default=None, init=False, compare=False, repr=False)
 
     def for_sublayer(self, name: str, dx: bool = True) -> Ctx:
         """Derive the forward or backward pass options for a sublayer from those of its parent layer.

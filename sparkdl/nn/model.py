@@ -21,8 +21,9 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice
 from sparkdl.inputs import Inputs, concatenate_padded
 from sparkdl.limits import MIN_CHECKED_BYTES
+from sparkdl.nn._raw_inputs import RawInputCheck
 from sparkdl.nn.containers.sequential import Sequential, iter_layers, run_backward, run_forward
-from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
+from sparkdl.nn.gradients import zero_untouched_gradients
 from sparkdl.nn.imported import drop_imported_values
 from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.activation import Log, Sigmoid, Softmax
@@ -89,6 +90,7 @@ class Model:
     in_shape: Shape
     constants: FrozenParameters | None = None
     precision: Precision = field(default="float32", kw_only=True)
+    _check_raw_inputs: RawInputCheck | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         check_choice("Model", "precision", self.precision, (*PRECISIONS, "auto"))
@@ -149,6 +151,18 @@ class Model:
         """Return an equal model whose imported network no longer holds the weights of its source."""
         net = drop_imported_values(self.net)
         return self if net is self.net else replace(self, net=net)
+
+    def expect_standardized_inputs(self, mean: Array, std: Array) -> Model:
+        """Return an equal model that warns if a program passes features that still have this mean and deviation.
+
+        :meta private:
+        """
+        check = self._check_raw_inputs
+        if check is not None and check.mean is mean and check.std is std:
+            return self
+        model = copy.copy(self)
+        vars(model)["_check_raw_inputs"] = RawInputCheck(mean, std)
+        return model
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
         """Draw initial values for the model's parameters.
@@ -283,21 +297,6 @@ class Model:
         self.backward(params, cache, dz, grad, ctx._replace(dx=False), first)  # no input gradient is needed
         return BatchLossTotals(loss, weight, len(x)), z
 
-    def _replay(
-        self, plan: StepPlan, x: Array, y: Array, w: Array | None, ctx: Ctx, objective: Objective | None, first: bool
-    ) -> tuple[BatchLossTotals, Array]:
-        """Run `accumulate_gradients` for a non-empty batch on the vectors of a plan."""
-        self._check_input(x)
-        g = plan.start_backward(overwrite=first)
-        with self.use_arithmetic():
-            z, cache = run_forward(self.net, plan.p, self.cast_input(x, plan.dtype), ctx)
-        with ctx.profile_span("loss"):
-            loss, weight, dz = (objective or self.loss)(z, y, w)
-        with self.use_arithmetic():
-            run_backward(self.net, plan.p, cache, dz.astype(plan.dtype, copy=False), g, ctx._replace(dx=False))
-        zero_untouched_gradients(g)
-        return BatchLossTotals(loss, weight, len(x)), z
-
     def forward(self, params: Array, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         """Run the network's forward pass on one batch.
 
@@ -313,8 +312,10 @@ class Model:
             ValueError: If x does not have the shape (N, *in_shape).
         """
         self._check_input(x)
+        plan = ctx._plan
+        p = plan.p if plan is not None and plan.serves(self.layout, params) else self.layout.view_by_layer(params)
         with self.use_arithmetic():
-            return run_forward(self.net, self.layout.view_by_layer(params), self.cast_input(x, params.dtype), ctx)
+            return run_forward(self.net, p, self.cast_input(x, params.dtype), ctx)
 
     def backward(self, params: Array, cache: Any, dz: Array, grad: Array, ctx: Ctx, first: bool = False) -> Array:
         """Backpropagate `dz`, adding the parameter gradients to `grad` in place.
@@ -330,10 +331,13 @@ class Model:
         Returns:
             The input gradient of shape (N, *in_shape). It is undefined if `ctx.dx` is False.
         """
-        g = Gradients(self.layout.view_by_layer(grad), fresh=first)
+        plan = ctx._plan
+        if plan is None or not plan.serves(self.layout, params, grad):
+            plan = StepPlan(self.layout, params, grad)
+        g = plan.start_backward(overwrite=first)
         dz = dz.astype(params.dtype, copy=False)  # a custom loss may compute in the targets' float64
         with self.use_arithmetic():
-            dx = run_backward(self.net, self.layout.view_by_layer(params), cache, dz, g, ctx)
+            dx = run_backward(self.net, plan.p, cache, dz, g, ctx)
         zero_untouched_gradients(g)
         return dx
 
@@ -342,3 +346,5 @@ class Model:
         if x.shape[1:] != self.in_shape:
             expected = ", ".join(["N", *map(str, self.in_shape)])
             raise InvalidValueError(f"The model takes x of shape ({expected}); got {x.shape}. Reshape x to match.")
+        if self._check_raw_inputs is not None:
+            self._check_raw_inputs(x)

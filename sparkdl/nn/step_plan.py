@@ -19,15 +19,18 @@ class StepPlan:
 
     def __init__(self, layout: Layout, params: Array, grad: Array) -> None:
         self._sources = (layout, params, grad)
-        self.dtype = params.dtype
         self.p = layout.view_by_layer(params)
         self._g = Gradients(layout.view_by_layer(grad))
         self._is_replayed = False
 
-    def try_reuse(self, layout: Layout, params: Array, grad: Array) -> bool:
-        """Return whether the plan was made for these very objects. If so, start to keep memoized values."""
+    def serves(self, layout: Layout, params: Array, grad: Array | None = None) -> bool:
+        """Return whether the plan was made for these very objects. A forward pass has no `grad`."""
         own_layout, own_params, own_grad = self._sources
-        if layout is not own_layout or params is not own_params or grad is not own_grad:
+        return layout is own_layout and params is own_params and (grad is None or grad is own_grad)
+
+    def try_reuse(self, layout: Layout, params: Array, grad: Array) -> bool:
+        """Return whether the plan serves another step. If so, start to keep memoized values."""
+        if not self.serves(layout, params, grad):
             return False
         if not self._is_replayed:
             _enable_memo(cast(ParamTree, self.p))

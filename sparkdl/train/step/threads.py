@@ -87,10 +87,9 @@ class MinibatchThreadPool:
         self.limit_blas(model, len(x))
         count = self._count_useful_threads(model, len(x), cost_in_forward_passes=3)
         if self._pool is None or count == 1 or ctx.exchange.outer is not None:
+            planned = ctx._replace(_plan=self._plan_step(model, params, grad))
             with self._share_products():
-                if type(model) is not Model or not len(x):  # a subclass may override the passes
-                    return model.accumulate_gradients(params, grad, x, y, w, ctx, objective, first)
-                return model._replay(self._plan_step(model, params, grad), x, y, w, ctx, objective, first)
+                return model.accumulate_gradients(params, grad, x, y, w, planned, objective, first)
         size = model.layout.size
         if len(self._grads) < count - 1 or self._grads.shape[1] != size or self._grads.dtype != grad.dtype:
             self._grads = np.empty((count - 1, size), grad.dtype)

@@ -7,6 +7,7 @@ import platform
 import resource
 import threading
 from concurrent.futures import ProcessPoolExecutor
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -48,9 +49,12 @@ def test_hold_avoids_page_faults_until_release() -> None:
 
 
 def test_hold_does_nothing_without_glibc(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "_load_glibc", lambda: None)
+    other_libc = mock.Mock(spec=["mallopt", "malloc_trim"])  # musl has the names, but not glibc's parameters
+    monkeypatch.setattr(memory.ctypes, "CDLL", lambda _: other_libc)
+    monkeypatch.setattr(memory, "_load_glibc", memory._load_glibc.__wrapped__)
     memory.retain_freed_memory()
     memory.release_freed_memory()
+    assert other_libc.mock_calls == []
 
 
 def test_scratch_buffers_are_cached_per_name_and_thread() -> None:

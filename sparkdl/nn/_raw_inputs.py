@@ -1,0 +1,52 @@
+"""The warning for a program that passes raw features to a network that has trained on standardized ones."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from dataclasses import dataclass
+from types import FrameType
+
+import numpy as np
+
+from sparkdl._typing import Array
+
+log = logging.getLogger(__name__)
+
+CHECKED_ROWS = 64
+MAX_DEVIATION = 50.0  # a rare value may lie thousands of standard deviations from its feature's mean
+MIN_LOG_RATIO = 5.0  # of the likelihoods
+
+
+@dataclass
+class RawInputCheck:
+    """Warns once if the inputs resemble features with this mean and standard deviation more than standardized ones."""
+
+    mean: Array
+    std: Array
+    has_warned: bool = False
+
+    def __call__(self, x: Array) -> None:
+        if self.has_warned or _is_called_by_package() or not self._looks_raw(x[:CHECKED_ROWS]):
+            return
+        self.has_warned = True
+        log.warning(
+            "model.model takes standardized inputs, because its fit has scaled the features; got values that look raw, "
+            "so the outputs will be wrong. Call model.predict(x), or pass model.data.preprocess(x). To train on raw "
+            "values, set data.scale = 1"
+        )
+
+    def _looks_raw(self, x: Array) -> bool:
+        """Compare the likelihoods of x under Laplace distributions of the raw and of the standardized features."""
+        x = x.astype(np.float64)
+        as_raw = np.minimum(np.abs(x - self.mean) / self.std, MAX_DEVIATION) + np.log(self.std)
+        as_standardized = np.minimum(np.abs(x), MAX_DEVIATION)
+        return bool(np.nansum(as_standardized - as_raw) > MIN_LOG_RATIO)
+
+
+def _is_called_by_package() -> bool:
+    """Return whether sparkdl runs the model. Its inputs are standardized, but may have drifted."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__name__") in (__name__, "sparkdl.nn.model"):
+        frame = frame.f_back
+    return frame is not None and str(frame.f_globals.get("__name__")).startswith("sparkdl.")
