@@ -66,7 +66,12 @@ def list_config_keys(cls: type) -> dict[str, ConfigKey]:
     Returns:
         A dict, in field order, from each key to its field's attribute path, annotation and whether it is required.
     """
-    return dict(_iter_dataclass_config_keys(cls, (), "", None))
+    return dict(_collect_config_keys(cls))
+
+
+@functools.lru_cache(maxsize=1024)
+def _collect_config_keys(cls: type) -> tuple[tuple[str, ConfigKey], ...]:
+    return tuple(_iter_dataclass_config_keys(cls, (), "", None))
 
 
 def get_field_default(field: Field[Any]) -> Any:

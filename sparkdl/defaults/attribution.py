@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -99,6 +100,16 @@ def _dump(value: Any, kind: Any = Any) -> Any:
     """Convert a value to JSON data. Code and custom classes become their name."""
     if value is None:
         return None
+    return _dump_scalar(value, kind) if isinstance(value, int | float | str) else _convert_to_json(value, kind)
+
+
+@functools.lru_cache(maxsize=1024, typed=True)
+def _dump_scalar(value: int | float | str, kind: Any) -> Any:
+    """Convert a scalar only once, because most values are the same in all decisions of a fit."""
+    return _convert_to_json(value, kind)
+
+
+def _convert_to_json(value: Any, kind: Any) -> Any:
     try:
         data = (SCHEMA if kind in SECTIONS.values() else BRIEF_SCHEMA).dump(value, kind)
     except NotSerializableError:
