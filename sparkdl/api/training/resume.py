@@ -450,7 +450,7 @@ def find_starting_point(
     data = checkpoint.dataset_metadata if checkpoint else saved.data if saved else None
     known = None if source is None or not data else parse_data_info(data, source.path)
     stored = None if checkpoint is None else checkpoint.get_run_metadata("settings")
-    values = None if checkpoint is None else find_stored_values(checkpoint.get_run_metadata("resolved"), given)
+    values = None if checkpoint is None else _find_resumed_values(checkpoint, given)
     if values is not None and stored is not None:  # today's defaults in `settings` may differ from the checkpoint's
         own = {key: value for key, value in settings.items() if key.startswith(("strategy.", "model."))}
         settings = {key: value for key, value in stored.items() if not key.startswith("strategy.")} | own
@@ -473,6 +473,23 @@ def find_starting_point(
                 checkpoint.path,
             )
     return replace(start, known=known and restore_encoders(known, None if saved is None else saved.encoders))
+
+
+def _find_resumed_values(checkpoint: Checkpoint, given: Mapping[str, Any] | None) -> dict[str, Any] | None:
+    """Return what the rules chose for the checkpoint's run, and warn if that run outlasts the user's epochs."""
+    started = _count_started_epochs(checkpoint)
+    values = find_stored_values(checkpoint.get_run_metadata("resolved"), given, started)
+    if values is not None and given is not None and 0 < given["epochs"] < values.get("training.epochs", 0):
+        log.warning(
+            "training.epochs is %d, but %s is already in epoch %d of the %d that its fit chose by default, so that fit "
+            "keeps its length. To choose the length, set more than %d epochs",
+            given["epochs"],
+            checkpoint.path,
+            started,
+            values["training.epochs"],
+            started,
+        )
+    return values
 
 
 def _extract_weights(model: TrainedModel) -> SavedWeights:
@@ -592,14 +609,19 @@ def _is_same_run(checkpoint: Checkpoint, resume_folder: str, settings: Settings)
     )
 
 
-def _describe_epoch_count_conflict(checkpoint: Checkpoint, epochs: int | None) -> list[str]:
+def _count_started_epochs(checkpoint: Checkpoint) -> int:
     run = checkpoint.state["run"]
-    done = run["epoch"] + (run["step_in_epoch"] > 0)
-    return (
-        [f"the checkpoint is in epoch {done}, but training.epochs is {epochs}"]
-        if epochs is not None and done > epochs
-        else []
-    )
+    return int(run["epoch"] + (run["step_in_epoch"] > 0))
+
+
+def _describe_epoch_count_conflict(checkpoint: Checkpoint, epochs: int | None) -> list[str]:
+    started = _count_started_epochs(checkpoint)
+    if epochs is None or started <= epochs:
+        return []
+    return [
+        f"the checkpoint is in epoch {started}, but training.epochs is {epochs}. Increase epochs, which includes the "
+        "completed ones"
+    ]
 
 
 def _describe_data_changes(old: DataInfo | None, new: DataInfo) -> list[str]:
