@@ -34,6 +34,7 @@ class Constraints(NamedTuple):
         overrides_optimizer: Whether the user has set single keys of the default optimizer, as with {"lr": 0.01}.
         separates_networks: Whether a model of several networks may train them one by one.
         has_size_limit: Whether a search limits the size of the model.
+        small_batch_setting: The name of a setting that suits only the small default batch, if any.
     """
 
     given: FitComponents
@@ -48,6 +49,7 @@ class Constraints(NamedTuple):
     overrides_optimizer: bool = False
     separates_networks: bool = True
     has_size_limit: bool = False
+    small_batch_setting: str | None = None
 
 
 def find_constraints(
@@ -71,6 +73,7 @@ def find_constraints(
         keeps_recipe=support.keeps_recipe,
         synchronizes_batch_norm=support.synchronizes_batch_norm,
         allows_average=explain_conflict(strategy, Training(ema_decay=0.5), "ema_decay") is None,
+        small_batch_setting=small_batch_setting,
     )
 
 

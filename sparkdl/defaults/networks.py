@@ -16,6 +16,7 @@ from typing import NamedTuple
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.defaults import large_batch
 from sparkdl.defaults.components import FitComponents
+from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.large_batch import BETA2, EMBEDDINGS, MANY_ROWS, WARM_UP_FRACTION
 from sparkdl.defaults.omissions import apply_default, apply_defaults, is_omitted
 from sparkdl.defaults.sources import Source
@@ -34,6 +35,7 @@ SOURCE = Source("the recipe of deep networks", __name__)
 MIN_BATCH = 32
 MAX_DEPTH = 20  # deeper networks have shortcuts
 MIN_RATE_SHARE = 0.3  # on few rows
+DECAY_ROWS_PER_INPUT = 10  # limits `full_decay_rows`, because few inputs hardly overfit and need large weights
 MAX_ACTIVATIONS = 1 << 27  # of one forward pass, beyond which a minibatch is divided
 # Orthogonalizing may cost about as much as the gradients of a minibatch, counted up to MUON_ROWS rows. Costs are
 # parameters times the shorter side of their matrix.
@@ -52,12 +54,15 @@ class Regularization(NamedTuple):
             arXiv:2405.13698). Small data therefore gets a stronger decay.
         full_rate_rows: Below this many rows, the rate falls with their square root.
         error_ratio: See `UndoOverfitting`. Below 1, calibrated probabilities count more than a little accuracy.
+        full_decay_rows: Up to this many rows, the weight decay is 1, which also removes the random initial weights.
+            With more rows, this lower limit falls in proportion.
     """
 
     max_weight_decay: float
     total_decay: float = 6.0
     full_rate_rows: int = 1
     error_ratio: float = 1.0
+    full_decay_rows: int = 0
 
 
 class NetworkDefaults(NamedTuple):
@@ -84,6 +89,8 @@ class NetworkDefaults(NamedTuple):
         valid_fraction: Share of the rows that is held out.
         min_validated_rows: With fewer rows, none is held out.
         max_valid_rows: Most rows that are held out.
+        max_shrunk_rows: Up to this many training rows, the outputs shrink as far as held-out rows demand.
+        speeds_short_fits: Whether a rate that is lowered for few rows rises again with fewer epochs.
     """
 
     is_default: bool = False
@@ -105,9 +112,21 @@ class NetworkDefaults(NamedTuple):
     valid_fraction: float = 0.05
     min_validated_rows: int = 1000
     max_valid_rows: int = 20_000
+    max_shrunk_rows: int = 0
+    speeds_short_fits: bool = False
 
 
-NETWORKS = VersionTable(NetworkDefaults(), {8: {"is_default": True}})
+NETWORKS = VersionTable(
+    NetworkDefaults(),
+    {
+        8: {"is_default": True},
+        9: {
+            "vectors": Regularization(max_weight_decay=0.2, error_ratio=0.85, full_decay_rows=300),
+            "max_shrunk_rows": 4000,
+            "speeds_short_fits": True,
+        },
+    },
+)
 
 
 def is_followed(training: Training, spec: DataSpec, is_named: bool, is_warm_start: bool) -> bool:
@@ -115,6 +134,12 @@ def is_followed(training: Training, spec: DataSpec, is_named: bool, is_warm_star
     if training.recipe is not None:
         return training.recipe
     return NETWORKS.select(spec).is_default and is_named and not is_warm_start
+
+
+def shrinks_outputs(info: DataInfo, constraints: Constraints, is_warm_start: bool) -> bool:
+    """Return whether a fit checks its outputs on held-out rows. The user's optimizer needs `training.recipe`."""
+    is_own = constraints.given.training.recipe or constraints.small_batch_setting is None
+    return bool(is_own) and not is_warm_start and info.train_rows <= NETWORKS.select(info.spec).max_shrunk_rows
 
 
 def fill_validation(spec: DataSpec, count_rows: Callable[[], int]) -> DataSpec:
@@ -137,10 +162,15 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
     # A smaller batch than the default has noisier gradients and more updates.
     share = large_batch.grow_rate(training.batch_size * training.accumulate, _choose_batch_size(info, values), 1.0)
     limits = _choose_regularization(info, model, values)
-    share *= max(large_batch.grow_rate(info.train_rows, limits.full_rate_rows, 1.0), MIN_RATE_SHARE)
+    caution = max(large_batch.grow_rate(info.train_rows, limits.full_rate_rows, 1.0), MIN_RATE_SHARE)
+    if values.speeds_short_fits:  # which end before they overfit
+        caution = min(caution * max(_choose_epochs(info, values) / training.epochs, 1.0), 1.0)
+    share *= caution
     share *= values.plain_depth / max(_measure_plain_depth(model), values.plain_depth)
     steps = _choose_epochs(info, values) * info.train_rows / _choose_batch_size(info, values)
     decay = min(limits.total_decay / (values.lr * steps), limits.max_weight_decay)
+    full_decay_rows = min(limits.full_decay_rows, DECAY_ROWS_PER_INPUT * math.prod(info.shape))
+    decay = max(decay, min(full_decay_rows / info.train_rows, 1.0))
     if is_warm_start:
         share *= values.warm_start_share
         decay *= values.warm_start_share

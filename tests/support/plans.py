@@ -5,6 +5,7 @@ differs from the version before it.
 """
 
 import json
+import logging
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -167,5 +168,6 @@ def record_plans(version):
 
 
 if __name__ == "__main__":
+    logging.disable(logging.WARNING)
     for argument in sys.argv[1:]:
         record_plans(int(argument))

@@ -202,6 +202,12 @@ def warn_of_seen_validation_rows(trained: TrainedModel, bagged_data: DataInfo) -
         "the validation metrics are too optimistic, because the bagged model that this one derives from has trained on "
         "the validation rows. Pass new rows as valid, or set data.valid_fraction in both fits"
     )
-    log.warning("%s", warning)
-    verdict = trained.verdict and replace(trained.verdict, warnings=(*trained.verdict.warnings, warning))
+    return add_warnings(trained, (warning,))
+
+
+def add_warnings(trained: TrainedModel, warnings: Sequence[str]) -> TrainedModel:
+    """Log the warnings, and return the model with them in its verdict."""
+    for warning in warnings:
+        log.warning("%s", warning)
+    verdict = trained.verdict and replace(trained.verdict, warnings=(*trained.verdict.warnings, *warnings))
     return replace(trained, verdict=verdict)

@@ -19,32 +19,18 @@ import numpy as np
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.api.training.finishing import FinishedLoop
-from sparkdl.api.training.resume import StartingPoint
+from sparkdl.api.training.in_memory import Stop, initialize_network, train_in_memory
 from sparkdl.api.training.sample import space_evenly
 from sparkdl.apps.tabular.folds import Rows
 from sparkdl.apps.tabular.network_files import NetworkFiles, TrainedNetwork
 from sparkdl.apps.tabular.variants import Variant
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
-from sparkdl.backends.threads import LocalBackend
 from sparkdl.compiled.blas import single_threaded_blas
-from sparkdl.data import ShardHandle, ShardReader
+from sparkdl.data import ShardHandle
 from sparkdl.data.shards.reader import Batch, take_rows
 from sparkdl.errors import TrainingError
-from sparkdl.train import (
-    BestModel,
-    Callback,
-    EarlyStopping,
-    FitSpec,
-    MetricSet,
-    StepResult,
-    StepRunner,
-    TrainingLoop,
-    TrainState,
-)
+from sparkdl.train import BestModel, Callback, EarlyStopping, FitSpec, MetricSet, TrainState
 from sparkdl.train.divided_muon import divide_orthogonalization
-from sparkdl.train.sparse.exchange import EmbeddingExchange
-from sparkdl.train.step.divisor import Divisor, sum_loss_weights
-from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 
 log = logging.getLogger(__name__)
 
@@ -163,21 +149,16 @@ def train_network(work: Work, job: Job) -> TrainedNetwork:
     """Train one network in this thread."""
     train, valid = work.rows.split(job.fold)
     task = _adapt_task(work.task, job, len(train[1]), len(valid[1]))
-    task, run, _ = StartingPoint({}).initialize_training_state(task, LocalBackend(), None, work.freeze)
-    if task.is_weighted:
-        task = replace(task, divisor=Divisor.from_total(sum_loss_weights(task.model, *train[1:]), len(train[1])))
-    worker = ShardWorker(task, ShardReader.from_batches(task.info, train, valid), RowAssignment(0))
+    task, run = initialize_network(task, work.freeze)
     selectors = [] if job.fold is None else [_stretch(each, job.variant.epochs) for each in work.selectors]
-    callbacks = [*selectors, _Stop(work.signals, job.epochs * task.steps_per_epoch)]
+    callbacks = [*selectors, Stop(work.signals, job.epochs * task.steps_per_epoch)]
     initial = run.params.copy()
     try:
+        train_in_memory(task, run, train, valid, callbacks)
         with np.errstate(all="ignore"):  # divergence is reported once, by the driver
-            TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
             has_diverged = _has_diverged(task.model, initial, run.params, train)
     except TrainingError:  # a gradient is not finite
         has_diverged = True
-    finally:
-        worker.close()
     params = nn.unfreeze(task.model, run.params)[1]
     if has_diverged:
         params = np.full_like(params, np.nan)
@@ -186,7 +167,7 @@ def train_network(work: Work, job: Job) -> TrainedNetwork:
 
 def has_first_diverged(loop: FinishedLoop, params: Array, rows: Rows) -> bool:
     """Return whether the first bagged network, with weights `params`, has a far higher loss than before training."""
-    task, untrained, _ = StartingPoint({}).initialize_training_state(loop.planned, LocalBackend(), None, loop.freeze)
+    task, untrained = initialize_network(loop.planned, loop.freeze)
     model, initial = nn.unfreeze(task.model, untrained.params)
     with np.errstate(all="ignore"):
         return _has_diverged(model, initial, params, rows.split(0)[0])
@@ -231,28 +212,3 @@ def _stretch(selector: EpochSelector, factor: float) -> EpochSelector:
     if isinstance(selector, EarlyStopping):
         return replace(selector, patience=round(factor * selector.patience))
     return replace(selector)
-
-
-@dataclass
-class _Stop(Callback):
-    """Stops training after `steps` updates, or once `signals` has been asked to stop."""
-
-    signals: TrainState
-    steps: float
-
-    def step_end(self, run: TrainState, logs: object) -> None:
-        if self.signals.stop_reason is not None or run.step >= self.steps:
-            run.stop(self.signals.stop_reason or "reached the best epoch of other networks")
-
-
-@dataclass(frozen=True)
-class _SingleWorkerSteps(StepRunner):
-    worker: ShardWorker
-    run: TrainState
-
-    def step(self, epoch: int, index: int) -> StepResult:
-        part, gradient, _ = self.worker.compute_step_gradient(EmbeddingExchange(), self.run.params, epoch, index)
-        return StepResult(gradient.apply(self.worker.task, self.run), part.metrics, changed=part.rows)
-
-    def evaluate(self, params: Array) -> Array:
-        return self.worker.evaluate(params).metrics

@@ -14,6 +14,7 @@ from sparkdl.data.info import DataInfo, encode_out_of_fold
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.memory_limit import limit_cache_bytes
 from sparkdl.data.shards.shard import Decode, RawRowArrays, Shard, ShardFileInfo, ShardHandle
+from sparkdl.data.vision.payloads import PayloadDecoder
 
 Batch = tuple[Array, Array, Array | None]
 KEPT_BYTES = 64 << 20  # shards up to this size are preprocessed once for all epochs
@@ -92,6 +93,9 @@ class ShardReader:
         """Read training rows, let `augment` decode and change their features and labels, and preprocess them."""
         if not len(index):
             return self._make_empty_batch()
+        if not self.handle.train.path:  # rows in memory exist only after preprocessing
+            x, y, w = self.read_training_batch(index)
+            return *augment(PayloadDecoder(), x, y), w
         return self._preprocess(self._train_shard._gather(index, decode=augment))
 
     def iter_training_batches(self, rows: int) -> Iterator[Batch]:

@@ -7,11 +7,15 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sparkdl.api import sources
+from sparkdl.api.model import TrainedModel
 from sparkdl.api.training import arrays
-from sparkdl.api.training.batch_norm import BatchNormFinisher
+from sparkdl.api.training.batch_norm import settle_statistics
+from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess
 from sparkdl.api.training.networks import build_network
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_loss
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
+from sparkdl.api.training.shrinkage import shrink_outputs
+from sparkdl.api.training.verdict import add_warnings
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
@@ -22,7 +26,7 @@ from sparkdl.defaults.constraints import Constraints
 from sparkdl.defaults.sources import Decision, Source
 from sparkdl.nn import Loss, Reshape, Sequential
 from sparkdl.nn.zoo.families import PIXEL_NETWORKS, TABLE_NETWORKS, get_image_side
-from sparkdl.train import Metric, Training
+from sparkdl.train import INTERRUPTED, Metric, Training
 
 
 @dataclass(frozen=True)
@@ -88,13 +92,35 @@ class PlainRecipe(Recipe):
         choice = follow(self)
         is_followed = self.follows_network_rules(constraints.given.training, info.spec, origin.is_warm_start)
         if is_followed:
-            choice = choice._replace(finisher=BatchNormFinisher())
+            shrinks = networks.shrinks_outputs(info, constraints, origin.is_warm_start)
+            choice = choice._replace(finisher=NetworkFinisher(shrinks))
         return _scale_inputs(choice, origin, constraints, is_followed)
 
     def choose_search_metric(
         self, spec: DataSpec, loss: Loss | None, searched_keys: Collection[str]
     ) -> tuple[str | None, Metric | None]:
         return None if varies_loss(searched_keys) else "val_loss", None
+
+
+@dataclass(frozen=True)
+class NetworkFinisher(Finisher):
+    """Measures BatchNorm's statistics again, and if `shrinks` corrects the overconfidence of a fit on few rows."""
+
+    shrinks: bool
+
+    def describe(self) -> list[str]:
+        return ["then a check for overfitting"] if self.shrinks else []
+
+    def finish(self, model: TrainedModel, loop: FinishedLoop) -> TrainedModel:
+        if model.stop_reason == INTERRUPTED:
+            return model
+        loop.keep(model)
+        finished = settle_statistics(model, loop)
+        warnings: tuple[str, ...] = ()
+        if self.shrinks and model.stop_reason is None:
+            loop.keep(replace(finished, stop_reason=INTERRUPTED))
+            finished, warnings = shrink_outputs(finished, loop)
+        return add_warnings(assess(finished, loop, is_changed=finished.params is not model.params), warnings)
 
 
 def _scale_inputs(choice: Choice, origin: Origin, constraints: Constraints, is_followed: bool) -> Choice:

@@ -18,11 +18,12 @@ from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.sample import read_weighted_rows
 from sparkdl.data import Number, write_local_shards
 from sparkdl.data.stats import dataset, quantiles
+from sparkdl.defaults.versions import NEWEST_VERSION
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
 SAMPLE_ROWS = 800
-SPEC = DataSpec(["heat", "load", "day"], "y", task="regression", defaults_version=8)
+SPEC = DataSpec(["heat", "load", "day"], "y", task="regression", defaults_version=NEWEST_VERSION)
 BINNED = replace(SPEC, numbers=Number(scale="bins", bins=8))
 CHANGES = ("repeated", "keyed", "weighted")
 

@@ -12,6 +12,7 @@ from sparkdl.api.training.settings import FitSettings
 from sparkdl.data import DataInfo, Flip, LabelMap, Preprocess
 from sparkdl.data.stats.input_profile import measure_inputs
 from sparkdl.defaults.scaling import is_scaling_omitted
+from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.train import History, TrainState
 from sparkdl.train.callbacks.overfitting import UndoOverfitting
 
@@ -38,7 +39,7 @@ def score(model):
 
 
 def plan(net, shape, rows, **settings):
-    spec = DataSpec(["x"], "y", defaults_version=8)
+    spec = DataSpec(["x"], "y", defaults_version=NEWEST_VERSION)
     info = DataInfo(spec, shape, (), (rows,), (0,), Preprocess("float32"), LabelMap((0, 1)))
     return FitSettings(net, **settings).build_fit_spec(info, 1)[0]
 

@@ -1,0 +1,61 @@
+"""Training one more network of a fit in the calling thread, on preprocessed rows in memory."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.api.training.resume import StartingPoint
+from sparkdl.backends.threads import LocalBackend
+from sparkdl.data import ShardReader
+from sparkdl.data.shards.reader import Batch
+from sparkdl.train import Callback, FitSpec, StepResult, StepRunner, TrainingLoop, TrainState
+from sparkdl.train.sparse.exchange import EmbeddingExchange
+from sparkdl.train.step.divisor import Divisor, sum_loss_weights
+from sparkdl.train.step.gradient import RowAssignment, ShardWorker
+
+
+def initialize_network(task: FitSpec, freeze: Sequence[str]) -> tuple[FitSpec, TrainState]:
+    """Return the fit without its frozen parameters, and its state before the first step."""
+    return StartingPoint({}).initialize_training_state(task, LocalBackend(), None, freeze)[:2]
+
+
+def train_in_memory(task: FitSpec, run: TrainState, train: Batch, valid: Batch, callbacks: Sequence[Callback]) -> None:
+    """Train `run` in place, on rows that `task` counts as one shard. Raise TrainingError on divergence."""
+    if task.is_weighted:
+        task = replace(task, divisor=Divisor.from_total(sum_loss_weights(task.model, *train[1:]), len(train[1])))
+    worker = ShardWorker(task, ShardReader.from_batches(task.info, train, valid), RowAssignment(0))
+    try:
+        with np.errstate(all="ignore"):
+            TrainingLoop(task, run, callbacks).fit(_SingleWorkerSteps(worker, run))
+    finally:
+        worker.close()
+
+
+@dataclass
+class Stop(Callback):
+    """Stops training after `steps` updates, or once `signals` has been asked to stop."""
+
+    signals: TrainState
+    steps: float = math.inf
+
+    def step_end(self, run: TrainState, logs: object) -> None:
+        if self.signals.stop_reason is not None or run.step >= self.steps:
+            run.stop(self.signals.stop_reason or "reached the best epoch of other networks")
+
+
+@dataclass(frozen=True)
+class _SingleWorkerSteps(StepRunner):
+    worker: ShardWorker
+    run: TrainState
+
+    def step(self, epoch: int, index: int) -> StepResult:
+        part, gradient, _ = self.worker.compute_step_gradient(EmbeddingExchange(), self.run.params, epoch, index)
+        return StepResult(gradient.apply(self.worker.task, self.run), part.metrics, changed=part.rows)
+
+    def evaluate(self, params: Array) -> Array:
+        return self.worker.evaluate(params).metrics
