@@ -34,10 +34,8 @@ fi
 
 rm -f "$stamp"
 extras=${extras# }
-echo "Installing packages into $venv (once; about a minute) ..."
-# To save time, skip byte-compiling and build PySpark's 400 MB wheel without compression.
-if ! DIST_EXTRA_CONFIG=$PWD/scripts/wheels.cfg "$venv/bin/python" -m pip install -qq --no-compile \
-  --disable-pip-version-check -c constraints.txt -e ".${extras:+[${extras// /,}]}"; then
+echo "Installing packages into $venv (once) ..."
+if ! bash scripts/install.sh -e ".${extras:+[${extras// /,}]}"; then
   echo "The packages above could not be installed. Check the network and pip's index settings, then try again." >&2
   exit 1
 fi

@@ -104,20 +104,24 @@ def project(tmp_path: Path) -> Path:
     """A folder with what the environment script reads."""
     folder = tmp_path / "project"
     (folder / "scripts").mkdir(parents=True)
-    shutil.copy(ROOT / "scripts" / "make_env.sh", folder / "scripts")
+    for name in ("make_env.sh", "install.sh"):
+        shutil.copy(ROOT / "scripts" / name, folder / "scripts")
     (folder / "pyproject.toml").write_text("a")
     (folder / "constraints.txt").write_text("b")
     return folder
 
 
 def python(folder: Path, name: str, *, pip: int = 0, new_enough: int = 0) -> None:
-    """An interpreter that makes environments of its own kind, and whose pip ends with this exit code."""
+    """An interpreter that makes environments of its own kind, and whose pip and uv end with this exit code."""
+    command(folder, "uv", f'echo "uv $*" >>{folder.parent}/log; exit {pip}')
     command(
         folder, name, f"""echo "$*" >>{folder.parent}/log
         case "$*" in
             *sys.version_info*) exit {new_enough};;
             *venv*) /bin/mkdir -p .venv/bin; /bin/cp "$0" .venv/bin/python;;
             *"pip --version"*) exit 0;;
+            *"pip config"*) echo "$PIP_SETTINGS";;
+            *"pip install"*" uv=="*) /bin/cp {folder}/uv .venv/bin/uv;;
             *"pip install"*) exit {pip};;
         esac""",
     )  # fmt: skip
@@ -139,7 +143,7 @@ def test_environment_is_reinstalled_only_when_pins_change(machine: Path, project
             (project / change).write_text(f"changed {change}")
         done = run(project / "scripts/make_env.sh", machine)
         assert done.returncode == 0, done.stderr
-        assert (machine.parent / "log").read_text().count("pip install") == expected
+        assert (machine.parent / "log").read_text().count("uv pip install") == expected
 
 
 def test_extras_are_added_on_request(machine: Path, project: Path) -> None:
@@ -149,8 +153,16 @@ def test_extras_are_added_on_request(machine: Path, project: Path) -> None:
         assert run(project / "scripts/make_env.sh", machine, *extras.split()).returncode == 0
     (project / "constraints.txt").write_text("changed")
     assert run(project / "scripts/make_env.sh", machine).returncode == 0
-    calls = [line for line in (machine.parent / "log").read_text().splitlines() if "pip install" in line]
+    calls = [line for line in (machine.parent / "log").read_text().splitlines() if "uv pip install" in line]
     assert [line.rpartition(" ")[2] for line in calls] == [".[fast]", ".[fast,test]", *[".[fast,test,dev]"] * 2]
+
+
+@pytest.mark.parametrize(("settings", "uv_code"), [("global.index-url='https://example.org'", 0), ("", 1)])
+def test_pip_installs_if_it_has_its_own_index_or_uv_fails(machine, project, settings, uv_code):
+    python(machine, "python3.12")
+    command(machine, "uv", f"exit {uv_code}")
+    assert run(project / "scripts/make_env.sh", machine, PIP_SETTINGS=settings).returncode == 0
+    assert (machine.parent / "log").read_text().endswith("-c constraints.txt -e .\n")
 
 
 def test_failed_installation_is_reported_and_retried(machine: Path, project: Path) -> None:
