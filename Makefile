@@ -30,7 +30,7 @@ endif
 
 # Short local runs do not benefit from the JVM's optimizing compiler.
 JVM_OPTIONS := -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
-# A class data archive, if `make env` or `make test` has built one, halves Spark's startup cost.
+# A class data archive, if `make env` or the long tests have built one, halves Spark's startup cost.
 CLASS_ARCHIVE_OPTIONS := $(if $(wildcard .venv/spark.jsa),-Xlog:disable -XX:SharedArchiveFile=\"$(CURDIR)/.venv/spark.jsa\")
 LOCAL_SPARK_ENV := SPARK_LOCAL_IP=127.0.0.1 SPARK_LAUNCHER_OPTS="$(JVM_OPTIONS)" SPARK_SUBMIT_OPTS="$(JVM_OPTIONS) $(CLASS_ARCHIVE_OPTIONS) $$SPARK_SUBMIT_OPTS"
 
@@ -49,13 +49,15 @@ ARCHIVE_CLASSES := bash scripts/archive_spark.sh \
     || echo "Archiving Spark's classes failed; Spark will start more slowly." >&2
 
 TEST_EXTRAS := cloud pretrained plot image excel onnx delta iceberg serve test
-PYTEST      := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
+PYTEST      := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder -p tests.support.without_source_constants
 TIMED       := -p tests.support.durations
 QUICK_TESTS := $(PYTEST) $(TIMED) $(LONG)
 # Many long tests wait for Spark or for a deadline, so a third process keeps two cores busy. The shared
 # sessions fill the 48 MB code cache that a JVM has without C2. With C2, they would take more time in total.
 LONG_TESTS  := env SPARK_SUBMIT_OPTS=-XX:ReservedCodeCacheSize=240m $(PYTEST) $(TIMED) -n 3 -m long
 SELECT      := $(BIN)/python -m tests.support.selection
+# The folders of tests/unit whose results depend on no kernel and no matrix product.
+NOT_NUMERICAL := backends codec config data/io distributed doctor project samplers simulate storage
 
 # Spark loads an incubator module, and the JVM's warning about it cannot be disabled.
 DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incubator modules' || true)
@@ -63,7 +65,7 @@ DROP_JVM_WARNING := (trap '' INT; grep --line-buffered -v 'WARNING: Using incuba
 # Many containers set this variable, which adds seconds of bytecode compilation to every worker's startup.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help env test-env run test test-long test-affected durations test-rounding test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
+.PHONY: help env test-env spark-env run test replay test-long test-affected test-quality baseline durations test-rounding test-notebooks test-connectors test-platforms test-arm test-versions check format docs bench dist clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/\1\t\2/' | expand -t 16
@@ -72,9 +74,12 @@ test-env:
 	@$(ENSURE_JAVA)
 	@$(INSTALL) $(TEST_EXTRAS)
 	@$(COMPILE_KERNELS)
+
+# The quick tests start Spark once, which would not repay the archive.
+spark-env: test-env
 	@$(ARCHIVE_CLASSES)
 
-env: test-env ## install the development environment in .venv
+env: spark-env ## install the development environment in .venv
 	@$(INSTALL) dev docs
 
 run: ## run a job with spark-submit: JOB=train, CONF=conf/digits.toml, MASTER=local[2], ARGS="--set training.epochs=5"
@@ -85,30 +90,40 @@ run: ## run a job with spark-submit: JOB=train, CONF=conf/digits.toml, MASTER=lo
 test: test-env ## run the quick tests: ARGS="-k name" selects some, ARGS="-n 0" uses one process
 	@$(QUICK_TESTS) $(ARGS)
 
-test-long: test-env ## run the long tests: PACKAGE=lake selects a package's
+replay: test-env ## list the fits that differ from those of a base commit: ARGS="--base HEAD 'strategy/*'"
+	@$(BIN)/python -m tests.support.replay $(ARGS)
+
+test-long: spark-env ## run the long tests: PACKAGE=lake selects a package's
 	@set -f; tests=$$($(if $(PACKAGE),$(SELECT) --package $(PACKAGE))) && $(LONG_TESTS) $$tests $(ARGS)
 
-test-affected: test-env ## run the long tests that .ci/run selects for the changes since the last full run
+test-affected: spark-env ## run the long tests that .ci/run selects for the changes since it last passed
 	@set -f; tests=$$($(SELECT) --affected) && $(LONG_TESTS) $$tests $(ARGS)
 
+test-quality: spark-env ## compare the errors of default fits with those of each release
+	@$(PYTEST) --dist load -o testpaths=tests/quality $(ARGS)
+
+# For .ci/run, once all of its tiers have passed.
+baseline:
+	@$(BIN)/python -m tests.support.baseline "$(TESTED)"
+
 # pytest exits with 5 if the files have no tests of the tier.
-durations: test-env ## measure new and changed test files, and update .ci/durations; ARGS names other files or folders
+durations: spark-env ## measure new and changed test files, and update .ci/durations; ARGS names other files or folders
 	@set -e; \
 	record() { "$$@" --strict-skips --record-durations || [ $$? = 5 ]; }; \
 	files=$(if $(ARGS),"$(ARGS)",$$($(SELECT) --changed quick)); [ -z "$$files" ] || record $(QUICK_TESTS) $$files; \
 	files=$(if $(ARGS),"$(ARGS)",$$($(SELECT) --changed long)); [ -z "$$files" ] || record $(LONG_TESTS) $$files
 
-test-rounding: ## run the quick tests with AVX2 only, and without compiled kernels
-	@$(MAKE) --no-print-directory test CPU=avx2
-	@$(MAKE) --no-print-directory test CPU=numpy
+test-rounding: ## run the numerical quick tests with AVX2 only, and without compiled kernels
+	@$(MAKE) --no-print-directory test CPU=avx2 ARGS="$(NOT_NUMERICAL:%=--ignore tests/unit/%)"
+	@$(MAKE) --no-print-directory test CPU=numpy ARGS="$(NOT_NUMERICAL:%=--ignore tests/unit/%)"
 
-test-notebooks: test-env ## run the notebooks; one skips without .ci/heavy_packages
+test-notebooks: spark-env ## run the notebooks; one skips without .ci/heavy_packages
 	@$(PYTEST) --dist load -o testpaths=tests/notebooks $(ARGS)
 
-test-connectors: test-env ## test against Spark's Delta and Iceberg connectors; needs Maven
+test-connectors: spark-env ## test against Spark's Delta and Iceberg connectors; needs Maven
 	@bash scripts/test_connectors.sh $(ARGS)
 
-test-platforms: test-env ## test on real clusters, schedulers and stores; needs root, Maven, micromamba, npm
+test-platforms: spark-env ## test on real clusters, schedulers and stores; needs root, Maven, micromamba, npm
 	@bash scripts/test_platforms.sh $(ARGS)
 
 test-arm: ## test kernels and small fits on an emulated ARM processor; needs Debian 12

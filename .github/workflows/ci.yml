@@ -26,7 +26,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the long tests are selected by the changes since the last full run
+          fetch-depth: 0 # the replay and the choice of long tests need the commit at which CI last passed
       - run: git config --global --add safe.directory "$PWD" # the checkout belongs to another user than the container's
       - uses: actions/setup-node@v4
         with:

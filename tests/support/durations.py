@@ -1,7 +1,6 @@
 """A pytest plugin that compares each test file's duration with `.ci/durations`, and with --record-durations updates it.
 
 The quick and the long tests have one record each. A duration never fails a test, because the machine may be busy.
-The plugin also records the commit at which all long tests have passed.
 """
 
 from __future__ import annotations
@@ -13,11 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.history import find_head, run_git
-
 TIERS = {"not long": "quick", "long": "long"}  # by marker expression
 FOLDERS = ("tests/system", "tests/contract", "tests/unit")
-FULL_RUN = ".ci/tiers/long.passed"
 HEADER = "# Written by `make durations`. Columns: file, seconds (0 without tests in this tier).\n"
 # A file is reported if it takes this many times its recorded duration, and this many seconds more.
 SLOWER_FACTOR = 1.5
@@ -103,11 +99,6 @@ class DurationRecorder:
         if missing := [path for path in paths if not path.exists()]:
             raise pytest.UsageError(f"Test files and folders must exist; got {missing[0]}. Check the spelling.")
         self.files = set(list_test_files(self.root, paths))
-        is_checked = self.is_recording or config.getoption("--strict-skips", False)
-        is_full = tier == "long" and is_checked and self.files.issuperset(list_all_files(self.root))
-        # Read before the run, so that a commit that is made meanwhile counts as a change.
-        is_committed = not run_git(self.root, "status", "--porcelain", "--", "sparkdl")
-        self.full_run_commit = find_head(self.root) if is_full and is_committed else ""
         self.seconds = Counter()
         self.failed = set()
         self.failed_to_collect = set()
@@ -137,9 +128,6 @@ class DurationRecorder:
         if self.is_recording and has_finished:
             write_record(self.root, self.tier, self.record | dict.fromkeys(passed, 0.0) | seconds)
             terminalreporter.line(f"Recorded {len(passed)} files that passed in {path}.")
-        if self.full_run_commit and exitstatus == pytest.ExitCode.OK and not failed:
-            (self.root / FULL_RUN).write_text(f"{self.full_run_commit}\n")
-            terminalreporter.line(f"All long tests passed; commit {FULL_RUN}.")
 
 
 def pytest_addoption(parser):

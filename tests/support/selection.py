@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import argparse
 import math
-import random
 import re
 import sys
 from pathlib import Path
 
-from tests.support.draws import GRID
-from tests.support.durations import FULL_RUN, TIERS, list_all_files, locate_record, read_record
+from tests.support import baseline
+from tests.support.durations import TIERS, list_all_files, locate_record, read_record
 from tests.support.history import list_changed_files, run_git
-from tests.support.relevance import Relevance, list_used_modules, read_text
+from tests.support.relevance import Relevance, list_used_modules
 
 CORE_TESTS = ".ci/core_tests"
-BUDGET_S = 2500  # of recorded durations, which three processes run in 13 minutes
-UNMEASURED_S = 20  # assumed for a new file, and for a single core test
+# Seconds of recorded durations, beside the core tests. Three processes run the largest budget in 11 minutes.
+BUDGET_PER_CHANGE_S = 600
+MAX_BUDGET_S = 2000
+# The core tests read the releases, whose hundreds of files would outweigh the source. CI writes the other records.
+RECORDS = ("tests/golden/releases/", ".ci/durations/", ".ci/tiers/", baseline.PATH)
+UNMEASURED_S = 20  # assumed for a new file
 OVERHEAD_S = 10  # keeps the shortest files from outranking more relevant ones
 OWN_WEIGHT = 4  # a changed test file is surely affected, while every other match is a guess
 RECENT_FILES = 30  # about this many of the latest changed files have priority
@@ -50,8 +53,7 @@ def weigh_changes(root, base):
     steps = [list_changed_files(root, "HEAD"), *(commit.strip().splitlines() for commit in log.split("\0"))]
     source = (path.relative_to(root).as_posix() for path in root.glob("sparkdl/**/*.py"))
     changed = set(list_changed_files(root, base)) if base else set(source).union(*steps)
-    # The core tests read these records, whose hundreds of files would outweigh the source.
-    changed = {file for file in changed if not file.startswith("tests/golden/releases/")}
+    changed = {file for file in changed if not file.startswith(RECORDS)}
     weights = {}
     for files in [*steps, changed]:
         new = changed.intersection(files) - weights.keys()
@@ -59,14 +61,14 @@ def weigh_changes(root, base):
     return weights
 
 
-def find_affected_tests(root, base, seconds):
+def find_affected_tests(root, base, weights, seconds):
     """Return the tests that belong to the changes, in order of priority, each with the changed file that ranks it.
 
     A test comes early if it is among the best matches of some change, if that change is recent, and if it is short.
     """
     relevance = Relevance(root, [file for file in seconds if seconds[file]])
     candidates = []
-    for file, weight in weigh_changes(root, base).items():
+    for file, weight in weights.items():
         diff = run_git(root, "diff", "--no-color", "--no-ext-diff", "-U0", base, "--", file) if base else ""
         lines = "\n".join(re.findall(r"^[-+](?![-+]).*", diff, re.MULTILINE))
         for rank, test in enumerate(relevance.rank_tests(file, lines), 1):
@@ -78,35 +80,33 @@ def find_affected_tests(root, base, seconds):
     return causes
 
 
-def select_affected(root, draw=GRID, budget_s=BUDGET_S):
-    """Return the core tests, those of the changes, and drawn ones, as far as the budget lasts; and an explanation."""
+def select_affected(root, max_budget_s=MAX_BUDGET_S):
+    """Return the core tests and, as far as the budget lasts, those of the changes; and an explanation."""
     record = read_record(root, "long")
     seconds = {file: record.get(file, UNMEASURED_S) for file in list_all_files(root)}
-    base = run_git(root, "rev-parse", "--verify", read_text(root / FULL_RUN).strip() + "^{commit}")
-    causes = find_affected_tests(root, base, seconds)
-    others = [file for file in seconds if file not in causes]
-    random.Random(draw).shuffle(others)
+    base = baseline.read_baseline(root).commit
+    weights = weigh_changes(root, base)
+    causes = find_affected_tests(root, base, weights, seconds)
     core = read_core_tests(root)
-    # Files without long tests cost nothing, and a change may have given them some.
-    files = {file for file in seconds if file in core or not record.get(file)}
-    total_s = sum(seconds.get(test, UNMEASURED_S) for test in sorted({*files, *core}))
-    for file in [*causes, *others]:
-        if file not in files and total_s + seconds[file] <= budget_s:
+    # A change may have given long tests to a file that had none.
+    files = {file for file in seconds if file in core or file not in record or (not record[file] and file in weights)}
+    left_s = min(BUDGET_PER_CHANGE_S * len(weights), max_budget_s)
+    for file in causes:
+        if file not in files and seconds[file] <= left_s:
             files.add(file)
-            total_s += seconds[file]
+            left_s -= seconds[file]
 
-    unknown = f"This checkout lacks the commit in {FULL_RUN}, so all source counts as changed."
-    lines = [f"The last full run of the long tests was at {base[:8]}." if base else unknown]
+    unknown = f"This checkout lacks the commit in {baseline.PATH}, so all source counts as changed."
+    lines = [f"{len(weights)} files have changed since CI passed at {base[:8]}." if base else unknown]
     sections = {
         "Running for the changes, by priority": [file for file in causes if file in files],
-        "Running as core tests, or in the spare time": [file for file in others if file in files and seconds[file]],
+        "Running as core tests, or for lack of a duration": sorted(file for file in files - {*causes} if seconds[file]),
         "Affected, but did not fit": [file for file in causes if file not in files],
     }
     for title, listed in sections.items():
         lines.append(f"{title}: {len(listed)} files, {sum(map(seconds.get, listed)):.0f} s")
         lines += [f"  {seconds[file]:4.0f} s  {file:<60} {causes.get(file, '')}".rstrip() for file in listed]
-    lines.append(f"{len({*others} - files)} unaffected files do not run. `make test-long` runs all long tests.")
-    lines.append(f"Repeat this selection with `SPARKDL_GRID={draw} make test-affected`.")
+    lines.append("`make test-long` runs all long tests.")
     single_tests = [test for test in core if test.partition("::")[0] not in files]
     return [*sort_longest_first(files, record), *single_tests], "\n".join(lines)
 

@@ -129,6 +129,22 @@ class MemoryFiles:
             raise Killed if self.how.startswith("killed") else OSError("the store does not answer")
 
 
+def watch_changes(action: Callable[[], object], before_change: Callable[[], object]) -> None:
+    """Run an action, and call `before_change` whenever the action is about to change the local disk."""
+
+    def watch(act: Callable[..., Any]) -> Callable[..., Any]:
+        def change(*args: Any) -> Any:
+            before_change()
+            return act(*args)
+
+        return change
+
+    with pytest.MonkeyPatch.context() as patched:
+        for name in ("create", "write_bytes", "delete", "rename"):
+            patched.setattr(LocalFiles, name, watch(getattr(LocalFiles, name)))
+        action()
+
+
 def run_until_killed(action: Callable[[], object], dies_at: int, root: str) -> bool:
     """Kill an action before its change number `dies_at` of the local disk. Return whether it got that far.
 
@@ -136,20 +152,14 @@ def run_until_killed(action: Callable[[], object], dies_at: int, root: str) -> b
     """
     changes = 0
 
-    def count(act: Callable[..., Any]) -> Callable[..., Any]:
-        def change(*args: Any) -> Any:
-            nonlocal changes
-            changes += 1
-            if changes >= dies_at:
-                raise Killed
-            return act(*args)
+    def count() -> None:
+        nonlocal changes
+        changes += 1
+        if changes >= dies_at:
+            raise Killed
 
-        return change
-
-    with pytest.MonkeyPatch.context() as patched, suppress(Killed):
-        for name in ("create", "write_bytes", "delete", "rename"):
-            patched.setattr(LocalFiles, name, count(getattr(LocalFiles, name)))
-        action()
+    with suppress(Killed):
+        watch_changes(action, count)
     for path in Path(root).rglob("*lock"):
         path.write_text(json.dumps({**json.loads(path.read_text()), "born": "of a process that has ended"}))
     return changes >= dies_at

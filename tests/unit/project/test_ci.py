@@ -6,16 +6,19 @@ import subprocess
 
 import pytest
 
+from tests.support.history import find_head
 from tests.support.spark_processes import ROOT
 
-ALWAYS = ["run", "test", "check", "test-affected"]
+ALWAYS = ["run", "test", "check", "replay", "test-affected"]
 CONDITIONAL = ["test-notebooks", "test-versions", "test-connectors", "test-platforms", "test-arm"]
 # The real targets include this test.
 MAKEFILE = f"""
-{" ".join([*ALWAYS, *CONDITIONAL, "test-long", "test-rounding"])}:
+{" ".join([*ALWAYS, *CONDITIONAL, "test-long", "test-quality", "test-rounding"])}:
 \t@echo $@ >>targets
 \t@echo $${{SPARKDL_GRID:-drawn}} >>grids
 \t@[ "$@" != "$$FAILING" ]
+baseline:
+\t@echo $(TESTED) >baseline
 env docs:
 """
 
@@ -54,7 +57,7 @@ def test_tier_runs_again_after_an_input_is_changed_added_or_deleted(project):
         path = project / "notebooks" / name
         path.unlink() if text is None else path.write_text(text)
         assert run(project) == (0, [*ALWAYS, "test-notebooks"])
-    assert run(project, "--all") == (0, [*ALWAYS[:-1], "test-long", *CONDITIONAL, "test-rounding"])
+    assert run(project, "--all") == (0, [*ALWAYS[:-1], "test-long", *CONDITIONAL, "test-quality", "test-rounding"])
     assert run(project, "versions") == (0, ["test-versions"])
     assert run(project, "version") == (2, [])
 
@@ -63,7 +66,16 @@ def test_tier_runs_again_after_an_input_is_changed_added_or_deleted(project):
 def test_failure_ends_the_run_and_is_not_recorded(project, failing):
     code, targets = run(project, failing=failing)
     assert (code, targets[-1]) == (2, failing)
+    assert not (project / "baseline").exists()
     assert "test-versions" in run(project)[1]
+
+
+def test_only_a_whole_run_records_its_commit_as_the_baseline(project):
+    git(project, "commit -qm first")
+    run(project, "quick", "replay")
+    assert not (project / "baseline").exists()
+    run(project)
+    assert (project / "baseline").read_text().strip() == find_head(project)
 
 
 @pytest.mark.parametrize(("argument", "grid"), [("--all", "all"), ("long", "drawn")])

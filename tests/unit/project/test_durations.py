@@ -8,12 +8,11 @@ import sys
 import pytest
 
 from tests.contract import rotation
-from tests.support import draws
-from tests.support.durations import FULL_RUN, find_slower_files, read_record, write_record
-from tests.support.history import find_head, run_git
+from tests.support import baseline, draws
+from tests.support.durations import find_slower_files, read_record, write_record
+from tests.support.history import commit_all, find_head, run_git
 from tests.support.relevance import Relevance
 from tests.support.selection import (
-    UNMEASURED_S,
     list_unmeasured_files,
     read_core_tests,
     select_affected,
@@ -32,12 +31,6 @@ def write(root, name, text=""):
     (root / name).write_text(text)
 
 
-def commit(root):
-    run_git(root, "add", ".")
-    settings = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
-    assert run_git(root, *settings, "commit", "-m", "change")
-
-
 @pytest.fixture
 def project(tmp_path):
     """Eight files of 100 seconds, each with a source. The core is the last file and one test of the first."""
@@ -48,15 +41,15 @@ def project(tmp_path):
     write_record(tmp_path, "long", dict.fromkeys(FILES, 100.0))
     (tmp_path / ".git").mkdir()
     run_git(tmp_path, "init")
-    commit(tmp_path)
-    write(tmp_path, FULL_RUN, find_head(tmp_path))
-    commit(tmp_path)
+    commit_all(tmp_path)
+    baseline.write_baseline(tmp_path, find_head(tmp_path))
+    commit_all(tmp_path)
     return tmp_path
 
 
-def select(root, count, draw="0"):
+def select(root, count):
     """Return the files that run beside the core tests if there is time for `count`, and the explanation."""
-    tests, explanation = select_affected(root, draw, budget_s=100 * (count + 1) + UNMEASURED_S)
+    tests, explanation = select_affected(root, max_budget_s=100 * count)
     assert CORE[0] in tests
     assert (CORE[1] in tests) != (FILES[0] in tests)
     return sorted({*tests} - {*CORE}), explanation
@@ -68,23 +61,22 @@ def run_pytest(root, *arguments):
     return subprocess.run([*command, f"--rootdir={root}"], cwd=root, env=env, capture_output=True, timeout=300)
 
 
-def test_committed_and_uncommitted_changes_select_their_tests_in_every_draw(project):
+def test_committed_and_uncommitted_changes_select_only_their_tests(project):
     write(project, SOURCES[2], "# changed")
-    commit(project)
+    commit_all(project)
     write(project, SOURCES[4], "# changed")
     write(project, FILES[5], "# changed")
-    for draw in "123":
-        assert select(project, 3, draw)[0] == [FILES[2], FILES[4], FILES[5]]
+    assert select(project, 7)[0] == [FILES[2], FILES[4], FILES[5]]
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_latest_change_comes_first_and_the_rest_is_listed(project, is_committed):
     for source in SOURCES:
         write(project, source, "# broad")
-    commit(project)
+    commit_all(project)
     write(project, SOURCES[6], "# narrow")
     if is_committed:
-        commit(project)
+        commit_all(project)
     tests, explanation = select(project, 1)
     assert tests == [FILES[6]]
     assert re.findall(r"tests/\S+", explanation.partition("did not fit")[2]) == FILES[:6]
@@ -104,15 +96,17 @@ def test_words_and_file_names_find_tests_without_an_import(project):
     assert relevance.rank_tests("conf/wine.toml", "- nesterov = true") == [FILES[2]]
 
 
-def test_spare_time_is_drawn_repeatably(project):
-    selections = [select(project, 4, draw)[0] for draw in "1123456"]
-    assert selections[0] == selections[1]
-    assert {len(tests) for tests in selections} == {4}
-    assert set().union(*selections) == {*FILES[:-1]}
+def test_the_budget_grows_with_the_number_of_changed_files(project, monkeypatch):
+    monkeypatch.setattr("tests.support.selection.BUDGET_PER_CHANGE_S", 60)
+    write(project, SOURCES[1], "# changed")
+    assert select(project, 7)[0] == []
+    write(project, SOURCES[2], "# changed")
+    assert len(select(project, 7)[0]) == 1
 
 
-def test_files_without_a_duration_always_run(project):
-    write_record(project, "long", read_record(project, "long") | {FILES[1]: 0.0})
+def test_new_files_and_changed_ones_without_long_tests_always_run(project):
+    write_record(project, "long", read_record(project, "long") | dict.fromkeys(FILES[1:3], 0.0))
+    write(project, FILES[1], "# changed")
     write(project, "tests/system/test_new.py")
     assert select(project, 0)[0] == ["tests/system/test_new.py", FILES[1]]
 
@@ -120,11 +114,11 @@ def test_files_without_a_duration_always_run(project):
 @pytest.mark.parametrize("state", ["unknown", "unrecorded", "shallow", "exported"])
 def test_all_source_counts_as_changed_without_the_recorded_commit(project, state):
     write(project, SOURCES[5], "# changed")
-    commit(project)
+    commit_all(project)
     if state == "unknown":
-        write(project, FULL_RUN, "1" * 40)
+        baseline.write_baseline(project, "1" * 40)
     elif state == "unrecorded":
-        (project / FULL_RUN).unlink()
+        (project / baseline.PATH).unlink()
     elif state == "shallow":
         run_git(project, "clone", "--depth=2", project.as_uri(), "clone")
         project /= "clone"
@@ -138,17 +132,25 @@ def test_all_source_counts_as_changed_without_the_recorded_commit(project, state
 
 def test_new_and_changed_files_need_measuring(project):
     write(project, FILES[1], "# changed")
-    commit(project)
+    commit_all(project)
     write(project, "tests/system/test_new.py")
     (project / FILES[2]).unlink()
     assert list_unmeasured_files(project, "long") == ["tests/system/test_new.py", FILES[1]]
 
 
-@pytest.mark.parametrize(("files", "passes"), [(FILES, True), (FILES, False), (FILES[1:], True)])
-def test_only_a_whole_passing_run_is_a_full_run(project, files, passes):
-    write(project, FILES[1], LONG_TEST.format(passes))
-    run_pytest(project, "-m", "long", "--record-durations", *files)
-    assert ((project / FULL_RUN).read_text().strip() == find_head(project)) == (files == FILES and passes)
+@pytest.mark.parametrize("change", [None, "edited", "committed"])
+def test_the_baseline_moves_only_to_a_commit_that_was_tested_as_it_is(project, change, monkeypatch):
+    monkeypatch.chdir(project)
+    before = baseline.read_baseline(project).commit
+    tested = find_head(project)
+    with (project / baseline.PATH).open("a") as file:
+        file.write('"task/*" = "a reason"\n')
+    if change:
+        write(project, SOURCES[0], "# changed")
+    if change == "committed":
+        commit_all(project)
+    baseline.main(tested)
+    assert baseline.read_baseline(project) == ((before, {"task/*": "a reason"}) if change else (tested, {}))
 
 
 def test_combinations_follow_the_draw(monkeypatch):

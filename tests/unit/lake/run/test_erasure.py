@@ -15,8 +15,9 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.monitoring.store import MonitorStore
 from sparkdl.lake.registry.run_records import read_all_run_records
 from sparkdl.storage.files import make_temporary_path
+from tests.support.draws import draw_cases
 from tests.support.lakes import Nights
-from tests.support.stores import run_until_killed
+from tests.support.stores import run_until_killed, watch_changes
 from tests.support.traced_lake import TracedJob, find_tags
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("one_core")]
@@ -357,19 +358,20 @@ def test_expiry_is_reported_only_on_request(job):
 def test_an_erasure_that_is_killed_at_any_write_can_be_repeated(job, tmp_path):
     job.lake.delete_person(3)
     backup = shutil.copytree(job.registry.root, tmp_path / "backup")
-    dies_at = 1
-    while run_until_killed(job.erase, dies_at, job.registry.root):
-        # The early repeated runs write only to a scratch folder, so a sample of their writes suffices.
-        scratch = Path(job.registry.root, "work/erasure")
-        step = 10 if scratch.exists() and not (scratch / "versions/000002").exists() else 1
+    scratch = Path(job.registry.root, "work/erasure")
+    is_early = []
+    watch_changes(job.erase, lambda: is_early.append(scratch.exists() and not (scratch / "versions/000002").exists()))
+    # The early repeated runs write only to a scratch folder, so a sample of their writes suffices.
+    changes = [number for number, early in enumerate(is_early, 1) if not early or number % 10 == 0]
+    assert len(is_early) > 30
+    for dies_at in draw_cases(changes, 6):
+        shutil.rmtree(job.registry.root)
+        shutil.copytree(backup, job.registry.root)
+        assert run_until_killed(job.erase, dies_at, job.registry.root), dies_at
         job.production.predict(job.lake[5])
         job.erase()
         assert "person-3-2." not in find_tags(job.registry.root), dies_at
         assert {"000002", "000003"} <= job.registry.read_status().withdrawn.keys(), dies_at
-        shutil.rmtree(job.registry.root)
-        shutil.copytree(backup, job.registry.root)
-        dies_at += step
-    assert dies_at > 30
 
 
 @pytest.mark.parametrize("policy", ["adaptive", "holdout"])

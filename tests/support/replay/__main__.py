@@ -1,0 +1,155 @@
+"""Run the fits of tests/support/replay/fits.py at a base commit and at the work tree, and list those that differ.
+
+A difference must be declared in .ci/baseline.toml, and then runs the quality programs of its fit. No result is stored,
+because processors round differently.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import resource
+import subprocess
+import sys
+import tempfile
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from sparkdl.compiled.cache import PACKAGE_ROOT
+from tests.support import baseline
+from tests.support.history import extract_commit, run_git
+from tests.support.replay.fits import FITS, select_fits
+from tests.support.spark_processes import ROOT, environment
+
+TIMEOUT_S = 1800
+QUALITY_TEST = "tests/quality/test_released_quality.py::test_program_is_no_worse_than_in_any_release"
+
+
+def choose_base(root, recorded):
+    """Return the commit to compare with, or "" without one, and a message on what that comparison cannot cover."""
+    if recorded:
+        return recorded, ""
+    oldest = run_git(root, "rev-list", "--max-parents=0", "HEAD").partition("\n")[0]
+    missing = f"This checkout lacks the commit in {baseline.PATH}"
+    if oldest and run_git(root, "rev-parse", "--is-shallow-repository") == "true":
+        return oldest, f"{missing}, so changes up to {oldest[:8]} cannot be compared. Run `git fetch --unshallow`."
+    return "", f"{missing}, so no result can be compared. The fits are only checked for errors."
+
+
+def run_fits(checkouts, patterns, scratch):
+    """Run the fits with each checkout's package, concurrently. Return each checkout's results by fit."""
+    # A kernel's cache file is named after its source, so both sides can share the work tree's cache.
+    shared = {"NUMBA_CACHE_DIR": os.environ.get("NUMBA_CACHE_DIR", str(PACKAGE_ROOT))}
+    shared |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+    command = [sys.executable, "-m", "tests.support.replay.fits", "results.json", *patterns]
+    processes = {}
+    try:
+        for number, checkout in enumerate(checkouts):
+            folder = scratch / f"run-{number}"
+            folder.mkdir()
+            env = environment(PYTHONPATH=str(checkout), **shared)
+            processes[folder] = subprocess.Popen(command, cwd=folder, env=env)
+            _pin_to_core(processes[folder].pid, number)
+        for checkout, process in zip(checkouts, processes.values(), strict=True):
+            if process.wait(TIMEOUT_S):
+                sys.exit(f"The fits of {checkout} could not be run; see the error above.")
+    finally:
+        for process in processes.values():
+            process.kill()
+            process.wait()
+    return [json.loads((folder / "results.json").read_text()) for folder in processes]
+
+
+def _pin_to_core(pid, number):
+    """Give a process one core. The threads of a tiny fit mostly pass the interpreter lock, which is cheaper there."""
+    if hasattr(os, "sched_setaffinity"):
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(pid, [cores[number % len(cores)]])
+
+
+def compare(before, after, declared):
+    """Return the lines of a report, the names of the fits that differ as `declared`, and the number of faults."""
+    lines = []
+    changed = []
+    faults = 0
+    for name, result in after.items():
+        old = before.get(name, result)
+        if "error" in result:
+            lines.append(f"FAILED      {name}\n{result['error']}")
+            faults += 1
+        elif "error" in old:
+            lines.append(f"not at base {name}: {old['error'].splitlines()[-1][:150]}")
+        elif old != result:
+            parts = " and ".join(part for part in result if result[part] != old[part])
+            reason = next((reason for pattern, reason in declared.items() if fnmatchcase(name, pattern)), None)
+            if reason is None:
+                lines.append(f"UNDECLARED  {name}: other {parts}")
+                faults += 1
+            else:
+                lines.append(f"declared    {name}: other {parts} ({reason})")
+                changed.append(name)
+    return lines, changed, faults
+
+
+def check_declarations(declared):
+    for pattern, reason in declared.items():
+        if not select_fits([pattern]) or not isinstance(reason, str) or not reason.strip():
+            sys.exit(
+                f"An entry of [changed_fits] in {baseline.PATH} must match a fit and give a reason; got {pattern!r} = "
+                f'{reason!r}. Write "strategy/gossip*" = "why the results change".'
+            )
+
+
+def run_quality_programs(fits):
+    programs = sorted({program for name in fits for program in FITS[name].programs})
+    if not programs:
+        return 0
+    print(f"Running the quality programs of the declared fits: {', '.join(programs)}", flush=True)
+    tests = [f"{QUALITY_TEST}[{program}]" for program in programs]
+    command = [sys.executable, "-m", "pytest", "-n", str(min(2, len(tests))), "--dist", "load", *tests]
+    return subprocess.run(command, cwd=ROOT, check=False).returncode
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(prog="python -m tests.support.replay", description=__doc__)
+    parser.add_argument("patterns", nargs="*", metavar="PATTERN", default=["*"], help="such as 'strategy/gossip*'")
+    parser.add_argument("--base", help=f"the commit to compare with (default: that of {baseline.PATH})")
+    parser.add_argument("--no-quality", action="store_true", help="do not run the quality programs")
+    args = parser.parse_args()
+    if unmatched := [pattern for pattern in args.patterns if not select_fits([pattern])]:
+        parser.error(f"a pattern must match a fit; got {unmatched[0]}. The fits are {', '.join(FITS)}")
+    if args.base and not baseline.find_commit(ROOT, args.base):
+        parser.error(f"--base must be a commit of this checkout; got {args.base}")
+    return args
+
+
+def main():
+    args = parse_arguments()
+    recorded, declared = baseline.read_baseline(ROOT)
+    check_declarations(declared)
+    base, limit = choose_base(ROOT, baseline.find_commit(ROOT, args.base) if args.base else recorded)
+    with tempfile.TemporaryDirectory() as temporary:
+        scratch = Path(temporary)
+        checkouts = [ROOT, extract_commit(ROOT, base, scratch / "base")] if base else [ROOT]
+        after, *others = run_fits(checkouts, args.patterns, scratch)
+    lines, changed, faults = compare(others[0] if others else {}, after, declared)
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    scope = f"against {base[:8]}" if base else "without a comparison"
+    lines.append(
+        f"Replayed {len(after)} fits {scope} in {usage.ru_utime + usage.ru_stime:.0f} CPU seconds: "
+        f"{len(changed)} differ as declared, and {faults} fail or differ without a declaration."
+    )
+    if limit:  # a declared change may precede the history
+        lines.append(limit)
+        changed = [name for name in select_fits(declared) if name in after]
+    if faults:
+        lines.append(f"If a difference is intended, add the fit and the reason to [changed_fits] in {baseline.PATH}.")
+    print(*lines, sep="\n", flush=True)
+    if faults:
+        return 1
+    return 0 if args.no_quality else run_quality_programs(changed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
