@@ -83,7 +83,7 @@ def _shrink(model: TrainedModel, loop: FinishedLoop, signals: TrainState) -> tup
         held_out = _cross_validate(loop, train, signals)
     if len(held_out.y) < MIN_ROWS or (scale := choose_scale(model.model.loss, held_out, constant)) == 1:
         return model, ()
-    params = _scale_output_layer(model, train.x[:GROUPS], constant, scale)
+    params = _scale_output_layers(model, train.x[:GROUPS], constant, scale)
     finding = f"the network overfits its {info.train_rows:,} training rows"
     if params is not None:
         model = replace(model, params=params)
@@ -157,17 +157,28 @@ def choose_scale(loss: nn.Loss, rows: HeldOut, constant: Array) -> float:
     return float(best) if gains.mean() > STANDARD_ERRORS * gains.std(ddof=1) / math.sqrt(GROUPS) else 1.0
 
 
-def _scale_output_layer(trained: TrainedModel, x: Array, constant: Array, scale: float) -> Array | None:
-    """Return parameters whose outputs for x are shrunk, or None if the last layer alone does not give the outputs."""
+def _list_output_layers(model: nn.Model) -> list[str]:
+    """Return the path of the last layer with parameters, or of that layer in each branch that the output sums."""
+    paths = [segment.name.rpartition("/")[0] for segment in model.layout.trainable_segments]
+    nodes = model.net.nodes if isinstance(model.net, nn.Graph) else ()
+    branches = nodes[-1].inputs if nodes and nodes[-1].merge == "add" and nodes[-1].layer is None else ()
+    last_paths = {path.partition("/")[0]: "/".join(path.split("/")[:2]) for path in paths}
+    return [last_paths[branch] for branch in branches if branch in last_paths] or paths[-1:]
+
+
+def _scale_output_layers(trained: TrainedModel, x: Array, constant: Array, scale: float) -> Array | None:
+    """Return parameters whose outputs for x are shrunk, or None if the output layers cannot absorb that map."""
     model = trained.model
     params = trained.params.copy()
     views = model.layout.view_by_name(params)
-    last = model.layout.trainable_segments[-1].name.rpartition("/")[0]
-    weight, bias = views.get(f"{last}/W"), views.get(f"{last}/b")
-    if weight is None or bias is None or bias.size != constant.size:
+    layers = _list_output_layers(model)
+    bias = views.get(f"{layers[-1]}/b")
+    if bias is None or bias.size != constant.size:
         return None
-    weight *= scale
-    bias[...] = scale * bias + (1 - scale) * constant.reshape(bias.shape)
+    for name, values in views.items():
+        if name.startswith(tuple(f"{layer}/" for layer in layers)):
+            values *= scale
+    bias += (1 - scale) * constant.reshape(bias.shape)
     z = model.predict_raw(trained.params, x)
     expected = constant + scale * (z - constant)
     is_exact = np.abs(model.predict_raw(params, x) - expected).max() <= 0.01 * np.abs(z - constant).max()

@@ -98,6 +98,16 @@ def test_images_with_random_labels_give_a_loss_near_that_of_a_constant():
     assert model.evaluate(rows[100:])["loss"] < 1.06 * np.log(3)
 
 
+@pytest.mark.parametrize("name", ["wide_deep", "deepfm", "dcn_v2"])
+def test_networks_for_tables_absorb_the_factor(name):
+    rng = np.random.default_rng(0)
+    rows = pd.DataFrame(rng.integers(0, 30, (400, 3)).astype(str), columns=list("abc")).map("id {}".format)
+    rows["y"] = rng.integers(0, 2, len(rows))
+    model = fit(rows[:100], {"name": name, "hidden": [16], "dim": 4}, DataSpec(list("abc"), "y"), epochs=8)
+    assert any("shrunk" in warning for warning in model.verdict.warnings)
+    assert model.evaluate(rows[100:])["loss"] < 1.05 * np.log(2)
+
+
 def test_many_copies_of_few_distinct_rows_keep_their_probabilities():
     rows = pd.DataFrame(
         {"x": np.repeat([0.0, 0.0, 1.0, 1.0], [90, 10, 10, 90]), "y": np.repeat([0, 1, 0, 1], [90, 10, 10, 90])}
@@ -122,7 +132,9 @@ def test_repeating_a_finished_fit_gives_the_same_shrunken_model(tmp_path):
 
 
 def test_an_interrupt_of_the_folds_keeps_the_trained_network(monkeypatch):
-    monkeypatch.setattr(shrinkage, "measure_statistics", lambda _, params, *rows: signal.raise_signal(signal.SIGINT) or params)
+    monkeypatch.setattr(
+        shrinkage, "measure_statistics", lambda _, params, *rows: signal.raise_signal(signal.SIGINT) or params
+    )
     kept = KeepWeights()
     with pytest.raises(Interrupted) as raised:
         fit(make_noisy_rows(100), callbacks=[kept], epochs=2)
