@@ -169,7 +169,7 @@ def assert_same(model: TrainedModel, other: TrainedModel) -> None:
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize(("workers", "dtype"), [(1, "float64"), (2, "float32")])
+@pytest.mark.parametrize(("workers", "dtype"), [pytest.param(1, "float64", marks=pytest.mark.long), (2, "float32")])
 def test_spark_matches_threads_and_a_single_worker(spark: SparkSession, workers: int, dtype: str) -> None:
     table = blobs(50)
     settings: dict[str, Any] = {"training": {"dtype": dtype}, "optimizer": SGD(0.1, 0.9), "net": mlp()}

@@ -88,7 +88,6 @@ def test_read_errors_name_the_file_and_column(spark: SparkSession, tmp_path: Pat
         open_source(spark, LakeConfig("day", path=str(tmp_path / "none"))).list_partitions("2013-01-01")
 
 
-@pytest.mark.smoke
 def test_csv_columns_are_matched_by_header(spark: SparkSession, tmp_path: Path) -> None:
     for day, text in (("1", "x,s\n1,a\n"), ("2", "x,s\n2.5,b\n")):
         (tmp_path / f"day={day}").mkdir()
@@ -177,7 +176,6 @@ def added(file: Path, folder: Path, day: str, **more: Any) -> dict[str, Any]:
     return {"add": entry | {"modificationTime": 1, "dataChange": True, "stats": stats, **more}}
 
 
-@pytest.mark.smoke
 def test_a_delta_table_is_read_at_its_version(spark: SparkSession, tmp_path: Path) -> None:
     """Renamed and added columns, folders that say nothing of the partition, and rows deleted from a file."""
     pytest.importorskip("deltalake")

@@ -301,7 +301,6 @@ def test_handle_invalid_controls_which_rows_remain(spark, caplog, policy, rows):
     assert f'data.handle_invalid = "{policy}"' in caplog.text
 
 
-@pytest.mark.smoke
 def test_a_damaged_parquet_file_is_named(spark, tmp_path):
     for name in ("good", "bad"):
         pq.write_table(table(), tmp_path / f"{name}.parquet", compression="none")

@@ -112,7 +112,6 @@ def test_resumed_run_is_bitwise_identical(spark: SparkSession, tmp_path: Path) -
     assert resumed.history["loss"] == whole.history["loss"]
 
 
-@pytest.mark.smoke
 def test_digits_pass_97_percent_and_survive_saving(
     spark: SparkSession, digits: tuple[DataFrame, DataFrame], tmp_path: Path
 ) -> None:
@@ -341,7 +340,6 @@ def test_early_stopping_returns_the_best_weights(spark: SparkSession) -> None:
     assert min(losses) == losses[-3]
 
 
-@pytest.mark.smoke
 def test_regression_and_string_labels_train_and_score(spark: SparkSession) -> None:
     root = Path(__file__).resolve().parents[2] / "data" / "wine"
     train_df, test_df = (spark.read.parquet(str(root / f"{part}.parquet")) for part in ("train", "test"))

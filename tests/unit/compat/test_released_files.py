@@ -77,7 +77,7 @@ def test_load_accepts_custom_classes_by_kind():
     np.testing.assert_allclose(predict(model), read_expected("fa8dc0c", "custom"), rtol=1e-9)
 
 
-@pytest.mark.parametrize("checkpoint", ["unfinished", "finished"])
+@pytest.mark.parametrize("checkpoint", ["unfinished", pytest.param("finished", marks=pytest.mark.long)])
 @pytest.mark.parametrize(("release", "case"), CASES)
 def test_resuming_gives_the_model_of_the_uninterrupted_release(release, case, checkpoint, tmp_path):
     folder = shutil.copytree(GOLDEN / release / case / checkpoint, tmp_path / "checkpoints")

@@ -186,6 +186,7 @@ def test_only_whole_files_that_pass_are_recorded(project, processes):
     assert record[passing] > record[quick] == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("argument", "message"), [("-kit", b"whole files"), ("tests/typo", b"must exist")])
 def test_a_run_that_would_omit_tests_cannot_be_recorded(project, argument, message):
     done = run_pytest(project, "-m", "long", "--record-durations", "tests/unit", argument)

@@ -42,15 +42,8 @@ def test_only_marked_blocks_are_found_at_their_lines() -> None:
     assert blocks(text, "python run") == ["\n\na = 1\n", "\n" * 11 + "d = 3\n"]
 
 
-@pytest.mark.smoke
 @pytest.mark.usefixtures("spark")
-@pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(*page.values, id=page.id, marks=() if page.id == "README.md" else pytest.mark.long)
-        for page in pages_with("python run")
-    ],
-)
+@pytest.mark.parametrize("page", pages_with("python run"))
 def test_python_blocks_run_in_order_in_one_namespace(
     page: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
