@@ -20,9 +20,10 @@ from sparkdl.optim import BMUF, SGD, Adam, DiLoCo, Elastic, SlowMo
 from sparkdl.strategies import AllReduce, ModelAveraging
 from sparkdl.train import Callback, Training, TrainState
 from tests.catalogue import workers_of
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
 SPEC = DataSpec(features=("features",), label="label", dtype="float64")  # a row's shard depends on its bytes
 LABELS = LabelMap((0, 1, 2))
@@ -115,7 +116,7 @@ def _diloco() -> Callable[[Array, Array], Array]:
         pytest.param("peers", 2, DiLoCo(), _diloco, id="peers-2-diloco"),
         pytest.param("driver", 7, None, lambda: lambda x, mean: mean, id="driver-7-average"),
         pytest.param("driver", 7, SlowMo(0.5), _slowmo, id="driver-7-slowmo"),
-        pytest.param("driver", 7, DiLoCo(), _diloco, id="driver-7-diloco"),
+        pytest.param("driver", 7, DiLoCo(), _diloco, id="driver-7-diloco", marks=pytest.mark.long),
         pytest.param("driver", 2, SlowMo(0.5), _slowmo, id="driver-2-slowmo"),
     ],
 )
@@ -134,24 +135,24 @@ def test_local_sgd_matches_a_reference_loop(
 
 
 def test_a_period_beyond_the_fit_averages_once(tmp_path: Path) -> None:
-    table = blobs(100)
+    table = blobs(52)
     expected = by_hand(minibatches(table, tmp_path), 10**6, lambda x, mean: mean)
     np.testing.assert_allclose(train(table, ModelAveraging(10**6)).params, expected, rtol=0, atol=1e-12)
 
 
 def test_updates_are_synchronous_before_the_start_step() -> None:
-    table = blobs(96)
+    table = blobs(64)
     training = {"epochs": 1}
     together = train(table, AllReduce(), training=training)
-    late = train(table, ModelAveraging(4, start_step=6), training=training)
+    late = train(table, ModelAveraging(3, start_step=4), training=training)
     np.testing.assert_allclose(late.params, together.params, rtol=0, atol=1e-13)
-    early = train(table, ModelAveraging(4, start_step=2), training=training)
+    early = train(table, ModelAveraging(3, start_step=1), training=training)
     assert abs(early.params - together.params).max() > 1e-6
 
 
 def test_easgd_matches_a_reference_loop(tmp_path: Path) -> None:
     """x_i <- x_i - a (x_i - c), c <- c + a sum (x_i - c), after every second local update."""
-    table, alpha = blobs(96), 0.2
+    table, alpha = blobs(48), 0.2
     model = train(table, ModelAveraging(2, elastic=Elastic(alpha)))
     batches = minibatches(table, tmp_path)
     centre = first_weights()
@@ -203,7 +204,7 @@ def test_a_checkpoint_that_becomes_due_within_a_round_is_written_after_it(
 ) -> None:
     """Each epoch has rounds of 4 and 3 updates. The final checkpoint is always written."""
     plan = CheckpointPlan(str(tmp_path), every_steps=every, every_epochs=None, keep_last=9)
-    train(blobs(112), ModelAveraging(4, optimizer_state="reset", through="driver"), checkpoints=plan)
+    train(blobs(112), ModelAveraging(4, optimizer_state="reset", through="driver"), 2, checkpoints=plan)
     assert sorted(path.name for path in tmp_path.iterdir()) == [f"step-{step:08d}" for step in expected]
 
 

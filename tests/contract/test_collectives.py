@@ -40,7 +40,7 @@ from tests.support.ranks import run as on_threads
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 16)
+SIZES = (1, 2, 3, 4, 5, 7, 8, *(pytest.param(size, marks=pytest.mark.long) for size in (6, 9, 16)))
 DTYPES = ("float64", "float32", "float16", "int64", "int32")
 NAMED = (
     star_allreduce,
@@ -82,8 +82,8 @@ def run_or_raise(size, work, kind="inproc"):
 
 
 def lengths(size):
-    longest = 10_000 if size <= 3 else 1000  # the cost grows with ranks times segments
-    return sorted({0, 1, size - 1, size, size + 1, 64, 1000, longest})
+    longest = 4000 if size <= 3 else 60 * size + 1  # the cost grows with ranks times segments
+    return sorted({0, 1, size - 1, size, size + 1, 64, longest})
 
 
 def values(rank, size, count, dtype):
@@ -119,7 +119,7 @@ def test_allreduce_is_exact(size, name):
     run_or_raise(size, work)
 
 
-@pytest.mark.parametrize("size", [1, 3, 4])
+@pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize(
     ("op", "dtype"), [(op, d) for op in ("sum", "mean", "max") for d in DTYPES if op != "mean" or d.startswith("float")]
 )

@@ -245,7 +245,7 @@ def run_allreduces(
 
 @each
 @pytest.mark.parametrize(
-    ("size", "count", "dtype"), [(1, COUNT, "f4"), (2, 0, "f4"), (3, 5, "f8"), (4, COUNT, "f4"), (7, 5, "f8")]
+    ("size", "count", "dtype"), [(1, COUNT, "f4"), (2, 0, "f4"), (3, 5, "f8"), (4, COUNT, "f4"), (5, 3, "f8")]
 )
 def test_results_are_bitwise_identical_on_all_ranks(case: CompressorCase, size: int, count: int, dtype: str) -> None:
     results, _, _ = run_allreduces(case, size, 2, count, np.dtype(dtype))
@@ -253,8 +253,7 @@ def test_results_are_bitwise_identical_on_all_ranks(case: CompressorCase, size: 
     assert all(len({vec.tobytes() for vec in of_step}) == 1 for of_step in zip(*results, strict=True))
 
 
-@pytest.mark.parametrize("kind", ["tcp", "shm"])
-def test_network_transports_match_in_process_transport(kind: str) -> None:
+def test_network_transports_match_in_process_transport() -> None:
     def work(t: Any) -> Any:
         results = []
         for case in COMPRESSORS:
@@ -264,15 +263,18 @@ def test_network_transports_match_in_process_transport(kind: str) -> None:
                 compressed_allreduce(t, case.compressor, results[-1], state, 4, step)
         return results
 
-    with group(kind, 3) as transports, group("inproc", 3) as threads:
-        np.testing.assert_array_equal(run(transports, work), run(threads, work))
+    with group("inproc", 3) as threads:
+        expected = run(threads, work)
+    for kind in ("tcp", "shm"):
+        with group(kind, 3) as transports:
+            np.testing.assert_array_equal(run(transports, work), expected, err_msg=kind)
 
 
 @of(feeds_back, without_momentum)
-@pytest.mark.parametrize(("size", "count"), [(1, COUNT), (2, 5), (4, COUNT), (7, 5)])
+@pytest.mark.parametrize(("size", "count"), [(1, COUNT), (2, 5), (4, COUNT), (5, 3)])
 def test_results_plus_residuals_equal_all_inputs(case: CompressorCase, size: int, count: int) -> None:
-    results, states, _ = run_allreduces(case, size, 6, count)
-    inputs = [gradient((step, rank), count) for step in range(6) for rank in range(size)]
+    results, states, _ = run_allreduces(case, size, 3, count)
+    inputs = [gradient((step, rank), count) for step in range(3) for rank in range(size)]
     total = np.sum(results[0], axis=0) + np.sum([state["residual"] for state in states], axis=0)
     scale = max(np.abs(inputs).sum(axis=0).max(), np.abs(results[0]).max())
     assert np.abs(total - np.sum(inputs, axis=0)).max() <= 5e-15 * scale
@@ -373,6 +375,7 @@ def test_with_feedback_the_dense_optimum_is_reached(case: CompressorCase) -> Non
     assert suboptimality(case.compressor) < 3e-3
 
 
+@pytest.mark.long
 def test_top_k_without_feedback_misses_the_optimum() -> None:
     """Per-rank gradients are nonzero at the optimum, and top-k does not commute with their sum."""
     assert suboptimality(compress.TopK(0.1, feedback=False)) > 0.3

@@ -15,6 +15,7 @@ from sparkdl._typing import Array
 from sparkdl.nn import BatchNorm, Ctx, Layout
 from sparkdl.nn.codec import decode_layer, encode
 from tests.catalogue import LAYERS, LayerCase
+from tests.contract.shortcuts import assert_close
 from tests.support.case_groups import within
 
 ROWS = 5
@@ -38,9 +39,8 @@ class Subject:
         self.vec += 0.1 * self.rng.standard_normal(self.vec.shape)
         self.vec[self.layout.num_trainable :] = 0.5 + self.rng.random(self.layout.size - self.layout.num_trainable)
         self._x, self._dy = self.draw_batch(ROWS)
-        self.initial_vec = self.vec.copy()
         # The results for `batch()`, by training mode.
-        self.expected = {train: self.run(*self.batch(), train) for train in (True, False)}
+        self.expected = {train: self.run_read_only(train) for train in (True, False)}
 
     def draw_batch(self, rows: int) -> tuple[Array, Array]:
         """Draw a new x and dy."""
@@ -68,6 +68,16 @@ class Subject:
             self.layout.view_by_layer(self.vec), cache, dy, self.layout.view_by_layer(g), Ctx(train=train)
         )
         return Result(y, dx, g)
+
+    def run_read_only(self, train: bool) -> Result:
+        """Run on `batch()`, and check that the layer modifies neither its inputs nor its parameters."""
+        frozen = self.astype(np.float64)
+        x, dy = self.batch()
+        for array in (x, dy, frozen.vec):
+            array.flags.writeable = False
+        result = frozen.run(x, dy, train)
+        assert all(map(np.array_equal, (x, dy, frozen.vec), (self._x, self._dy, self.vec)))
+        return result
 
 
 def assert_same_slope(numeric: float, analytic: float) -> None:
@@ -151,7 +161,7 @@ def empty_batch_adds_no_gradient(s: Subject, train: bool) -> None:
 def gradients_are_added(s: Subject) -> None:
     before = s.rng.standard_normal(s.layout.size)
     after = s.run(*s.batch(), g=before.copy()).g
-    np.testing.assert_allclose(after, before + s.expected[True].g, rtol=1e-12, atol=1e-12)
+    assert_close(after, before + s.expected[True].g, rtol=1e-12, atol=1e-12)
 
 
 @check
@@ -168,8 +178,8 @@ def parameters_get_the_same_gradient_where_dx_is_not_wanted(s: Subject, train: b
 @check
 def rows_are_independent_in_evaluation(s: Subject) -> None:
     x, _ = s.batch()
-    parts = [s.forward(s.vec, x[i : i + 1], train=False)[0] for i in range(ROWS)]
-    np.testing.assert_allclose(s.expected[False].y, np.concatenate(parts), rtol=1e-12, atol=1e-12)
+    parts = [s.forward(s.vec, part, train=False)[0] for part in np.split(x, [1, 3])]
+    assert_close(s.expected[False].y, np.concatenate(parts), rtol=1e-12, atol=1e-12)
 
 
 @check
@@ -179,20 +189,8 @@ def float32_stays_float32(s: Subject, train: bool) -> None:
     y, dx, _ = s.astype(np.float32).run(x, dy, train)
     assert (y.dtype, dx.dtype) == (np.float32, np.float32)
     if not train:  # in training, dropout draws other masks in another dtype
-        np.testing.assert_allclose(y, s.expected[train].y, rtol=1e-4, atol=1e-4)
-        np.testing.assert_allclose(dx, s.expected[train].dx, rtol=1e-4, atol=1e-4)
-
-
-@check
-@each_mode
-def inputs_are_not_modified(s: Subject, train: bool) -> None:
-    frozen = s.astype(np.float64)
-    x, dy = s.batch()
-    for array in (x, dy, frozen.vec):
-        array.flags.writeable = False
-    frozen.run(x, dy, train)
-    assert all(map(np.array_equal, (x, dy), s.batch()))
-    assert np.array_equal(frozen.vec, s.initial_vec)
+        assert_close(y, s.expected[train].y, rtol=1e-4, atol=1e-4)
+        assert_close(dx, s.expected[train].dx, rtol=1e-4, atol=1e-4)
 
 
 def strided(a: Array) -> list[Array]:
@@ -209,7 +207,7 @@ def strided(a: Array) -> list[Array]:
 def strides_do_not_matter(s: Subject, how: int) -> None:
     x, dy = s.batch()
     for got, expected in zip(s.run(strided(x)[how], strided(dy)[how]), s.expected[True], strict=True):
-        np.testing.assert_allclose(got, expected, rtol=1e-12, atol=1e-12)
+        assert_close(got, expected, rtol=1e-12, atol=1e-12)
 
 
 @check

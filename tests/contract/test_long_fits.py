@@ -24,12 +24,13 @@ from sparkdl.strategies import AllReduce, Gossip, ModelAveraging
 from sparkdl.strategies.allreduce import sparse_steps
 from sparkdl.train import TrainingLoop, divided_muon
 from sparkdl.train.sparse import embedding_tables
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does
 from tests.support.waits import wait_until
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
-STEPS = 8  # in each of two epochs
+STEPS = 5  # in each of two epochs
 SPEC = DataSpec(("ids",), "y")
 LAYERS = (nn.Embedding(600, 4), nn.Flatten(), nn.Dense(8), nn.BatchNorm(), nn.Dropout(0.2), nn.Dense(8), nn.Dense(2))
 HERE = threading.local()  # .context: that of the thread's rank
@@ -117,7 +118,7 @@ def test_allreduce_continues_from_the_survivors_through_more_losses_than_restart
     strategy = WatchedAllReduce(max_restarts=1, bucket_mb=1e-4 if kind == "overlap" else None)
     given = {"optimizer": Muon(0.01), "training": {"virtual_workers": 4 if kind == "virtual" else None}}
     expected = train(strategy, **given)
-    faults = Faults(monkeypatch, (0, 3), (1, 6), (0, 13))
+    faults = Faults(monkeypatch, (0, 2), (1, 4), (0, 8))
     assert_same(train(strategy, faults, **given), expected, ("accuracy",) if kind == "virtual" else ())
     assert (CONTEXTS[0].task.sparse_embeddings is not None) == (kind == "sparse")
     assert caplog.text.count("the surviving workers' state") == 3
@@ -128,9 +129,9 @@ def test_allreduce_continues_from_the_survivors_through_more_losses_than_restart
 def test_training_metrics_after_a_loss_cover_the_survivor_and_the_later_steps(rank, monkeypatch):
     monkeypatch.setattr(snapshots.SnapshotTimer, "is_due", lambda self, step: False)
     given = {"workers": 2, "metrics": ["confusion_matrix"]}
-    model, _ = train(WatchedAllReduce(), Faults(monkeypatch, (rank, 5)), **given)
+    model, _ = train(WatchedAllReduce(), Faults(monkeypatch, (rank, 3)), **given)
     disturbed, undisturbed = np.sum(model.history["confusion_matrix"], axis=(1, 2))
-    assert (STEPS - 5) * 12 < disturbed < undisturbed == STEPS * 12
+    assert (STEPS - 3) * 12 < disturbed < undisturbed == STEPS * 12
 
 
 @pytest.mark.parametrize("kind", ["dense", "sparse"])
@@ -148,14 +149,14 @@ def test_metrics_add_no_traffic_to_a_step(kind, monkeypatch):
 
     def count_step_bytes(metric):
         train(WatchedAllReduce(algorithm="ring", bucket_mb=0), workers=2, metrics=[metric])
-        return sent.pop(4)
+        return sent.pop(2)
 
     monkeypatch.setattr(InProcessTransport, "isend", count)
     assert count_step_bytes("auc") == count_step_bytes("accuracy")
 
 
 def test_epoch_whose_record_is_lost_with_rank_0_is_not_trained_again(monkeypatch):
-    expected = train(WatchedAllReduce())
+    expected = train(WatchedAllReduce(), workers=2)
     send = DriverConnection.send
     errors = [OSError("preempted")]
 
@@ -166,7 +167,7 @@ def test_epoch_whose_record_is_lost_with_rank_0_is_not_trained_again(monkeypatch
 
     monkeypatch.setattr(DriverConnection, "send", fail_once)
     faults = Faults(monkeypatch)
-    assert_same(train(WatchedAllReduce()), expected, ())
+    assert_same(train(WatchedAllReduce(), workers=2), expected, ())
     assert not errors
     assert set(faults.completed.values()) == {1}
 
@@ -182,20 +183,20 @@ def test_state_that_no_survivor_holds_comes_from_the_last_snapshot(kind, monkeyp
     expected = train(strategy, workers=workers)
     for name in ("RISKED_SHARE", "COST_FACTOR", "MIN_STEPS"):
         monkeypatch.setattr(snapshots, name, 0)
-    assert_same(train(strategy, Faults(monkeypatch, (0, 5)), workers), expected)
-    assert "resuming from epoch 0, step 5" in caplog.text
+    assert_same(train(strategy, Faults(monkeypatch, (0, 3)), workers), expected)
+    assert "resuming from epoch 0, step 3" in caplog.text
 
 
 def test_callbacks_do_not_see_repeated_steps_again(monkeypatch):
     monkeypatch.setattr("sparkdl.distributed.worker.main.LOG_S", 0)
     monkeypatch.setattr(snapshots.SnapshotTimer, "is_due", lambda self, step: False)
-    faults = Faults(monkeypatch, (0, 5))
+    faults = Faults(monkeypatch, (0, 3))
     _, seen = train(WatchedAllReduce(), faults, workers=1)
     assert faults.completed[1] == 2
     assert [step for step, _ in seen] == list(range(1, 2 * STEPS + 1))
 
 
-@pytest.mark.parametrize(("strategy", "first_step"), [(WatchedAllReduce(), 4), (WatchedGossip(period=2), 0)])
+@pytest.mark.parametrize(("strategy", "first_step"), [(WatchedAllReduce(), 2), (WatchedGossip(period=2), 0)])
 def test_fit_that_fails_without_progress_ends(strategy, first_step):
     """In gossip, the other rank takes local steps in every launch."""
     failures = []
@@ -231,7 +232,7 @@ class DecommissionsOnce(LocalBackend):
 @pytest.mark.parametrize("strategy", [AllReduce(shard_optimizer=True), ModelAveraging(1)], ids=["sharded", "averaging"])
 def test_decommissioned_worker_hands_over_without_a_restart(strategy, monkeypatch, caplog):
     strategy = replace(strategy, max_restarts=0)
-    expected = train(strategy)
+    expected = train(strategy, workers=2)
     backend = DecommissionsOnce()
     is_stopping = threading.Event()
     perform = launch.LaunchMonitor._perform_supervisor_action
@@ -248,7 +249,7 @@ def test_decommissioned_worker_hands_over_without_a_restart(strategy, monkeypatc
 
     monkeypatch.setattr(launch, "DECOMMISSION_POLL_S", 0)
     monkeypatch.setattr(launch.LaunchMonitor, "_perform_supervisor_action", note_stop)
-    model, seen = train(strategy, hold, backend=backend)
+    model, seen = train(strategy, hold, workers=2, backend=backend)
     assert backend.launches == 2
     assert "worker 1 is being decommissioned" in caplog.text
     assert [step for step, _ in seen] == [step for step, _ in expected[1]]

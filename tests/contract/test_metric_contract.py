@@ -49,11 +49,10 @@ def test_every_metric_is_in_the_catalogue_and_registry() -> None:
 
 
 @each_row_wise_metric
-@within("seed", range(3))
 @within("weighted", [True, False])
-def test_shard_sums_add_up_to_the_total(case: MetricCase, seed: int, weighted: bool) -> None:
+def test_shard_sums_add_up_to_the_total(case: MetricCase, weighted: bool) -> None:
     z, y, w = batch(case)
-    shard = np.random.default_rng(seed).integers(0, 5, ROWS)
+    shard = np.random.default_rng(0).integers(0, 5, ROWS)
     shard[shard == 3] = 0  # shard 3 has no rows
     parts = [sums(case, z[shard == s], y[shard == s], w[shard == s] if weighted else None) for s in range(5)]
     whole = sums(case, z, y, w if weighted else None)

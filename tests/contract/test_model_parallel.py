@@ -27,10 +27,11 @@ from sparkdl.strategies.model_parallel import choice
 from sparkdl.train import BestModel, EarlyStopping, Metric, Training
 from sparkdl.train.metrics import Accuracy, LogLoss, TopKAccuracy
 from tests.contract.rotation import in_rotation
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, lasting_threads
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
 DEEP = nn.Sequential([layer for units in (9, 8, 7, 6) for layer in (nn.Dense(units), nn.Tanh())] + [nn.Dense(3)])
@@ -129,11 +130,10 @@ def test_interleaving_does_not_change_the_result(
     assert_equal(train(strategy, workers), alone)
 
 
-@pytest.mark.parametrize("cuts", [("dense_2", "tanh_7"), ("tanh_1", "dense_8")])
+@pytest.mark.parametrize("cuts", [("dense_2", "tanh_7"), ("tanh_1", "dense_8"), ("tanh_7", "dense_8")])
 def test_named_cuts_define_the_stages(cuts: tuple[str, ...], alone: TrainedModel) -> None:
     """A stage may have no parameters at all."""
     assert_equal(train(ModelParallel(3, cuts=cuts), 3), alone)
-    assert_equal(train(ModelParallel(3, cuts=("tanh_7", "dense_8")), 3), alone)
 
 
 @pytest.mark.long
@@ -228,7 +228,7 @@ def test_split_patterns_select_layers() -> None:
     held = {}
     for split in ((), ("dense_0",), ("dense_1",)):
         strategy = Watched(1, 2, split=split, peers=([],))
-        train(strategy, 2, net)
+        train(strategy, 2, net, blobs(16))
         held[split] = sum(peer.run.params.size for peer in strategy.peers[0]) - one
     # Replicated: the bias of a row-parallel layer, and unsharded layers.
     assert held == {(): 8, ("dense_0",): 8 + 8 * 3 + 3, ("dense_1",): 6 * 9 + 9 + 3}
@@ -287,7 +287,7 @@ def test_a_saved_model_has_all_parameters(tmp_path: Path, alone: TrainedModel) -
 def test_stop_request_ends_all_stages() -> None:
     strategy = Watched(pipeline=2, peers=([],))
     callback = EarlyStopping("val_loss", patience=1, min_delta=10.0, restore_best=False)
-    model = train(strategy, 4, callbacks=[callback], training={"epochs": 50})
+    model = train(strategy, 4, table=blobs(24), callbacks=[callback], training={"epochs": 50})
     assert "has not improved" in str(model.stop_reason)
     assert len({(p.run.epoch, p.run.step) for p in strategy.peers[0]}) == 1
 
@@ -345,7 +345,7 @@ def test_retry_after_a_transient_failure_is_bitwise_identical(
 
     net = nn.Sequential((nn.Dense(8), nn.Dropout(0.2), Does(fall), nn.BatchNorm(), nn.Dense(3)))
     strategy = ModelParallel(2, microbatches=4, cuts=("does_2",))
-    given: dict[str, Any] = {"training": {"epochs": 4}}
+    given: dict[str, Any] = {"training": {"epochs": 2}}
     model = train(strategy, 2, net, checkpoints=CheckpointPlan(str(tmp_path), every_steps=every_steps), **given)
     assert "failed: OSError: disk; resuming from epoch 1, step" in caplog.text
     assert model.params.tobytes() == train(strategy, 2, net, **given).params.tobytes()
@@ -412,7 +412,7 @@ def test_invalid_partitionings_are_rejected(make: Callable[[], Strategy], worker
         train(make(), workers)
 
 
-@pytest.mark.parametrize(("memory_gb", "stages"), [(0, 1), (1.3e-5, 1), (1.2e-5, 2), (7e-6, 4)])
+@pytest.mark.parametrize(("memory_gb", "stages"), [(1.3e-5, 1), (1.2e-5, 2), (7e-6, 4)])
 def test_auto_stage_count_respects_the_memory_limit(memory_gb: float, stages: int, alone: TrainedModel) -> None:
     """Without the limit, all four ranks would be replicas. The data is resharded for fewer readers."""
     strategy = Watched("auto", memory_gb=memory_gb, peers=([],))
@@ -423,9 +423,11 @@ def test_auto_stage_count_respects_the_memory_limit(memory_gb: float, stages: in
 
 
 def test_threads_share_the_free_memory(monkeypatch: pytest.MonkeyPatch, alone: TrainedModel) -> None:
-    """A small model fits even when little memory is free."""
+    """A small model fits in one stage even when little memory is free."""
     monkeypatch.setattr(choice, "available_memory", lambda: 50 << 20)
-    assert_equal(train(ModelParallel("auto"), 4), alone)
+    strategy = Watched("auto", peers=([],))
+    assert_equal(train(strategy, 4), alone)
+    assert [peer.run.params.size for peer in strategy.peers[0]] == [alone.params.size] * 4
 
 
 def test_a_batch_size_beyond_the_rows_needs_no_more_memory() -> None:

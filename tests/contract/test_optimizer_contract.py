@@ -162,7 +162,7 @@ def rate(optimizer: Optimizer) -> float:
 @each_optimizer
 @pytest.mark.parametrize(
     ("function", "start", "steps"),
-    [(parabola, [3.0, 3.0, 3.0], 400), (valley, [-1.0, 1.5], 1500)],
+    [(parabola, [3.0, 3.0, 3.0], 400), pytest.param(valley, [-1.0, 1.5], 1500, marks=pytest.mark.long)],
     ids=["parabola", "valley"],
 )
 def test_optimizer_converges_to_the_minimum(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -28,15 +29,17 @@ from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, PeerS
 from sparkdl.train import BestModel, Callback, EarlyStopping, StepResult, StopAtValue, TimeBudget, Training, TrainState
 from tests.catalogue import OPTIMIZERS, OptimizerCase
 from tests.contract.rotation import in_rotation
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does
 from tests.support.ranks import group, on_ranks
 from tests.support.reference import blobs, lasting_threads, mlp
 from tests.support.waits import wait_until
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
 SPEC = DataSpec(features=("features",), label="label")
 VALID = DataSpec(features=("features",), label="label", valid_fraction=0.25)
+WEIGHTED = DataSpec(features=("features",), label="label", weight="weight")
 HERE = threading.local()  # .rank: that of the thread
 WORKERS = [1, 2, 3, 5]
 
@@ -91,13 +94,18 @@ NORMALISED = nn.Sequential((nn.Dense(8), nn.BatchNorm(), nn.Tanh(), nn.BatchNorm
 PLAIN = nn.Sequential((nn.Dense(8), nn.Tanh(), nn.BatchNorm(), nn.Dense(3)))
 
 
+@functools.cache
+def train_normalised_alone(rows: int, accumulate: int) -> TrainedModel:
+    return train(blobs(rows), TreeAggregate(), 1, NORMALISED, training={"accumulate": accumulate})
+
+
 class TestSynchronisedBatchNorm:
     """Normalising over all workers' rows is what one worker does."""
 
-    def equal(self, table: pa.Table, workers: int, training: dict[str, Any] | None = None, **settings: Any) -> None:
+    def equal(self, rows: int, workers: int, accumulate: int = 1, **settings: Any) -> None:
         strategy = watched(sync_batch_norm=True, **settings)
-        model = train(table, strategy, workers, NORMALISED, training=training or {})
-        alone = train(table, TreeAggregate(), 1, NORMALISED, training=training or {})
+        model = train(blobs(rows), strategy, workers, NORMALISED, training={"accumulate": accumulate})
+        alone = train_normalised_alone(rows, accumulate)
         np.testing.assert_allclose(model.params, alone.params, rtol=0, atol=1e-12)
         np.testing.assert_allclose(model.history["loss"], alone.history["loss"], rtol=1e-12)
         assert_ranks_agree(strategy, model, workers)
@@ -110,29 +118,34 @@ class TestSynchronisedBatchNorm:
             (2, {"bucket_mb": 1e-4}),
             (3, {"bucket_mb": 0}),
             (3, {}),
-            (5, {"shard_optimizer": True}),
+            pytest.param(5, {"shard_optimizer": True}, marks=pytest.mark.long),
         ],
         ids=str,
     )
     def test_weights_match_a_single_worker(self, workers: int, settings: dict[str, Any]) -> None:
-        self.equal(blobs(60), workers, **settings)
+        self.equal(28, workers, **settings)
 
     @pytest.mark.parametrize("bucket_mb", [0, 1e-4])
     def test_empty_shards_match_a_single_worker(self, bucket_mb: float) -> None:
-        self.equal(blobs(7), 5, bucket_mb=bucket_mb)
+        self.equal(7, 5, bucket_mb=bucket_mb)
 
     @pytest.mark.parametrize("bucket_mb", [0, 1e-4])
     def test_gradient_accumulation_matches_a_single_worker(self, bucket_mb: float) -> None:
-        self.equal(blobs(100), 3, {"accumulate": 3}, bucket_mb=bucket_mb)
+        self.equal(60, 3, accumulate=3, bucket_mb=bucket_mb)
 
     def test_unsynchronized_batch_norm_depends_on_the_worker_count(self) -> None:
         table = blobs(60)
-        training = {"batch_size": 30}  # enough rows for each worker, or the fit would synchronize
+        training = {"batch_size": 30, "epochs": 1}  # enough rows for each worker, or the fit would synchronize
         model, alone = (train(table, AllReduce(), workers, NORMALISED, training=training) for workers in (3, 1))
         assert abs(model.params - alone.params).max() > 1e-6
 
 
 CLIPS = [Clip(value=0.02), Clip(norm=0.05), Clip(value=0.02, norm=0.05)]
+
+
+@functools.cache
+def train_weighted_alone(optimizer: Optimizer) -> TrainedModel:
+    return train(blobs(28, weights=True), TreeAggregate(), 1, spec=WEIGHTED, optimizer=optimizer)
 
 
 class TestShardedOptimizer:
@@ -159,15 +172,13 @@ class TestShardedOptimizer:
 
     @pytest.mark.parametrize(
         ("workers", "optimizer"),
-        [(1, LAMB(0.01)), (2, Adam(0.01)), (3, LAMB(0.01)), (5, Adam(0.01))],
+        [(1, LAMB(0.01)), (2, Adam(0.01)), (3, LAMB(0.01)), pytest.param(5, Adam(0.01), marks=pytest.mark.long)],
         ids=["1-by tensor", "2-elementwise", "3-by tensor", "5-elementwise"],
     )
     def test_sample_weights_match_a_single_worker(self, workers: int, optimizer: Any) -> None:
-        table = blobs(40, weights=True)
-        spec = DataSpec(features=("features",), label="label", weight="weight")
         strategy = watched(shard_optimizer=True)
-        model = train(table, strategy, workers, spec=spec, optimizer=optimizer)
-        alone = train(table, TreeAggregate(), 1, spec=spec, optimizer=optimizer)
+        model = train(blobs(28, weights=True), strategy, workers, spec=WEIGHTED, optimizer=optimizer)
+        alone = train_weighted_alone(optimizer)
         np.testing.assert_allclose(model.params, alone.params, rtol=0, atol=1e-10)
         assert_ranks_agree(strategy, model, workers)
 
@@ -175,11 +186,11 @@ class TestShardedOptimizer:
         """Some slices are empty."""
         net, optimizer = nn.Sequential((nn.Dense(3, bias=False),)), LAMB(0.01)
         strategy = watched(shard_optimizer=True)
-        model = train(blobs(40), strategy, 5, net, optimizer=optimizer)
+        model = train(blobs(28), strategy, 3, net, optimizer=optimizer)
         np.testing.assert_allclose(
-            model.params, train(blobs(40), TreeAggregate(), 1, net, optimizer=optimizer).params, rtol=0, atol=1e-10
+            model.params, train(blobs(28), TreeAggregate(), 1, net, optimizer=optimizer).params, rtol=0, atol=1e-10
         )
-        assert_ranks_agree(strategy, model, 5)
+        assert_ranks_agree(strategy, model, 3)
 
     def test_single_parameter_matches_a_single_worker(self) -> None:
         """The vector is as long as the optimizer's count of steps, which stays whole."""
@@ -260,17 +271,17 @@ class TestRankAgreement:
             def epoch_end(self, run: TrainState, logs: Any) -> None:
                 self.epochs.append(run.step)
 
-        table, direct, tree = blobs(80), Watch(), Watch()
+        table, direct, tree = blobs(40), Watch(), Watch()
         train(table, AllReduce(), 3, callbacks=[direct], training={"epochs": 3})
         train(table, TreeAggregate(), 3, callbacks=[tree], training={"epochs": 3})
         assert [seen[:2] for seen in direct.seen] == [seen[:2] for seen in tree.seen]
         np.testing.assert_allclose([s[2] for s in direct.seen], [s[2] for s in tree.seen], rtol=1e-12)
-        assert direct.epochs == tree.epochs == [5, 10, 15]
+        assert direct.epochs == tree.epochs == [3, 6, 9]
 
 
 class TestTimings:
     def test_history_records_timings_per_rank(self) -> None:
-        model = train(blobs(80), AllReduce(), 3, None, VALID)
+        model = train(blobs(40), AllReduce(), 3, None, VALID)
         assert {"loss", "val_loss", "accuracy", "lr", "seconds", "samples_per_s"} <= set(model.history.names)
         for record in model.history:
             assert all(len(record[name]) == 3 for name in ("data_s", "compute_s", "waiting_s"))
@@ -287,8 +298,8 @@ class TestTimings:
                 time.sleep(0.02)
 
         net = nn.Sequential((Does(nap), *mlp().layers))
-        model = train(blobs(64), watched(**settings), 4, net)
-        assert all(record["compute_s"][2] > 0.08 for record in model.history)  # four steps
+        model = train(blobs(32), watched(**settings), 3, net)
+        assert all(record["compute_s"][2] > 0.04 for record in model.history)  # two steps
 
     def test_the_slowest_rank_is_named_and_the_others_wait_for_it(self) -> None:
         """The timings are fixed, since measured ones would depend on the machine's load."""
@@ -306,10 +317,10 @@ class TestTimings:
                 }
 
     def test_a_profile_adds_up_all_ranks(self) -> None:
-        model = train(blobs(80), AllReduce(), 3, training={"profile": True, "epochs": 2})
+        model = train(blobs(40), AllReduce(), 3, training={"profile": True, "epochs": 2})
         assert model.profile is not None
         spans = model.profile.to_dict()
-        assert spans["workers > compute > forward/dense_0"]["calls"] == 3 * 2 * 5
+        assert spans["workers > compute > forward/dense_0"]["calls"] == 3 * 2 * 3
         assert all(name in model.profile.format_report() for name in ("data", "compute", "dense_0", "dense_2"))
 
 
@@ -400,13 +411,13 @@ class TestStopping:
         assert_ranks_agree(strategy, model, 3)
 
     def test_checkpoint_can_be_resumed_by_another_strategy(self, tmp_path: Path) -> None:
-        options: dict[str, Any] = {"optimizer": Adam(0.01), "training": {"epochs": 4}}
+        options: dict[str, Any] = {"optimizer": Adam(0.01), "training": {"epochs": 3}}
         table, plan = blobs(60), CheckpointPlan(str(tmp_path), every_steps=2)
         expected = train(table, TreeAggregate(), 1, **options)
         train(table, AllReduce(shard_optimizer=True), 3, checkpoints=plan, callbacks=[Interrupted(6)], **options)
         resumed = train(table, TreeAggregate(), 2, checkpoints=plan, **options)
         np.testing.assert_allclose(resumed.params, expected.params, rtol=0, atol=1e-10)
-        assert len(resumed.history) == 4
+        assert len(resumed.history) == 3
 
 
 class TestFailure:
@@ -428,7 +439,7 @@ class TestFailure:
         first, *rest = mlp().layers
         net = nn.Sequential((first, layer, *rest))  # not in front, where nobody asks for an input gradient
         with pytest.raises(TrainingError) as caught:
-            train(blobs(80), watched(bucket_mb=1e-4), 3, net, VALID, training={"epochs": 5})
+            train(blobs(64), watched(bucket_mb=1e-4), 3, net, VALID, training={"epochs": 5})
         assert len(failures) == 1  # no restart
         message, (note,) = str(caught.value), caught.value.__notes__
         assert message.startswith(f"rank {rank} (host ")
@@ -520,12 +531,12 @@ class TestFailure:
         callback = Raises()
         setattr(callback, where, fail)
         with pytest.raises(ZeroDivisionError, match="mine"):
-            train(blobs(80), AllReduce(), 3, callbacks=[callback], training={"epochs": 3})
+            train(blobs(32), AllReduce(), 2, callbacks=[callback])
 
     def test_concurrent_fits_do_not_interfere(self) -> None:
-        alone = train(blobs(80), AllReduce(), 3)
+        alone = train(blobs(60), AllReduce(), 2)
         models: list[TrainedModel] = []
-        threads = [threading.Thread(target=lambda: models.append(train(blobs(80), AllReduce(), 3))) for _ in range(2)]
+        threads = [threading.Thread(target=lambda: models.append(train(blobs(60), AllReduce(), 2))) for _ in range(2)]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -569,5 +580,5 @@ MEMORIES = [
 def test_report_size_limit_allows_for_compressor_residuals(strategy: PeerStrategy) -> None:
     """With a stateless optimizer, the residuals make up most of the reported state."""
     strategy, net = replace(strategy, max_restarts=0), nn.Sequential((nn.Dense(20_000), nn.Dense(3)))
-    model = train(blobs(40), strategy, 4, net, optimizer=SGD(0.001), training={"epochs": 1, "dtype": "float32"})
+    model = train(blobs(32), strategy, 4, net, optimizer=SGD(0.001), training={"epochs": 1, "dtype": "float32"})
     assert len(model.history) == 1

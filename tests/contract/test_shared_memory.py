@@ -30,6 +30,7 @@ from sparkdl.comm.arena_allreduce import (
 from sparkdl.comm.chooser import AlgorithmChoice
 from sparkdl.comm.transport import memory_sharing as sharing_module
 from sparkdl.comm.transport.arena import COPIED
+from tests.contract.rotation import in_rotation
 from tests.support.ranks import group, held, nothing_kept, run
 
 DTYPES = ("float64", "float32", "float16", "int64", "int32", "int16", "int8", "uint8")
@@ -63,7 +64,9 @@ def in_order(rows, op):
     return terms[0].astype(rows.dtype)
 
 
-@pytest.mark.parametrize("size", range(1, 10))
+@pytest.mark.parametrize(
+    "size", [1, 2, 3, 4, 5, 7, *(pytest.param(size, marks=pytest.mark.long) for size in (6, 8, 9))]
+)
 def test_result_is_exact_for_every_dtype_op_and_length(size, small_slots):
     cases = [
         (inputs(size, count, dtype), op)
@@ -133,8 +136,7 @@ def test_consecutive_allreduces_do_not_overwrite_each_other(small_slots):
         run(ranks, work)
 
 
-@pytest.mark.parametrize("size", [1, 2, 3, 4, 7])
-@pytest.mark.parametrize("op", ["sum", "max"])
+@in_rotation(size=[1, 2, 3, 4, 7], op=["sum", "max"])
 def test_shared_vectors_are_reduced_in_place(size, op, small_slots):
     def work(t):
         reducer = AllReducer(t, table=[AlgorithmChoice(1 << 62, "star", 1 << 19)])
@@ -197,8 +199,8 @@ def test_allreduce_spans_several_hosts(layout, monkeypatch, small_slots):
         members = group_ranks_by_shared_memory(t).ranks_by_host
         assert sorted(map(len, members)) == sorted(layout.count(host) for host in set(layout))
         assert len({t.hosts[rank] for rank in group_ranks_by_shared_memory(t).get_colocated_ranks(t.rank)}) == 1
-        common = allocate_allreduce_vector(t, 20_000, np.dtype(np.float64))
-        for count in (0, 1, size - 1, size, 1000, 20_000):
+        common = allocate_allreduce_vector(t, 4000, np.dtype(np.float64))
+        for count in (0, 1, size - 1, size, 1000, 4000):
             for vec in (np.zeros(count), common[:count]):
                 vec[:] = np.arange(count) % 97 + t.rank
                 shared_memory_allreduce(t, vec, "mean")

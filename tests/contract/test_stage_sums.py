@@ -26,11 +26,12 @@ from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, ModelParallel, Strategy, TreeAggregate
 from sparkdl.train import Training
 from tests.contract.rotation import in_rotation
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does
 from tests.support.ranks import SOON_S
 from tests.support.reference import Array, blobs, lasting_threads
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
 SMALL = 3e-4  # MiB of a bucket, so that each layer has its own
 GRIDS = [(8, 1, 1), (2, 1, 1), (1, 2, 2), (3, 2, 1), (2, 1, 3), (2, 2, 2)]  # replicas, stages, tensor shards
@@ -66,19 +67,18 @@ def test_bucketing_does_not_change_the_result(replicas: int, stages: int, slices
     assert len({params.tobytes() for params in found}) == 1
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    [
-        ModelParallel(2, chunks=2, bucket_mb=SMALL),
-        ModelParallel(2, schedule="gpipe", recompute=True, bucket_mb=SMALL),
-        ModelParallel(1, 2, asynchronous=True, bucket_mb=SMALL),
+@in_rotation(
+    strategy=[
+        pytest.param(ModelParallel(2, chunks=2, bucket_mb=SMALL), id="chunks"),
+        pytest.param(ModelParallel(2, schedule="gpipe", recompute=True, bucket_mb=SMALL), id="recompute"),
+        pytest.param(ModelParallel(1, 2, asynchronous=True, bucket_mb=SMALL), id="asynchronous"),
     ],
-    ids=["chunks", "recompute", "asynchronous"],
+    rows_and_workers=[(90, 4), (9, 8)],
 )
-@pytest.mark.parametrize("rows", [90, 9])
-def test_bucketing_works_with_other_options(strategy: ModelParallel, rows: int) -> None:
+def test_bucketing_works_with_other_options(strategy: ModelParallel, rows_and_workers: tuple[int, int]) -> None:
     """Small minibatches leave some replicas without rows."""
-    assert_equal(train_unclipped(strategy, 8, rows), train_unclipped(TreeAggregate(), 1, rows))
+    rows, workers = rows_and_workers
+    assert_equal(train_unclipped(strategy, workers, rows), train_unclipped(TreeAggregate(), 1, rows))
 
 
 def test_bucketing_does_not_change_asynchronous_results() -> None:
@@ -110,7 +110,7 @@ def test_reduction_overlaps_the_backward_pass(stages: int, slices: int, monkeypa
     assert all(calls)
 
 
-@pytest.mark.parametrize("layer", [0, 2, 4])
+@pytest.mark.parametrize("layer", [0, pytest.param(2, marks=pytest.mark.long), 4])
 def test_exception_during_reduction_stops_all_ranks(layer: int) -> None:
     count = [0]
 
@@ -262,7 +262,7 @@ def test_restart_is_bitwise_identical(
     assert train(strategy, workers, net, checkpoints=plans[2], **given).params.tobytes() == whole.params.tobytes()
 
 
-@pytest.mark.parametrize(("stages", "slices"), [(2, 1), (1, 2), (2, 2)])
+@pytest.mark.parametrize(("stages", "slices"), [(2, 1), (1, 2), pytest.param(2, 2, marks=pytest.mark.long)])
 def test_all_ranks_skip_the_same_step(stages: int, slices: int, tmp_path: Path) -> None:
     """One worker has a non-finite gradient with a finite loss. The others must not send their gradients."""
     errors, found = iter([0.0] * 3 + [np.nan]), Memories()
@@ -279,7 +279,7 @@ def test_incompatible_options_are_rejected(caplog: pytest.LogCaptureFixture) -> 
         ModelParallel(2, bucket_mb=4, compressor=TOP)
     with pytest.raises(ConfigError, match=r"2 workers .* are one replica\. Use 4 workers"):
         train(ModelParallel(2, compressor=TOP), 2)
-    train(ModelParallel(2, compressor=TopK(1.0)), 6)
+    train(ModelParallel(2, compressor=TopK(1.0)), 6, table=blobs(16))
     assert "strategy.compressor: TopK(ratio=1.0" in caplog.text
 
 

@@ -19,6 +19,7 @@ from sparkdl.data import BatchPlan, DataSpec, LabelMap, ShardReader, write_local
 from sparkdl.optim import SGD
 from sparkdl.train import Training
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
+from tests.support.draws import draw_cases
 from tests.support.reference import Array, blobs, mlp, sgd_by_hand, tolerance
 
 pytestmark = pytest.mark.usefixtures("one_core")
@@ -62,19 +63,40 @@ def first_weights(dtype: str) -> Array:
     return nn.Model(mlp(), nn.SoftmaxCrossEntropy(), (6,)).init(np.random.default_rng((3, 0)), np.dtype(dtype))
 
 
-# Worker counts rotate over the strategies. The long tests below run every strategy in float64 with 2, 3 and 5 workers.
-@pytest.mark.parametrize(
-    ("case", "workers"),
-    [pytest.param(case, workers, id=f"{case.id}-{workers}") for case, workers in zip(STRATEGIES, cycle([3, 2, 5]))],
-)
-def test_any_number_of_workers_equals_a_plain_loop(case: StrategyCase, workers: int, tmp_path: Path) -> None:
-    table = blobs(50)  # three full batches, and one that leaves some workers without a row
-    model, alone = (train(case, table, count, "float32") for count in (workers, 1))
-    expected = sgd_by_hand(first_weights("float64"), minibatches(table, model, tmp_path), LR, MOMENTUM)
-    for params in (model.params, alone.params):
-        assert params.dtype == np.float32
-        np.testing.assert_allclose(params, expected, rtol=0, atol=50 * tolerance("float32"))
-    np.testing.assert_allclose(model.params, alone.params, rtol=0, atol=tolerance("float32"))
+UNEVEN_ROWS = blobs(34)  # two full batches, and one that leaves some workers without a row
+
+
+@pytest.fixture(scope="module")
+def alone() -> TrainedModel:
+    return train(STRATEGIES[0], UNEVEN_ROWS, 1, "float32", epochs=2)
+
+
+@pytest.fixture(scope="module")
+def by_hand(alone: TrainedModel, tmp_path_factory: pytest.TempPathFactory) -> Array:
+    batches = minibatches(UNEVEN_ROWS, alone, tmp_path_factory.mktemp("shard"), epochs=2)
+    return sgd_by_hand(first_weights("float64"), batches, LR, MOMENTUM)
+
+
+def list_worker_counts() -> list[Any]:
+    """Give each case 2 or 3 workers, and a single one. A quick run draws one case of each class for the latter."""
+    classes = {type(case.strategy) for case in STRATEGIES}
+    drawn = {case.id for cls in classes for case in draw_cases([c for c in STRATEGIES if type(c.strategy) is cls], 1)}
+    params = []
+    for case, workers in zip(STRATEGIES, cycle([3, 2])):
+        params.append(pytest.param(case, workers, id=f"{case.id}-{workers}"))
+        params.append(pytest.param(case, 1, id=f"{case.id}-1", marks=() if case.id in drawn else pytest.mark.long))
+    return params
+
+
+# The long tests below run every strategy in float64 with 2, 3 and 5 workers.
+@pytest.mark.parametrize(("case", "workers"), list_worker_counts())
+def test_any_number_of_workers_equals_a_plain_loop(
+    case: StrategyCase, workers: int, alone: TrainedModel, by_hand: Array
+) -> None:
+    params = train(case, UNEVEN_ROWS, workers, "float32", epochs=2).params
+    assert params.dtype == np.float32
+    np.testing.assert_allclose(params, by_hand, rtol=0, atol=50 * tolerance("float32"))
+    np.testing.assert_allclose(params, alone.params, rtol=0, atol=tolerance("float32"))
 
 
 @pytest.mark.long

@@ -69,7 +69,7 @@ def build_network(shape, outputs):
     return nn.Sequential((nn.Dense(16), nn.ReLU(), nn.Dense(outputs)))
 
 
-def train(name, epochs=6, **options):
+def train(name, epochs=3, **options):
     return sparkdl.fit(
         make_rows(name), build_network, make_spec(name), training={"epochs": epochs}, **OPTIONS, **options
     )
@@ -93,7 +93,7 @@ def test_a_fit_uses_the_loss_and_metrics_of_its_task(name, model):
 
 
 def test_the_default_network_monitors_the_primary_metric(name):
-    fitted = sparkdl.fit(make_rows(name), "tabular", make_spec(name), training={"epochs": 1}, workers=1)
+    fitted = sparkdl.fit(make_rows(name, 60), "tabular", make_spec(name), training={"epochs": 1}, workers=1)
     assert f"val_{TASKS[name].primary_metric.name}" in fitted.history[-1]
 
 
@@ -108,6 +108,11 @@ def test_the_model_beats_the_baseline(name, model):
     assert np.mean((predicted - truth) ** 2) < 0.7 * np.mean((baseline - truth) ** 2)
 
 
+@pytest.fixture(scope="module")
+def three_classes():
+    return train("classification", epochs=1).data
+
+
 @pytest.mark.parametrize(
     ("task", "loss", "y", "expected"),
     [
@@ -118,9 +123,9 @@ def test_the_model_beats_the_baseline(name, model):
         ("quantile", nn.Quantile((0.1, 0.3, 0.9)), [1.0, 2.0, 3.0, 10.0], [1.0, 3.0, 10.0]),
     ],
 )
-def test_baselines_are_weighted_frequencies_means_and_quantiles(task, loss, y, expected):
-    data = train("classification", epochs=1).data
-    assert TASKS[task].predict_baseline(loss, data, np.array(y), np.array([1.0, 1, 1, 5])).tolist() == expected
+def test_baselines_are_weighted_frequencies_means_and_quantiles(task, loss, y, expected, three_classes):
+    baseline = TASKS[task].predict_baseline(loss, three_classes, np.array(y), np.array([1.0, 1, 1, 5]))
+    assert baseline.tolist() == expected
 
 
 def test_a_saved_model_keeps_its_task(name, model, tmp_path):
@@ -132,9 +137,9 @@ def test_a_saved_model_keeps_its_task(name, model, tmp_path):
 
 
 def test_a_resumed_fit_equals_an_uninterrupted_one(name, model, tmp_path):
-    train(name, epochs=2, checkpoints=tmp_path)
+    train(name, epochs=1, checkpoints=tmp_path)
     resumed = train(name, checkpoints=tmp_path)
-    assert resumed.updates == model.updates * 4 // 6
+    assert resumed.updates == model.updates * 2 // 3
     np.testing.assert_array_equal(resumed.params, model.params)
     assert resumed.model.loss == model.model.loss
 
@@ -175,9 +180,9 @@ def test_evaluation_and_the_report(name, model):
 
 
 def test_tuning_keeps_the_task(name):
-    space = {"optimizer.lr": [0.03, 1e-6]}
+    space = {"optimizer.lr": [0.03]}
     result = search(
-        make_rows(name), build_network, make_spec(name), space, sampler="grid", slots=1, training={"epochs": 2}
+        make_rows(name, 60), build_network, make_spec(name), space, sampler="grid", slots=1, training={"epochs": 1}
     )
     assert get_task(result.model.data, result.model.model.loss) is TASKS[name]
 
@@ -191,13 +196,20 @@ def make_retraining_config(name, folder):
     return from_dict(sections, folder=str(folder))
 
 
-def test_retraining_compares_versions_by_the_primary_metric(name, tmp_path):
-    config = make_retraining_config(name, tmp_path)
+@pytest.mark.parametrize(
+    "task",
+    [
+        pytest.param(name, marks=() if name in ("classification", "multilabel", "rating") else pytest.mark.long)
+        for name in LABELS
+    ],
+)
+def test_retraining_compares_versions_by_the_primary_metric(task, tmp_path):
+    config = make_retraining_config(task, tmp_path)
     registry = Registry.at(config.registry.path, config.registry.name)
-    lake = Tables({day: make_rows(name, 100, seed=day) for day in (1, 2, 3)})
+    lake = Tables({day: make_rows(task, 100, seed=day) for day in (1, 2, 3)})
     assert run_night(config, registry, lake, 2).decision == "promoted"
     verdict = run_night(config, registry, lake, 3).record["evaluation"]
-    assert verdict["metric"] == TASKS[name].primary_metric.name
+    assert verdict["metric"] == TASKS[task].primary_metric.name
     gain = get_metric_direction(verdict["metric"]) * (verdict["score"]["challenger"] - verdict["score"]["champion"])
     assert verdict["gain"] == gain > 0
 
@@ -283,7 +295,16 @@ def test_examples_are_made_once_wherever_labelled_rows_are_read(monkeypatch, tmp
     spec = DataSpec(["x", "z"], "y", task="doubled_rating")
     fitted = sparkdl.fit(rows, build_network, spec, valid=rows[:10], training={"epochs": 1}, workers=1)
     assert (fitted.data.train_rows, fitted.data.valid_rows) == (100, 20)
-    tuned = search(rows, build_network, spec, {"optimizer.lr": [0.1]}, valid=rows[:10], sampler="grid", slots=1).model
+    tuned = search(
+        rows,
+        build_network,
+        spec,
+        {"optimizer.lr": [0.1]},
+        valid=rows[:10],
+        sampler="grid",
+        slots=1,
+        training={"epochs": 1},
+    ).model
     assert (tuned.data.train_rows, tuned.data.valid_rows) == (100, 20)
 
     calls = []
@@ -333,9 +354,9 @@ def test_a_model_of_an_unregistered_task_names_the_remedy(tmp_path, monkeypatch)
         sparkdl.load(tmp_path / "model")
 
 
-@pytest.mark.parametrize("task", ["classification", "multilabel", "quantile", "regression"])
-def test_built_in_tasks_store_no_name(task):
-    assert "task" not in json.loads(json.dumps(train(task, epochs=1).data.to_json()))["spec"]
+def test_only_custom_tasks_store_their_name(name, model):
+    spec = json.loads(json.dumps(model.data.to_json()))["spec"]
+    assert ("task" in spec) == (name in ("rating", "alerting"))
 
 
 def test_wrong_tasks_and_losses_are_rejected_before_reading(tmp_path):

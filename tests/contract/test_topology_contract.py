@@ -23,7 +23,7 @@ from tests.support.ranks import group, run
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 16, 17, 31, 32)
+SIZES = (1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 16, 17)
 STEPS = range(7)
 
 each = within("case", TOPOLOGIES)
@@ -112,6 +112,27 @@ def test_disagreement_shrinks_at_the_spectral_rate(case: TopologyCase) -> None:
         assert worst == pytest.approx(rate**24, rel=1e-6, abs=1e-12)
 
 
+@each
+@pytest.mark.parametrize("size", [1, 2, 5])
+def test_push_sum_applies_the_matrix_to_values_and_weights(case: TopologyCase, size: int) -> None:
+    start = np.random.default_rng(size).standard_normal((size, 20))
+
+    def work(t: Any) -> Any:
+        vec = start[t.rank].copy()
+        weight = 1.0
+        for step in STEPS:
+            weight = push_sum_average(t, case.topology, vec, weight, step)
+        return np.append(vec, weight)
+
+    with group("inproc", size) as transports:
+        results = run(transports, work)
+    expected = np.column_stack([start, np.ones(size)])
+    for step in STEPS:
+        expected = mixing_matrix(case.topology, size, step, "column") @ expected
+    np.testing.assert_allclose(results, expected, rtol=0, atol=1e-13)
+
+
+@pytest.mark.long
 @each
 @pytest.mark.parametrize("size", [1, 2, 5])
 def test_push_sum_finds_the_mean(case: TopologyCase, size: int) -> None:

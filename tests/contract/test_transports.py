@@ -26,6 +26,7 @@ from sparkdl.comm import rendezvous as rendezvous_module
 from sparkdl.comm.transport import memory_sharing as sharing_module
 from sparkdl.comm.transport.frames import DTYPES
 from sparkdl.errors import ConfigError
+from tests.contract.rotation import in_rotation
 from tests.support.ranks import (
     KINDS,
     SECRET,
@@ -80,15 +81,14 @@ def swap(t: Transport, count: int, dtype, tag: int = 0) -> np.ndarray:
 
 
 class TestMessages:
-    @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-    def test_every_dtype_and_count_arrives(self, pair, dtype):
-        counts = (0, 1, 1000, (4 if dtype == np.float32 else 1) * MIB // dtype.itemsize)
-        for rank, received in enumerate(run(pair, lambda t: [swap(t, n, dtype) for n in counts])):
-            for count, out in zip(counts, received, strict=True):
+    def test_every_dtype_and_count_arrives(self, pair):
+        messages = [(count, dtype) for dtype in DTYPES for count in (0, 1, 1000, 300_000 // dtype.itemsize)]
+        messages.append((MIB, np.float32))
+        for rank, received in enumerate(run(pair, lambda t: [swap(t, *message) for message in messages])):
+            for (count, dtype), out in zip(messages, received, strict=True):
                 assert_identical(out, numbers(1 - rank, count, dtype))
 
-    @pytest.mark.parametrize("op", ["sum", "max"])
-    @pytest.mark.parametrize("dtype", [d for d in DTYPES if d != np.bool_], ids=str)
+    @in_rotation(dtype=[pytest.param(d, id=str(d)) for d in DTYPES if d != np.bool_], op=["sum", "max"])
     def test_recv_reduce_accumulates_in_place(self, pair, op, dtype):
         counts = (0, 1, 1000, 300_000 // dtype.itemsize + 5)
 

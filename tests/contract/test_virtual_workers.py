@@ -21,18 +21,19 @@ from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ModelParallel,
 from sparkdl.train import Callback, Training, TrainState
 from sparkdl.train.deterministic.batched_pass import BatchedForwardBackward
 from sparkdl.train.deterministic.tree_sum import TreeSum, find_locally_summable_subtrees
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.reference import Array, blobs, mlp, tolerance
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
 VIRTUAL = 8
-ROWS = blobs(150)  # some 112 to train on: 4 updates an epoch, the last one small
+ROWS = blobs(100)  # some 75 to train on: 3 updates an epoch, the last one small
 NET = nn.Sequential((nn.Dense(16), nn.BatchNorm(), nn.ReLU(), nn.Dropout(0.3), nn.Dense(3)))
 
 
 def train(strategy: Strategy, workers: int, net: nn.Layer = NET, table: pa.Table = ROWS, **given: Any) -> TrainedModel:
-    settings = {"epochs": 3, "batch_size": 32, "seed": 3, "virtual_workers": VIRTUAL} | given.pop("training", {})
+    settings = {"epochs": 2, "batch_size": 32, "seed": 3, "virtual_workers": VIRTUAL} | given.pop("training", {})
     return fit(
         table,
         net,
@@ -158,14 +159,14 @@ class Interrupted(Callback):
     """Ends a fit as Ctrl-C does, after some updates."""
 
     def step_end(self, run: TrainState, logs: Any) -> None:
-        if run.step >= 6:
+        if run.step >= 4:
             run.stop("interrupted")
 
 
 def test_resume_with_another_worker_count_is_bitwise_identical(alone: TrainedModel, tmp_path: Path) -> None:
     plan = CheckpointPlan(str(tmp_path), every_steps=2)
     stopped = train(AllReduce(), 5, checkpoints=plan, callbacks=[Interrupted()])
-    assert len(stopped.history) < 3
+    assert len(stopped.history) < 2
     assert_same_bits(train(AllReduce(), 2, checkpoints=plan), alone)
 
 
