@@ -24,6 +24,7 @@ from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.spark import waits
 from sparkdl.spark.executors import Executor, assign_executors
 from sparkdl.versions import create_dataframe
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.reference import blobs
 
 
@@ -104,6 +105,7 @@ def test_a_broadcast_of_an_earlier_application_evicts_no_live_value(spark, monke
 
 
 @pytest.mark.parametrize("strategy", ["model_averaging", "gossip", {"name": "allreduce", "compressor": "top_k"}])
+@pytest.mark.usefixtures("one_core", "untimed_allreduce")
 def test_a_resumed_rank_receives_only_its_own_state(strategy, tmp_path, monkeypatch):
     def fit(epochs, folder=None):
         spec = sparkdl.DataSpec(["features"], "label")

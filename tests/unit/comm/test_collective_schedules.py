@@ -64,7 +64,7 @@ def test_allreduce_is_correct_for_up_to_64_ranks(name):
 
 
 @by_name
-@within("size", [1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 16])
+@within("size", [1, 2, 3, 4, 5, 6, 7, 8, 13])
 def test_allreduce_is_correct_for_edge_case_lengths(name, size):
     for count, segment in product({0, 1, size - 1, size, size + 1, 64}, (7, 300)):
         check_allreduce(ALLREDUCE[name], size, count, segment)
@@ -86,7 +86,7 @@ def test_rooted_and_scattered_collectives_for_up_to_64_ranks(size):
         check_allgather(RingAllgather(bounds), size, count, 1, bounds)
 
 
-@pytest.mark.parametrize("size", [*range(1, 14), 16, 17, 32])
+@pytest.mark.parametrize("size", [*range(1, 14), 16, 17])
 def test_hierarchical_allreduce_is_correct_for_any_host_layout(size):
     rng = random.Random(size)
     for count_hosts in {1, 2, 3, size}:

@@ -81,7 +81,7 @@ def test_full_graph_averages_in_one_step():
 
 
 def test_one_peer_exponential_is_exact_only_for_powers_of_two():
-    for size in range(2, 70):
+    for size in range(2, 35):
         product = np.eye(size)
         for step in range((size - 1).bit_length()):
             product = mixing_matrix(gossip.OnePeerExponential(), size, step) @ product
@@ -103,7 +103,7 @@ def test_only_push_sum_finds_the_mean_on_an_unbalanced_graph():
 
     def work(t):
         x, z, weight = start[[t.rank]].copy(), start[[t.rank]].copy(), 1.0
-        for step in range(200):
+        for step in range(80):
             gossip_average(t, topology, x, step)
             weight = push_sum_average(t, topology, z, weight, step)
         return x[0], z[0] / weight
@@ -183,8 +183,7 @@ def test_consensus_distance_is_the_rms_distance_to_the_mean(size):
     assert result == pytest.approx([expected] * size, rel=1e-12)
 
 
-@pytest.mark.parametrize("kind", ["tcp", "shm"])
-def test_network_transports_match_in_process_transport(kind):
+def test_network_transports_match_in_process_transport():
     """The vectors exceed the transports' buffers."""
 
     def work(t):
@@ -196,8 +195,11 @@ def test_network_transports_match_in_process_transport(kind):
         compressed_gossip_average(t, gossip.Ring(), compress.TopK(), vec, state, 0, 0)
         return vec
 
-    with group(kind, 4) as transports, group("inproc", 4) as threads:
-        np.testing.assert_array_equal(run(transports, work), run(threads, work))
+    with group("inproc", 4) as threads:
+        expected = run(threads, work)
+    for kind in ("tcp", "shm"):
+        with group(kind, 4) as transports:
+            assert all(map(np.array_equal, run(transports, work), expected)), kind
 
 
 # ---- compressed

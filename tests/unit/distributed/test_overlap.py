@@ -139,7 +139,7 @@ def test_buckets_are_sent_during_the_backward_pass() -> None:
     assert len(reductions.sent) == 1
 
 
-@within("case", LAYERS)
+@within("case", [case for case in LAYERS if case.layer.declare_params(case.in_shape)])
 def test_every_layer_reports_its_gradients(case: LayerCase) -> None:
     """Covers leaf layers, a single-layer network (path "") and nested containers."""
     layout = nn.Layout(case.layer.declare_params(case.in_shape))

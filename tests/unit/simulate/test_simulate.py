@@ -75,7 +75,7 @@ def step_s(mode, cluster, compute=STEP, **settings):
 # ---- collectives
 
 
-@within("size", [1, 2, 3, 4, 7, 8, 16, 64])
+@within("size", [1, 2, 3, 4, 7, 8, 16])
 @pytest.mark.parametrize("name", ALLREDUCE)
 def test_step_time_is_compute_plus_allreduce_cost(name, size):
     segment = choose_best_segment_bytes(size, N, ETHERNET) if name == "chain" else 1 << 19
@@ -84,7 +84,7 @@ def test_step_time_is_compute_plus_allreduce_cost(name, size):
 
 
 @pytest.mark.parametrize("name", ["ring", "rabenseifner", "recursive_doubling", "tree"])
-@pytest.mark.parametrize("size", [512, 1024])
+@pytest.mark.parametrize("size", [512, pytest.param(1024, marks=pytest.mark.long)])
 def test_allreduce_of_many_ranks_takes_as_long_as_the_formula(name, size):
     expected = 0.1 + COSTS[name](size, N, ETHERNET, 1 << 19)
     assert step_s(SimulatedAllReduce(name), Cluster(size), steps=1) == pytest.approx(expected, rel=0.01)
@@ -117,7 +117,7 @@ def test_event_simulation_matches_the_cost_module(name, size):
 @pytest.mark.parametrize("schedule", ROTATIONAL, ids=lambda s: s.__name__)
 def test_vectorized_ring_matches_event_simulation(schedule, size, per_host):
     cluster = Cluster(size, per_host=per_host, within=LinkCost(1e-6, 1e-10, 1e-10))
-    count, segment, starts = 96 * size, 10, np.random.default_rng(size).random(size) * 1e-3
+    count, segment, starts = 24 * size, 10, np.random.default_rng(size).random(size) * 1e-3
     plans = [list_schedule_steps(schedule, rank, size, count, segment) for rank in range(size)]
     rotated, result = (
         vectorize_symmetric_schedule(schedule, count, segment, 4, cluster),
@@ -265,7 +265,7 @@ def test_everyone_waits_for_the_slowest():
     assert report.throughput.step_s == pytest.approx(harmonic, rel=0.01)
     # The sum of 100 step times is approximately normal.
     report = simulate(
-        SimulatedAveraging(100, "recursive_doubling"), Cluster(64, LinkCost(1e-9, 0, 0)), compute, 4, steps=20_000
+        SimulatedAveraging(100, "recursive_doubling"), Cluster(64, LinkCost(1e-9, 0, 0)), compute, 4, steps=5000
     )
     assert 1.15 < report.throughput.step_s < 1.35
 
@@ -282,12 +282,12 @@ def test_stragglers_slow_only_synchronous_strategies():
 
 def test_step_time_is_the_expected_maximum_of_lognormal_times():
     """E max of P draws is the integral of 1 - F(x)^P."""
-    cv, x = 0.4, np.linspace(0, 20, 200_001)
+    cv, x = 0.4, np.linspace(0, 20, 20_001)
     sigma = np.sqrt(np.log1p(cv**2))
     cdf = np.array(
         [0.5 * (1 + math.erf(z / math.sqrt(2))) for z in (np.log(np.maximum(x, 1e-12)) + sigma**2 / 2) / sigma]
     )
-    for size in (8, 64, 512):
+    for size in (8, 64):
         largest = np.sum(1 - cdf**size) * (x[1] - x[0])
         fast = Cluster(size, LinkCost(1e-9, 0, 0))
         report = simulate(

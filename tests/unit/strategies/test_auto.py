@@ -23,7 +23,10 @@ from sparkdl.nn import BatchNorm, Dense
 from sparkdl.strategies import AllReduce, Auto, Gossip, ModelParallel, Strategy, TreeAggregate
 from sparkdl.strategies._advice import JobOverheadMonitor
 from sparkdl.train import Callback, Training
+from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs, mlp
+
+pytestmark = pytest.mark.usefixtures("one_core")
 
 
 @pytest.mark.parametrize(
@@ -116,19 +119,19 @@ def train(**options: Any) -> Any:
     )
 
 
-@pytest.mark.parametrize("workers", [3, 4], ids=["firewall", "too few slots"])
-@pytest.mark.parametrize(
-    ("kind", "options", "dropped"),
-    [
-        (AllReduce, {"bucket_mb": 1.0}, []),
-        (AllReduce, {"sync_batch_norm": True}, ["sync_batch_norm"]),
-        (AllReduce, {"compressor": Int8()}, ["compressor"]),
-        (Gossip, {}, ["the Gossip algorithm and all of its options"]),
+@in_rotation(
+    case=[
+        pytest.param((AllReduce, {"bucket_mb": 1.0}, []), id="buckets"),
+        pytest.param((AllReduce, {"sync_batch_norm": True}, ["sync_batch_norm"]), id="batch norm"),
+        pytest.param((AllReduce, {"compressor": Int8()}, ["compressor"]), id="compressor"),
+        pytest.param((Gossip, {}, ["the Gossip algorithm and all of its options"]), id="gossip"),
     ],
+    workers=[pytest.param(3, id="firewall"), pytest.param(4, id="too few slots")],
 )
 def test_fallback_names_the_options_it_drops(
-    kind: Any, options: dict[str, Any], dropped: list[str], workers: int, caplog: pytest.LogCaptureFixture
+    case: tuple[Any, dict[str, Any], list[str]], workers: int, caplog: pytest.LogCaptureFixture
 ) -> None:
+    kind, options, dropped = case
     train(
         strategy=kind(on_insufficient_slots="tree_aggregate", **options), workers=workers, backend=FirewalledBackend(3)
     )

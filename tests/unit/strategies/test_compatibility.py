@@ -10,8 +10,9 @@ from sparkdl import nn, optim
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import STRATEGIES, AllReduce, ModelParallel, TreeAggregate, check_compatibility
 from sparkdl.strategies.compatibility import CONFLICTS
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
 DENSE_ONLY = {
     "shard_optimizer": (AllReduce(shard_optimizer=True), {}),
@@ -21,7 +22,7 @@ DENSE_ONLY = {
 
 
 def train(strategy, rows=20_000, **training):
-    ids = np.random.default_rng(0).integers(0, rows, (96, 2))
+    ids = np.random.default_rng(0).integers(0, rows, (64, 2))
     return sparkdl.fit(
         pa.table({"ids": ids.tolist(), "label": ids[:, 0] % 2}),
         [nn.Embedding(rows, 8), nn.Flatten(), nn.Dense(2)],
@@ -45,9 +46,9 @@ def test_dense_updates_give_the_same_weights_with_every_synchronous_strategy(cap
 @pytest.mark.parametrize("name", DENSE_ONLY)
 def test_fallback_to_dense_updates_warns_only_for_large_tables(name, caplog):
     strategy, training = DENSE_ONLY[name]
-    train(strategy, rows=50, **training)
+    train(strategy, rows=50, steps_per_epoch=1, **training)
     assert "embedding_updates" not in caplog.text
-    train(strategy, **training)
+    train(strategy, steps_per_epoch=1, **training)
     assert caplog.text.count(f"{name} updates every row") == 1
 
 

@@ -13,12 +13,14 @@ from sparkdl.backends.base import TaskSlots
 from sparkdl.errors import ConfigError
 from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, search_strong_wolfe
 from sparkdl.strategies import LBFGS
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, mlp
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
 ROWS = blobs(1500, weights=True)  # more than one chunk on one worker
+FEW_ROWS = ROWS[:90]
 THROUGH = pytest.mark.parametrize("through", ["peers", "driver"])
 
 
@@ -48,9 +50,14 @@ def test_reaches_scipy_optimum_of_regularized_logistic_regression(through, dtype
     np.testing.assert_allclose(model.predict(x), softmax(logits(best.x), axis=1), atol=atol)
 
 
+@pytest.fixture(scope="module")
+def one():
+    return train(LBFGS(), epochs=4, workers=1, valid=ROWS)
+
+
 @THROUGH
-def test_three_workers_equal_one(through):
-    one, three = train(LBFGS(), workers=1, valid=ROWS), train(LBFGS(through=through), valid=ROWS)
+def test_three_workers_equal_one(through, one):
+    three = train(LBFGS(through=through), epochs=4)
     np.testing.assert_allclose(three.params, one.params, atol=1e-10)
     np.testing.assert_allclose(three.history["loss"], one.history["val_loss"], atol=1e-10)
     assert (np.diff(three.history["loss"]) < 0).all()
@@ -58,15 +65,19 @@ def test_three_workers_equal_one(through):
 
 @THROUGH
 def test_resume_is_bitwise_identical(through, tmp_path):
-    strategy, checkpoints = LBFGS(history=3, through=through), sparkdl.CheckpointPlan(str(tmp_path))
-    train(strategy, epochs=5, checkpoints=checkpoints)
-    resumed = train(strategy, checkpoints=checkpoints)
-    assert resumed.updates == 3
-    np.testing.assert_array_equal(resumed.params, train(strategy).params)
+    def train_until(epochs, **options):
+        return train(LBFGS(history=2, through=through), epochs=epochs, workers=2, data=FEW_ROWS, **options)
+
+    checkpoints = sparkdl.CheckpointPlan(str(tmp_path))
+    train_until(3, checkpoints=checkpoints)
+    resumed = train_until(5, checkpoints=checkpoints)
+    assert resumed.updates == 2
+    np.testing.assert_array_equal(resumed.params, train_until(5).params)
 
 
 def test_converged_fit_does_not_continue(tmp_path):
-    first, second = (train(LBFGS(tol=0.1), checkpoints=sparkdl.CheckpointPlan(str(tmp_path))) for _ in range(2))
+    checkpoints = sparkdl.CheckpointPlan(str(tmp_path))
+    first, second = (train(LBFGS(tol=0.1), workers=2, checkpoints=checkpoints) for _ in range(2))
     assert 0 == second.updates < first.updates < 8
 
 

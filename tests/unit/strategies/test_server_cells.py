@@ -12,6 +12,7 @@ from sparkdl import nn, optim
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, DistBelief, Gossip, ModelAveraging, MultiSite, ParameterServer, TreeAggregate
 from sparkdl.strategies.multi_site.mirror import pop_significant_updates
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, mlp
 
@@ -36,16 +37,18 @@ def test_distbelief_bsp_equals_one_process(pipeline, tensor, workers):
 
 
 @pytest.mark.parametrize("consistency", ["ssp", "async"])
+@pytest.mark.usefixtures("one_core", "untimed_allreduce")
 def test_stale_tensor_parallel_replicas_validate_the_returned_model(consistency):
-    model = train(DistBelief(1, 2, consistency=consistency))
+    model = train(DistBelief(1, 2, consistency=consistency), batch_size=50, optimizer=optim.Adam(0.06))
     assert model.evaluate(ROWS)["loss"] == pytest.approx(model.history["val_loss"][-1], abs=1e-12)
     assert model.history["val_accuracy"][-1] > 0.75
 
 
+@pytest.mark.usefixtures("one_core", "untimed_allreduce")
 def test_distbelief_rank_pushes_only_its_partition():
     net = [nn.Dense(100), nn.Dense(200), nn.Dense(3)]
-    model = train(DistBelief(cuts=("dense_1",), consistency="bsp"), net=net, epochs=1)
-    first_stage_mb = 10 * 700 * 8 / 1e6
+    model = train(DistBelief(cuts=("dense_1",), consistency="bsp"), net=net, epochs=1, batch_size=50, valid=None)
+    first_stage_mb = 4 * 700 * 8 / 1e6
     assert first_stage_mb < model.history["sent_mb"][0] < 1.1 * first_stage_mb
 
 
@@ -89,22 +92,26 @@ def test_no_update_is_lost():
         assert sum(filtered.history["cross_site_mb"]) < sum(unfiltered.history["cross_site_mb"]), threshold
 
 
-@pytest.mark.usefixtures("one_core")
+@pytest.mark.usefixtures("one_core", "untimed_allreduce")
 def test_threshold_zero_equals_exchanging_all_weights_after_every_step(tmp_path):
-    strategy, every_step = MultiSite(threshold=0, staleness=0), sparkdl.CheckpointPlan(str(tmp_path), every_steps=1)
-    unfiltered = train(MultiSite(threshold=1e9), checkpoints=every_step, epochs=1)  # a checkpoint synchronizes densely
-    np.testing.assert_allclose(train(strategy, epochs=1).params, unfiltered.params, rtol=0, atol=1e-12)
-    assert abs(train(MultiSite(threshold=0, staleness=2), epochs=1).params - unfiltered.params).max() > 1e-4
+    options = {"epochs": 1, "batch_size": 50, "valid": None}
+    every_step = sparkdl.CheckpointPlan(str(tmp_path), every_steps=1)  # a checkpoint synchronizes densely
+    unfiltered = train(MultiSite(threshold=1e9), checkpoints=every_step, **options).params
+    fresh, stale = (train(MultiSite(threshold=0, staleness=steps), **options).params for steps in (0, 2))
+    np.testing.assert_allclose(fresh, unfiltered, rtol=0, atol=1e-12)
+    assert abs(stale - unfiltered).max() > 1e-4
 
 
+@pytest.mark.usefixtures("one_core", "untimed_allreduce")
 def test_full_batch_sites_equal_one_process():
     options = {"batch_size": 200, "optimizer": optim.SGD(0.1, 0.9)}
     expected = train(TreeAggregate(), 1, **options).params
     np.testing.assert_allclose(train(MultiSite(), 5, **options).params, expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.usefixtures("one_core", "untimed_allreduce")
 def test_workers_join_the_first_matching_site():
-    model = train(MultiSite(hosts=("no-such-host-*", "127.0.0.0/8", "*")), epochs=1)
+    model = train(MultiSite(hosts=("no-such-host-*", "127.0.0.0/8", "*")), epochs=1, batch_size=100)
     assert model.history["cross_site_mb"] == [0]
     with pytest.raises(ConfigError, match="matches none of"):
         train(MultiSite(hosts=("no-such-host-*",)))
@@ -130,14 +137,16 @@ class InfiniteLoss(nn.SoftmaxCrossEntropy):
         (MultiSite(), 16),
     ],
 )
-@pytest.mark.usefixtures("one_core")
+@pytest.mark.usefixtures("one_core", "untimed_allreduce")
 def test_skipped_steps_are_counted_on_all_ranks(strategy, expected):
     class Recorder(sparkdl.Callback):
         def end(self, run):
             self.skipped = run.skipped
 
     recorder = Recorder()
-    train(strategy, epochs=2, batch_size=100, on_nonfinite="skip", loss=InfiniteLoss(), callbacks=[recorder])
+    train(
+        strategy, epochs=2, batch_size=100, on_nonfinite="skip", loss=InfiniteLoss(), callbacks=[recorder], valid=None
+    )
     assert recorder.skipped == expected
 
 

@@ -168,7 +168,7 @@ def test_a_bounded_read_waits_for_the_slowest() -> None:
     assert arriving(2).completed_steps == 0
 
 
-@pytest.mark.parametrize("tau", [0, 1, 2, 4, 8])
+@pytest.mark.parametrize("tau", [0, 1, 2, 4, pytest.param(8, marks=pytest.mark.long)])
 def test_stale_gradients_are_stable_up_to_the_limit(tau: int) -> None:
     """w <- w - eta h w(t - tau) on a quadratic of curvature h: stable iff eta h < 2 sin(pi / (2 (2 tau + 1)))."""
     limit = 2 * math.sin(math.pi / (2 * (2 * tau + 1)))
@@ -179,7 +179,7 @@ def test_stale_gradients_are_stable_up_to_the_limit(tau: int) -> None:
         shard = arriving(workers, damping="none")
         shard.part.params[...] = 1.0
         held = [float(shard.read(worker, 0)[0]) for worker in range(workers)]
-        for turn in range(4000):
+        for turn in range(500 * workers):
             worker, clock = turn % workers, turn // workers
             shard.push(pushed(worker, clock, -factor * limit * held[worker]))
             held[worker] = float(shard.read(worker, clock + 1)[0])

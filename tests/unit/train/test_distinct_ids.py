@@ -119,7 +119,7 @@ def test_resumed_fit_is_bitwise_identical(tmp_path):
             {"name": "tabular", "hidden": 8, "bags": 1},
             spec,
             schedule=sparkdl.optim.ConstantRate(),
-            training={"epochs": epochs, "batch_size": BATCH, "dashboard": False},
+            training={"epochs": epochs, "batch_size": BATCH, "steps_per_epoch": 3, "dashboard": False},
             workers=1,
             on_start=tasks.append,
             **options,

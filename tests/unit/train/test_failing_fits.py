@@ -9,7 +9,10 @@ import sparkdl
 from sparkdl.backends import LocalBackend
 from sparkdl.distributed.pool.pool import WorkerPool
 from sparkdl.errors import TrainingError
+from tests.contract.rotation import in_rotation
 from tests.support.reference import blobs
+
+pytestmark = pytest.mark.usefixtures("one_core")
 
 SPEC = sparkdl.DataSpec(["features"], "label", valid_fraction=0.25)
 REDUNDANT = {"name": "parameter_server", "consistency": "bsp", "redundant": True}
@@ -48,10 +51,15 @@ def fit(strategy, valid_every, **options):
     return sparkdl.fit(blobs(96), [sparkdl.nn.Dense(3)], SPEC, **options)
 
 
-@pytest.mark.parametrize(
-    "strategy", ["tree_aggregate", REDUNDANT, DRIVER_LBFGS, DRIVER_AVERAGING], ids=["tree", "pool", "lbfgs", "rounds"]
+@in_rotation(
+    strategy=[
+        pytest.param("tree_aggregate", id="tree"),
+        pytest.param(REDUNDANT, id="pool"),
+        pytest.param(DRIVER_LBFGS, id="lbfgs"),
+        pytest.param(DRIVER_AVERAGING, id="rounds"),
+    ],
+    valid_every=[pytest.param(1, id="in_validation"), pytest.param(3, id="in_a_step")],
 )
-@pytest.mark.parametrize("valid_every", [1, 3], ids=["in_validation", "in_a_step"])
 def test_a_failing_fit_saves_the_trained_weights(strategy, valid_every, tmp_path):
     checkpoints = {"folder": tmp_path, "every_epochs": 100}
     with pytest.MonkeyPatch.context() as patch, pytest.raises(TrainingError, match="cluster is gone"):

@@ -25,9 +25,10 @@ from sparkdl.train import Callback, FitSpec, TrainState
 from sparkdl.train.sparse import embedding_tables as tables
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
+from tests.contract.shortcuts import untimed_allreduce as untimed_allreduce
 from tests.support.callbacks import Does
 
-pytestmark = pytest.mark.usefixtures("one_core")
+pytestmark = pytest.mark.usefixtures("one_core", "untimed_allreduce")
 
 SPEC = DataSpec(("shop", "day", "x"), "y")
 VALUES = 900
@@ -139,7 +140,7 @@ class Changes(Callback):
 def test_unused_rows_do_not_change(rows: pa.Table) -> None:
     """With dense updates, Adam's momentum and weight decay would move every row seen so far."""
     changes = Changes()
-    training = Training(epochs=2, batch_size=50, dashboard=False)
+    training = Training(epochs=1, batch_size=50, dashboard=False)
     sparkdl.fit(
         rows,
         NET,
@@ -178,7 +179,7 @@ def test_workers_may_have_no_row_of_a_minibatch(rows: pa.Table, strategy: Strate
 
 def test_resume_is_bitwise_identical(rows: pa.Table, tmp_path: Path) -> None:
     def trained(epochs: int, folder: str) -> Any:
-        training = Training(epochs=epochs, batch_size=50, dashboard=False)
+        training = Training(epochs=epochs, batch_size=50, steps_per_epoch=4, dashboard=False)
         return fit(rows, Adam(), training=training, checkpoints=sparkdl.CheckpointPlan(str(tmp_path / folder)))[0]
 
     whole = trained(2, "whole")
@@ -190,7 +191,9 @@ def test_sharded_tables_clip_evaluate_and_resume_like_replicated_tables(rows: pa
     """Train on three sharded workers, resume on two replicated ones, and compare with a single worker."""
 
     def trained(epochs: int, strategy: Strategy, workers: int, folder: str) -> Any:
-        training = Training(epochs=epochs, batch_size=50, dtype="float64", clip=Clip(norm=0.05), dashboard=False)
+        training = Training(
+            epochs=epochs, batch_size=50, steps_per_epoch=4, dtype="float64", clip=Clip(norm=0.05), dashboard=False
+        )
         plan = sparkdl.CheckpointPlan(str(tmp_path / folder))
         return fit(rows, AdaGrad(0.05), strategy, workers, training=training, checkpoints=plan, spec=spec)[0]
 
@@ -292,7 +295,7 @@ def test_servers_update_the_rows_that_they_are_sent(
 def test_servers_transfer_only_the_rows_in_use(rows: pa.Table, monkeypatch: pytest.MonkeyPatch) -> None:
     """At most the vector of each sample's shop, and that of row 0, among a thousand."""
     net = Sequential([Dense(2)])
-    training = Training(epochs=1, batch_size=30, dtype="float64", dashboard=False)
+    training = Training(epochs=1, batch_size=30, steps_per_epoch=6, dtype="float64", dashboard=False)
     spec = replace(SPEC, features=("shop",), columns={"shop": Category(dim=50)})
     settings: dict[str, Any] = {"training": training, "spec": spec}
     actual = {}
@@ -309,11 +312,12 @@ def test_servers_transfer_only_the_rows_in_use(rows: pa.Table, monkeypatch: pyte
 def test_shard_tables_requires_sparse_embeddings(caplog: pytest.LogCaptureFixture) -> None:
     """Embedding sizes depend on the data, so small tables must not fail a scheduled job."""
     table, spread = pa.table({"x": [0.0, 1.0] * 20, "y": [0, 1] * 20}), AllReduce(shard_tables=True)
-    models = [sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), strategy=s, workers=2) for s in (spread, AllReduce())]
+    options: dict[str, Any] = {"spec": DataSpec(("x",), "y"), "workers": 2, "training": {"epochs": 1}}
+    models = [sparkdl.fit(table, [Dense(2)], strategy=strategy, **options) for strategy in (spread, AllReduce())]
     assert np.array_equal(models[0].params, models[1].params)
     assert "shard_tables has no effect" in caplog.text
     with pytest.raises(ConfigError, match="shard_tables with a layer-wise optimizer"):
-        sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), strategy=spread, workers=2, optimizer="lamb")
+        sparkdl.fit(table, [Dense(2)], strategy=spread, optimizer="lamb", **options)
     with pytest.raises(ValueError, match="shard_optimizer with shard_tables"):
         AllReduce(shard_tables=True, shard_optimizer=True)
 

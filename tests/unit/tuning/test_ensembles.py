@@ -36,7 +36,7 @@ def fits(rows: Any, spec: sparkdl.DataSpec, nets: list[Any], **settings: Any) ->
 @pytest.mark.parametrize("kind", ["classes", "values", "members"])
 def test_ensemble_predicts_the_mean_and_is_a_model_like_any_other(kind: str, tmp_path: Path) -> None:
     if kind == "members":
-        rows: Any = people()
+        rows: Any = people(80)
         models = fits(rows, TABLE, [TABULAR, TABULAR])
     else:
         rows = blobs(80)
@@ -53,7 +53,7 @@ def test_ensemble_predicts_the_mean_and_is_a_model_like_any_other(kind: str, tmp
 
 
 def test_plain_and_multi_member_networks_can_be_combined() -> None:
-    rows = people()
+    rows = people(80)
     two = fits(rows, TABLE, [TABULAR])[0]
     info = two.data
     plain = sparkdl.TrainedModel(

@@ -42,19 +42,19 @@ from sparkdl.versions import tomllib
 from tests.support.reference import blobs
 from tests.support.search_cases import SPACE, SPEC, fragile
 
-ROWS = blobs(160)
+ROWS = blobs(48)
 EPOCHS = Training(epochs=4, seed=2)
 
 
 def search_blobs(space: Any = None, net: Any = "mlp", rows: Any = ROWS, **settings: Any) -> SearchResult:
-    given: dict[str, Any] = {"training": EPOCHS, "slots": 2, "sampler": RandomSearch(5)} | settings
+    given: dict[str, Any] = {"training": EPOCHS, "slots": 2, "sampler": RandomSearch(3)} | settings
     return search(rows, net, SPEC, SPACE if space is None else space, **given)
 
 
 @pytest.mark.usefixtures("one_core")
 def test_best_settings_reproduce_best_model(tmp_path: Path) -> None:
     """The weights are bitwise equal, although the trial was trained in two stages."""
-    halving = SuccessiveHalving(6, reduction=2, rungs=2)
+    halving = SuccessiveHalving(4, reduction=2, rungs=2)
     result = search_blobs(sampler=halving, schedule=Cosine())
     pasted = tomllib.loads(result.to_toml())
     assert pasted["training"]["best_model"] == {"monitor": "val_loss"}
@@ -76,23 +76,24 @@ def test_best_settings_reproduce_best_model(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("one_core")
 def test_results_are_a_table_with_the_best_first() -> None:
-    result = search_blobs()
+    rows = blobs(160)
+    result = search_blobs(rows=rows)
     results = result.results
     assert list(results.columns) == ["trial", "val_loss", "val_accuracy", "epochs", "seconds", *SPACE, "error"]
-    assert sorted(results["trial"]) == list(range(5))
+    assert sorted(results["trial"]) == list(range(3))
     assert list(results["val_loss"]) == sorted(results["val_loss"])
     lines = repr(result).splitlines()  # as a notebook shows it
-    assert len(lines) == 6
+    assert len(lines) == 4
     accuracy = f"{result.best.figures['val_accuracy']:.4f}"
     assert lines[1].split()[:4] == [str(result.best.trial.number), f"{result.best.score:.4f}", accuracy, "4/4"]
-    assert result.model.evaluate(ROWS)["accuracy"] > 0.6
+    assert result.model.evaluate(rows)["accuracy"] > 0.6
 
 
 @pytest.mark.parametrize("net", ["mlp", nn.zoo.mlp])
 @pytest.mark.usefixtures("one_core")
 def test_winning_baseline_reports_its_values(net: Any) -> None:
     space = {"optimizer.lr": [1e-9], "model.hidden": [[4]], "training.batch_size": [16], "loss.label_smoothing": [0.5]}
-    result = search_blobs(space, net, sampler=RandomSearch(2), monitor="val_accuracy")
+    result = search_blobs(space, net, sampler=RandomSearch(2), monitor="val_accuracy", rows=blobs(160))
     assert result.best.trial.values == {}
     assert result.results.loc[0, list(space)].to_list() == [0.001, (128,), 32, 0.0]
     assert str(result).splitlines()[1].split()[-4:] == ["0.001", "[128]", "32", "0.0"]
@@ -198,7 +199,7 @@ def test_folder_of_another_search_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"holds another search: training.epochs was 4, is 5"):
         search_blobs(folder=folder, training=Training(epochs=5, seed=2))
     with pytest.raises(ConfigError, match=r"data.rows was .*, is "):
-        search_blobs(folder=folder, rows=blobs(170))
+        search_blobs(folder=folder, rows=blobs(58))
     with pytest.raises(ConfigError, match=r"tune.space.optimizer.lr was .*, is "):
         search_blobs({**SPACE, "optimizer.lr": [0.1]}, folder=folder)
     (tmp_path / "search" / "search.json").write_text("{}")

@@ -50,10 +50,10 @@ def sums(t: Transport) -> list[bytes]:
     """Sums of vectors on both sides of what counts as short, one of them in memory that all can read."""
     found = []
     for count in (3, 1000, 200_000):
-        rows = np.random.default_rng(count).standard_normal((t.size, count))
+        own = np.random.default_rng((count, t.rank)).standard_normal(count)
         common = allocate_allreduce_vector(t, count, np.dtype(np.float64))
-        common[:] = rows[t.rank]
-        for vec in (rows[t.rank].copy(), common):
+        common[:] = own
+        for vec in (own, common):
             allreduce(t, vec, algorithm="shared")
             found.append(vec.tobytes())
     return found

@@ -40,6 +40,7 @@ def faults_of_steps() -> list[int]:
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another C library's allocator")
+@pytest.mark.long
 def test_hold_avoids_page_faults_until_release() -> None:
     """Runs in a subprocess, because earlier allocations may have left huge pages in this heap."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:

@@ -17,13 +17,15 @@ from sparkdl.optim import SGD
 from sparkdl.train import Training
 from sparkdl.train.step.mixup import MixupCoefficients, draw_mixup_coefficients
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(("pixels",), "label", shape=(4, 5, 3), scale=1 / 255)
 RNG = np.random.default_rng(3)
 TABLE = pa.table({"pixels": list(RNG.integers(0, 256, (40, 60), np.uint8)), "label": RNG.integers(0, 2, 40)})
 
 
 def train(workers: int, augment: tuple[Augmentation, ...] = (), **settings: Any) -> TrainedModel:
-    training = Training(epochs=3, batch_size=8, augment=augment, **settings)
+    training = Training(epochs=2, batch_size=16, augment=augment, **settings)
     return fit(TABLE, Sequential([Flatten(), Dense(2)]), SPEC, optimizer=SGD(0.1), training=training, workers=workers)
 
 
