@@ -70,8 +70,9 @@ def compare(name: str, count: int, version: int | None) -> Row:
     train, test = read_rows(name, count)
     ours, seconds = measure(train, test, net, {"shape": shape} | ({"defaults_version": version} if version else {}))
     losses = [measure(train, test, net, {"shape": shape, "standardize": True}, recipe=False)[0]]
-    for rival in (make_pipeline(StandardScaler(), LogisticRegression(C=0.1, max_iter=500)), DummyClassifier()):
-        losses.append(log_loss(test.y, rival.fit(np.stack(train.x), train.y).predict_proba(np.stack(test.x))))
+    rivals = make_pipeline(StandardScaler(), LogisticRegression(C=0.1, max_iter=500)), DummyClassifier()
+    fitted = [rival.fit(np.stack(train.x), train.y) for rival in rivals]
+    losses += [log_loss(test.y, rival.predict_proba(np.stack(test.x))) for rival in fitted]
     return Row.less_is_better(f"{net} on {count} rows of {name}, in {seconds:.1f} s", ours, min(losses), "log loss")
 
 

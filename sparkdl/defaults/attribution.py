@@ -30,13 +30,17 @@ IMPLIED = ("data.target", "data.dtype", "data.entries", "data.unlabelled")  # th
 def attribute_settings(decisions: Iterable[Decision]) -> dict[str, Setting]:
     """Credit each value to the last source that has changed it, or else to the first that has set it."""
     settings: dict[str, Setting] = {}
+    decisions = list(decisions)
+    # Many decisions repeat an object that they have not changed.
+    distinct = {(name, id(section)): section for _, sections in decisions for name, section in sections.items()}
+    flattened = {key: _flatten(key[0], section) for key, section in distinct.items()}
     for source, sections in decisions:
         for name, section in sections.items():
-            values, unset = _flatten(name, section)
+            values, unset = flattened[name, id(section)]
             if values and name in (*COMPONENTS, "strategy"):  # another class has other keys
                 settings = {key: old for key, old in settings.items() if key in values or key.split(".")[0] != name}
             for key, value in values.items():
-                old = settings.get(key, Setting(value, *DEFAULT))
+                old = settings.get(key) or Setting(value, *DEFAULT)
                 is_decided = old.value != value or (old.source == DEFAULT.name and key not in unset)
                 settings[key] = Setting(value, *source) if is_decided else old
     shown = [key for key, each in settings.items() if key not in IMPLIED and each != Setting(None, *DEFAULT)]
@@ -100,6 +104,8 @@ def _dump(value: Any, kind: Any = Any) -> Any:
     """Convert a value to JSON data. Code and custom classes become their name."""
     if value is None:
         return None
+    if isinstance(value, tuple) and not value:
+        return []
     return _dump_scalar(value, kind) if isinstance(value, int | float | str) else _convert_to_json(value, kind)
 
 

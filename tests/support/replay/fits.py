@@ -19,8 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 import sparkdl
 from sparkdl import nn
 from tests.support.replay import rows
