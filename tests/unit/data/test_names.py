@@ -21,7 +21,7 @@ from sparkdl.tuning import search
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-QUICK = {"epochs": 2, "dashboard": False}
+QUICK = {"epochs": 1, "dashboard": False}
 SCHEMA = pa.schema(
     {
         "Amount": pa.int8(),
@@ -45,7 +45,7 @@ def flatten(table):
 
 def fit(data):
     spec = sparkdl.DataSpec(["order.amount", "order.channel", "z"], "label")
-    return sparkdl.fit(data, {"name": "tabular", "bags": 1}, spec, training=QUICK, workers=1)
+    return sparkdl.fit(data, {"name": "tabular", "bags": 1, "hidden": 8}, spec, training=QUICK, workers=1)
 
 
 @pytest.fixture(scope="module")

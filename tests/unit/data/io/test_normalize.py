@@ -17,6 +17,8 @@ from sparkdl.data import Categories, Category, DataSpec, Number, Time, features_
 from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.errors import ConfigError, DataError
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 NOON = pa.array([datetime(2024, 7, 1, 16, tzinfo=timezone.utc), None], pa.timestamp("us", "America/New_York"))
 TEXT, LISTS = pa.array(["é b", None]), pa.array([["a", "b"], None])
 ONES = [

@@ -68,6 +68,7 @@ def test_invalid_time_is_rejected(tmp_path, value, message):
         read(tmp_path, timestampAsOf=value)
 
 
+@pytest.mark.long
 def test_storage_options_also_serve_to_identify_the_table(monkeypatch):
     with run_s3_server() as s3, monkeypatch.context() as patch:
         deltalake.write_deltalake(f"{s3.url}/t", ROWS, partition_by="city", storage_options=s3.options)

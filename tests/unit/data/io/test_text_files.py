@@ -14,6 +14,7 @@ import sparkdl
 from sparkdl.data import DataFiles, DataSpec
 from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError
+from tests.contract.rotation import in_rotation
 from tests.support.case_groups import within
 from tests.support.s3 import run_s3_server
 from tests.support.text_files import CSV, FRAME, REJECTED, ROWS, SPEC, VARIANTS, to_csv
@@ -33,17 +34,15 @@ def save(tmp_path):
     return write
 
 
-@within("name", VARIANTS)
-def test_ordinary_variants_give_the_same_rows_in_several_blocks(save, monkeypatch, name):
-    # The odd size cuts UTF-16 characters in two. The compressed file is measured by its content.
-    size = len(VARIANTS["clean.csv" if name.endswith(".gz") else name])
-    monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", size * 2 // 5 | 1)
-    assert read_rows(save(VARIANTS[name], name), spec=SPEC) == ROWS
-
-
-@within("name", VARIANTS)
-def test_layout_is_detected_without_known_column_names(save, name):
-    spec = SPEC if name in ("header-spelling.csv", "padded-labels.csv") else None  # only a spec tells their spelling
+@in_rotation(name=VARIANTS, reading=["in several blocks", "without known column names"])
+def test_ordinary_variants_give_the_same_rows(save, monkeypatch, name, reading):
+    spec = SPEC
+    if reading == "in several blocks":
+        # The odd size cuts UTF-16 characters in two. The compressed file is measured by its content.
+        size = len(VARIANTS["clean.csv" if name.endswith(".gz") else name])
+        monkeypatch.setattr("sparkdl.data.io.decoding.BLOCK_BYTES", size * 2 // 5 | 1)
+    elif name not in ("header-spelling.csv", "padded-labels.csv"):  # only a spec tells their spelling
+        spec = None
     assert read_rows(save(VARIANTS[name], name), spec=spec) == ROWS
 
 
@@ -141,6 +140,7 @@ def test_decimal_comma_of_training_files_also_applies_to_their_integer_columns(s
     assert read_rows(save("a;b\n1.234;2\n", "new.csv"), like=train) == [{"a": 1234, "b": 2}]
 
 
+@pytest.mark.long
 def test_files_are_read_from_s3(tmp_path):
     pq.write_table(pa.Table.from_pylist(ROWS), tmp_path / "a")
     with run_s3_server() as s3:

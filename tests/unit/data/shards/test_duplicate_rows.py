@@ -39,7 +39,7 @@ def split(table: pa.Table, spec: DataSpec, folder: Path, shards: int = 1) -> tup
             rows: Counter[Any] = Counter()
             for handle in spool.handles:
                 reader = ShardReader(handle, spool.info)
-                for x, y, _ in getattr(reader, name)(100):
+                for x, y, _ in getattr(reader, name)(1000):
                     rows.update((*a, b) for a, b in zip(x.tolist(), y.tolist(), strict=True))
                 reader.close()
             actual.append(rows)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 import sys
@@ -23,6 +24,7 @@ from sparkdl.storage.encryption import generate_key
 ROWS = 1000
 
 
+@functools.cache
 def blocks(rows=ROWS, label="int", weight=True, seed=0, shape=(2, 3), block_rows=90):
     """Create packed rows whose values all derive from the row number in x[0, 0]."""
     rng = np.random.default_rng(seed)

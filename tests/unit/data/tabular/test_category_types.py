@@ -10,6 +10,7 @@ import pytest
 
 import sparkdl
 from sparkdl.errors import DataError
+from tests.contract.rotation import in_rotation
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
@@ -27,8 +28,10 @@ def fit(values, kind="category", **options):
     return sparkdl.fit(make_rows(values), "mlp", spec, training={"epochs": 1, "dashboard": False}, workers=1, **options)
 
 
-@pytest.mark.parametrize("kind", ["category", {"kind": "category", "hash": 1000}], ids=["vocabulary", "hashed"])
-@pytest.mark.parametrize("trained", DECIMALS[::2], ids=["scale 2", "scale 8"])
+@in_rotation(
+    kind=[pytest.param("category", id="vocabulary"), pytest.param({"kind": "category", "hash": 1000}, id="hashed")],
+    trained=[pytest.param(DECIMALS[0], id="scale 2"), pytest.param(DECIMALS[2], id="scale 8")],
+)
 def test_decimals_match_other_scales_floats_integers_and_strings(trained, kind, tmp_path):
     fit(trained, kind).save(tmp_path / "m")
     model = sparkdl.load(tmp_path / "m")

@@ -17,6 +17,8 @@ from sparkdl.errors import DataError
 from sparkdl.inputs import Input
 from tests.support.pretrained import GOLDEN, make_images
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 
 @dataclass(frozen=True)
 class MinMax(Kind):

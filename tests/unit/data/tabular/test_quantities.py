@@ -21,15 +21,16 @@ SPANS = pd.Series(pd.to_timedelta(MINUTES, "min"))
 
 
 def fit(data, **options):
-    data = data if isinstance(data, str) else pd.DataFrame({"x": data, "y": MINUTES / 60})
-    spec = sparkdl.DataSpec(["x"], "y", task="regression", **options)
-    return sparkdl.fit(
-        data, {"name": "tabular", "bags": 1}, spec, training={"epochs": 1, "dashboard": False}, workers=1
-    )
+    """Fit on one column, on a dictionary of columns, or on a file."""
+    columns = data if isinstance(data, dict) else {"x": data}
+    rows = data if isinstance(data, str) else pd.DataFrame(columns | {"y": MINUTES / 60})
+    spec = sparkdl.DataSpec(list(columns), "y", task="regression", **options)
+    training = {"epochs": 1, "batch_size": 100, "dashboard": False}
+    return sparkdl.fit(rows, {"name": "tabular", "bags": 1, "hidden": 16}, spec, training=training, workers=1)
 
 
-def get_kind(model):
-    return model.data.preprocess.column_kinds["x"]
+def get_kind(model, column="x"):
+    return model.data.preprocess.column_kinds[column]
 
 
 @pytest.mark.parametrize(
@@ -105,17 +106,24 @@ FORMS = {
 }
 
 
+@pytest.fixture(scope="module")
+def model_of_all_forms(tmp_path_factory):
+    path = tmp_path_factory.mktemp("forms") / "model"
+    fit({form: values for form, (values, _, _) in FORMS.items()}).save(path)
+    return sparkdl.load(path)
+
+
 @pytest.mark.parametrize("form", FORMS)
-def test_a_column_is_read_as_numbers_of_its_unit(form, tmp_path):
+def test_a_column_is_read_as_numbers_of_its_unit(model_of_all_forms, form):
+    model = model_of_all_forms
     values, unit, factor = FORMS[form]
-    fit(values).save(tmp_path / "model")
-    model = sparkdl.load(tmp_path / "model")
-    assert (type(get_kind(model)), get_kind(model).unit) == (Number, unit)
+    assert (type(get_kind(model, form)), get_kind(model, form).unit) == (Number, unit)
     numbers = MINUTES + 0.5 if factor is None else MINUTES * factor
-    expected = model.predict(pd.DataFrame({"x": numbers}))
-    assert np.ptp(expected) > 0
-    np.testing.assert_allclose(model.predict(pd.DataFrame({"x": values})), expected, atol=1e-4)
-    np.testing.assert_allclose(model.predict({"x": values[0]}), expected[:1], atol=1e-4)
+    row = dict.fromkeys(FORMS, 1.0)
+    expected = model.predict(pd.DataFrame(row | {form: numbers}))
+    assert np.ptp(expected) > 0.01
+    np.testing.assert_allclose(model.predict(pd.DataFrame(row | {form: values})), expected, atol=1e-4)
+    np.testing.assert_allclose(model.predict(row | {form: values[0]}), expected[:1], atol=1e-4)
 
 
 def test_durations_in_other_forms_are_converted_to_the_unit_of_training(tmp_path):
@@ -157,12 +165,14 @@ def test_a_column_with_two_units_stays_a_category():
     assert type(get_kind(fit([f"{m} {'kg' if i % 20 else 'lb'}" for i, m in enumerate(MINUTES)]))) is Category
 
 
-@pytest.mark.parametrize("form", ["clock", "minutes", "dollars", "thousands", "stars"])
-def test_a_stray_word_is_missing_and_named(form, caplog):
+def test_a_stray_word_is_missing_and_named(caplog):
+    columns = {form: FORMS[form][0] for form in ("clock", "minutes", "dollars", "thousands")}
+    columns["stars"] = [*map(str, MINUTES % 5)]
     with caplog.at_level(logging.WARNING, "sparkdl"):
-        model = fit([*(map(str, MINUTES[1:] % 5) if form == "stars" else FORMS[form][0][1:]), "unknown"])
-    assert get_kind(model).markers == ("unknown", "<any>")
-    assert "column 'x' is read as numbers, with 'unknown' as missing" in caplog.text
+        model = fit({name: [*values[1:], "unknown"] for name, values in columns.items()})
+    for name in columns:
+        assert get_kind(model, name).markers == ("unknown", "<any>"), name
+        assert f"column {name!r} is read as numbers, with 'unknown' as missing" in caplog.text
 
 
 def test_the_other_columns_of_a_file_decide_what_a_comma_is(tmp_path):
@@ -171,9 +181,10 @@ def test_the_other_columns_of_a_file_decide_what_a_comma_is(tmp_path):
     assert get_kind(fit(str(tmp_path / "a.csv"))).format == "decimal-comma"
 
 
-@pytest.mark.parametrize("form", ["clock", "minutes", "thousands"])
-def test_earlier_defaults_keep_their_categories(form):
-    assert type(get_kind(fit(FORMS[form][0], defaults_version=5))) is Category
+def test_earlier_defaults_keep_their_categories():
+    forms = ("clock", "minutes", "thousands")
+    model = fit({form: FORMS[form][0] for form in forms}, defaults_version=5)
+    assert [type(get_kind(model, form)) for form in forms] == [Category] * 3
 
 
 @pytest.mark.parametrize("kind", ["time", "duration"])
@@ -206,6 +217,7 @@ def test_periods_are_read_as_their_starts(frequency, parts, tmp_path):
     model = fit(str(tmp_path / "a.parquet"))
     assert get_kind(model) == get_kind(fit(periods)) == Time(parts, trend=True, period=periods.array.freqstr)
     expected = model.predict(pd.DataFrame({"x": periods.dt.start_time}))
+    assert np.ptp(expected) > 0.01
     finer = periods.dt.asfreq("min", "start")
     for data in (str(tmp_path / "a.parquet"), pd.DataFrame({"x": periods}), pd.DataFrame({"x": finer})):
         np.testing.assert_allclose(model.predict(data), expected, atol=1e-4)

@@ -20,17 +20,23 @@ from tests.support.commands import require_success
 pytestmark = pytest.mark.usefixtures("one_core")
 
 N = np.random.default_rng(0).integers(1, 900, 400)
+BRIEFLY = {"epochs": 1, "batch_size": 200}
 
 
-def fit(x, y=N, epochs=1, **options):
-    spec = sparkdl.DataSpec(["x"], "y", task="regression", **options)
+def fit(x, y=N, training=BRIEFLY, **options):
+    """Fit on one column, on a dictionary of columns, or on a file."""
+    columns = x if isinstance(x, dict) else {"x": x}
+    spec = sparkdl.DataSpec(list(columns), "y", task="regression", **options)
     net = {"name": "tabular", "bags": 1, "hidden": 32}
-    rows = x if isinstance(x, str) else pd.DataFrame({"x": x, "y": y})
-    return sparkdl.fit(rows, net, spec, training={"epochs": epochs}, workers=1)
+    rows = x if isinstance(x, str) else pd.DataFrame(columns | {"y": y})
+    return sparkdl.fit(rows, net, spec, training=training, workers=1)
 
 
 def encode(model, *values):
-    batch = pa.record_batch({"x": values})
+    return encode_batch(model, pa.record_batch({"x": values}))
+
+
+def encode_batch(model, batch):
     storage = model.data.match_training_column_types(resolve_column_storage(model.data.scoring_spec, batch.schema))
     return model.data.preprocess(features_to_array(batch, storage)[0])
 
@@ -57,18 +63,35 @@ def test_a_string_splits_into_its_first_number_and_the_rest(text, number, affix)
     assert [part[0].as_py() for part in parts] == [number, affix]
 
 
-@pytest.mark.parametrize(
-    ("common", "rare"),
-    [("{}K", "{}"), ("{}", "{}k"), ("${}M", "${}B"), ("{} kmpl", "{} km/kg"), ("{}%", "{}"), ("{},5 €", "{},5 $")],
-)
-def test_units_stay_apart_and_new_amounts_keep_their_size(common, rare, tmp_path):
-    fit([(common if i % 8 else rare).format(n) for i, n in enumerate(N)]).save(tmp_path / "model")
-    model = sparkdl.load(tmp_path / "model")
+COMMON_AND_RARE = {
+    "mostly_thousands": ("{}K", "{}"),
+    "rarely_thousands": ("{}", "{}k"),
+    "dollars": ("${}M", "${}B"),
+    "mileage": ("{} kmpl", "{} km/kg"),
+    "percent": ("{}%", "{}"),
+    "currencies": ("{},5 €", "{},5 $"),
+}
+
+
+@pytest.fixture(scope="module")
+def mixing(tmp_path_factory):
+    columns = {
+        name: [(common if i % 8 else rare).format(n) for i, n in enumerate(N)]
+        for name, (common, rare) in COMMON_AND_RARE.items()
+    }
+    path = tmp_path_factory.mktemp("mixing") / "model"
+    fit(columns).save(path)
+    return sparkdl.load(path)
+
+
+@pytest.mark.parametrize("column", COMMON_AND_RARE)
+def test_units_stay_apart_and_new_amounts_keep_their_size(mixing, column):
     low, *_, high = sorted({*range(50, 850)} - {*N})
-    values = [form.format(n) for form in (common, rare) for n in (low, high)]
-    assert len(np.unique(encode(model, *values), axis=0)) == 4
-    single = [model.predict({"x": value})[0] for value in values]
-    np.testing.assert_allclose(single, model.predict({"x": values}), rtol=1e-4)
+    row = {name: common.format(N[1]) for name, (common, _) in COMMON_AND_RARE.items()}
+    rows = [row | {column: form.format(n)} for form in COMMON_AND_RARE[column] for n in (low, high)]
+    assert len(np.unique(encode_batch(mixing, pa.RecordBatch.from_pylist(rows)), axis=0)) == 4
+    single = [mixing.predict(each)[0] for each in rows]
+    np.testing.assert_allclose(single, mixing.predict(rows), rtol=1e-4)
 
 
 @pytest.mark.parametrize(("capital", "other"), [("5M", "5m"), ("60M", "1H"), ("1440M", "1D")])
@@ -79,14 +102,17 @@ def test_a_capital_m_is_not_guessed_to_mean_minutes(capital, other):
 
 def test_a_model_learns_what_a_suffix_means():
     is_large = np.arange(len(N)) % 3 > 0
-    model = fit([f"{n}{'K' * k}" for n, k in zip(N, is_large.tolist(), strict=True)], N / 300 + 3 * is_large, 20)
+    model = fit(
+        [f"{n}{'K' * k}" for n, k in zip(N, is_large.tolist(), strict=True)], N / 300 + 3 * is_large, {"epochs": 12}
+    )
     predicted = model.predict({"x": ["150.5", "750.5", "150.5K", "750.5K"]}).ravel()
     np.testing.assert_allclose(predicted, [0.5, 2.5, 3.5, 5.5], atol=0.5)
 
 
-@pytest.mark.parametrize("form", ["shop {}", "C{}", "user{}@example.org", "10.0.{}.7"])
-def test_codes_stay_plain_categories(form):
-    assert fit([form.format(n) for n in N]).data.preprocess.column_kinds["x"] == Category()
+def test_codes_stay_plain_categories():
+    forms = {"shop": "shop {}", "cabin": "C{}", "mail": "user{}@example.org", "address": "10.0.{}.7"}
+    model = fit({name: [form.format(n) for n in N] for name, form in forms.items()})
+    assert model.data.preprocess.column_kinds == dict.fromkeys(forms, Category())
 
 
 def test_earlier_defaults_warn_of_several_units(caplog):
@@ -106,23 +132,30 @@ def test_a_clock_may_omit_zero_seconds(width):
     np.testing.assert_array_equal(*encode(model, "22:15", "22:15:00"))
 
 
-@pytest.mark.parametrize(
-    "values",
-    [
-        [f"{n}.5" for n in N],
-        [f"{n} kg" for n in N],
-        [f"{2000 + n % 20}-{1 + n % 11:02}" for n in N],
-        [f"{1 + n % 28:02}/{1 + n % 11:02}/2024" for n in N],
-    ],
-    ids=["numbers", "amounts", "months", "dates"],
-)
-def test_a_guess_fails_no_later_row(values, tmp_path, caplog):
-    fit(values).save(tmp_path / "model")
-    model = sparkdl.load(tmp_path / "model")
-    pd.DataFrame({"x": ["2010-20", values[0]], "y": 0}).to_csv(tmp_path / "rows.csv", index=False)
-    expected = model.predict({"x": [None, values[0]]})
-    np.testing.assert_allclose(model.predict(tmp_path / "rows.csv"), expected, rtol=1e-5)
-    np.testing.assert_allclose(model.predict({"x": "2010-20"}), expected[:1], rtol=1e-5)
+GUESSED = {
+    "numbers": [f"{n}.5" for n in N],
+    "amounts": [f"{n} kg" for n in N],
+    "months": [f"{2000 + n % 20}-{1 + n % 11:02}" for n in N],
+    "dates": [f"{1 + n % 28:02}/{1 + n % 11:02}/2024" for n in N],
+}
+
+
+@pytest.fixture(scope="module")
+def guessing(tmp_path_factory):
+    path = tmp_path_factory.mktemp("guessing") / "model"
+    fit(GUESSED).save(path)
+    return sparkdl.load(path)
+
+
+@pytest.mark.parametrize("column", GUESSED)
+def test_a_guess_fails_no_later_row(guessing, column, tmp_path, caplog):
+    row = {name: values[0] for name, values in GUESSED.items()}
+    odd = row | {column: "2010-20"}
+    pd.DataFrame([odd, row]).to_csv(tmp_path / "rows.csv", index=False)
+    expected = guessing.predict([row | {column: None}, row])
+    assert not np.allclose(*expected, rtol=1e-4)
+    np.testing.assert_allclose(guessing.predict(tmp_path / "rows.csv"), expected, rtol=1e-5)
+    np.testing.assert_allclose(guessing.predict(odd), expected[:1], rtol=1e-5)
     assert "such as '2010-20', are read as missing" in caplog.text
 
 
@@ -150,7 +183,7 @@ def test_a_label_keeps_its_unit(tmp_path):
     rows = pd.DataFrame({"x": N, "y": [f"${100 * n:,}" for n in N]})
     rows.to_csv(tmp_path / "rows.csv", index=False)
     options = ["--label", "y", "--output", tmp_path / "model", "--set", "training.epochs=1"]
-    require_success("train", "--data", tmp_path / "rows.csv", *options)
+    require_success("train", "--data", tmp_path / "rows.csv", *options, "--set", "training.backend=threads")
     model = sparkdl.load(tmp_path / "model")
     assert model.evaluate(rows)["mae"] == pytest.approx(np.abs(model.predict(rows).ravel() - 100 * N).mean(), 1e-4)
     with pytest.raises(DataError, match=r"in the unit '\$'"):
@@ -180,7 +213,7 @@ def test_intervals_in_the_files_of_spark_are_converted(spark, tmp_path):
 
 def test_repeated_amounts_keep_their_size_and_only_a_new_unit_is_unseen(caplog):
     degrees = np.tile(np.arange(40), 30)
-    model = fit([f"{n}{' °F' * (i != 7)}" for i, n in enumerate(degrees)], degrees, 10)
+    model = fit([f"{n}{' °F' * (i != 7)}" for i, n in enumerate(degrees)], degrees, {"epochs": 5})
     caplog.clear()
     np.testing.assert_allclose(model.predict({"x": ["5.5 °F", "33.5 °F"]}).ravel(), [5.5, 33.5], atol=3)
     model.predict({"x": "5.5 °F"})

@@ -21,6 +21,8 @@ from sparkdl.data.vision.payloads import PayloadDecoder
 from sparkdl.nn.transforms.channel_order import takes_channels_first
 from tests.support.pictures import draw_squares, to_files
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 STEPS = [data.Flip(), data.RandomCrop(4), data.RandomCrop(4, "reflect"), data.RandomResizedCrop()]
 CHAIN = [data.RandomCrop(2), data.Flip(), data.ColorJitter(), data.Cutout(2)]
 LABELS = {

@@ -16,13 +16,17 @@ from sparkdl import DataSpec, nn
 from sparkdl.data import Flip, RandomResizedCrop, ShardReader, write_local_shards
 from sparkdl.data.shards import pack
 from sparkdl.data.text.encoders import load_encoders
+from sparkdl.data.vision import payloads
 from sparkdl.data.vision.augment import sample_uniform_per_row
 from sparkdl.data.vision.augmenter import Augmenter
 from sparkdl.data.vision.views import ImageView
 from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.errors import ConfigError, DataError
+from tests.contract.rotation import in_rotation
 from tests.support.pictures import draw_ramps, encode, make_photos, write_photos
 from tests.support.pretrained import GOLDEN
+
+pytestmark = pytest.mark.usefixtures("one_core")
 
 Image = pytest.importorskip("PIL.Image")
 ImageOps = pytest.importorskip("PIL.ImageOps")
@@ -55,8 +59,10 @@ def test_shards_have_the_size_of_the_files(steps, tmp_path):
 
 
 def test_compression_changes_neither_pixels_nor_splits_nor_statistics(tmp_path, monkeypatch):
-    rows = pa.concat_tables([make_photos(6)] * 4)  # copies change sides after they were stored
-    spec = replace(SPEC, standardize=True, valid_fraction=0.4)
+    rows = pa.concat_tables([make_photos(6, 36, 40)] * 4)  # copies change sides after they were stored
+    spec = replace(SPEC, shape=(32, 32, 3), standardize=True, valid_fraction=0.4)
+    for module in (pack, payloads):
+        monkeypatch.setattr(module, "SMALL_VALUES", 0)
     size, info, x, _ = store(rows, spec, tmp_path)
     monkeypatch.setattr(pack, "SMALL_VALUES", 1 << 30)
     decoded_size, decoded_info, decoded, _ = store(rows, spec, tmp_path)
@@ -67,7 +73,7 @@ def test_compression_changes_neither_pixels_nor_splits_nor_statistics(tmp_path, 
 
 @pytest.mark.parametrize(("steps", "side"), [((), 16), ((CROP,), 64)])
 def test_a_far_larger_photo_is_reduced_once(steps, side, tmp_path):
-    size, *_ = store(make_photos(4, 900, 900), replace(SPEC, shape=(16, 16, 3)), tmp_path, steps)
+    size, *_ = store(make_photos(4, 600, 600), replace(SPEC, shape=(16, 16, 3)), tmp_path, steps)
     assert 0 < size - 4 * 3 * side**2 < 3000
 
 
@@ -115,7 +121,7 @@ def test_a_fine_tuned_encoder_reads_the_same_pixels_from_files(tmp_path, monkeyp
 def test_a_fine_tuned_encoder_trains_on_augmented_photos():
     spec = DataSpec("x", "y", columns={"x": ENCODER})
     plain, augmented = (
-        sparkdl.fit(make_photos(), "tabular", spec, training={"epochs": 1, "augment": steps}, workers=1)
+        sparkdl.fit(make_photos(4), "tabular", spec, training={"epochs": 1, "augment": steps}, workers=1)
         for steps in ([], [CROP, "color_jitter"])
     )
     assert plain.history[0]["loss"] != augmented.history[0]["loss"] < np.inf
@@ -148,13 +154,14 @@ def test_a_classifier_is_scored_on_the_usual_center_crop(tmp_path):
     np.testing.assert_allclose(model.predict([encode(pixels)]), model.predict(center[None]), rtol=1e-6)
     loss = -np.log(model.predict(rows)[np.arange(12), rows["y"].to_numpy()]).mean()
     assert model.evaluate(rows)["loss"] == pytest.approx(loss, rel=1e-5)
+    rows = rows[:2]
     assert fit(rows, augment=(), weights=tmp_path / "model").data.spec.crop_fraction == 0.875
     assert fit(rows, replace(SPEC, crop_fraction=1.0)).data.spec.crop_fraction == 1
     assert fit(rows, augment=()).data.spec.crop_fraction is None
 
 
 def test_draws_depend_neither_on_resuming_nor_on_the_workers(tmp_path):
-    rows = make_photos()
+    rows = make_photos(12, 80, 100)
     whole = fit(rows)
     fit(rows, epochs=1, checkpoints=tmp_path)
     np.testing.assert_array_equal(fit(rows, checkpoints=tmp_path).params, whole.params)
@@ -169,7 +176,7 @@ def test_damaged_and_oversized_photos_are_found_while_reading(is_cut, message, t
     rows = pa.table({"x": files, "y": [0, 1] * 6})
     with pytest.raises(DataError, match=f"row 7.*{message}"):
         store(rows, SPEC, tmp_path, (CROP,))
-    assert fit(rows, replace(SPEC, handle_invalid="skip")).data.train_rows == 11
+    assert fit(rows, replace(SPEC, handle_invalid="skip"), epochs=1).data.train_rows == 11
 
 
 @pytest.mark.parametrize("options", [{"scale": (0.5, 2)}, {"scale": 0.5}, {"ratio": (2, 1)}, {"ratio": (0, 1)}])
@@ -193,9 +200,9 @@ def test_the_validation_rows_do_not_depend_on_the_cropping(size, tmp_path):
     np.testing.assert_array_equal(plain.target_scale, cropped.target_scale)
 
 
-@pytest.mark.parametrize("form", ["paths", "table", "folder"])
-@pytest.mark.parametrize(("net", "shape"), [("cnn", None), (NET, (16, 16, 3))], ids=["named", "layers"])
-def test_a_network_for_images_finds_the_files_of_every_source(net, shape, form, tmp_path):
+@in_rotation(form=["paths", "table", "folder"], network=["named", "layers"])
+def test_a_network_for_images_finds_the_files_of_every_source(form, network, tmp_path):
+    net, shape = ({"name": "cnn", "filters": [2, 2], "hidden": 4}, None) if network == "named" else (NET, (16, 16, 3))
     sources = write_photos(tmp_path)
     spec = DataSpec("image", "label", shape=shape)
     found, expected = (
