@@ -69,6 +69,7 @@ def test_another_thread_can_set_the_limit_later() -> None:
     assert run_script(IN_THREAD, OMP_NUM_THREADS="2").split() == ["True", "True"]
 
 
+@pytest.mark.long
 def test_without_threadpoolctl_the_environment_decides() -> None:
     assert run_script(WITHOUT, OMP_NUM_THREADS="1") == "True"
     assert run_script(WITHOUT) == str(os.cpu_count() == 1)

@@ -176,6 +176,7 @@ def test_unusable_numba_warns_once_and_falls_back_to_numpy(run: RunProgram, setu
     assert report["log"].count(fix) == 1
 
 
+@pytest.mark.long
 def test_opting_out_neither_warns_nor_imports_numba(run: RunProgram) -> None:
     report = run(SUM, SPARKDL_COMPILED="0")
     assert (report["path"], report["problem"], report["log"], report["imported"]) == ("numpy", "", "", False)

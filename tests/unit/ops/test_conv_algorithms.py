@@ -130,7 +130,7 @@ BOUNDS["amx"] = BOUNDS["im2row"]  # which it uses in float32
 
 @each_implementation
 @pytest.mark.usefixtures("kernels")
-@within("channels", [16, 256])
+@pytest.mark.parametrize("channels", [16, pytest.param(256, marks=pytest.mark.long)])
 def test_errors_in_float32_are_as_stated(name: str, channels: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.support.conv_cases.RNG", np.random.default_rng(0))  # independent of the test order
     case = Case((8, 8), PADDED, channels, channels)

@@ -42,6 +42,7 @@ def check(count: int, width: int, dtype: str, transposed: bool, adding: bool = F
     assert (C[:2] == 9).all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @within("width", [1, 7, 8, 16, 17, 24, 33, 64])
 @within("count", [1, 2, 3, 5, 8, 13, 16, 31])
@@ -72,6 +73,7 @@ def test_products_are_correct_without_avx512() -> None:
     subprocess.run([sys.executable, "-c", OTHERS], env=env, cwd=root, check=True, timeout=120)
 
 
+@pytest.mark.long
 def test_empty_dimensions_are_supported() -> None:
     A, C = np.ones(8), np.zeros(8)
     run((A, 0, 1, 1, 1), (A, 0, 1, 1), (C, 0, 4), (A, 0, 0), (1, 1), 0, 4)

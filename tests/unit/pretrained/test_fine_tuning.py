@@ -13,6 +13,8 @@ from sparkdl.errors import ConfigError
 from sparkdl.train.sparse import embedding_tables, working_set
 from tests.support.pretrained import GOLDEN, WORDS, make_images
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 pytest.importorskip("tokenizers")
 
 TEXTS = [f"{word} is {label}" for word in WORDS[:9] for label in ("good", "bad")]

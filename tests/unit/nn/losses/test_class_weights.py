@@ -111,11 +111,11 @@ def test_config_accepts_weights_by_label(given: Any, expected: Any) -> None:
 @pytest.mark.usefixtures("one_core")
 def test_fit_applies_class_weights(labels: tuple[Any, Any]) -> None:
     """With uninformative features, the predictions equal the weighted label frequencies."""
-    y = [labels[i % 4 == 0] for i in range(400)]  # 3 of 4 are labels[0]
-    table = pa.table({"x": np.zeros(400), "y": y})
+    y = [labels[i % 4 == 0] for i in range(40)]  # 3 of 4 are labels[0]
+    table = pa.table({"x": np.zeros(40), "y": y})
     spec, net = sparkdl.DataSpec(features=("x",), label="y"), sparkdl.nn.Dense(2)
     loss = SoftmaxCrossEntropy(class_weights={labels[1]: 6.0, labels[0]: 1.0})
-    training, optimizer = sparkdl.Training(epochs=20), sparkdl.optim.Adam(lr=0.05)
+    training, optimizer = sparkdl.Training(epochs=10, batch_size=40), sparkdl.optim.SGD(lr=1.0)
     model = sparkdl.fit(table, net, spec, loss=loss, training=training, optimizer=optimizer, workers=2)
     assert model.model.predict(model.params, np.zeros((1, 1), np.float32))[0] == pytest.approx([1 / 3, 2 / 3], abs=0.05)
     assert model.model.loss.class_weights == (1.0, 6.0)

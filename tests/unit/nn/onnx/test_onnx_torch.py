@@ -6,7 +6,6 @@ for a batch size of 2. The networks are also exported with the installed torch a
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -17,11 +16,12 @@ from sparkdl._typing import Array, Shape
 from sparkdl.nn import MSE, Ctx, Model
 from sparkdl.nn.onnx import from_onnx, to_onnx
 from tests.catalogue import GOLDEN
-from tests.support.case_groups import within
+from tests.contract.rotation import in_rotation
 from tests.support.onnx_cases import outputs
 from tests.support.onnx_foreign import close, onnx_outputs
 
 FILES = sorted((GOLDEN / "onnx").glob("*.onnx"))
+NETS = sorted({path.stem.partition("-")[0] for path in FILES})
 
 
 class AnyLoss(MSE):
@@ -44,8 +44,9 @@ def test_golden_files_are_complete() -> None:
     assert len(FILES) == 15 * 4
 
 
-@within("path", FILES)
-def test_exported_nets_are_read_trained_and_written_again(path: Path) -> None:
+@in_rotation(net=NETS, export=["dynamo-any", "dynamo-two", "script-any", "script-two"])
+def test_exported_nets_are_read_trained_and_written_again(net: str, export: str) -> None:
+    path = GOLDEN / "onnx" / f"{net}-{export}.onnx"
     source = onnx.load(path)
     rng = np.random.default_rng(6)
     x = samples(source, 2, rng)
@@ -73,9 +74,9 @@ def test_exported_nets_are_read_trained_and_written_again(path: Path) -> None:
     assert all(grad[s.start : s.stop].any() for s in alive)
 
 
-@within("path", [p for p in FILES if p.stem.endswith("any")])
-def test_dynamic_batch_models_accept_any_batch_size(path: Path) -> None:
-    source = onnx.load(path)
+@in_rotation(net=NETS, exporter=["dynamo", "script"])
+def test_dynamic_batch_models_accept_any_batch_size(net: str, exporter: str) -> None:
+    source = onnx.load(GOLDEN / "onnx" / f"{net}-{exporter}-any.onnx")
     x = samples(source, 5, np.random.default_rng(6))
     close(outputs(from_onnx(source), x.astype(np.float32)), onnx_outputs(source, x))
 

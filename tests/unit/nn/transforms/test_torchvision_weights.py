@@ -74,6 +74,10 @@ def state_of(shapes: Shapes) -> dict[str, Array]:
     return {name: RNG.random(shape, np.float32) for name, shape in shapes.items()}
 
 
+def zeros_of(shapes: Shapes) -> dict[str, Array]:
+    return {name: np.zeros(shape, np.float32) for name, shape in shapes.items()}
+
+
 CASES: dict[str, tuple[str, tuple[int, ...], Shapes, dict[str, Any], int]] = {
     # name, samples, state dict, options of the builder, and how many tensors torchvision's file has
     "resnet18": ("resnet18", (64, 64, 3), resnet_shapes((2, 2, 2, 2), 2), {}, 122),
@@ -122,7 +126,7 @@ def test_flattened_images_have_their_channels_last() -> None:
 
 
 def test_head_can_be_skipped() -> None:
-    layout, state = Layout(ZOO["resnet18"]((64, 64, 3), 3).declare_params((64, 64, 3))), state_of(CASES["resnet18"][2])
+    layout, state = Layout(ZOO["resnet18"]((64, 64, 3), 3).declare_params((64, 64, 3))), zeros_of(CASES["resnet18"][2])
     with pytest.raises(ValueError, match=r"fc.weight \(10, 512\) does not fit dense_21/W \(512, 3\). .*head=False"):
         from_torchvision(layout, state)
     converted = from_torchvision(layout, state, head=False)
@@ -132,10 +136,10 @@ def test_head_can_be_skipped() -> None:
 def test_mismatches_are_reported() -> None:
     layout = layout_of("resnet34")
     with pytest.raises(ValueError, match=r"The state dict has no layer1.2.bn1.bias. Check that the depth"):
-        from_torchvision(layout, state_of(CASES["resnet18"][2]))
+        from_torchvision(layout, zeros_of(CASES["resnet18"][2]))
     shallow = layout_of("resnet18")
     with pytest.raises(ValueError, match=r"holds layer1.2.bn1.bias, which the network lacks"):
-        from_torchvision(shallow, state_of(CASES["resnet34"][2]))
+        from_torchvision(shallow, zeros_of(CASES["resnet34"][2]))
     other = layout_of("densenet121", 32)
     with pytest.raises(ValueError, match=r"concat_3/sequential_1/batch_norm_0 has no counterpart"):
         map_torchvision_names(other)
@@ -147,8 +151,9 @@ def test_config_can_start_from_state_dict(tmp_path: Path) -> None:
     layout = layout_of("resnet18")
     params = np.zeros(layout.size, np.float32)
     load_weights(LocalFiles(), path, layout, params)
+    views = layout.view_by_name(params)
     for name, a in from_torchvision(layout, state).items():
-        assert np.array_equal(layout.view_by_name(params)[name], a)
+        assert np.array_equal(views[name], a)
     deeper = layout_of("resnet34")
     with pytest.raises(ModelFormatError, match=r"was written for another model\. .*missing: .*residual_"):
         load_weights(LocalFiles(), path, deeper, np.zeros(deeper.size, np.float32))

@@ -161,7 +161,8 @@ def test_every_layer_may_be_frozen(case: LayerCase) -> None:
         y, cache = case.layer.forward(layout.view_by_layer(own), x, Ctx(way, np.random.default_rng(3)))
         g = Gradients(layout.view_by_layer(np.zeros_like(own)), fresh=False)
         dxs.append(case.layer.backward(layout.view_by_layer(own), cache, np.ones_like(y), g, Ctx(way)))
-    assert all(np.array_equal(value, nn.Layout(specs).view_by_name(vec)[name]) for name, value in constants.items())
+    views = nn.Layout(specs).view_by_name(vec)
+    assert all(np.array_equal(value, views[name]) for name, value in constants.items())
     np.testing.assert_allclose(*dxs, rtol=1e-10, atol=1e-12)
 
 

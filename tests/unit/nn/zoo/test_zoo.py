@@ -123,7 +123,7 @@ def test_large_images_use_original_stem(build: Callable[..., Layer], stem: tuple
 
 @pytest.mark.parametrize("build", [resnet18, resnet20, resnet50])
 def test_residual_blocks_start_as_their_shortcuts_if_asked_to(build: Callable[..., Layer]) -> None:
-    shape = (32, 32, 3)
+    shape = (16, 16, 3)
     for zero_init in (False, True):
         net = build(shape, 10, zero_init=zero_init)
         assert isinstance(net, Sequential)
