@@ -10,6 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.conftest import DRAW
+from tests.contract.rotation import in_rotation
 from tests.support.commands import require_success, run_command
 from tests.support.copies import FEATURES, MODEL, draw_rows, read_output, spell, write_input
 
@@ -24,8 +25,7 @@ def predict(data, out, *options):
     return read_output(out)
 
 
-@pytest.mark.parametrize("output", [".csv", ".jsonl", ".parquet"])
-@pytest.mark.parametrize("suffix", [".csv", ".jsonl", ".xlsx", ".parquet"])
+@in_rotation(suffix=[".csv", ".jsonl", ".xlsx", ".parquet"], output=[".csv", ".jsonl", ".parquet"])
 def test_text_comes_back_identical(tmp_path, suffix, output):
     rows = draw_rows(random.Random(f"{DRAW}{suffix}{output}"))
     actual = predict(write_input(rows, tmp_path / f"in{suffix}"), tmp_path / f"out{output}")

@@ -120,7 +120,6 @@ def test_anew_is_a_deprecated_alias_of_from_scratch() -> None:
         assert retrain.parse_args(["c.toml", "--anew"]).from_scratch
 
 
-@pytest.mark.smoke
 @pytest.mark.versions
 @pytest.mark.usefixtures("spark")
 def test_train_evaluate_and_predict_agree_on_spark(

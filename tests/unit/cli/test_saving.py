@@ -25,7 +25,7 @@ from sparkdl.train import FitSpec
 
 @pytest.fixture
 def rows(tmp_path: Path) -> str:
-    x = np.random.default_rng(0).standard_normal((60, 2))
+    x = np.random.default_rng(0).standard_normal((30, 2))
     pq.write_table(pa.table({"x": list(x), "y": (x[:, 0] > 0).astype(int)}), tmp_path / "rows.parquet")
     return str(tmp_path / "rows.parquet")
 

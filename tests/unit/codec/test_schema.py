@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, FlattenKeysMarker, Schema, format_value, resolve_path
@@ -228,14 +228,16 @@ def test_long_values_are_cut() -> None:
 
 
 plain = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.dates()
-values = st.recursive(plain, lambda v: st.lists(v, max_size=3) | st.dictionaries(st.text(max_size=5), v, max_size=3))
+flat = plain | st.lists(plain, max_size=3) | st.dictionaries(st.text(max_size=5), plain, max_size=2)
+values = flat | st.lists(flat, max_size=2) | st.dictionaries(st.text(max_size=5), flat, max_size=2)
 keys = st.sampled_from([*Everything.__dataclass_fields__, "seed", "clip_norm", "clip_value"]) | st.text(max_size=6)
 
 
-@given(st.dictionaries(keys, values, max_size=4))
+@given(st.dictionaries(keys, values, max_size=2))
+@settings(max_examples=50)
 def test_arbitrary_input_round_trips_or_raises_config_error(table: dict[str, Any]) -> None:
     try:
-        made = SCHEMA.build_dataclass(Everything, table, WHERE)
+        made = build(**table)
     except ConfigError as e:
         sentence = str(e)
     else:

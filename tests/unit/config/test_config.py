@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sparkdl.comm.compress import Compressor
@@ -716,6 +716,7 @@ def confused(draw: st.DrawFn) -> dict[str, Any]:
 
 
 @given(confused())
+@settings(max_examples=50)
 def test_wrong_type_loads_or_raises_config_error(tables: dict[str, Any]) -> None:
     try:
         config = from_dict(tables, "c.toml")

@@ -22,8 +22,10 @@ from sparkdl.train import TrainState
 from tests.support.browser import opened
 from tests.support.waits import wait_until
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 LABEL = "<img src=x>{{ 1 }}"
-X = np.random.default_rng(0).normal(size=(2, 200))
+X = np.random.default_rng(0).normal(size=(2, 36))
 ROWS = pa.table({"<i>a": X[0], "b": X[1], LABEL: X.sum(0) > 0})
 
 

@@ -14,7 +14,10 @@ from sparkdl.data import Category, Flip, RandomCrop
 from sparkdl.optim import Clip, DiLoCo, SlowMo
 from sparkdl.strategies import Gossip, ModelAveraging
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(["x"], "y")
+MLP = {"name": "mlp", "hidden": [2]}
 ROWS = pa.table({"x": [-2.0, -1.0, 1.0, 2.0], "y": [0, 0, 1, 1]})
 
 
@@ -87,13 +90,13 @@ def test_the_dict_form_round_trips_through_json(settings):
 def test_a_copy_through_asdict_and_json_warns(argument, original, lost, as_object, caplog):
     copy = through_json(asdict(original))
     given = replace(type(original)(**copy)) if as_object else copy
-    sparkdl.fit(ROWS, "mlp", **{"spec": SPEC, argument: given}, workers=1)
+    sparkdl.fit(ROWS, MLP, **{"spec": SPEC, argument: given}, workers=1)
     assert lost in caplog.text
 
 
 def test_a_copy_from_an_earlier_release_warns(caplog):
     copy = {key: value for key, value in through_json(asdict(SPEC)).items() if not key.startswith("_")}
-    sparkdl.fit(ROWS, "mlp", DataSpec(**copy), workers=1)
+    sparkdl.fit(ROWS, MLP, DataSpec(**copy), workers=1)
     assert "defaults_version=2" in caplog.text
 
 
@@ -101,17 +104,17 @@ def test_faithful_copies_and_explicit_defaults_do_not_warn(caplog, tmp_path):
     assert DataSpec(**asdict(SPEC)) == SPEC
     assert Training(**asdict(Training())) == Training()
     training = replace(Training(), epochs=10, batch_size=32)
-    model = sparkdl.fit(ROWS, "mlp", replace(SPEC, defaults_version=2), training=training, workers=1)
+    model = sparkdl.fit(ROWS, MLP, replace(SPEC, defaults_version=2), training=training, workers=1)
     model.save(tmp_path / "model")
     stored = sparkdl.load(tmp_path / "model").data.spec
     assert stored == model.data.spec
-    sparkdl.fit(ROWS, "mlp", stored, training=through_json(asdict(training)), workers=1)
+    sparkdl.fit(ROWS, MLP, stored, training=through_json(asdict(training)), workers=1)
     assert "asdict" not in caplog.text
 
 
 def test_a_copied_outer_optimizer_warns(caplog):
     strategy = {"name": "model_averaging", "outer": {"name": "diloco", **through_json(asdict(DiLoCo()))}}
-    sparkdl.fit(ROWS, "mlp", SPEC, strategy=strategy, workers=1)
+    sparkdl.fit(ROWS, MLP, SPEC, strategy=strategy, workers=1)
     assert "lr=0.7, momentum=0.9" in caplog.text
 
 

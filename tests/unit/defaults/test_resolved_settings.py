@@ -23,7 +23,7 @@ from tests.support.task_cases import CASES
 pytestmark = pytest.mark.usefixtures("one_core")
 
 ROWS = CASES["classification"].make_rows(600, 0)
-FEW = ROWS.slice(0, 80)
+FEW = ROWS.slice(0, 36)
 SPEC = {"features": ["x", "z", "side"], "label": "y"}
 SHORT = {"epochs": 2}
 TABULAR = ("the tabular network, by rows and columns", "sparkdl.apps.tabular.defaults")
@@ -124,7 +124,7 @@ def test_the_fit_of_each_task_repeats(name, tmp_path):
     ],
 )
 def test_a_fit_with_settings_repeats(arguments, tmp_path):
-    trained = sparkdl.fit(FEW, spec=SPEC, **{"net": "tabular", "training": SHORT} | arguments)
+    trained = sparkdl.fit(FEW, spec=SPEC, **{"net": {"name": "tabular", "hidden": 8}, "training": SHORT} | arguments)
     assert trained.settings.to_arguments()["spec"].defaults_version == NEWEST_VERSION
     assert_repeats(trained, FEW, tmp_path)
 

@@ -21,13 +21,15 @@ from tests.support.task_cases import CASES
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-ROWS = CASES["classification"].make_rows(160, 0)
+ROWS = CASES["classification"].make_rows(64, 0)
 SPEC = {"features": ["x", "z", "side"], "label": "y"}
 SHORT = {"epochs": 3}
+ONE_EPOCH = {"net": "tabular", "training": {"epochs": 1}}
+MLP = {"name": "mlp", "hidden": [8]}
 FITS = {
-    "plain": {"net": "mlp"},
-    "bagged": {"net": {"name": "tabular", "bags": 3}, "training": SHORT},
-    "local_steps": {"net": "mlp", "strategy": "model_averaging", "workers": 2, "training": SHORT},
+    "plain": {"net": MLP},
+    "bagged": {"net": {"name": "tabular", "bags": 2, "hidden": 8}, "training": SHORT},
+    "local_steps": {"net": MLP, "strategy": "model_averaging", "workers": 2, "training": SHORT},
     "anomaly": {"net": "anomaly", "spec": {"features": ["x", "z"]}, "training": SHORT},
 }
 
@@ -49,6 +51,7 @@ def change_the_rules(monkeypatch):
 
 @pytest.mark.parametrize("name", FITS)
 def test_resuming_ignores_changed_rules(name, tmp_path, monkeypatch):
+    patch_default(monkeypatch, NETWORKS, max_epochs=4)
     checkpoints = sparkdl.CheckpointPlan(tmp_path, keep_last=100)
     whole = fit(checkpoints=checkpoints, **FITS[name])
     for folder in sorted(tmp_path.glob("step-*"))[2:]:
@@ -62,6 +65,14 @@ def test_resuming_ignores_changed_rules(name, tmp_path, monkeypatch):
     assert resumed.data.spec.reading.stratifies_split
 
 
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
+    """The checkpoints of one epoch of the tabular network."""
+    folder = tmp_path_factory.mktemp("checkpoints")
+    fit(**ONE_EPOCH, checkpoints=folder)
+    return folder
+
+
 @pytest.mark.parametrize(
     "change",
     [
@@ -73,15 +84,14 @@ def test_resuming_ignores_changed_rules(name, tmp_path, monkeypatch):
         {"training": {"epochs": 1, "ema_decay": 0.5}},
     ],
 )
-def test_stored_values_never_hide_a_changed_setting(change, tmp_path):
-    arguments = {"net": "tabular", "training": {"epochs": 1}, "checkpoints": tmp_path}
-    fit(**arguments)
+def test_stored_values_never_hide_a_changed_setting(change, stored, tmp_path):
+    shutil.copytree(stored, tmp_path, dirs_exist_ok=True)
     with pytest.raises(ConfigError, match="another run"):
-        fit(**arguments | change)
+        fit(**ONE_EPOCH | change, checkpoints=tmp_path)
 
 
-def test_more_epochs_lengthen_the_default_schedule(tmp_path):
-    fit(net="tabular", training={"epochs": 1}, checkpoints=tmp_path)
+def test_more_epochs_lengthen_the_default_schedule(stored, tmp_path):
+    shutil.copytree(stored, tmp_path, dirs_exist_ok=True)
     longer = fit(net="tabular", training={"epochs": 4}, checkpoints=tmp_path)
     assert len(longer.history) == 4
     assert longer.settings["schedule.warmup_epochs"].value == pytest.approx(0.05 * 4)

@@ -37,7 +37,7 @@ def check_runs(now, decisions, limit=None, production=None):
 @pytest.mark.parametrize("name", LAKES)
 def test_a_healthy_loop_is_quiet_even_if_the_monitor_runs_before_the_data_arrives(name):
     kind, values = LAKES[name]
-    for now in range(2, len(values)):
+    for now in range(2, 40):  # beyond the turn of the year, and beyond the intervals that count as recent
         timeline = build_timeline(values[:now], values[now], kind)
         assert check_predictions(timeline, values[:now], None) is None
         assert check_retraining(timeline, [], values[now - 1], None) is None

@@ -30,6 +30,11 @@ FIXED_COMPUTE = ["--set", 'data.classes=["0","1","2","3","4","5","6","7","8","9"
 NBYTES = 4 * (9 * 16 + 16 + 9 * 16 * 32 + 32 + 2 * 2 * 32 * 64 + 64 + 64 * 10 + 10)  # weights of the network in CONF
 
 
+@pytest.fixture(autouse=True)
+def _few_timed_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sparkdl.planner.local_step.MIN_TOTAL_S", 0.0)
+
+
 def rows(capsys: pytest.CaptureFixture[str], *args: str) -> list[dict[str, float]]:
     assert main(["simulate", *args, "--json"]) == 0
     result: list[dict[str, float]] = json.loads(capsys.readouterr().out)
@@ -188,7 +193,7 @@ def test_single_configuration_has_no_name_column() -> None:
     assert format_scaling_table([row._replace(efficiency=40.0)]).endswith("#" * 30)  # the bar length is capped
 
 
-@pytest.mark.parametrize("form", ["png", "svg"])
+@pytest.mark.parametrize("form", [pytest.param("png", marks=pytest.mark.long), "svg"])
 def test_plot_is_written(tmp_path: Path, form: str, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     from sparkdl.planner.plot import plot

@@ -36,7 +36,7 @@ NEW = {"x": 0.5, "z": 1.5}
 def train(*features):
     x, z, y = np.random.default_rng(0).normal(size=(3, 60))
     rows = pa.table({"x": x, "z": z, "shop": ["a", "b"] * 30, "y": y})
-    model = {"name": "tabular", "bags": 1}
+    model = {"name": "tabular", "bags": 1, "hidden": 8}
     return sparkdl.fit(rows, model, sparkdl.DataSpec(features, "y"), loss="mse", training={"epochs": 1}, workers=1)
 
 
@@ -155,9 +155,10 @@ def test_booleans_and_numbers_may_share_a_column(old):
     np.testing.assert_allclose(predict(old, {"inputs": rows}), old.predict([OLD | {"x": x} for x in (2, 1)]).ravel())
 
 
-def test_a_value_of_any_type_costs_only_its_own_row(old):
+def test_a_value_of_any_type_costs_only_its_own_row(old, monkeypatch):
+    monkeypatch.setattr("sparkdl.serve.rows.MAX_SPLITS", 16)  # too few to isolate the invalid rows one by one
     values = [[1], [1, "a"], {}, {"a": 1}, 10**30, "\ud800", "many"]
-    rows = [OLD | {"x": values[i // 2 % len(values)] if i % 2 else i} for i in range(2000)]
+    rows = [OLD | {"x": values[i // 2 % len(values)] if i % 2 else i} for i in range(140)]
     predictions = predict(old.with_invalid_rows_allowed(), {"inputs": rows})
     np.testing.assert_allclose(predictions[::2], old.predict(rows[::2]).ravel(), rtol=1e-4, atol=1e-5)
     assert all(np.isnan(y) for y, row in zip(predictions[1::2], rows[1::2], strict=True) if row["x"] != 10**30)

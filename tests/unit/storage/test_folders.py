@@ -45,7 +45,7 @@ def contents(path: str) -> dict[str, bytes]:
     return {name: FILES.read_bytes(f"{path}/{name}") for name in FILES.listdir(path)}
 
 
-@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("when", [pytest.param("before", marks=pytest.mark.long), "after"])
 @pytest.mark.parametrize(("operation", "at"), [("replace", 1), ("replace", 2), ("rename", 1), ("rename", 2)])
 def test_old_or_new_folder_survives_a_kill(tmp_path: Path, operation: str, at: int, when: str) -> None:
     path = str(tmp_path / "model")

@@ -45,8 +45,9 @@ def cut(events, spec=SPEC):
     ids=["AM and PM", "day-first", "month names", "offsets", "seconds"],
 )
 def test_times_as_text_are_ordered_as_times(write):
-    times = pd.Timestamp("2024-01-31 02:00") + pd.to_timedelta(7 * EVENTS.time, "h")
-    assert cut(EVENTS.assign(time=write(times))).equals(cut(EVENTS))
+    events = EVENTS[:120]
+    times = pd.Timestamp("2024-01-31 02:00") + pd.to_timedelta(7 * events.time, "h")
+    assert cut(events.assign(time=write(times))).equals(cut(events))
 
 
 def test_text_that_is_no_time_is_refused():

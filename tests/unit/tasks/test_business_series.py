@@ -320,7 +320,7 @@ def test_an_incomplete_first_step_has_no_sum(stamps, start, frequency, first):
 )
 def test_steps_with_a_lost_day_are_gaps_instead_of_low_sums(frequency, gaps, zone):
     times = pd.date_range("2024-01-01", "2024-03-31 23:00", freq="h", tz=zone)
-    rows = pd.DataFrame({"id": "s", "t": times[times.strftime("%F") != "2024-02-07"], "y": 1.0})
+    rows = pd.DataFrame({"id": "s", "t": times[(times.month != 2) | (times.day != 7)], "y": 1.0})
     spec = replace(SPEC, frequency=frequency, aggregate="sum", lost_days=[pd.Timestamp("2024-02-07")])
     result = Forecasting(spec).open_long_rows(rows).to_pandas()
     if zone and frequency == "12h":  # such steps follow UTC

@@ -13,7 +13,9 @@ pytestmark = pytest.mark.usefixtures("one_core")
 def forecast(times, keys="a", **options):
     rows = pd.DataFrame({"Shop": keys, "time": times, "sales": np.arange(len(times)) % 7 + 1.0})
     spec = sparkdl.TimeSeries("shop", "time", "sales", horizon=8, **options)
-    model = sparkdl.fit(rows, "forecaster", spec, training={"epochs": 1, "dashboard": False}, workers=1)
+    model = sparkdl.fit(
+        rows, "forecaster", spec, training={"epochs": 1, "steps_per_epoch": 1, "dashboard": False}, workers=1
+    )
     return model.forecast(rows)
 
 
@@ -50,6 +52,8 @@ def test_a_short_series_follows_the_business_days_of_the_others():
 def test_a_stored_forecaster_keeps_its_series_apart():
     rows = pd.DataFrame({"shop": ["a"] * 30 + ["b"] * 30, "time": [*range(30)] * 2, "sales": np.arange(60.0)})
     spec = sparkdl.TimeSeries("shop", "time", "sales", horizon=1)
-    model = sparkdl.fit(rows, "forecaster", spec, training={"epochs": 1, "dashboard": False}, workers=1)
+    model = sparkdl.fit(
+        rows, "forecaster", spec, training={"epochs": 1, "steps_per_epoch": 1, "dashboard": False}, workers=1
+    )
     del model.data.spec.task.state["normalizes_keys"]
     assert model.forecast(rows.replace({"b": "a "}))["shop"].tolist() == ["a", "a "]

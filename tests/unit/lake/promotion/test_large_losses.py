@@ -18,6 +18,8 @@ from sparkdl.lake.promotion._damage import Damage
 from sparkdl.lake.promotion.gate import MetricComparison, check_safety, evaluate_candidate
 from sparkdl.train import METRICS
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SAFETY = PromotionRulesConfig(confidence=0.05)
 
 
@@ -136,11 +138,11 @@ def test_a_production_model_without_a_finite_metric_can_be_replaced(regressors):
 @pytest.mark.parametrize(
     ("candidate", "tail", "low", "high"),
     [
-        ("Equally good", 0.0, 0.0, 0.07),
+        pytest.param("Equally good", 0.0, 0.0, 0.07, marks=pytest.mark.long),
         ("Equally good", 0.75, 0.0, 0.12),
         ("Follows a sudden change", 0.75, 0.0, 0.04),
         ("2 times, all from one partition", 0.0, 0.85, 1.0),
-        ("4 times, all from one partition", 0.75, 0.88, 1.0),
+        pytest.param("4 times, all from one partition", 0.75, 0.88, 1.0, marks=pytest.mark.long),
     ],
 )
 def test_rejection_rates_on_eight_partitions_of_15_rows(candidate, tail, low, high):

@@ -18,6 +18,8 @@ from sparkdl.lake.promotion.gate import MetricComparison, PromotionVerdict, appl
 from sparkdl.lake.promotion.scores import BUCKETS, compute_metric_sums_for_models
 from sparkdl.train import METRICS, Training
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROWS = 4000
 CONFIG = PromotionRulesConfig()
 
@@ -53,7 +55,9 @@ def classes() -> pa.Table:
 @pytest.mark.parametrize(("name", "weight"), [("mse", None), ("mae", "w"), ("r2", "w")])
 def test_regression_metrics_match_evaluate(values: pa.Table, name: str, weight: str | None) -> None:
     metric = METRICS[name]()
-    models = [replace(linear(values, w, target=1, weight=weight), metrics=(metric,)) for w in ([2, 0], [1, 0.5])]
+    values = values[:300]
+    first = replace(linear(values, [2, 0], target=1, weight=weight), metrics=(metric,))
+    models = [first, replace(first, params=np.array([1, 0.5], np.float32))]
     (result,), compute_metric = compute_metric_sums_for_models(models, metric, [values], ["group"])
     for i, model in enumerate(models):
         expected = model.evaluate(values, workers=1)[name]
@@ -67,7 +71,8 @@ def test_regression_metrics_match_evaluate(values: pa.Table, name: str, weight: 
 @pytest.mark.parametrize("name", ["accuracy", "log_loss", "auc"])
 def test_classification_metrics_match_evaluate(classes: pa.Table, name: str) -> None:
     rows, metric = classes.filter(pa.array(classes["y"].to_numpy() < 2)), METRICS[name]()
-    models = [replace(linear(rows, w), metrics=(metric,)) for w in ([-1, 1, 0, 0], [0, -0.5, 0, 0.3])]
+    first = replace(linear(rows, [-1, 1, 0, 0]), metrics=(metric,))
+    models = [first, replace(first, params=np.array([0, -0.5, 0, 0.3], np.float32))]
     (result,), compute_metric = compute_metric_sums_for_models(models, metric, [rows])
     for i, model in enumerate(models):
         expected = model.evaluate(rows, workers=1)[name]
@@ -179,8 +184,8 @@ def test_invalid_comparisons_are_rejected(values: pa.Table, classes: pa.Table) -
         evaluate_candidate(model, None, values, None, replace(CONFIG, metric=METRICS["auc"]()))
     with pytest.raises(DataError, match="no usable holdout rows"):
         evaluate_candidate(model, None, values.slice(0, 0), None, CONFIG)
-    with pytest.raises(ConfigError, match=r"names 'x', which has 4,000 values"):
-        evaluate_candidate(model, None, values, None, replace(CONFIG, slices=("x",)))
+    with pytest.raises(ConfigError, match=r"names 'x', which has 1,001 values"):
+        evaluate_candidate(model, None, values[:1001], None, replace(CONFIG, slices=("x",)))
     other = replace(model, data=replace(model.data, spec=replace(model.data.spec, label="w")))
     with pytest.raises(ConfigError, match="that predict 'y' and 'w' cannot be compared"):
         evaluate_candidate(model, other, values, None, CONFIG)

@@ -14,6 +14,8 @@ from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import LocalFiles
 from tests.support.lakes import TABLES, Tables, day, run_night
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 Cli = Callable[..., str]
 
 

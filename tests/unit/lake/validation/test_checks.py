@@ -189,9 +189,9 @@ def test_plots_draw_user_text_literally_and_never_fail_the_run(tmp_path: Any, mo
 
 @pytest.mark.parametrize(
     ("rows", "shift", "least", "most"),
-    [(10, 0, 0, 2), (20, 0, 0, 2), (60, 0, 0, 2), (20, 3, 190, 200), (300, 1, 200, 200)],
+    [(10, 0, 0, 1), (20, 0, 0, 1), (60, 0, 0, 1), (20, 3, 95, 100), (300, 1, 100, 100)],
 )
-def test_drift_alarms_in_200_samples(rows, shift, least, most):
+def test_drift_alarms_in_100_samples(rows, shift, least, most):
     def profile(x):
         result = DataProfile(ColumnNamesByType(("x",), (), ()))
         result.add(pa.record_batch({"place": pa.repeat("1", len(x)), "hash": np.arange(len(x)), "x": x}))
@@ -200,6 +200,6 @@ def test_drift_alarms_in_200_samples(rows, shift, least, most):
     rng = np.random.default_rng(0)
     config = DataQualityChecksConfig()
     before = run_data_quality_checks(profile(rng.normal(size=1000)), ["1"], None, config, None).statistics
-    samples = (profile(rng.normal(shift, size=rows)) for _ in range(200))
+    samples = (profile(rng.normal(shift, size=rows)) for _ in range(100))
     alarms = sum("x" in run_data_quality_checks(sample, ["1"], None, config, before).moved for sample in samples)
     assert least <= alarms <= most

@@ -21,6 +21,7 @@ FAULTS = {
     "its labels correlate with the predictions by": np.random.default_rng(0).permutation,
     "its labels are 103 times as large as usual": lambda y: 100 * y,
 }
+LINEAR = {"model": {"name": None, "bags": None, "layers": [{"kind": "dense", "units": 1}]}, "training": {"epochs": 1}}
 
 
 def spoil(seed, fault):
@@ -81,12 +82,12 @@ def test_an_accepted_label_is_not_quarantined_again(tmp_path):
 
 def test_the_first_version_leaves_out_one_broken_stretch(tmp_path):
     tables = {day: spoil(day, lambda y: 0 * y) if day > 4 else line(day) for day in range(1, 7)}
-    result = Nights(tmp_path, tables, training={"epochs": 1}).run(6)
+    result = Nights(tmp_path, tables, **LINEAR).run(6)
     assert (list_quarantined(result), result.record["rows"]) == (["5", "6"], 1200)
 
 
 def test_the_quarantine_can_be_turned_off_and_a_stop_limit_comes_first(tmp_path):
-    nights = Nights(tmp_path, {1: line(1), 2: spoil(2, lambda y: 0 * y)}, training={"epochs": 1})
+    nights = Nights(tmp_path, {1: line(1), 2: spoil(2, lambda y: 0 * y)}, **LINEAR)
     nights.run(1)
     with pytest.raises(DataError, match="y has drifted"):
         nights.run(2, checks={"label_drift": {"stop": 1.0}})
