@@ -9,6 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import sparkdl
+from sparkdl.api.training import shrinkage, verdict
 from sparkdl.api.training.display import FitProgressDisplay
 from sparkdl.apps.tabular import bags as _bags
 from sparkdl.apps.tabular import folds
@@ -17,7 +18,6 @@ from sparkdl.config import load
 from sparkdl.data import LocalShards
 from sparkdl.errors import Interrupted
 from sparkdl.tasks import Task
-from sparkdl.tasks.classification import Classification
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.base import Callbacks
 from sparkdl.tuning import distill
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("one_core")
 ROWS = pa.table({"x": np.linspace(-1, 1, 64), "y": np.arange(64) // 32})
 PHASES = {
     "calibration": (Task, "calibrate"),
-    "verdict": (Classification, "predict_baseline"),
+    "verdict": (verdict, "_compute_verdict"),
     "outcome": (FitProgressDisplay, "show_outcome"),
     "cleanup": (LocalShards, "delete"),
 }
@@ -63,6 +63,13 @@ def test_model_is_returned(monkeypatch, expected, phase, times):
     np.testing.assert_array_equal(model.params, expected.params)
     assert (model.stop_reason == INTERRUPTED) == (phase == "calibration" and times == 2)
     assert (model.verdict is None) == (phase in ("calibration", "verdict") and times == 2)
+
+
+def test_an_interrupt_of_the_check_for_overfitting_returns_the_model(monkeypatch):
+    interrupt_before(monkeypatch, shrinkage, "predict_constant")
+    model = fit(on_interrupt="return")
+    assert model.stop_reason == INTERRUPTED
+    assert model.predict(ROWS).shape == (64, 2)
 
 
 @pytest.mark.parametrize("phase", PHASES)
