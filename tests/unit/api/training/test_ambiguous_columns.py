@@ -43,7 +43,8 @@ def _no_verdict_warnings(monkeypatch):
 
 def fit(rows, net="mlp", spec=None, **options):
     features = [name for name in rows.columns if name != "y"]
-    options = {"training": {"epochs": 2, "batch_size": 120, "dashboard": False}, "workers": 1} | options
+    training = {"epochs": 2, "batch_size": 120, "dashboard": False}
+    options = {"training": training, "optimizer": "adam", "workers": 1} | options
     return sparkdl.fit(rows, net, DataSpec(features, "y", task="regression", **spec or {}), **options)
 
 

@@ -18,6 +18,8 @@ from sparkdl.data.io.padding import pad_lists
 from sparkdl.errors import ConfigError
 from sparkdl.tuning import ensemble
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROOT = Path(__file__).resolve().parents[4]
 CNN = {"name": "cnn", "filters": [4], "hidden": 8}
 LSTM = {"name": "lstm_classifier", "units": 8, "layers": 1, "dim": 8}
@@ -92,16 +94,16 @@ def test_nested_lists_give_the_shape(net, given, expected):
 @pytest.mark.parametrize("padding", [False, True])
 @pytest.mark.parametrize("net", [LSTM, TRANSFORMER], ids=["lstm", "transformer"])
 def test_token_lists_may_vary_in_length(net, padding):
-    x = [[30 + i % 2, *range(1, 1 + i % 5)] for i in range(160)]
-    model = fit(x, net | {"vocabulary": 40, "padding": padding}, epochs=20)
+    x = [[30 + i % 2, *range(1, 1 + i % 5)] for i in range(30)]
+    model = fit(x, net | {"vocabulary": 40, "padding": padding}, epochs=40)
     assert model.data.preprocess.mean is None
     assert model.predict_labels([[30], [31, 1, 2], [30, 1, 2, 3], [31]]).tolist() == [0, 1, 0, 1]
 
 
 def test_padded_series_are_centered_without_their_padding(tmp_path):
     runtime = pytest.importorskip("onnxruntime")
-    x = [[[290.0 + i % 2, 5.0 + t] for t in range(1 + i % 3)] for i in range(120)]
-    fit(x, LSTM, epochs=15).save(tmp_path / "model")
+    x = [[[290.0 + i % 2, 5.0 + t] for t in range(1 + i % 3)] for i in range(30)]
+    fit(x, LSTM, epochs=40).save(tmp_path / "model")
     model = sparkdl.load(tmp_path / "model")
     assert model.predict_labels(x[:6]).tolist() == [0, 1] * 3
     model.save_onnx(tmp_path / "model.onnx")

@@ -10,6 +10,8 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.train.metrics import AUC
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 
 @pytest.mark.parametrize(("loss", "figure"), [(None, "log_loss"), (nn.MSE(), "mse")], ids=["classes", "values"])
 def test_best_epoch_is_selected_by_ensemble_prediction(loss: nn.Loss | None, figure: str) -> None:

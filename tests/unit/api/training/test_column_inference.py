@@ -16,6 +16,9 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, nn
 from sparkdl.api.training import verdict as _verdict
+from sparkdl.api.training.dataset import read_data
+from sparkdl.api.training.request import resolve_arguments
+from sparkdl.api.training.settings import FitSettings
 from sparkdl.data import Category, DataFiles, Number, Text, Time
 from sparkdl.data.tabular.kinds.base import TableColumn
 from sparkdl.data.tabular.kinds.numeric import NumberFeatureEncoder
@@ -37,11 +40,22 @@ def _no_verdict_warnings(monkeypatch):
     monkeypatch.setattr(_verdict.log, "disabled", True)
 
 
+def add_label(columns):
+    return pd.DataFrame(columns).assign(y=lambda rows: np.arange(len(rows)) % 2)
+
+
+def read_encoder(columns, net="mlp", **spec):
+    """Return the preprocessing that a fit on a dict of feature columns would use."""
+    request = resolve_arguments(add_label(columns), DataSpec(list(columns), "y", **spec), FitSettings(net), workers=1)
+    with read_data(request) as dataset:
+        return dataset.shards.info.preprocess
+
+
 def fit(data, net="mlp", weights=None, **spec):
     """Train for one step on a path, or on a dict of feature columns."""
     features = spec.pop("features", None) or list(data)
     if isinstance(data, dict):
-        data = pd.DataFrame(data).assign(y=lambda rows: np.arange(len(rows)) % 2)
+        data = add_label(data)
     training = {"epochs": 1, "steps_per_epoch": 1}
     return sparkdl.fit(data, net, DataSpec(features, "y", **spec), training=training, workers=1, weights=weights)
 
@@ -92,7 +106,7 @@ TYPED = {
 
 @functools.cache
 def learn_encoding(typed):
-    return fit({"c": TYPED[typed]}, numbers=Number()).data.preprocess.to_json()["table"][0]["learnt"]
+    return read_encoder({"c": TYPED[typed]}, numbers=Number()).to_json()["table"][0]["learnt"]
 
 
 @pytest.mark.parametrize(
@@ -147,7 +161,7 @@ def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings,
     ids=lambda value: value if isinstance(value, str) else getattr(value, "__name__", None) or value[-1],
 )
 def test_all_rows_decide_the_kind_of_a_string_column(strings, kind, warning, caplog):
-    assert type(get_kinds(fit({"c": strings}))["c"]) is kind
+    assert type(read_encoder({"c": strings}).column_kinds["c"]) is kind
     assert len(caplog.messages) == bool(warning)
     assert re.search(warning, caplog.text)
 
@@ -179,7 +193,7 @@ def test_words_among_numbers_are_missing_values_of_that_column(tmp_path, strings
 
 def test_listed_text_and_earlier_defaults_keep_categories():
     for options in ({"text": ["c"]}, {"defaults_version": 2}):
-        assert get_kinds(fit({"c": GERMAN}, **options)) == {"c": Category()}
+        assert read_encoder({"c": GERMAN}, **options).column_kinds == {"c": Category()}
 
 
 def test_only_columns_named_like_dates_are_called_spreadsheet_dates(caplog):
@@ -261,7 +275,7 @@ def test_thresholds_of_free_text_are_inclusive(words, distinct, rows, is_text):
 @pytest.mark.parametrize(("distinct", "kept"), [(100, 100), (101, 1)])
 def test_rare_categories_are_dropped_only_above_100_values(distinct, kept):
     values = ["ten"] * 10 + ["nine"] * 9 + [f"v{k}" for k in range(distinct - 2)]
-    (feature,) = fit({"c": values}, min_category_count=10).data.preprocess.features
+    (feature,) = read_encoder({"c": values}, min_category_count=10).features
     assert len(feature.vocabulary.values) == kept
 
 

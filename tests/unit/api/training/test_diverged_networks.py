@@ -10,6 +10,8 @@ from sparkdl.apps.tabular.variants import Variant
 from sparkdl.nn.bags import count_bags, name_bag_parameter
 from tests.support.defaults import patch_default
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 NOT_FINITE = Variant(lr=1e30)
 FINITE = Variant(lr=3e3, weight_decay=0)
 
@@ -22,8 +24,8 @@ def make_rows(seed, scale=1.0):
 
 def fit(scale=1.0, **arguments):
     spec = sparkdl.DataSpec(["a", "b"], "y", task="regression")
-    net = {"name": "tabular", "hidden": 8, "bags": 4}
-    training = {"epochs": 4, "dashboard": False}
+    net = {"name": "tabular", "members": 1, "hidden": 8, "bags": 4}
+    training = {"epochs": 2, "dashboard": False}
     return sparkdl.fit(make_rows(0, scale), net, spec, training=training, workers=1, **arguments)
 
 
@@ -46,8 +48,9 @@ class SpoilWeights(sparkdl.Callback):
         run.params[:] = 3.0
 
 
-@pytest.mark.parametrize("scale", [1e-9, 1.0, 1e9])
-@pytest.mark.parametrize("variant", [NOT_FINITE, FINITE], ids=["not finite", "finite"])
+@pytest.mark.parametrize(
+    ("variant", "scale"), [(NOT_FINITE, 1.0), (FINITE, 1e-9), (FINITE, 1e9)], ids=["not finite", "tiny", "huge"]
+)
 def test_bagging_replaces_a_diverged_network(variant, scale, monkeypatch, caplog):
     patch_default(monkeypatch, bagging.BAGGING, variants=(Variant(), variant, Variant()))
     model = fit(scale)

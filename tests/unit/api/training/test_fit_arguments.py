@@ -26,6 +26,8 @@ from sparkdl.storage import records
 from sparkdl.strategies import AllReduce
 from sparkdl.train import Training
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROWS = DataSpec(("c", "x"), "y")
 
 
@@ -60,7 +62,7 @@ def test_rows_with_ignore_index_are_excluded(net: str) -> None:
 
 
 def test_explicit_default_values_override_the_preset() -> None:
-    data = table(60)
+    data = table(36)
     assert len(fit(data, "tabular", epochs=10).history) == 10
     assert len(fit(data, "tabular", training=Training(seed=1)).history) > 10
     assert fit(data, "tabular", DataSpec(("c", "x"), "y", valid_fraction=0.0)).data.valid_rows == 0
@@ -88,7 +90,7 @@ def test_steps_per_epoch_counts_accumulated_updates() -> None:
 
 def test_tabular_model_rejects_a_plain_array() -> None:
     with pytest.raises(DataError, match="requires the named columns"):
-        fit(table(100)).predict(np.zeros((3, 2)))
+        fit(table(30)).predict(np.zeros((3, 2)))
 
 
 class TestCsv:
@@ -159,7 +161,7 @@ class TestPython:
             DataSpec(("c",), "v", columns={"c": "categry"})  # type: ignore[dict-item]
 
     def test_pandas_trains_and_predicts(self) -> None:
-        rows = table(100)
+        rows = table(30)
         model = fit(rows.to_pandas())
         assert np.array_equal(model.predict(rows.to_pandas()), fit(rows).predict(rows))
         mixed = rows.to_pandas().assign(note=["a", 1] * (len(rows) // 2) + ["b"] * (len(rows) % 2))
@@ -197,7 +199,7 @@ def test_weights_without_a_model_name_select_tabular(tmp_path: Path) -> None:
 
 def test_failed_evaluation_reports_the_saved_model_path(tmp_path: Path) -> None:
     for name, labels in (("train", ["yes", "no"]), ("test", ["up", "down"])):
-        (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{i},{labels[i % 2]}\n" for i in range(40)))
+        (tmp_path / f"{name}.csv").write_text("x,y\n" + "".join(f"{i},{labels[i % 2]}\n" for i in range(30)))
     text = """
         [data]
         train = "train.csv"
@@ -255,14 +257,14 @@ def test_a_prediction_does_not_depend_on_other_rows() -> None:
 
 
 def test_net_accepts_a_dict_and_weights_requires_a_model() -> None:
-    named = fit(table(60), {"name": "mlp", "hidden": [7]})
+    named = fit(table(30), {"name": "mlp", "hidden": [7]})
     assert named.model.layout.shapes()["dense_2/b"] == (7,)
     with pytest.raises(ConfigError, match=r"weights .* got a ndarray"):
         fit(table(60), "mlp", weights=named.params)
 
 
 def test_dicts_paths_and_arrays_are_converted_to_objects(tmp_path: Path) -> None:
-    rows, stop = table(60), sparkdl.BestModel("loss")
+    rows, stop = table(36), sparkdl.BestModel("loss")
     expected = fit(rows, training=Training(2, clip=optim.Clip(norm=0.1)), classes=(1, 0), callbacks=[stop])
     options = {"training": {"epochs": 2, "clip_norm": 0.1}, "classes": np.array([1, 0]), "callbacks": stop}
     model = fit(rows, spec={"features": ["c", "x"], "label": "y"}, checkpoints=tmp_path, **options)

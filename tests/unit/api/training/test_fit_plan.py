@@ -44,14 +44,23 @@ CASES = {
 }
 
 
-def plan(case, rows, slots, workers=0, strategy=None, spec=None, shard_bytes=0, **settings):
-    """Plan a fit on a cluster of `slots` task slots, as if the case's data had `rows` training rows."""
+def read(case, strategy=None, spec=None, **settings):
+    """Return the request of a fit on the case's data, and the description of that data."""
     data, net, columns = CASES[case]
     spec = {**columns, "label": "y", **(spec or {})}
     request = resolve_arguments(data, spec, FitSettings(**{"net": net} | settings), strategy=strategy)
     with read_data(replace(request, workers=8 if isinstance(strategy, ParameterServer) else 0)) as dataset:
-        info = replace(dataset.shards.info, train_counts=(rows,), valid_counts=(rows // 10,))
-    request = replace(request, workers=workers, settings=replace(request.settings, loss=dataset.loss))
+        return replace(request, settings=replace(request.settings, loss=dataset.loss)), dataset.shards.info
+
+
+read_with_defaults = functools.cache(read)
+
+
+def plan(case, rows, slots, workers=0, shard_bytes=0, **arguments):
+    """Plan a fit on a cluster of `slots` task slots, as if the case's data had `rows` training rows."""
+    request, info = read(case, **arguments) if arguments else read_with_defaults(case)
+    request = replace(request, workers=workers)
+    info = replace(info, train_counts=(rows,), valid_counts=(rows // 10,))
     free = TaskSlots(slots)
     resolved, most = request.strategy.plan(workers, free)
     cluster = describe_cluster(request, resolved, most or slots, free)
@@ -259,7 +268,7 @@ def test_named_strategy_stays_distributed_on_small_data(strategy, workers):
 
 
 def fit_batch_norm(workers, **arguments):
-    training = {"epochs": 2, "batch_size": 16, "dtype": "float64", **arguments.pop("training", {})}
+    training = {"epochs": 1, "batch_size": 16, "dtype": "float64", **arguments.pop("training", {})}
     spec = {"features": ["x"], "label": "y"}
     return sparkdl.fit(VECTORS, BATCH_NORM, spec, workers=workers, training=training, **arguments)
 

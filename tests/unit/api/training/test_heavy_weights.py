@@ -9,6 +9,8 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec, nn
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 RNG = np.random.default_rng(0)
 Y = (np.arange(384) % 32 == 0) * 1
 ROWS = pd.DataFrame({"a": 2 * Y - 1 + RNG.normal(0, 0.1, len(Y)), "y": Y, "w": np.where(Y, 310.0, 10.0)})
@@ -86,10 +88,10 @@ def test_pytorch_divides_by_the_class_weights_of_each_minibatch():
 
 def test_all_bagged_networks_balance_the_classes():
     rng = np.random.default_rng(0)
-    y = (np.arange(3000) % 60 == 0) * 1
+    y = (np.arange(1200) % 60 == 0) * 1
     rows = pd.DataFrame({"a": rng.choice(["x", "z"], len(y)), "y": y, "w": np.where(y, 59.0, 1.0)})
-    net = {"name": "tabular", "bags": 3, "hidden": 8}
-    training = {"epochs": 3, "batch_size": 16}
+    net = {"name": "tabular", "bags": 3, "members": 1, "hidden": 8}
+    training = {"epochs": 2, "batch_size": 16}
     model = sparkdl.fit(rows, net, DataSpec("a", "y", weight="w"), training=training, workers=1)
     assert model.predict(rows)[:, 1].mean() == pytest.approx(0.5, abs=0.1)
 

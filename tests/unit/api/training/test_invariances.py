@@ -26,6 +26,8 @@ SAMPLE_ROWS = 800
 SPEC = DataSpec(["heat", "load", "day"], "y", task="regression", defaults_version=NEWEST_VERSION)
 BINNED = replace(SPEC, numbers=Number(scale="bins", bins=8))
 CHANGES = ("repeated", "keyed", "weighted")
+TABULAR = {"name": "tabular", "bags": 1, "members": 1, "hidden": 32}
+MLP = {"name": "mlp", "hidden": [32]}
 
 
 @pytest.fixture(autouse=True)
@@ -103,14 +105,14 @@ def test_probe_rows_are_uniform_on_any_number_of_shards(change):
 
 
 def fit(rows, spec, net):
-    """Train for 800 updates, whatever the number of rows."""
-    training = {"epochs": 20, "steps_per_epoch": 40, "batch_size": 32}
-    return sparkdl.fit(rows, net, spec, training=training, schedule="cosine", workers=1)
+    """Train for 120 updates, whatever the number of rows."""
+    training = {"epochs": 3, "steps_per_epoch": 40, "batch_size": 24}
+    return sparkdl.fit(rows, net, spec, training=training, lr=0.02, schedule="cosine", workers=1)
 
 
-@pytest.mark.parametrize("net", [{"name": "tabular", "bags": 1, "hidden": 32}, "mlp"], ids=["tabular", "mlp"])
+@pytest.mark.parametrize("net", [TABULAR, pytest.param(MLP, marks=pytest.mark.long)], ids=["tabular", "mlp"])
 def test_quality_stays(net):
-    rows = make_rows(0, 2000)
+    rows = make_rows(0, 1000)
     test = make_rows(1, 2000).assign(count=1)
     spec = replace(SPEC, valid_fraction=0.0)
     errors = {change: fit(*apply_change(change, rows, spec), net).evaluate(test)["mse"] for change in CHANGES}
@@ -121,7 +123,7 @@ def test_quality_stays(net):
 
 def test_importance_is_that_of_the_distinct_rows():
     rows = make_rows(0).drop_duplicates()
-    model = fit(make_rows(0), SPEC, "mlp")
+    model = fit(make_rows(0), SPEC, MLP)
     plain, repeated = (
         {name: mean for name, mean, _ in model.importance(data, rows=600).list_feature_importances()}
         for data in (rows[:100], pd.concat([rows[:100]] * 400))

@@ -15,6 +15,8 @@ import sparkdl
 from sparkdl import DataSpec, nn
 from sparkdl.errors import DataError
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROWS = 24
 JOINT = nn.Joint([nn.Poisson(), nn.SoftmaxCrossEntropy(), nn.MSE()], [(1,), (2,), (1,)])
 # The loss, the number of network outputs, a valid label and an invalid one.

@@ -15,6 +15,9 @@ import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training import target_statistics
+from sparkdl.api.training.dataset import read_data
+from sparkdl.api.training.request import resolve_arguments
+from sparkdl.api.training.settings import FitSettings
 from sparkdl.apps.tabular import _statistic_groups
 from sparkdl.apps.tabular import defaults as tabular
 from sparkdl.data import Number, ShardReader, Time
@@ -38,6 +41,9 @@ START = pd.Timestamp("2024-03-01")
 DAILY = np.random.default_rng(1).normal(size=(60, 12))
 TIMETABLE = np.random.default_rng(2).normal(size=(24, 12, 3))
 BRIEF = {"epochs": 1, "batch_size": 2048}
+ONE_STEP = {"epochs": 1, "steps_per_epoch": 1, "batch_size": 32}
+ONE_BAG = {"name": "tabular", "bags": 1}
+TINY = ONE_BAG | {"members": 1, "hidden": 8, "dim": 2}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -63,20 +69,35 @@ NEW = draw(1, 1000)
 LATER = draw(2, 1000, range(45, 60))
 
 
-def fit(rows, spec=(), **options):
+def build_spec(changes):
     columns = dict.fromkeys(FEATURES[1:], "category")
-    spec = DataSpec(**{"features": FEATURES, "label": "y", "task": "regression", "columns": columns, **dict(spec)})
+    return DataSpec(**{"features": FEATURES, "label": "y", "task": "regression", "columns": columns, **dict(changes)})
+
+
+def read(rows, spec=(), valid=None, workers=1):
+    """Return the description of the data that a fit would train on."""
+    request = resolve_arguments(rows, build_spec(spec), FitSettings("tabular"), valid=valid, workers=workers)
+    with read_data(request) as dataset:
+        return dataset.shards.info
+
+
+def fit(rows, spec=(), net=ONE_BAG, **options):
     options = {"training": {"epochs": 3, "batch_size": 256}, "workers": 1, **options}
-    return sparkdl.fit(rows, {"name": "tabular", "bags": 1}, spec, **options)
+    return sparkdl.fit(rows, net, build_spec(spec), **options)
 
 
-def list_groups(model):
-    statistics = get_statistics(model.data)
+def fit_inputs(rows, spec=(), **options):
+    """Fit a tiny network for one step, for tests that only look at its inputs."""
+    return fit(rows, spec, TINY, training=ONE_STEP, **options)
+
+
+def list_groups(info):
+    statistics = get_statistics(info)
     return [] if statistics is None else statistics.describe_groups()
 
 
-def has_periods(model):
-    return bool(get_statistics(model.data).columns_with_periods)
+def has_periods(info):
+    return bool(get_statistics(info).columns_with_periods)
 
 
 def encode(model, rows):
@@ -93,14 +114,14 @@ def model():
 
 
 def test_the_combinations_that_predict_the_label_are_chosen(model):
-    assert set(list_groups(model)[:2]) == {"site x when by 1 d", "site x line x when by 1 h of the day"}
+    assert set(list_groups(model.data)[:2]) == {"site x when by 1 d", "site x line x when by 1 h of the day"}
     assert measure(model, NEW) < 0.5 * measure(fit(ROWS, {"defaults_version": 6}), NEW)
 
 
 def test_a_row_reads_the_rows_of_its_day_and_site(model):
     statistics = get_statistics(model.data)
     x = encode(model, NEW)
-    group = list_groups(model).index("site x when by 1 d")
+    group = list_groups(model.data).index("site x when by 1 d")
     counts = np.expm1(x[:, 2 * (group - len(statistics.groups))] / COUNT_SCALE).round()
     everything = ROWS.groupby([ROWS.when.dt.date, "site"]).size()[list(zip(NEW.when.dt.date, NEW.site, strict=True))]
     assert (counts <= everything).all()
@@ -121,13 +142,13 @@ def test_training_marks_some_rows_as_later_and_hides_their_periods_and_their_sea
     np.testing.assert_array_equal(changed[~is_blurred, :8], x[~is_blurred, :8])
     np.testing.assert_array_equal(changed[:, :4], x[:, :4])
     assert np.ptp(changed[is_blurred, 5]) > 1.5  # a month of rows says nothing about the season
-    group = list_groups(model).index("site x when by 1 d") - len(list_groups(model))
+    group = list_groups(model.data).index("site x when by 1 d") - len(list_groups(model.data))
     assert not changed[is_blurred, 2 * group].any()
 
 
 def test_without_the_mark_training_hides_the_periods_and_the_date_of_a_quarter_of_the_rows(monkeypatch):
     patch_default(monkeypatch, ENCODINGS, min_marked_rows=np.inf)
-    model = fit(ROWS, training=BRIEF)
+    model = fit_inputs(ROWS)
     x = encode(model, NEW)
     changed = x.copy()
     CategoryDropout(model.data, 0).apply(changed, np.arange(len(x)), 0)
@@ -136,13 +157,13 @@ def test_without_the_mark_training_hides_the_periods_and_the_date_of_a_quarter_o
     np.testing.assert_array_equal(changed[:, :4], x[:, :4])  # the hour and the weekday
     days = (np.arctan2(changed[:, 4], changed[:, 5]) - np.arctan2(x[:, 4], x[:, 5])) * 365.25 / (2 * np.pi)
     assert np.abs(days).max() == pytest.approx(30 / 2, abs=0.5)
-    group = list_groups(model).index("site x when by 1 d") - len(list_groups(model))
+    group = list_groups(model.data).index("site x when by 1 d") - len(list_groups(model.data))
     assert not changed[is_blurred, 2 * group].any()
 
 
 def test_several_times_look_later_in_the_same_rows():
     rows = ROWS.assign(end=ROWS.when + pd.Timedelta(hours=2))
-    trained = fit(rows, {"features": ["when", "end", "site"], "columns": {}}, training=BRIEF)
+    trained = fit_inputs(rows, {"features": ["when", "end", "site"], "columns": {}})
     x = encode(trained, rows[:1000])
     changed = x.copy()
     CategoryDropout(trained.data, 0).apply(changed, np.arange(len(x)), 0)
@@ -153,8 +174,8 @@ def test_several_times_look_later_in_the_same_rows():
 def test_large_collinear_numbers_do_not_break_the_choice():
     big = 1e9 + ROWS.noise * 1e8
     spec = {"features": [*FEATURES, "a", "b"], "numbers": Number(scale="none")}
-    trained = fit(ROWS.assign(a=big, b=big), spec, training=BRIEF | {"steps_per_epoch": 1})
-    assert "site x when by 1 d" in list_groups(trained)
+    info = read(ROWS.assign(a=big, b=big), spec)
+    assert "site x when by 1 d" in list_groups(info)
 
 
 def test_an_encoder_that_was_pickled_without_frequencies_is_saved(model):
@@ -169,8 +190,8 @@ def test_a_time_of_day_that_only_names_a_visit_is_not_trusted():
         visits["site"] = np.random.default_rng(seed).integers(200, size=len(visits)).astype(str)
         return pd.concat([visits.assign(noise=item) for item in range(5)], ignore_index=True)
 
-    trained = fit(draw_visits(0, range(30)), {"period_statistics": False, "target_statistics": True}, training=BRIEF)
-    assert "site x when by 10 min of the day" not in list_groups(trained)
+    info = read(draw_visits(0, range(30)), {"period_statistics": False, "target_statistics": True})
+    assert "site x when by 10 min of the day" not in list_groups(info)
 
 
 def test_the_rows_of_a_fit_learn_the_time_of_day_from_other_days(model):
@@ -183,24 +204,24 @@ def test_the_rows_of_a_fit_learn_the_time_of_day_from_other_days(model):
     batch = read_inputs(draw(7, 3000, [3]))
     statistics.with_totals(statistics.count([batch])).refresh(batch[0])
     counts = batch[0][:, -2 * len(statistics.groups) :: 2]
-    assert not counts[:, list_groups(model).index("site x line x when by 1 h of the day")].any()
-    assert counts[:, list_groups(model).index("site x when by 1 d")].all()
+    assert not counts[:, list_groups(model.data).index("site x line x when by 1 h of the day")].any()
+    assert counts[:, list_groups(model.data).index("site x when by 1 d")].all()
 
 
 def test_periods_are_left_out_if_they_cannot_help_or_are_unwanted():
-    later = fit(ROWS, valid=draw(3, 2000, range(45, 60)), training=BRIEF)
-    unwanted = fit(ROWS, {"period_statistics": False}, training=BRIEF)
-    timeless = fit(ROWS, {"columns": {"when": Time(trend=False), "line": "category"}}, training=BRIEF)
-    too_fine = fit(ROWS, {"statistics_budget_mb": 0.01}, training=BRIEF)
+    later = read(ROWS, valid=draw(3, 2000, range(45, 60)))
+    unwanted = read(ROWS, {"period_statistics": False})
+    timeless = read(ROWS, {"columns": {"when": Time(trend=False), "line": "category"}})
+    too_fine = read(ROWS, {"statistics_budget_mb": 0.01})
     assert not any(map(has_periods, (later, unwanted, timeless)))
     assert "site x when by 1 d" not in list_groups(too_fine)
 
 
-@pytest.mark.parametrize("valid_fraction", [0.0, 0.4])
+@pytest.mark.parametrize("valid_fraction", [0.0, pytest.param(0.4, marks=pytest.mark.long)])
 def test_random_labels_get_no_statistics(valid_fraction):
     rows = draw(4, 60_000)
     rows["y"] = np.random.default_rng(0).normal(size=len(rows))
-    assert not list_groups(fit(rows, {"valid_fraction": valid_fraction}, training=BRIEF | {"steps_per_epoch": 1}))
+    assert not list_groups(read(rows, {"valid_fraction": valid_fraction}))
 
 
 def test_a_pair_is_found_among_identifiers_with_more_values():
@@ -209,12 +230,12 @@ def test_a_pair_is_found_among_identifiers_with_more_values():
     names = list(rows)
     rows["y"] = rng.normal(size=(15, 15))[rows.c0, rows.c1]
     spec = {"features": names, "columns": dict.fromkeys(names, "category")}
-    assert list_groups(fit(rows, spec, training=BRIEF))[0] == "c0 x c1"
+    assert list_groups(read(rows, spec))[0] == "c0 x c1"
 
 
 def test_groups_beyond_the_budget_are_named(caplog):
-    trained = fit(ROWS, {"statistics_budget_mb": 0.05, "period_statistics": False}, training=BRIEF)
-    totals = get_statistics(trained.data).totals
+    info = read(ROWS, {"statistics_budget_mb": 0.05, "period_statistics": False})
+    totals = get_statistics(info).totals
     assert 0 < 16 * len(totals.cells) <= 50_000
     assert "site x line x when by 1 h of the day" in caplog.text
     assert "data.statistics_budget_mb = 0.05" in caplog.text
@@ -247,7 +268,7 @@ def test_explanations_credit_the_time(model):
 def test_the_choice_and_the_sums_do_not_depend_on_the_workers_or_the_jobs(model, monkeypatch):
     monkeypatch.setattr(target_statistics, "JOB_VALUES", 70_000)
     monkeypatch.setattr(sparkdl.data.tabular.target_statistics, "TABLE_CHUNK", 100)
-    other = fit(ROWS[::-1], workers=3, training=BRIEF)
+    other = fit_inputs(ROWS[::-1], workers=3)
     np.testing.assert_array_equal(encode(other, NEW), encode(model, NEW))
     assert get_statistics(other.data).to_json() == get_statistics(model.data).to_json()
 
@@ -275,11 +296,11 @@ def test_the_network_and_the_updates_follow_the_rows(model, rows, members, hidde
 
 
 def test_a_small_model_with_dropout_is_fine_tuned_on_many_rows(monkeypatch, tmp_path):
-    rows = ROWS.assign(y=ROWS.y > 0)
+    rows = ROWS.assign(y=ROWS.y > 0)[:1200]
     spec = {"features": FEATURES[1:], "task": "classification"}
-    small = fit(rows[:1000], spec, training=BRIEF)
+    small = fit(rows[:600], spec, training=BRIEF)
     small.save(tmp_path / "model")
-    patch_default(monkeypatch, tabular.TABULAR, growth_rows=5000)
+    patch_default(monkeypatch, tabular.TABULAR, growth_rows=800)
     assert fit(rows, spec, training=BRIEF).model.net != small.model.net
     assert fit(rows, spec, training=BRIEF, weights=tmp_path / "model").model.net == small.model.net
 
@@ -289,15 +310,22 @@ def test_the_validation_share_is_capped_also_in_a_resumed_fit(monkeypatch, tmp_p
         def epoch_end(self, run, logs):
             run.stop("interrupted")
 
-    patch_default(monkeypatch, holdout.HOLDOUT, max_rows=500)
-    options = {"training": BRIEF | {"epochs": 2}}
-    whole = fit(ROWS, **options)
+    patch_default(monkeypatch, holdout.HOLDOUT, max_rows=250)
+    rows = ROWS[:6000]
+    options = {"net": TINY, "training": ONE_STEP | {"epochs": 2}}
+    whole = fit(rows, **options)
     assert whole.data.spec.valid_fraction == 0.042
-    assert whole.data.train_rows + whole.data.valid_rows == len(ROWS)
-    fit(ROWS, checkpoints=tmp_path, callbacks=[Stop()], **options)
-    np.testing.assert_array_equal(fit(ROWS, checkpoints=tmp_path, **options).predict(NEW), whole.predict(NEW))
-    for spec in ({"valid_fraction": 0.15}, {"defaults_version": 6}, {"key": "when"}, {"handle_invalid": "skip"}):
-        assert fit(ROWS, spec, training=BRIEF | {"steps_per_epoch": 1}).data.spec.valid_fraction == 0.15
+    assert whole.data.train_rows + whole.data.valid_rows == len(rows)
+    fit(rows, checkpoints=tmp_path, callbacks=[Stop()], **options)
+    np.testing.assert_array_equal(fit(rows, checkpoints=tmp_path, **options).predict(NEW), whole.predict(NEW))
+
+
+@pytest.mark.parametrize(
+    "spec", [{"valid_fraction": 0.15}, {"defaults_version": 6}, {"key": "when"}, {"handle_invalid": "skip"}], ids=str
+)
+def test_a_share_that_is_set_or_whose_rows_cannot_be_counted_is_not_capped(spec, monkeypatch):
+    patch_default(monkeypatch, holdout.HOLDOUT, max_rows=10)
+    assert read(ROWS[:200], spec).spec.valid_fraction == 0.15
 
 
 @pytest.mark.long
@@ -307,8 +335,8 @@ def test_retraining_keeps_only_statistics_that_later_rows_find(tmp_path):
     nights = Nights(tmp_path, days, data=data, model={"members": 1, "hidden": 32}, training=BRIEF)
     for day in (2, 3):
         nights.run(day, force=True)
-        assert "site x line x when by 1 h of the day" in list_groups(nights.production)
-        assert not has_periods(nights.production)
+        assert "site x line x when by 1 h of the day" in list_groups(nights.production.data)
+        assert not has_periods(nights.production.data)
 
 
 def test_spark_chooses_the_same_statistics_and_split(spark, monkeypatch):

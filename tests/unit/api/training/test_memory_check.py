@@ -13,6 +13,8 @@ import sparkdl
 from sparkdl.api.training import memory as _memory
 from sparkdl.errors import ConfigError
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROWS = 64
 DATA = pa.table({"c": [f"id{i} word" for i in range(ROWS)], "u": np.arange(ROWS) / 7, "y": np.arange(ROWS) % 2})
 

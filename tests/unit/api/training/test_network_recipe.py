@@ -16,9 +16,12 @@ from sparkdl.defaults.versions import NEWEST_VERSION
 from sparkdl.train import History, TrainState
 from sparkdl.train.callbacks.overfitting import UndoOverfitting
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 MLP = {"name": "mlp", "hidden": [16]}
 LAYERS = [nn.Dense(16), nn.ReLU(), nn.Dense(2)]
 FAR = "far from unit scale"
+SHORT = {"epochs": 4}
 
 
 def make_people(count=400, seed=0):
@@ -46,7 +49,7 @@ def plan(net, shape, rows, **settings):
 
 @pytest.fixture(scope="module")
 def trained():
-    return fit()
+    return fit(training={"epochs": 1})
 
 
 @pytest.mark.parametrize(
@@ -58,7 +61,7 @@ def trained():
     ids=str,
 )
 def test_every_job_type_learns_from_unscaled_columns(strategy, trained, caplog):
-    model = fit(strategy=strategy, workers=2)
+    model = fit(training=SHORT, strategy=strategy, workers=2)
     assert score(model) > 0.93
     assert model.data.preprocess.to_json() == trained.data.preprocess.to_json()
     assert FAR not in caplog.text
@@ -82,8 +85,9 @@ def test_inputs_that_stay_unscaled_are_named(options, caplog):
 
 
 def test_own_layers_train_as_before_unless_they_ask_for_the_recipe():
-    assert np.array_equal(fit(LAYERS).params, fit(LAYERS, spec={"defaults_version": 7}).params)
-    assert score(fit(LAYERS, training={"recipe": True})) > 0.93
+    rows = PEOPLE[:64]
+    assert np.array_equal(fit(LAYERS, rows).params, fit(LAYERS, rows, {"defaults_version": 7}).params)
+    assert score(fit(LAYERS, training=SHORT | {"recipe": True})) > 0.93
 
 
 def test_a_rate_keeps_its_optimizer_unless_the_recipe_is_asked_for():
@@ -118,12 +122,12 @@ def test_rows_are_held_out_only_if_there_are_enough_and_the_user_chose_none(trai
 def test_resuming_is_bitwise(tmp_path):
     class Stop(sparkdl.train.Callback):
         def epoch_end(self, run, logs):
-            if run.epoch == 12:
+            if run.epoch == 2:
                 run.stop("enough")
 
-    rows = make_people(1100)
-    fit(rows=rows, checkpoints=sparkdl.CheckpointPlan(tmp_path, every_epochs=12), callbacks=[Stop()])
-    assert np.array_equal(fit(rows=rows, checkpoints=tmp_path).params, fit(rows=rows).params)
+    options = {"rows": make_people(1100), "training": {"epochs": 3}}
+    fit(**options, checkpoints=sparkdl.CheckpointPlan(tmp_path, every_epochs=2), callbacks=[Stop()])
+    assert np.array_equal(fit(**options, checkpoints=tmp_path).params, fit(**options).params)
 
 
 @pytest.mark.parametrize("file", ["", "weights.safetensors"])
@@ -137,7 +141,7 @@ def test_loaded_weights_keep_their_scaling_and_adam(trained, tmp_path, file):
 
 
 def test_models_with_different_default_scalings_form_an_ensemble(trained):
-    models = [trained, fit(rows=make_people(60, seed=3)), fit(LAYERS, training={"epochs": 1})]
+    models = [trained, fit(rows=make_people(30, seed=3)), fit(LAYERS, training={"epochs": 1})]
     expected = np.mean([model.predict(PEOPLE) for model in models], axis=0)
     for members in (models, models[::-1]):
         np.testing.assert_allclose(tuning.ensemble(members).predict(PEOPLE), expected, atol=1e-3)
@@ -145,7 +149,7 @@ def test_models_with_different_default_scalings_form_an_ensemble(trained):
 
 def test_the_onnx_model_takes_raw_float32_inputs(tmp_path):
     runtime = pytest.importorskip("onnxruntime")
-    x = (1e6 + np.arange(64) % 8).astype(np.float32)
+    x = (1e6 + np.arange(32) % 8).astype(np.float32)
     model = fit(rows=pa.table({"x": x, "y": x > x.mean()}))
     model.save_onnx(tmp_path / "model.onnx")
     (found,) = runtime.InferenceSession(tmp_path / "model.onnx").run(None, {"x": x[:, None]})

@@ -37,7 +37,7 @@ def net(shape: nn.Shape, classes: int) -> nn.Layer:
 
 
 def fit(data: pa.Table | None = None, epochs: int = 3, **options: Any) -> sparkdl.TrainedModel:
-    options = {"optimizer": optim.Adam(0.03), "training": Training(epochs, batch_size=10), "workers": 2} | options
+    options = {"optimizer": optim.Adam(0.03), "training": Training(epochs, batch_size=10), "workers": 1} | options
     return sparkdl.fit(blobs() if data is None else data, options.pop("net", net), options.pop("spec", SPEC), **options)
 
 
@@ -50,7 +50,7 @@ def plan(tmp_path: Path) -> CheckpointPlan:
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The checkpoint folder of a finished default fit."""
     folder = tmp_path_factory.mktemp("finished") / "checkpoints"
-    fit(checkpoints=CheckpointPlan(str(folder)))
+    fit(checkpoints=CheckpointPlan(str(folder)), workers=2)
     return folder
 
 
@@ -259,7 +259,7 @@ class TestTabular:
 
     def test_fine_tuning_keeps_the_target_scale(self, tmp_path: Path) -> None:
         """The new targets are 100 higher, but a negligible learning rate must leave predictions unchanged."""
-        x = np.sin(np.arange(500.0))
+        x = np.sin(np.arange(60.0))
         old, new = (pa.table({"x": x, "v": 10 * x + shift}) for shift in (0, 100))
         spec = sparkdl.DataSpec(("x",), "v")
         first = sparkdl.fit(old, "tabular", spec, loss=nn.MSE(), training=Training(epochs=1), workers=1)
@@ -287,7 +287,7 @@ class TestTabular:
     def test_classes_and_categories_may_grow_at_once(self, net: str, tmp_path: Path) -> None:
         spec, training = sparkdl.DataSpec(("c",), "y"), Training(epochs=1)
         old, new = (
-            pa.table({"c": [f"v{i % n}" for i in range(200)], "y": np.arange(200) % k}) for n, k in ((20, 2), (25, 3))
+            pa.table({"c": [f"v{i % n}" for i in range(100)], "y": np.arange(100) % k}) for n, k in ((20, 2), (25, 3))
         )
         sparkdl.fit(old, net, spec, training=training, workers=1).save(str(tmp_path / "old"))
         model = sparkdl.fit(new, net, spec, training=training, weights=str(tmp_path / "old"), workers=1)
@@ -303,15 +303,14 @@ def test_resume_past_the_end_of_a_shorter_epoch(strategy: str, tmp_path: Path) -
             if run.step == 5:
                 run.stop("enough")
 
-    first = fit(callbacks=[Stop()], checkpoints=CheckpointPlan(str(tmp_path / "a")), strategy=strategy)
+    first = fit(callbacks=[Stop()], checkpoints=CheckpointPlan(str(tmp_path / "a")), strategy=strategy, workers=2)
     plan = CheckpointPlan(str(tmp_path / "b"), resume=str(tmp_path / "a"))
-    result = fit(blobs(rows=20), checkpoints=plan, strategy=strategy)
+    result = fit(blobs(rows=20), checkpoints=plan, strategy=strategy, workers=2)
     assert result.history["epoch"] == [1, 2, 3]
     assert result.updates == 2 * (3 - len(first.history))  # peers may finish the epoch before they hear of the stop
 
 
-@pytest.mark.parametrize("changes", [{"lr": 0.5}, {"weight_decay": 0.1}], ids=str)
-def test_resume_detects_changed_preset_overrides(changes: dict[str, float], plan: CheckpointPlan) -> None:
+def test_resume_detects_changed_preset_overrides(plan: CheckpointPlan) -> None:
     """A dict without a name overrides the preset's optimizer, and each of its keys is compared."""
     rows = pa.table({"a": np.arange(60.0), "y": np.arange(60) % 2})
 
@@ -321,9 +320,9 @@ def test_resume_detects_changed_preset_overrides(changes: dict[str, float], plan
 
     trained(1)
     assert trained(2).updates
-    (key,) = changes
-    with pytest.raises(ConfigError, match=rf"to another run: .*optimizer\.{key} was (0\.01|absent), is"):
-        trained(2, optimizer=changes)
+    for key, value in (("lr", 0.5), ("weight_decay", 0.1)):
+        with pytest.raises(ConfigError, match=rf"to another run: .*optimizer\.{key} was (0\.01|absent), is"):
+            trained(2, optimizer={key: value})
 
 
 @pytest.mark.parametrize(

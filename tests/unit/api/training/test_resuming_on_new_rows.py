@@ -12,6 +12,8 @@ from sparkdl.data.info import get_statistics
 from sparkdl.errors import ConfigError
 from sparkdl.train import BestModel, EarlyStopping, StopAtValue
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SPEC = DataSpec(["a", "b"], "y", valid_fraction=0.25)
 LINEAR = [nn.Dense(2)]
 
@@ -39,9 +41,9 @@ def fit(rows, plan, epochs, net=LINEAR, spec=SPEC, training=(), **options):
         {"callbacks": [StopAtValue("val_accuracy", 0.97)]},
         {"schedule": {"name": "on_plateau", "patience": 1, "gamma": 0.01}},
         {"schedule": "cosine"},
-        {"strategy": "model_averaging", "workers": 2, "schedule": "cosine"},
+        pytest.param({"strategy": "model_averaging", "workers": 2, "schedule": "cosine"}, marks=pytest.mark.long),
         {"strategy": "lbfgs", "optimizer": None},
-        {"net": {"name": "tabular", "bags": 1, "hidden": 16}, "optimizer": None},
+        {"net": {"name": "tabular", "bags": 1, "members": 1, "hidden": 16}, "optimizer": None},
     ],
     ids=["early stopping", "best", "target", "plateau", "cosine", "averaging", "lbfgs", "tabular"],
 )

@@ -17,11 +17,14 @@ from sparkdl.tasks.registry import describe_histories
 from sparkdl.train import interrupt
 from tests.support.commands import require_success
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
+COUNT = 36
 RNG = np.random.default_rng(0)
-X = RNG.normal(size=(120, 3))
+X = RNG.normal(size=(COUNT, 3))
 Y = (X.sum(1) > 0) * 1
-IMAGES = RNG.integers(0, 256, (120, 8, 8), np.uint8)
-ROWS = pd.DataFrame({"a": X[:, 0], "city": RNG.choice(list("xyz"), 120), "price": X.sum(1), "churn": Y})
+IMAGES = RNG.integers(0, 256, (COUNT, 8, 8), np.uint8)
+ROWS = pd.DataFrame({"a": X[:, 0], "city": RNG.choice(list("xyz"), COUNT), "price": X.sum(1), "churn": Y})
 SPEC = DataSpec(["a", "city"], "churn")
 
 
@@ -32,7 +35,7 @@ def fit(*arguments, **options):
 @pytest.mark.parametrize("label", ["churn", "price"])
 def test_the_label_alone_trains_the_model_of_the_command_line(label, tmp_path, capsys):
     path = tmp_path / "rows.csv"
-    ROWS.assign(zip=RNG.integers(10_000, 10_400, 120)).to_csv(path)
+    ROWS.assign(zip=RNG.integers(10_000, 10_400, COUNT)).to_csv(path)
     options = ("--effort", "fast", "--set", "training.epochs=1", "--set", "training.workers=1")
     require_success("train", "--data", path, "--label", label, "--output", tmp_path / "model", *options)
     model = fit(path, label=label)
@@ -69,7 +72,7 @@ def test_the_rate_that_a_fit_has_chosen_changes_nothing_else():
 
 
 def test_options_beside_the_label_apply():
-    rows = ROWS.assign(w=1.0, held=X[:, 1] > 1, mixed=[1, "a"] * 60)
+    rows = ROWS.assign(w=1.0, held=X[:, 1] > 1, mixed=[1, "a"] * (COUNT // 2))
     model = fit(rows, spec={"weight": "w", "valid_column": "held"}, label="churn", exclude=["mixed", "price"])
     assert model.data.spec.features == ("a", "city")
     assert model.data.valid_rows == rows.held.sum()
@@ -82,11 +85,12 @@ def test_the_fields_of_structs_are_features_except_the_label():
 
 
 def test_many_integer_labels_are_classes_if_any_argument_says_so():
-    rows = ROWS.assign(churn=np.arange(120) % 30)
-    assert not fit(rows, "mlp", label="churn").classes
-    assert len(fit(rows.astype({"churn": "category"}), "mlp", label="churn").classes) == 30
+    rows = pd.concat([ROWS] * 3).assign(churn=np.arange(3 * COUNT) % 30)
+    arguments = {"net": "mlp", "label": "churn", "optimizer": "adam"}
+    assert not fit(rows, **arguments).classes
+    assert len(fit(rows.astype({"churn": "category"}), **arguments).classes) == 30
     for options in ({"task": "Classification"}, {"loss": "cross_entropy"}, {"classes": range(30)}, {"spec": SPEC}):
-        assert len(fit(rows, "mlp", label="churn", **options).classes) == 30
+        assert len(fit(rows, **arguments, **options).classes) == 30
 
 
 @pytest.mark.parametrize(
@@ -152,7 +156,7 @@ def test_completion_lists_what_exists():
 @pytest.mark.parametrize(
     ("x", "y", "network", "outputs"),
     [
-        (np.where(X > 2, np.nan, X), Y.tolist(), "tabular", 2),
+        (np.where(X > 1, np.nan, X), Y.tolist(), "tabular", 2),
         (np.asfortranarray(X), X[:, :1], "tabular", 1),
         (ROWS.city, X, "tabular", 3),
         (ROWS[["a", "city"]][::-1], ROWS.churn, "tabular", 2),
@@ -165,8 +169,8 @@ def test_completion_lists_what_exists():
 def test_arrays_are_trained_on_and_scored(x, y, network, outputs):
     model = fit(x, y, valid=(x, y))
     assert model.settings["model.name"].value == network
-    assert model.data.train_rows == model.data.valid_rows == 120
-    assert model.predict(x).shape == (120, outputs)
+    assert model.data.train_rows == model.data.valid_rows == COUNT
+    assert model.predict(x).shape == (COUNT, outputs)
     if model.classes:
         assert model.evaluate((x, y))["accuracy"] == pytest.approx(np.mean(model.predict_labels(x) == np.asarray(y)))
     else:
@@ -176,7 +180,7 @@ def test_arrays_are_trained_on_and_scored(x, y, network, outputs):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (((X, Y[:5]),), "got 120 and 5"),
+        (((X, Y[:5]),), f"got {COUNT} and 5"),
         ((ROWS, ROWS.churn), "must not contain the label"),
         ((ROWS.to_numpy(), Y), "Pass a DataFrame"),
         ((X, Y, "cnn"), '"shape"'),

@@ -13,6 +13,9 @@ import tomllib
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api.sources import materialize_shards
+from sparkdl.api.training.dataset import read_data
+from sparkdl.api.training.request import resolve_arguments
+from sparkdl.api.training.settings import FitSettings
 from sparkdl.data import Category, ShardReader
 from sparkdl.data.info import get_statistics
 from sparkdl.data.stats.cell_sums import GROUP_SHIFT
@@ -46,9 +49,18 @@ NEW = draw(2, 200)
 NEW.loc[:4, "user"] = ["stranger", None, "u1", "u2", "u3"]
 
 
+def build_spec(changes):
+    return DataSpec(FEATURES, **{"label": "y", "task": "regression", **dict(changes)})
+
+
+def read(rows, net="tabular", spec=(), workers=1):
+    """Return the description of the data that a fit would train on."""
+    with read_data(resolve_arguments(rows, build_spec(spec), FitSettings(net), workers=workers)) as dataset:
+        return dataset.shards.info
+
+
 def fit(rows, net="tabular", spec=(), **options):
-    spec = DataSpec(FEATURES, **{"label": "y", "task": "regression", **dict(spec)})
-    return sparkdl.fit(rows, net, spec, **{"training": SHORT, "workers": 1, **options})
+    return sparkdl.fit(rows, net, build_spec(spec), **{"training": SHORT, "workers": 1, **options})
 
 
 def fit_briefly(rows, net="tabular", spec=(), **options):
@@ -104,7 +116,7 @@ def test_rare_values_are_learned_and_the_setting_switches_that_off(model, plain)
     ],
 )
 def test_other_fits_do_without(rows, net, spec):
-    info = fit_briefly(rows, net, spec).data
+    info = read(rows, net, spec)
     assert "statistics" not in info.to_json()["preprocess"]
     assert "target_statistics" not in info.to_json()["spec"]
     assert info.preprocess.value_counts is None
@@ -190,6 +202,7 @@ def test_each_bag_omits_its_validation_rows_and_the_model_counts_all(monkeypatch
     assert np.isfinite(ensemble([bagged, fit(ROWS)]).predict(NEW)).all()
 
 
+@pytest.mark.long
 def test_hidden_categories_prepare_the_network_for_unseen_values():
     rows = draw(3, 6000)
     strangers = draw(4, 500, first_user=500).assign(item_id=-1)
@@ -198,8 +211,9 @@ def test_hidden_categories_prepare_the_network_for_unseen_values():
 
 def test_the_sums_do_not_depend_on_the_workers_or_the_order():
     rows = ROWS.assign(w=np.random.default_rng(0).random(len(ROWS)))
-    one, other = fit_briefly(rows, spec={"weight": "w"}), fit_briefly(rows[::-1], spec={"weight": "w"}, workers=5)
-    assert get_statistics(one.data).to_json() == get_statistics(other.data).to_json()
+    one = read(rows, spec={"weight": "w"})
+    other = read(rows[::-1], spec={"weight": "w"}, workers=5)
+    assert get_statistics(one).to_json() == get_statistics(other).to_json()
 
 
 def test_a_resumed_fit_is_identical(model, tmp_path):
@@ -340,9 +354,9 @@ def test_fine_tuning_warns_that_it_cannot_add_statistics(plain, tmp_path, caplog
 
 
 def test_the_keys_count_against_the_limit_of_the_vocabularies(monkeypatch):
-    encoder = fit_briefly(ROWS, spec={"target_statistics": True}).data.preprocess
+    encoder = read(ROWS, spec={"target_statistics": True}).preprocess
     assert list(encoder.statistics.vocabularies) == ["user", "item_id"]
     embedded = sum(f.index_vocabulary.values.nbytes for f in encoder.features if f.index_vocabulary)
     limit = embedded + encoder.statistics.vocabularies["user"].values.nbytes + 200
     monkeypatch.setattr(sparkdl.limits, "MAX_VOCABULARY_BYTES", limit)
-    assert list(get_statistics(fit_briefly(ROWS, spec={"target_statistics": True}).data).vocabularies) == ["user"]
+    assert list(get_statistics(read(ROWS, spec={"target_statistics": True})).vocabularies) == ["user"]

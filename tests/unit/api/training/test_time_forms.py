@@ -14,9 +14,9 @@ import sparkdl
 from sparkdl.data import Time
 from sparkdl.errors import DataError
 
-pytestmark = pytest.mark.versions
+pytestmark = [pytest.mark.versions, pytest.mark.usefixtures("one_core")]
 
-DAYS = pd.date_range("2024-01-01", periods=100)
+DAYS = pd.date_range("2024-01-01", periods=30, freq="3D")
 DATE = dt.date(2024, 3, 5)
 MIDNIGHT = dt.datetime(2024, 3, 5)
 EVENING = dt.datetime(2024, 3, 5, 18)
@@ -24,7 +24,7 @@ FORMS = [DATE, MIDNIGHT, "2024-03-05", pd.Timestamp(DATE), *(np.datetime64(DATE,
 
 
 def fit(times: Any, weights: Path | None = None, **kind: Any) -> sparkdl.TrainedModel:
-    rows = pd.DataFrame({"t": times, "y": [0, 1] * 50})
+    rows = pd.DataFrame({"t": times, "y": [0, 1] * 15})
     spec = sparkdl.DataSpec("t", "y", columns={"t": Time(**kind)})
     return sparkdl.fit(rows, "mlp", spec, weights=weights, training={"epochs": 1, "dashboard": False}, workers=1)
 
@@ -60,7 +60,7 @@ def test_model_that_saw_an_hour_still_refuses_dates(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("first", [DATE, np.datetime64(DATE), pd.Timestamp(DATE, tz="Asia/Tokyo")], ids=repr)
 def test_first_value_does_not_change_the_hour_of_later_ones(first: Any) -> None:
-    model = fit(DAYS + pd.to_timedelta(np.arange(100), "h"))
+    model = fit(DAYS + pd.to_timedelta(np.arange(30), "h"))
     rows = to_frame(first, EVENING)
     np.testing.assert_allclose(model.predict(rows)[1], model.predict({"t": EVENING})[0], rtol=1e-5)
     assert rows["t"][0] is first
