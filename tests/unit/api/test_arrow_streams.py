@@ -6,7 +6,7 @@ import pytest
 
 import sparkdl
 from sparkdl.errors import ConfigError, DataError
-from tests.support.frames import USES, compute_expected
+from tests.support.frames import USES, compute_expected, use_classifier
 
 pytestmark = [pytest.mark.versions, pytest.mark.usefixtures("one_core")]
 
@@ -24,7 +24,9 @@ def open_stream_of_views(rows):
     return pa.RecordBatchReader.from_batches(table.schema, iter(table.to_batches()))
 
 
-@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize(
+    "use", [pytest.param(use, marks=() if use is use_classifier else pytest.mark.long) for use in USES]
+)
 def test_a_stream_that_can_be_read_once_gives_the_results_of_a_table(use):
     np.testing.assert_equal(use(open_stream_of_views), compute_expected(use))
 

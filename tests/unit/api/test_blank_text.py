@@ -38,7 +38,7 @@ CASES = {
     "median": ("amount", {"loss": "mae"}, [10], 2),
     "quantiles": ("amount", {"loss": nn.Quantile([0.5, 0.9])}, [10, 50], 4),
 }
-QUICK_CASES = ("classes", "tags", "median")
+QUICK_CASES = ("classes", "median")
 
 
 @pytest.mark.parametrize(

@@ -42,12 +42,18 @@ def fit(rows=ROWS, spec=SPEC, net=ONE, epochs=2, **options):
     return sparkdl.fit(rows, net, spec, training=training, workers=1, **options)
 
 
+def fit_one_step(*arguments, **options):
+    return fit(*arguments, epochs=1, training={"batch_size": len(ROWS)}, **options)
+
+
 @pytest.fixture(scope="module")
 def model():
-    return fit(net={"name": "tabular", "bags": 1}, epochs=25)
+    return fit(net=ONE | {"hidden": 64}, epochs=12)
 
 
-def test_later_rows_get_no_level_of_a_single_day(model):
+@pytest.mark.long
+def test_later_rows_get_no_level_of_a_single_day():
+    model = fit(net={"name": "tabular", "bags": 1}, epochs=25)
     days = pd.Timestamp("2024-04-10") + pd.to_timedelta(np.arange(120), "D")
     later = model.predict(pd.DataFrame({"x": 0.0, "date": days}))
     known = model.predict(ROWS.assign(x=0.0))
@@ -100,7 +106,7 @@ def test_a_bare_file_of_weights_is_fine_tuned_with_the_inputs_that_it_has(versio
 
 
 def test_two_years_keep_the_season_of_later_rows_but_not_their_year():
-    feature, _ = find_ordering_time(fit(make_rows(days=1200, per_day=1), epochs=1).data)
+    feature, _ = find_ordering_time(fit_one_step(make_rows(days=1200, per_day=1)).data)
     values = np.repeat(feature.encode(np.array(["2025-08-01"], "datetime64[us]").view("i8")), 500, axis=0)
     blurred = feature.blur_dates(values, np.random.default_rng(0).uniform(-1, 1, 500))
     assert np.ptp(feature.estimate_times(blurred)) > 700 * 86_400e6
@@ -116,30 +122,30 @@ def test_a_label_that_does_not_depend_on_the_time_gets_no_warning():
 
 def test_the_latest_time_orders_the_rows_and_a_birth_date_never_does():
     rows = ROWS.assign(joined=ROWS.date - pd.Timedelta(days=400), birthDate=ROWS.date + pd.Timedelta(days=1))
-    assert fit(rows, replace(SPEC, features=["joined", "date", "birthDate"]), epochs=1).verdict.time_column == "date"
-    verdict = fit(rows, replace(SPEC, features=["x", "birthDate"]), epochs=1).verdict
+    assert fit_one_step(rows, replace(SPEC, features=["joined", "date", "birthDate"])).verdict.time_column == "date"
+    verdict = fit_one_step(rows, replace(SPEC, features=["x", "birthDate"])).verdict
     assert (verdict.time_column, verdict.later_metrics) == (None, {})
 
 
 def test_neither_a_future_time_nor_a_rare_one_orders_the_rows():
     renewal = ROWS.date + pd.Timedelta(days=365 * 60)
     rows = ROWS.assign(renewal=renewal, closed=ROWS.date.where(ROWS.date > "2024-03-28"))
-    assert fit(rows, replace(SPEC, features=["renewal", "closed", "date"]), epochs=1).verdict.time_column == "date"
+    assert fit_one_step(rows, replace(SPEC, features=["renewal", "closed", "date"])).verdict.time_column == "date"
 
 
 @pytest.mark.parametrize("placeholders", [1, 400])
 def test_a_placeholder_is_not_the_end_of_the_period(placeholders):
     rows = ROWS.astype({"date": "datetime64[us]"})
     rows.loc[rows.sample(placeholders, random_state=0).index, "date"] = np.datetime64("9999-12-31")
-    model = fit(rows, epochs=1)
+    model = fit_one_step(rows)
     times = np.array(["2024-04-01", "2024-06-01"], "datetime64[us]").view("i8")
     assert find_ordering_time(model.data)[0].encode(times)[:, -2].tolist() == [0, 1]
     assert 10 < model.verdict.later_curve[-1][0] < 17
-    assert fit(rows, BY_TIME, epochs=1).verdict.rows == pytest.approx(0.15 * (len(rows) - placeholders), abs=15)
+    assert fit_one_step(rows, BY_TIME).verdict.rows == pytest.approx(0.15 * (len(rows) - placeholders), abs=15)
 
 
 def test_later_validation_rows_are_their_own_estimate():
-    verdict = fit(ROWS[:1700], valid=ROWS[1700:], epochs=1).verdict
+    verdict = fit_one_step(ROWS[:1700], valid=ROWS[1700:]).verdict
     assert (verdict.later_metrics, verdict.later_rows) == (verdict.metrics, 300)
     assert "valid_time" not in "".join(verdict.warnings)
 
@@ -154,7 +160,7 @@ def test_the_backtest_trains_no_longer_than_the_model(monkeypatch):
 
 def test_rows_whose_labels_have_not_arrived_are_not_the_latest():
     rows = ROWS.assign(y=ROWS.y.where(ROWS.index < 1600))
-    assert fit(rows, replace(BY_TIME, handle_invalid="skip"), epochs=1).verdict.rows == 240
+    assert fit_one_step(rows, replace(BY_TIME, handle_invalid="skip")).verdict.rows == 240
 
 
 @pytest.mark.long
@@ -178,10 +184,10 @@ def test_both_stages_start_from_the_weights_of_a_module():
 
 
 def test_earlier_defaults_and_fine_tuning_get_no_estimate(model, tmp_path):
-    earlier = fit(spec=replace(SPEC, defaults_version=7), epochs=1)
+    earlier = fit_one_step(spec=replace(SPEC, defaults_version=7))
     assert find_ordering_time(earlier.data) is None
     model.save(tmp_path / "model")
-    tuned = fit(net="tabular", weights=tmp_path / "model", epochs=1)
+    tuned = fit_one_step(net="tabular", weights=tmp_path / "model")
     assert find_ordering_time(tuned.data) is not None
     assert not tuned.verdict.later_metrics
     assert not earlier.verdict.later_metrics
@@ -224,7 +230,7 @@ def test_any_network_validates_by_any_form_of_a_time(form, tmp_path):
     if form == "csv":
         rows.to_csv(tmp_path / "rows.csv", index=False)
     spec = replace(BY_TIME, features=["x"], valid_fraction=0.25)
-    assert fit(tmp_path / "rows.csv" if form == "csv" else rows, spec, "mlp", epochs=1).verdict.rows == 100
+    assert fit_one_step(tmp_path / "rows.csv" if form == "csv" else rows, spec, "mlp").verdict.rows == 100
 
 
 def test_the_cutoff_of_many_times_does_not_depend_on_their_order():
@@ -240,9 +246,9 @@ def test_the_cutoff_of_many_times_does_not_depend_on_their_order():
 
 def test_quantiles_keep_the_calibration_of_the_latest_rows():
     spec = replace(BY_TIME, task="quantile")
-    model = fit(spec=spec)
+    model = fit_one_step(spec=spec)
     marked = ROWS.assign(is_valid=ROWS.date >= "2024-03-26")
-    assert model.model.loss == fit(marked, replace(spec, valid_time=None, valid_column="is_valid")).model.loss
+    assert model.model.loss == fit_one_step(marked, replace(spec, valid_time=None, valid_column="is_valid")).model.loss
     assert model.data.valid_rows == 0
 
 
@@ -250,7 +256,7 @@ def test_the_final_model_keeps_the_chosen_statistics_and_counts_all_rows():
     ids = np.arange(len(ROWS)) % 200
     rows = ROWS.assign(user=[f"u{i}" for i in ids], y=ids % 7)
     statistics = get_statistics(
-        fit(rows, replace(BY_TIME, features=["x", "user"], target_statistics=True), epochs=1).data
+        fit_one_step(rows, replace(BY_TIME, features=["x", "user"], target_statistics=True)).data
     )
     assert statistics.describe_groups() == ["user"]
     assert statistics.totals.sums[:, 0].sum() == len(rows)
@@ -282,7 +288,7 @@ def test_an_interrupt_of_the_second_stage_keeps_the_first_model(monkeypatch):
 
     plan_training = refit.plan_training
     monkeypatch.setattr(refit, "plan_training", interrupt)
-    model = fit(spec=BY_TIME, on_interrupt="return")
+    model = fit_one_step(spec=BY_TIME, on_interrupt="return")
     assert (model.stop_reason, model.data.valid_rows) == (INTERRUPTED, 300)
 
 

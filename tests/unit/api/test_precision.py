@@ -1,5 +1,7 @@
 """Fits and predictions with `training.precision = "bfloat16"`."""
 
+import functools
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -16,7 +18,7 @@ from sparkdl.strategies import AllReduce, ModelParallel, TreeAggregate
 
 pytestmark = pytest.mark.usefixtures("one_core")
 
-X = np.random.default_rng(0).standard_normal((128, 64), np.float32)
+X = np.random.default_rng(0).standard_normal((64, 64), np.float32)
 ROWS = pa.table({"x": list(X), "y": (X[:, :8].sum(axis=1) > 0).astype(int)})
 DENSE = nn.Sequential([nn.Dense(48), nn.ReLU(), nn.Dense(2)])
 NETWORKS = {
@@ -31,6 +33,11 @@ def fit(net=DENSE, precision="bfloat16", training=None, **options):
     training = {"epochs": 2, "precision": precision, **(training or {})}
     options = {"workers": 1, "optimizer": optim.SGD(0.05), "schedule": optim.ConstantRate(), **options}
     return sparkdl.fit(ROWS, net, sparkdl.DataSpec(("x",), "y"), training=training, **options)
+
+
+@functools.cache
+def fit_once(precision, workers=1):
+    return fit(precision=precision, workers=workers)
 
 
 def assert_rounded(actual, exact):
@@ -78,11 +85,11 @@ def test_a_resumed_fit_is_bitwise_and_keeps_its_precision(tmp_path):
     fit(training={"epochs": 1}, checkpoints=tmp_path)
     with pytest.raises(ConfigError, match=r"training\.precision"):
         fit(precision="float32", checkpoints=tmp_path)
-    np.testing.assert_array_equal(fit(checkpoints=tmp_path).params, fit().params)
+    np.testing.assert_array_equal(fit(checkpoints=tmp_path).params, fit_once("bfloat16").params)
 
 
 def test_a_model_scores_in_its_precision_until_that_is_changed(tmp_path):
-    model = fit()
+    model = fit_once("bfloat16")
     model.save(tmp_path / "model")
     predictions = sparkdl.load(tmp_path / "model").predict(X)
     np.testing.assert_array_equal(predictions, model.predict(X))
@@ -126,7 +133,7 @@ def speedups(monkeypatch):
 def test_auto_takes_bfloat16_only_if_every_worker_gains(slowest, expected, speedups):
     speedups[1] = slowest
     model = fit(precision="auto", workers=2)
-    np.testing.assert_array_equal(model.params, fit(precision=expected, workers=2).params)
+    np.testing.assert_array_equal(model.params, fit_once(expected, workers=2).params)
     assert model.model.precision == "auto"
     assert model.settings["training.precision"].value == expected
 
@@ -158,7 +165,7 @@ def test_a_model_of_auto_scores_in_bfloat16_only_with_amx(speedups, tmp_path):
 
 
 def test_only_a_long_fit_that_would_gain_says_so(speedups, caplog, monkeypatch):
-    exact = fit(precision="float32")
+    exact = fit_once("float32")
     monkeypatch.setattr(execution, "LONG_FIT_S", 0)
     speedups[0] = 1.2
     fit(precision="float32")

@@ -21,12 +21,15 @@ from tests.support.pictures import draw_squares, encode, to_files
 
 Image = pytest.importorskip("PIL.Image")
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 UNET = {"name": "unet", "filters": [8, 8]}
 PIXELS, CLASSES = draw_squares(48)
 MASKS = np.array([3, 10, 20], np.uint8)[CLASSES]
 MASKS[:, :2] = 255
 MASKS[5] = 255
 SPEC = DataSpec("x", "y", unlabelled=255)
+FEW = 12  # rows, for tests that need no accuracy
 
 
 def fit(rows, net=UNET, spec=SPEC, training=(), **options):
@@ -41,6 +44,11 @@ def rows():
 @pytest.fixture(scope="module")
 def model(rows):
     return fit(rows, training={"epochs": 20})
+
+
+@pytest.fixture(scope="module")
+def trained_on_files(rows):
+    return fit(rows[:FEW], metrics=["confusion_matrix"])
 
 
 def test_a_u_net_learns_masks_without_their_ignored_value(model, rows):
@@ -67,14 +75,15 @@ def test_metrics_count_the_labeled_pixels_of_all_images(model):
     assert model.evaluate(to_files(PIXELS, actual), 3) == pytest.approx(expected, rel=1e-3)
 
 
-def test_a_confusion_matrix_counts_pixels(rows):
-    model = fit(rows, metrics=["confusion_matrix"])
-    assert tuple(np.sum(model.evaluate(rows)["confusion_matrix"], axis=1)) == model.data.class_counts
+def test_a_confusion_matrix_counts_pixels(trained_on_files, rows):
+    matrix = trained_on_files.evaluate(rows[:FEW])["confusion_matrix"]
+    assert tuple(np.sum(matrix, axis=1)) == trained_on_files.data.class_counts
 
 
 @pytest.mark.parametrize("form", [MASKS, MASKS[..., None], MASKS * 1.0, MASKS.reshape(48, -1)], ids=range(4))
-def test_lists_train_the_same_model_as_files(form, rows):
-    np.testing.assert_array_equal(fit(pa.table({"x": rows["x"], "y": form.tolist()})).params, fit(rows).params)
+def test_lists_train_the_same_model_as_files(form, trained_on_files, rows):
+    lists = pa.table({"x": rows["x"][:FEW], "y": form[:FEW].tolist()})
+    np.testing.assert_array_equal(fit(lists).params, trained_on_files.params)
 
 
 @pytest.mark.parametrize("mode", ["L", "LA", "RGB", "RGBA"])
@@ -106,10 +115,10 @@ def test_palettes_and_other_depths_keep_their_classes():
 def test_an_unusable_mask_is_named_or_skipped(bad, message, rows):
     masks = rows["y"].to_pylist() if isinstance(bad(), bytes) else MASKS.tolist()
     masks[9] = bad()
-    table = pa.table({"x": rows["x"], "y": masks})
+    table = pa.table({"x": rows["x"], "y": masks})[:FEW]
     with pytest.raises(DataError, match=f"row 9.*{message}"):
         fit(table)
-    assert fit(table, spec=DataSpec("x", "y", handle_invalid="skip")).data.train_rows == 47
+    assert fit(table, spec=DataSpec("x", "y", handle_invalid="skip")).data.train_rows == FEW - 1
 
 
 def test_mistaken_settings_are_explained(rows, caplog):
@@ -117,7 +126,7 @@ def test_mistaken_settings_are_explained(rows, caplog):
         fit(rows, "cnn")
     with pytest.raises(DataError, match="needs masks"):
         fit(pa.table({"x": rows["x"], "y": [0, 1] * 24}))
-    fit(rows, spec=DataSpec("x", "y"))
+    fit(rows[:FEW], spec=DataSpec("x", "y"))
     assert "including 255" in caplog.text
 
 
@@ -131,13 +140,14 @@ def test_balanced_weights_count_pixels_of_the_training_rows(rows):
 
 def test_resuming_is_bitwise_and_workers_agree(rows, tmp_path):
     def train(epochs, **options):
-        training = {"epochs": epochs, "batch_size": 8, "augment": ["random_resized_crop", "random_crop", "flip"]}
+        training = {"epochs": epochs, "batch_size": 6, "augment": ["random_resized_crop", "random_crop", "flip"]}
         spec = DataSpec("x", "y", scale=1 / 255, unlabelled=255)
-        return fit(rows, [nn.Conv2D(3, 3)], spec, training, loss="focal", optimizer="sgd", **options).params
+        return fit(rows[:FEW], [nn.Conv2D(3, 3)], spec, training, loss="focal", optimizer="sgd", **options).params
 
     train(1, checkpoints=tmp_path)
-    np.testing.assert_array_equal(train(2, checkpoints=tmp_path), train(2))
-    np.testing.assert_allclose(train(2, workers=3), train(2), atol=1e-6)
+    whole = train(2)
+    np.testing.assert_array_equal(train(2, checkpoints=tmp_path), whole)
+    np.testing.assert_allclose(train(2, workers=3), whole, atol=1e-6)
 
 
 def test_a_u_net_takes_odd_sizes_and_real_targets():
@@ -149,7 +159,7 @@ def test_a_u_net_takes_odd_sizes_and_real_targets():
 def test_fine_tuning_keeps_the_ignored_value_and_adds_classes(model, tmp_path):
     model.save(tmp_path / "model")
     rows = to_files(PIXELS, np.where(MASKS == 20, 7, MASKS).astype(np.uint8))
-    assert fit(rows, spec=DataSpec("x", "y"), weights=tmp_path / "model").classes == (3, 10, 20, 7)
+    assert fit(rows[:FEW], spec=DataSpec("x", "y"), weights=tmp_path / "model").classes == (3, 10, 20, 7)
     assert model.evaluate(pa.concat_tables([rows[:3], to_files(PIXELS, MASKS)]))["unseen_label_rows"] == 3
 
 
@@ -173,10 +183,11 @@ def test_the_report_shows_images_with_both_masks(model, rows):
 
 
 def test_the_command_finds_masks_beside_a_table(rows, tmp_path):
+    rows = rows[:FEW]
     for i, row in enumerate(rows.to_pylist()):
         for name, file in row.items():
             (tmp_path / f"{name}{i}.png").write_bytes(file)
-    table = pd.DataFrame({name: [f"{name}{i}.png" for i in range(48)] for name in "xy"})
+    table = pd.DataFrame({name: [f"{name}{i}.png" for i in range(FEW)] for name in "xy"})
     table.assign(city="Ulm").to_csv(tmp_path / "rows.csv", index=False)
     settings = ["--set", "loss.ignore_index=255", "--set", "training.epochs=1"]
     require_success("train", "--data", tmp_path / "rows.csv", "--label", "y", "--output", tmp_path / "m", *settings)
@@ -203,15 +214,15 @@ def test_spark_trains_the_same_model_and_outputs_masks(spark, rows):
 
 @pytest.mark.parametrize("shape", [(16, 10), (16, 10, 1)])
 def test_real_values_per_pixel_cover_the_whole_image(rows, shape):
-    depths = PIXELS[:, :, ::2, 0].reshape(-1, *shape) / 255
-    table = pa.table({"x": rows["x"], "y": depths.tolist()})
+    depths = PIXELS[:FEW, :, ::2, 0].reshape(-1, *shape) / 255
+    table = pa.table({"x": rows["x"][:FEW], "y": depths.tolist()})
     model = fit(table, spec=DataSpec("x", "y", shape=(16, 10, 3)), loss="mse")
     assert model.data.spec.resize == "stretch"
     assert model.predict(table).size == depths.size
 
 
 def test_a_configuration_keeps_the_ignored_value(rows, tmp_path):
-    (tmp_path / "fit.toml").write_text(fit(rows, loss="focal").settings.to_toml())
+    (tmp_path / "fit.toml").write_text(fit(rows[:FEW], loss="focal").settings.to_toml())
     assert sparkdl.config.load(tmp_path / "fit.toml", ["data.train=rows.parquet"]).data.spec.unlabelled == 255
 
 
@@ -227,7 +238,7 @@ def test_a_configuration_keeps_the_ignored_value(rows, tmp_path):
 )
 def test_errors_name_the_fix(rows, options, message):
     with pytest.raises((ConfigError, DataError), match=message):
-        fit(rows, **options)
+        fit(rows[:FEW], **options)
 
 
 def test_only_the_built_in_overlaps_are_maximized():

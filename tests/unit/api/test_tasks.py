@@ -68,7 +68,7 @@ def test_count_models_learn_large_means(loss, power):
 @pytest.mark.parametrize("loss", ["quantile", "tweedie"])
 def test_onnx_export_matches_predict(loss, tmp_path):
     onnxruntime = pytest.importorskip("onnxruntime")
-    model = fit_quickly(ROWS, "amount", {"features": ["x"]}, loss=loss, training={"epochs": 1})
+    model = fit_quickly(ROWS[:100], "amount", {"features": ["x"]}, loss=loss, training={"epochs": 1})
     model.save_onnx(tmp_path / "model.onnx", input_dtype="float64")
     (y,) = onnxruntime.InferenceSession(tmp_path / "model.onnx").run(None, {"x": ROWS[["x"]].to_numpy()})
     np.testing.assert_allclose(y, model.predict(ROWS), rtol=1e-5)
@@ -115,8 +115,8 @@ def test_tags_above_one_half_are_predicted():
 
 
 def test_tags_are_read_from_files_and_from_integer_lists(tmp_path):
-    ROWS.to_parquet(tmp_path / "rows.parquet")
-    ROWS.to_json(tmp_path / "rows.jsonl", orient="records", lines=True)
+    ROWS[:64].to_parquet(tmp_path / "rows.parquet")
+    ROWS[:64].to_json(tmp_path / "rows.jsonl", orient="records", lines=True)
     for name, loss in (("rows.parquet", None), ("rows.jsonl", "binary_cross_entropy")):
         assert fit_quickly(tmp_path / name, "tags", loss=loss, training={"epochs": 1}).targets == ("a", "big", "up")
     model = fit_quickly(ROWS.assign(tags=[[7, 9] if up else [9] for up in ROWS.up]), "tags", {"tags": [7]})
@@ -125,7 +125,7 @@ def test_tags_are_read_from_files_and_from_integer_lists(tmp_path):
 
 def test_fine_tuning_keeps_the_meaning_of_each_tag_output(tagger, tmp_path, caplog):
     tagger.save(tmp_path / "model")
-    rows = ROWS.assign(tags=[["up", "new"]] * len(ROWS))
+    rows = ROWS[:64].assign(tags=[["up", "new"]] * 64)
     assert fit_quickly(rows, "tags", weights=tmp_path / "model", training={"epochs": 1}).targets == tagger.targets
     assert "ignores 1 new tag(s), such as 'new'" in caplog.text
 

@@ -18,7 +18,7 @@ from tests.support.spark_processes import ROOT
 pytestmark = pytest.mark.usefixtures("one_core")
 
 TRAIN, TEST = (pd.read_parquet(ROOT / "data" / "banking" / f"{part}.parquet") for part in ("train", "test"))
-FEW = TRAIN[:64].assign(amount=np.arange(64.0), shop=list("abcd") * 16)
+FEW = TRAIN[:32].assign(amount=np.arange(32.0), shop=list("abcd") * 8)
 SMALL = Text(hash=1 << 13, dim=16)
 KINDS = {"ngrams": SMALL} | {tune: Text(GOLDEN / "bert", tune) for tune in ("frozen", "lora", "full")}
 MIXED = ("amount", "text", "shop")
@@ -32,6 +32,11 @@ def fit(kind, rows=FEW, net="tabular", features=("text",), epochs=1, training=()
 @functools.cache
 def fit_mixed(name):
     return fit(KINDS[name], features=MIXED)
+
+
+@functools.cache
+def fit_frozen_in_bfloat16():
+    return fit(KINDS["frozen"], training={"precision": "bfloat16"})
 
 
 def test_free_text_is_detected_and_learned_with_default_settings():
@@ -70,7 +75,7 @@ def test_blank_text_is_missing_and_long_text_is_truncated_and_counted(name, capl
     np.testing.assert_allclose(one_by_one, p, atol=1e-5)
 
 
-@pytest.mark.parametrize("tune", ["frozen", "lora", "full"])
+@pytest.mark.parametrize("tune", ["frozen", "lora", pytest.param("full", marks=pytest.mark.long)])
 def test_saved_model_predicts_and_trains_without_the_original_encoder(tune, tmp_path):
     source = shutil.copytree(GOLDEN / "bert", tmp_path / "bert")
     kind, revision = Text(source, tune), pretrained.load(source).revision
@@ -97,7 +102,7 @@ def test_frozen_encoder_runs_once_per_row(monkeypatch):
 
 
 def test_a_frozen_encoder_follows_the_precision_of_the_model(tmp_path):
-    model = fit(KINDS["frozen"], training={"epochs": 1, "precision": "bfloat16"})
+    model = fit_frozen_in_bfloat16()
     model.save(tmp_path / "model")
     rounded = sparkdl.load(tmp_path / "model").get_encoder().encode(["a lost card"])
     exact = model.with_precision("float32").get_encoder().encode(["a lost card"])
@@ -108,7 +113,7 @@ def test_a_frozen_encoder_follows_the_precision_of_the_model(tmp_path):
 
 def test_a_frozen_encoder_reads_the_training_rows_in_the_precision_of_every_kind_of_fit(monkeypatch):
     training = {"epochs": 1, "precision": "bfloat16"}
-    rounded = fit(KINDS["frozen"], training=training)
+    rounded = fit_frozen_in_bfloat16()
     seen, embed = [], pretrained.Encoder.embed_preprocessed
     monkeypatch.setattr(
         pretrained.Encoder, "embed_preprocessed", lambda self, x: seen.append(self.precision) or embed(self, x)
@@ -124,7 +129,7 @@ def test_a_frozen_encoder_reads_the_training_rows_in_the_precision_of_every_kind
     assert set(seen) == {"bfloat16"}
 
 
-@pytest.mark.parametrize("name", KINDS)
+@pytest.mark.parametrize("name", ["ngrams", "frozen", "lora", pytest.param("full", marks=pytest.mark.long)])
 def test_resumed_fit_equals_an_uninterrupted_one(name, tmp_path):
     options = {"kind": KINDS[name], "schedule": optim.ConstantRate()}
     fit(**options, checkpoints=tmp_path)
@@ -203,7 +208,7 @@ def test_report_shows_misclassified_texts(tmp_path):
     assert "where is my parcel" in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("name", ["ngrams", "lora"])
+@pytest.mark.parametrize("name", ["ngrams", pytest.param("lora", marks=pytest.mark.long)])
 def test_ensemble_of_text_models_survives_saving(name, tmp_path):
     spec = sparkdl.DataSpec("text", "intent", columns={"text": KINDS[name]})
     model = tuning.fit_ensemble(FEW, "tabular", spec, 2, training={"epochs": 1}, slots=1)

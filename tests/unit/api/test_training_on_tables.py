@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("one_core")
 
 SPEC = DataSpec(("age", "job", "since"), "y")
 SMALL = TabularModelPreset({"hidden": 8, "members": 2, "dim": 4})
-SHORT: dict[str, Any] = {"training": Training(epochs=1, batch_size=64), "workers": 2, "strategy": AllReduce()}
+SHORT: dict[str, Any] = {"training": Training(epochs=1, batch_size=128), "workers": 2, "strategy": AllReduce()}
 
 
 def people(rows: int = 400, jobs: str = "abc", seed: int = 0, rare: float = 0.5) -> pa.Table:
@@ -189,7 +189,7 @@ def test_fine_tuning_indexes_new_categories(tmp_path: Path) -> None:
 def test_resumed_training_is_bitwise_identical(tmp_path: Path) -> None:
     def run(folder: str, epochs: int) -> sparkdl.TrainedModel:
         plan = CheckpointPlan(str(tmp_path / folder))
-        settings: dict[str, Any] = {**SHORT, "training": Training(epochs=epochs, batch_size=64), "optimizer": SGD(0.1)}
+        settings: dict[str, Any] = {**SHORT, "training": Training(epochs=epochs, batch_size=128), "optimizer": SGD(0.1)}
         return sparkdl.fit(people(), SMALL, SPEC, checkpoints=plan, schedule=sparkdl.optim.ConstantRate(), **settings)
 
     whole, half = run("whole", 2), run("parts", 1)

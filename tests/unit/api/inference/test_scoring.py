@@ -27,6 +27,8 @@ from sparkdl.nn.losses.basic import MSE, BinaryCrossEntropy, SoftmaxCrossEntropy
 from sparkdl.tasks import OutputColumns
 from sparkdl.train import Training
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 SHAPE = (512, 512, 3)  # 0.75 MiB as stored, 3 MiB for the network
 
 
@@ -229,6 +231,7 @@ def test_output_batches_are_bounded_by_bytes() -> None:
     assert max(sizes) < 20e6  # all rows together take 24 MB
 
 
+@pytest.mark.long
 def test_loading_and_predicting_do_not_import_spark(tmp_path: Path) -> None:
     rows = pd.DataFrame({"x": [0.5, 1.0] * 4, "city": ["Ulm", "Kiel"] * 4, "y": ["a", "b"] * 4})
     model = fit_briefly(pa.table(rows), "tabular")

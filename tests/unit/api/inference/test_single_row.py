@@ -17,25 +17,42 @@ from sparkdl.data import Categories, Category, Number
 from sparkdl.errors import DataError
 from tests.support.task_rows import fit_quickly, make_rows
 
+pytestmark = pytest.mark.usefixtures("one_core")
+
 ROWS = make_rows(100).assign(when=pd.date_range("2024-01-01", periods=100, freq="31h"), constant=1.0)
-VALUES = [
-    *(None, np.nan, np.inf, pd.NA, 1, True, 1.0, -0.25, 1e9, 2**60, 2**70, np.float32(0.1), np.int64(3), Decimal(2)),
-    *("", "NA", " a ", "cafe\u0301", "new", "3", "2024-02-30", "2024-02-03", "2024-02-03 04:05:06.5", ["up", "new"]),
-    *(
-        "2024-02-03T04:05:06+02:00",
-        date(2024, 2, 3),
-        datetime(2024, 2, 3, 4),
-        datetime(2024, 2, 3, tzinfo=timezone.utc),
-    ),
+NUMBERS = [
+    None,
+    np.nan,
+    np.inf,
+    pd.NA,
+    1,
+    True,
+    1.0,
+    -0.25,
+    1e9,
+    2**60,
+    2**70,
+    np.float32(0.1),
+    np.int64(3),
+    Decimal(2),
 ]
+WORDS = ["", "NA", " a ", "cafe\u0301", "new", "3", ["up", "new"]]
+TIMES = [
+    *("2024-02-30", "2024-02-03", "2024-02-03 04:05:06.5", "2024-02-03T04:05:06+02:00"),
+    *(date(2024, 2, 3), datetime(2024, 2, 3, 4), datetime(2024, 2, 3, tzinfo=timezone.utc)),
+]
+VALUES = [*NUMBERS, *WORDS, *TIMES]
+# One column of each kind gets all values, and its variants get those that they treat differently.
 COLUMNS = [
-    *(("x", Number(scale=scale)) for scale in ("bins", "standard", "quantile", "none")),
-    *((name, Category()) for name in ("shop", "size", "up")),
-    ("constant", Number(scale="bins")),
-    ("shop", Category(hash=8)),
-    ("tags", Categories(length=3)),
-    ("when", None),
-    ("x", None),
+    ("x", Number(scale="bins"), VALUES),
+    *(("x", Number(scale=scale), NUMBERS) for scale in ("standard", "quantile", "none")),
+    ("constant", Number(scale="bins"), NUMBERS),
+    ("shop", Category(), VALUES),
+    *((name, Category(), NUMBERS + WORDS) for name in ("size", "up")),
+    ("shop", Category(hash=8), NUMBERS + WORDS),
+    ("tags", Categories(length=3), VALUES),
+    ("when", None, VALUES),
+    ("x", None, VALUES),
 ]
 
 
@@ -46,13 +63,13 @@ def predict_or_fail(model, rows):
         return str(error)
 
 
-@pytest.mark.parametrize(("name", "kind"), COLUMNS)
-def test_one_dict_equals_the_batch_path(name, kind):
+@pytest.mark.parametrize(("name", "kind", "values"), COLUMNS)
+def test_one_dict_equals_the_batch_path(name, kind, values):
     data = {"features": [name, "big"], "columns": {name: kind} if kind else {}}
     model = fit_quickly(ROWS, "amount", data, net={"name": "mlp", "hidden": [8]}, loss="mse", training={"epochs": 1})
     typical = ROWS[name][:3].tolist()
     assert RowEncoder(model.data).encode({name: typical[0], "big": 1}) is not None
-    for value in [*typical, *VALUES]:
+    for value in [*typical, *values]:
         row = {name: value, "big": 1}
         expected = predict_or_fail(model, pd.DataFrame([row], dtype=object))
         for _ in range(2):  # the second call may be cached
