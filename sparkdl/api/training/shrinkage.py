@@ -34,8 +34,10 @@ from sparkdl.train.interrupt import stop_on_interrupt
 log = logging.getLogger(__name__)
 
 FOLDS = 4
-MIN_ROWS = 40  # held out in all folds, or validating
-ENOUGH_ROWS = 200  # held out, after which no further fold trains
+MAX_NETWORKS = 2  # each holds out one fold. More networks choose no better scale
+ENOUGH_ROWS = 100  # held out, after which no further network trains
+MIN_ROWS = 20  # held out in all
+MIN_STEPS = 16  # a fit with fewer updates does not memorize its rows
 MAX_WORK = 2e11  # forward operations of the folds, which take the driver some seconds
 SCALES = np.linspace(1, 0.02, 50)  # never 0, which would lose the ranking
 STANDARD_ERRORS = 1.0  # by which a scale must lower the loss
@@ -114,8 +116,7 @@ def _cross_validate(loop: FinishedLoop, rows: Rows, signals: TrainState) -> Held
     """Train a network without each of some folds, and return their outputs for those folds."""
     planned = loop.planned
     count = len(rows.y)
-    work = count * planned.training.epochs * planned.model.net.estimate_cost(planned.model.in_shape).work
-    folds = min(FOLDS, math.ceil(ENOUGH_ROWS * FOLDS / count), int(MAX_WORK / max(work, 1))) if count >= MIN_ROWS else 0
+    folds = _count_folds(planned, count)
     # The rows of a key follow each other, and must stay together. Copies do too, but with few distinct rows a fold that
     # took all copies of a row would take a whole combination of features and label.
     fold_of = np.arange(count) * FOLDS // count if planned.info.spec.key else np.arange(count) % FOLDS
@@ -133,6 +134,14 @@ def _cross_validate(loop: FinishedLoop, rows: Rows, signals: TrainState) -> Held
         network, params = nn.unfreeze(task.model, run.params)
         z[is_held_out] = network.predict_raw(measure_statistics(network, params, x, y), rows.x[is_held_out])
     return HeldOut(*(part[fold_of < folds] for part in (z, rows.y, rows.w)))
+
+
+def _count_folds(planned: FitSpec, rows: int) -> int:
+    """Return the number of folds that get a network."""
+    if planned.total_steps < MIN_STEPS or MAX_NETWORKS * rows < FOLDS * MIN_ROWS:
+        return 0
+    work = rows * planned.training.epochs * planned.model.net.estimate_cost(planned.model.in_shape).work
+    return min(MAX_NETWORKS, math.ceil(ENOUGH_ROWS * FOLDS / rows), int(MAX_WORK / max(work, 1)))
 
 
 def _adapt_to_fold(planned: FitSpec, rows: int) -> FitSpec:

@@ -99,6 +99,7 @@ def test_images_with_random_labels_give_a_loss_near_that_of_a_constant():
 
 
 @pytest.mark.parametrize("name", ["wide_deep", "deepfm", "dcn_v2"])
+@pytest.mark.quick_sample
 def test_networks_for_tables_absorb_the_factor(name):
     rng = np.random.default_rng(0)
     rows = pd.DataFrame(rng.integers(0, 30, (400, 3)).astype(str), columns=list("abc")).map("id {}".format)
@@ -126,7 +127,7 @@ def test_other_fits_keep_the_weights_of_their_last_step(options):
 
 
 def test_repeating_a_finished_fit_gives_the_same_shrunken_model(tmp_path):
-    first, again = (fit(make_noisy_rows(64), checkpoints=tmp_path, epochs=6) for _ in range(2))
+    first, again = (fit(make_noisy_rows(96), "mlp", checkpoints=tmp_path, epochs=8) for _ in range(2))
     assert any("shrunk" in warning for warning in first.verdict.warnings)
     np.testing.assert_array_equal(again.params, first.params)
 
@@ -137,7 +138,7 @@ def test_an_interrupt_of_the_folds_keeps_the_trained_network(monkeypatch):
     )
     kept = KeepWeights()
     with pytest.raises(Interrupted) as raised:
-        fit(make_noisy_rows(100), callbacks=[kept], epochs=2)
+        fit(make_noisy_rows(100), callbacks=[kept], epochs=4)
     assert raised.value.result.stop_reason == INTERRUPTED
     np.testing.assert_array_equal(raised.value.result.params, kept.params)
 
