@@ -304,7 +304,7 @@ class Schema:
             value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
             if value is None and not self.tagged:  # TOML has no null
                 continue
-            if name in omitted:
+            if name in omitted or value is default:
                 continue
             try:
                 data = self.dump(value, key.kind)

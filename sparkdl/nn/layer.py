@@ -28,9 +28,7 @@ from sparkdl.nn._autodiff.traced import Traced
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import Grads
 from sparkdl.nn.row_sample import RowSample
-
-if TYPE_CHECKING:
-    from sparkdl.nn.step_plan import StepPlan
+from sparkdl.nn.step_plan import StepPlan
 
 Initializer = Callable[[np.random.Generator, Shape], Array]
 Params = Mapping[str, Any]  # name -> array, or name of a sublayer -> Params

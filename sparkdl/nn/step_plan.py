@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import cast
+from typing import Any, Protocol, cast
 
 from sparkdl._typing import Array
 from sparkdl.nn._autodiff.passes import ParamTree
 from sparkdl.nn.gradients import Gradients
-from sparkdl.nn.layout import Layout
+
+
+class _Layout(Protocol):
+    def view_by_layer(self, vec: Array, /) -> Any: ...
 
 
 class StepPlan:
@@ -17,18 +20,18 @@ class StepPlan:
     views through `memoize` is kept with the plan.
     """
 
-    def __init__(self, layout: Layout, params: Array, grad: Array) -> None:
+    def __init__(self, layout: _Layout, params: Array, grad: Array) -> None:
         self._sources = (layout, params, grad)
         self.p = layout.view_by_layer(params)
         self._g = Gradients(layout.view_by_layer(grad))
         self._is_replayed = False
 
-    def serves(self, layout: Layout, params: Array, grad: Array | None = None) -> bool:
+    def serves(self, layout: _Layout, params: Array, grad: Array | None = None) -> bool:
         """Return whether the plan was made for these very objects. A forward pass has no `grad`."""
         own_layout, own_params, own_grad = self._sources
         return layout is own_layout and params is own_params and (grad is None or grad is own_grad)
 
-    def try_reuse(self, layout: Layout, params: Array, grad: Array) -> bool:
+    def try_reuse(self, layout: _Layout, params: Array, grad: Array) -> bool:
         """Return whether the plan serves another step. If so, start to keep memoized values."""
         if not self.serves(layout, params, grad):
             return False
