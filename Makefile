@@ -45,6 +45,8 @@ INSTALL         := bash scripts/make_env.sh
 ENSURE_JAVA     := bash scripts/ensure_java.sh
 COMPILE_KERNELS := $(BIN)/python -m sparkdl.compiled --quiet \
     || echo "Precompiling the kernels failed; they will be compiled on first use." >&2
+COMPILE_PYSPARK := $(BIN)/python scripts/compile_pyspark_zip.py \
+    || echo "Precompiling PySpark failed; its workers will start more slowly." >&2
 ARCHIVE_CLASSES := bash scripts/archive_spark.sh \
     || echo "Archiving Spark's classes failed; Spark will start more slowly." >&2
 
@@ -74,6 +76,7 @@ test-env:
 	@$(ENSURE_JAVA)
 	@$(INSTALL) $(TEST_EXTRAS)
 	@$(COMPILE_KERNELS)
+	@$(COMPILE_PYSPARK)
 
 # The quick tests start Spark once, which would not repay the archive.
 spark-env: test-env

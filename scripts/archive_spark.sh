@@ -1,10 +1,8 @@
 #!/usr/bin/env bash
 # Build .venv/spark.jsa, a class data sharing archive for the installed Java and Spark. It halves Spark's startup work
-# when passed with -XX:SharedArchiveFile. An incompatible JVM ignores it. Also precompile PySpark for the workers.
+# when passed with -XX:SharedArchiveFile. An incompatible JVM ignores it.
 set -eu
 cd "$(dirname "$0")/.."
-
-.venv/bin/python scripts/compile_pyspark_zip.py || echo "Precompiling PySpark failed; its workers will start more slowly." >&2
 
 archive=$PWD/.venv/spark.jsa
 fits="$PWD $(${JAVA_HOME:+"$JAVA_HOME/bin/"}java -version 2>&1 | cksum) $(ls -d .venv/lib/python*/site-packages/pyspark-*.dist-info)"

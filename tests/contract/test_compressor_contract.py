@@ -247,6 +247,7 @@ def run_allreduces(
 @pytest.mark.parametrize(
     ("size", "count", "dtype"), [(1, COUNT, "f4"), (2, 0, "f4"), (3, 5, "f8"), (4, COUNT, "f4"), (5, 3, "f8")]
 )
+@pytest.mark.quick_sample
 def test_results_are_bitwise_identical_on_all_ranks(case: CompressorCase, size: int, count: int, dtype: str) -> None:
     results, _, _ = run_allreduces(case, size, 2, count, np.dtype(dtype))
     assert all(vec.dtype == dtype for of_rank in results for vec in of_rank)
@@ -272,6 +273,7 @@ def test_network_transports_match_in_process_transport() -> None:
 
 @of(feeds_back, without_momentum)
 @pytest.mark.parametrize(("size", "count"), [(1, COUNT), (2, 5), (4, COUNT), (5, 3)])
+@pytest.mark.quick_sample
 def test_results_plus_residuals_equal_all_inputs(case: CompressorCase, size: int, count: int) -> None:
     results, states, _ = run_allreduces(case, size, 3, count)
     inputs = [gradient((step, rank), count) for step in range(3) for rank in range(size)]
@@ -310,6 +312,7 @@ def test_casts_sum_in_full_precision(case: CompressorCase, size: int) -> None:
 
 @each
 @pytest.mark.parametrize(("size", "count"), [(1, 3), (2, 1), (2, COUNT), (4, 3)])
+@pytest.mark.quick_sample
 def test_nonfinite_input_on_one_rank_reaches_all_ranks(case: CompressorCase, size: int, count: int) -> None:
     def work(t: Any) -> Any:
         c = case.compressor

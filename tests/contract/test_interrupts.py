@@ -25,6 +25,7 @@ def receive(transport: Transport) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.quick_sample
 def test_interrupt_aborts_pending_operations_on_all_ranks(kind: str) -> None:
     with group(kind, 2) as transports, ThreadPoolExecutor(2) as pool:
         waiting = [pool.submit(receive, transport) for transport in transports]

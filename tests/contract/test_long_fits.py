@@ -110,6 +110,7 @@ def use_sparse_updates(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", ["dense", "overlap", "sparse", "virtual"])
+@pytest.mark.quick_sample
 def test_allreduce_continues_from_the_survivors_through_more_losses_than_restarts(kind, monkeypatch, caplog):
     if kind == "sparse":
         use_sparse_updates(monkeypatch)
@@ -173,6 +174,7 @@ def test_epoch_whose_record_is_lost_with_rank_0_is_not_trained_again(monkeypatch
 
 
 @pytest.mark.parametrize("kind", ["alone", "sharded", "compressed", "owned rows"])
+@pytest.mark.quick_sample
 def test_state_that_no_survivor_holds_comes_from_the_last_snapshot(kind, monkeypatch, caplog):
     if kind == "owned rows":
         use_sparse_updates(monkeypatch)

@@ -413,6 +413,7 @@ def test_invalid_partitionings_are_rejected(make: Callable[[], Strategy], worker
 
 
 @pytest.mark.parametrize(("memory_gb", "stages"), [(1.3e-5, 1), (1.2e-5, 2), (7e-6, 4)])
+@pytest.mark.quick_sample
 def test_auto_stage_count_respects_the_memory_limit(memory_gb: float, stages: int, alone: TrainedModel) -> None:
     """Without the limit, all four ranks would be replicas. The data is resharded for fewer readers."""
     strategy = Watched("auto", memory_gb=memory_gb, peers=([],))

@@ -175,6 +175,7 @@ class TestShardedOptimizer:
         [(1, LAMB(0.01)), (2, Adam(0.01)), (3, LAMB(0.01)), pytest.param(5, Adam(0.01), marks=pytest.mark.long)],
         ids=["1-by tensor", "2-elementwise", "3-by tensor", "5-elementwise"],
     )
+    @pytest.mark.quick_sample
     def test_sample_weights_match_a_single_worker(self, workers: int, optimizer: Any) -> None:
         strategy = watched(shard_optimizer=True)
         model = train(blobs(28, weights=True), strategy, workers, spec=WEIGHTED, optimizer=optimizer)
@@ -292,6 +293,7 @@ class TestTimings:
             assert (spent > 0).all()
 
     @pytest.mark.parametrize("settings", [{}, {"shard_optimizer": True}, {"bucket_mb": 1e-4}])
+    @pytest.mark.quick_sample
     def test_straggler_time_counts_as_compute(self, settings: dict[str, Any]) -> None:
         def nap(ctx: nn.Ctx) -> None:
             if ctx.train and HERE.rank == 2:
@@ -424,6 +426,7 @@ class TestFailure:
     @pytest.mark.parametrize(
         ("phase", "rank"), [("first step", 0), ("later step", 2), ("backward", 0), ("validation", 2)]
     )
+    @pytest.mark.quick_sample
     def test_exception_on_one_rank_is_reported_as_the_cause(self, phase: str, rank: int) -> None:
         counts, failures = [0] * 3, []
 
@@ -577,6 +580,7 @@ MEMORIES = [
 
 
 @pytest.mark.parametrize("strategy", MEMORIES)
+@pytest.mark.quick_sample
 def test_report_size_limit_allows_for_compressor_residuals(strategy: PeerStrategy) -> None:
     """With a stateless optimizer, the residuals make up most of the reported state."""
     strategy, net = replace(strategy, max_restarts=0), nn.Sequential((nn.Dense(20_000), nn.Dense(3)))

@@ -67,6 +67,7 @@ def in_order(rows, op):
 @pytest.mark.parametrize(
     "size", [1, 2, 3, 4, 5, 7, *(pytest.param(size, marks=pytest.mark.long) for size in (6, 8, 9))]
 )
+@pytest.mark.quick_sample
 def test_result_is_exact_for_every_dtype_op_and_length(size, small_slots):
     cases = [
         (inputs(size, count, dtype), op)
@@ -188,6 +189,7 @@ def test_zeros_falls_back_to_private_memory(kind):
 
 
 @pytest.mark.parametrize("layout", ["aabb", "abab", "aaab", "abbc", "aaabb", "abc"])
+@pytest.mark.quick_sample
 def test_allreduce_spans_several_hosts(layout, monkeypatch, small_slots):
     """Each host in its own memory, messages between them."""
     hosts = iter(layout)  # in whatever order the ranks come
@@ -270,6 +272,7 @@ def test_mismatch_error_names_both_operations(kwargs):
 
 @pytest.mark.parametrize("astray", [0, 1])
 @pytest.mark.parametrize("sends", [True, False])
+@pytest.mark.quick_sample
 def test_mixing_messages_with_a_shared_collective_is_a_mismatch(astray, sends):
     def work(t):
         vec = np.zeros(MIB)  # more than a ring holds

@@ -75,6 +75,7 @@ def test_bucketing_does_not_change_the_result(replicas: int, stages: int, slices
     ],
     rows_and_workers=[(90, 4), (9, 8)],
 )
+@pytest.mark.quick_sample
 def test_bucketing_works_with_other_options(strategy: ModelParallel, rows_and_workers: tuple[int, int]) -> None:
     """Small minibatches leave some replicas without rows."""
     rows, workers = rows_and_workers

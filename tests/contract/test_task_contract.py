@@ -136,6 +136,7 @@ def test_a_saved_model_keeps_its_task(name, model, tmp_path):
     assert loaded._scorer.score(rows) == model._scorer.score(rows)
 
 
+@pytest.mark.quick_sample
 def test_a_resumed_fit_equals_an_uninterrupted_one(name, model, tmp_path):
     train(name, epochs=1, checkpoints=tmp_path)
     resumed = train(name, checkpoints=tmp_path)
@@ -179,6 +180,7 @@ def test_evaluation_and_the_report(name, model):
     assert [column for column, _ in evaluation["importance"]["columns"]] == ["x", "z"]
 
 
+@pytest.mark.quick_sample
 def test_tuning_keeps_the_task(name):
     space = {"optimizer.lr": [0.03]}
     result = search(
@@ -203,6 +205,7 @@ def make_retraining_config(name, folder):
         for name in LABELS
     ],
 )
+@pytest.mark.quick_sample
 def test_retraining_compares_versions_by_the_primary_metric(task, tmp_path):
     config = make_retraining_config(task, tmp_path)
     registry = Registry.at(config.registry.path, config.registry.name)

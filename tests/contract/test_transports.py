@@ -125,6 +125,7 @@ class TestMessages:
         run(pair, lambda t: t.isend(1, 0, sent).wait() if t.rank == 0 else t.recv_reduce(0, 0, out, "sum"))
         np.testing.assert_array_equal(out, [np.nan, np.inf])
 
+    @pytest.mark.quick_sample
     def test_two_ranks_that_both_send_first_do_not_deadlock(self, pair):
         count = 16 * MIB // 4
         for rank, out in enumerate(run(pair, lambda t: swap(t, count, np.float32))):

@@ -62,6 +62,7 @@ def alone() -> TrainedModel:
     [(TreeAggregate(), 2), (TreeAggregate(), 5), (AllReduce(), 1), (AllReduce(), 3), (AllReduce(), 11)],
     ids=["tree-2", "tree-5", "allreduce-1", "allreduce-3", "allreduce-11"],
 )
+@pytest.mark.quick_sample
 def test_bitwise_identical_for_any_worker_count(strategy: Strategy, workers: int, alone: TrainedModel) -> None:
     """The worker count is capped at the number of virtual workers."""
     model = train(strategy, workers)
@@ -75,6 +76,7 @@ def test_bitwise_identical_for_any_core_count(alone: TrainedModel, monkeypatch: 
 
 
 @pytest.mark.parametrize(("virtual", "workers"), [(1, 2), (3, 2), (6, 5)])
+@pytest.mark.quick_sample
 def test_any_virtual_worker_count_is_reproducible(virtual: int, workers: int) -> None:
     """Also covers mixup and gradient accumulation."""
     training = {"virtual_workers": virtual, "mixup": 0.4, "accumulate": 2}

@@ -13,8 +13,8 @@ from tests.support.spark_processes import ROOT
 GRID = os.environ["SPARKDL_GRID"] = os.environ.get("SPARKDL_GRID") or find_head(ROOT)[:8] or "0"
 
 
-def draw_cases(cases, count):
+def draw_cases(cases, count, salt=""):
     """Return `count` of the cases in their order, or all of them with SPARKDL_GRID=all."""
     if GRID == "all" or count >= len(cases):
         return list(cases)
-    return [cases[i] for i in sorted(random.Random(GRID).sample(range(len(cases)), count))]
+    return [cases[i] for i in sorted(random.Random(GRID + salt).sample(range(len(cases)), count))]

@@ -1,15 +1,24 @@
 """A pytest plugin that divides the tests between `make test` and `make test-long`.
 
-A test is long if it is marked `long`, or if it uses Spark and is not marked `smoke`.
+A test is long if it is marked `long`, or if it uses Spark and is not marked `smoke`. Of the cases of a test that is
+marked `quick_sample`, a third is drawn for the quick tier, and the others are long.
 """
 
 import functools
+import math
 import re
+from collections import defaultdict
 
 import pytest
 
+from tests.support.draws import draw_cases
+
 QUICK_ONLY = "not long"
 LONG_MODULE = re.compile(r"^pytestmark = .*pytest\.mark\.long", re.MULTILINE)
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "quick_sample: a third of the cases, drawn by the commit, is quick")
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -25,6 +34,32 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if "spark" in item.fixturenames and not item.get_closest_marker("smoke"):
             item.add_marker(pytest.mark.long)
+    sampled = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("quick_sample") and not item.get_closest_marker("long"):
+            sampled[item.nodeid.partition("[")[0]].append(item)
+    for test, cases in sampled.items():
+        for item in {*cases} - {*draw_cases(cases, math.ceil(len(cases) / 3), salt=test)}:
+            item.add_marker(pytest.mark.long)
+
+
+@functools.cache
+def has_smoke_tests(path):
+    return "mark.smoke" in path.read_text(encoding="utf-8")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item, nextitem):
+    """Stop Spark after the smoke tests of a quick run. The commands of later tests would use a running session."""
+    result = yield
+    is_last = nextitem is not None and has_smoke_tests(item.path) and not has_smoke_tests(nextitem.path)
+    is_grouped = "loadfile" in getattr(item.config, "workerinput", {}).get("mainargv", ())
+    if is_last and is_grouped and item.config.option.markexpr == QUICK_ONLY:
+        from pyspark.sql import SparkSession
+
+        if (session := SparkSession.getActiveSession()) is not None:
+            session.stop()
+    return result
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -34,12 +69,9 @@ def pytest_xdist_make_scheduler(config, log):
         return None
     from xdist.scheduler import LoadFileScheduling
 
-    @functools.cache
-    def choose_group(file):
-        return "spark" if "mark.smoke" in (config.rootpath / file).read_text(encoding="utf-8") else file
-
     class SparkInOneProcess(LoadFileScheduling):
         def _split_scope(self, nodeid):
-            return choose_group(super()._split_scope(nodeid))
+            file = super()._split_scope(nodeid)
+            return "spark" if has_smoke_tests(config.rootpath / file) else file
 
     return SparkInOneProcess(config, log)

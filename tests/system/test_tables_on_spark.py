@@ -57,7 +57,6 @@ def customers(rows: int) -> pa.Table:
     )
 
 
-@pytest.mark.smoke
 @pytest.mark.versions
 def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> None:
     spark.conf.set("spark.sql.session.timeZone", "UTC")

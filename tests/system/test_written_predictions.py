@@ -97,7 +97,6 @@ def test_tolerant_model_predicts_null_for_invalid_rows(spark: SparkSession) -> N
     assert [row.x is None for row in actual] == [row.prediction is None for row in actual] == [False, True]
 
 
-@pytest.mark.smoke
 def test_failed_overwrite_keeps_old_predictions(spark: SparkSession, tmp_path: Path) -> None:
     out = str(tmp_path / "scored")
     old = spark.range(3, numPartitions=1).withColumn("prediction", F.lit(0.5))

@@ -120,6 +120,7 @@ HOSTILE: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("changes", HOSTILE.values(), ids=HOSTILE)
+@pytest.mark.quick_sample
 def test_malformed_descriptions_are_rejected(model: Path, changes: dict[str, Any]) -> None:
     (model / "model.json").write_bytes(encode_checksummed_json(text(model) | changes))
     load_error(model)

@@ -218,6 +218,7 @@ def test_all_bags_train_for_the_validated_epochs():
 
 
 @pytest.mark.parametrize("form", ["date", "zoned", "text", "number", "csv"])
+@pytest.mark.quick_sample
 def test_any_network_validates_by_any_form_of_a_time(form, tmp_path):
     rows = ROWS[:400].sample(frac=1, random_state=0)
     times = {

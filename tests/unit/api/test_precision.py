@@ -45,6 +45,7 @@ def assert_rounded(actual, exact):
 
 
 @pytest.mark.parametrize("name", NETWORKS)
+@pytest.mark.quick_sample
 def test_float32_weights_follow_those_of_a_fit_in_float32(name):
     model = fit(NETWORKS[name])
     assert model.params.dtype == np.float32
@@ -53,6 +54,7 @@ def test_float32_weights_follow_those_of_a_fit_in_float32(name):
 
 
 @pytest.mark.parametrize("strategy", [AllReduce(), TreeAggregate(), ModelParallel()], ids=lambda s: type(s).__name__)
+@pytest.mark.quick_sample
 def test_strategies_round_and_say_if_a_rank_emulates(strategy, caplog):
     exact = fit(precision="float32", strategy=strategy, workers=2)
     assert "bfloat16" not in caplog.text
@@ -130,6 +132,7 @@ def speedups(monkeypatch):
 
 
 @pytest.mark.parametrize(("slowest", "expected"), [(1.5, "bfloat16"), (0.75, "float32"), (0, "float32")])
+@pytest.mark.quick_sample
 def test_auto_takes_bfloat16_only_if_every_worker_gains(slowest, expected, speedups):
     speedups[1] = slowest
     model = fit(precision="auto", workers=2)

@@ -51,6 +51,7 @@ def trained_on_files(rows):
     return fit(rows[:FEW], metrics=["confusion_matrix"])
 
 
+@pytest.mark.long
 def test_a_u_net_learns_masks_without_their_ignored_value(model, rows):
     assert model.classes == (3, 10, 20)
     assert model.data.class_counts == tuple((label == MASKS).sum() for label in model.classes)
@@ -81,6 +82,7 @@ def test_a_confusion_matrix_counts_pixels(trained_on_files, rows):
 
 
 @pytest.mark.parametrize("form", [MASKS, MASKS[..., None], MASKS * 1.0, MASKS.reshape(48, -1)], ids=range(4))
+@pytest.mark.quick_sample
 def test_lists_train_the_same_model_as_files(form, trained_on_files, rows):
     lists = pa.table({"x": rows["x"][:FEW], "y": form[:FEW].tolist()})
     np.testing.assert_array_equal(fit(lists).params, trained_on_files.params)
@@ -112,6 +114,7 @@ def test_palettes_and_other_depths_keep_their_classes():
         (lambda: [[3, None] * 10] * 16, "null"),
     ],
 )
+@pytest.mark.quick_sample
 def test_an_unusable_mask_is_named_or_skipped(bad, message, rows):
     masks = rows["y"].to_pylist() if isinstance(bad(), bytes) else MASKS.tolist()
     masks[9] = bad()

@@ -39,6 +39,7 @@ def fit_frozen_in_bfloat16():
     return fit(KINDS["frozen"], training={"precision": "bfloat16"})
 
 
+@pytest.mark.long
 def test_free_text_is_detected_and_learned_with_default_settings():
     model = fit(None, TRAIN, epochs=2)
     assert model.data.preprocess.column_kinds == {"text": Text()}
@@ -46,6 +47,7 @@ def test_free_text_is_detected_and_learned_with_default_settings():
 
 
 @pytest.mark.parametrize("net", ["tabular", pytest.param("mlp", marks=pytest.mark.long)])
+@pytest.mark.long
 def test_text_and_other_columns_both_contribute(net):
     rows = TRAIN.assign(shop=np.resize(["a", "b"], len(TRAIN)))
     rows["intent"] = (rows.intent < "f").astype(str) + rows.shop
@@ -62,6 +64,7 @@ def test_a_model_that_read_text_as_categories_keeps_doing_so(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["ngrams", "frozen", "full"])
+@pytest.mark.quick_sample
 def test_blank_text_is_missing_and_long_text_is_truncated_and_counted(name, caplog):
     texts = [None, "", " \n", "good " * 8 + "card", "good " * 10**5, "bad card"]
     kind = Text(KINDS[name].encoder, KINDS[name].tune, max_length=6, hash=64)
@@ -130,6 +133,7 @@ def test_a_frozen_encoder_reads_the_training_rows_in_the_precision_of_every_kind
 
 
 @pytest.mark.parametrize("name", ["ngrams", "frozen", "lora", pytest.param("full", marks=pytest.mark.long)])
+@pytest.mark.quick_sample
 def test_resumed_fit_equals_an_uninterrupted_one(name, tmp_path):
     options = {"kind": KINDS[name], "schedule": optim.ConstantRate()}
     fit(**options, checkpoints=tmp_path)
@@ -165,6 +169,7 @@ def densely_updated():
     ],
     ids=["tree", "allreduce", "sharded", "server", "averaging", "pipeline", "virtual"],
 )
+@pytest.mark.quick_sample
 def test_two_workers_match_dense_updates_on_one(options, densely_updated):
     np.testing.assert_allclose(fit_bag_of_words(workers=2, **options).params, densely_updated.params, atol=1e-6)
 

@@ -106,6 +106,7 @@ def test_a_broadcast_of_an_earlier_application_evicts_no_live_value(spark, monke
 
 @pytest.mark.parametrize("strategy", ["model_averaging", "gossip", {"name": "allreduce", "compressor": "top_k"}])
 @pytest.mark.usefixtures("one_core", "untimed_allreduce")
+@pytest.mark.quick_sample
 def test_a_resumed_rank_receives_only_its_own_state(strategy, tmp_path, monkeypatch):
     def fit(epochs, folder=None):
         spec = sparkdl.DataSpec(["features"], "label")

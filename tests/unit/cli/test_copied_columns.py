@@ -26,6 +26,7 @@ def predict(data, out, *options):
 
 
 @in_rotation(suffix=[".csv", ".jsonl", ".xlsx", ".parquet"], output=[".csv", ".jsonl", ".parquet"])
+@pytest.mark.quick_sample
 def test_text_comes_back_identical(tmp_path, suffix, output):
     rows = draw_rows(random.Random(f"{DRAW}{suffix}{output}"))
     actual = predict(write_input(rows, tmp_path / f"in{suffix}"), tmp_path / f"out{output}")

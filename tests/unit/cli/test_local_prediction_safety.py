@@ -43,6 +43,7 @@ def test_markers_and_text_options_do_not_stop_predict(predict, tmp_path):
 
 
 @pytest.mark.parametrize(("name", "size"), [("_notes.txt", 9), ("DONE", 9), ("_DONE", 5000), ("sales.csv", 0)])
+@pytest.mark.quick_sample
 def test_file_that_may_be_data_is_no_marker(predict, tmp_path, name, size):
     (tmp_path / "out" / name).write_text("x" * size)
     before = read_files(tmp_path / "out")

@@ -235,6 +235,7 @@ keys = st.sampled_from([*Everything.__dataclass_fields__, "seed", "clip_norm", "
 
 @given(st.dictionaries(keys, values, max_size=2))
 @settings(max_examples=50)
+@pytest.mark.long
 def test_arbitrary_input_round_trips_or_raises_config_error(table: dict[str, Any]) -> None:
     try:
         made = build(**table)

@@ -65,6 +65,7 @@ def test_allreduce_is_correct_for_up_to_64_ranks(name):
 
 @by_name
 @within("size", [1, 2, 3, 4, 5, 6, 7, 8, 13])
+@pytest.mark.quick_sample
 def test_allreduce_is_correct_for_edge_case_lengths(name, size):
     for count, segment in product({0, 1, size - 1, size, size + 1, 64}, (7, 300)):
         check_allreduce(ALLREDUCE[name], size, count, segment)

@@ -262,6 +262,7 @@ def test_even_ranks_are_active():
 
 
 @pytest.mark.parametrize("size", [2, 5, 6])
+@pytest.mark.quick_sample
 def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
     """Each rank also applies local updates during the exchanges."""
     roles, steps = BipartitePairing(), 150

@@ -79,6 +79,7 @@ def test_load_accepts_custom_classes_by_kind():
 
 @pytest.mark.parametrize("checkpoint", ["unfinished", pytest.param("finished", marks=pytest.mark.long)])
 @pytest.mark.parametrize(("release", "case"), CASES)
+@pytest.mark.quick_sample
 def test_resuming_gives_the_model_of_the_uninterrupted_release(release, case, checkpoint, tmp_path):
     folder = shutil.copytree(GOLDEN / release / case / checkpoint, tmp_path / "checkpoints")
     model = train(case, folder)

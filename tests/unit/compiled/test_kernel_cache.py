@@ -190,6 +190,7 @@ def test_a_cpu_reads_the_portable_code_of_its_level(tmp_path, monkeypatch, featu
         ("dropout", "compiled.tiles", b"FMAS_PER_PREFETCH = 48", b"FMAS_PER_PREFETCH = 24", False),
     ],
 )
+@pytest.mark.quick_sample
 def test_key_tracks_code_and_its_dependencies_but_not_prose(
     monkeypatch: pytest.MonkeyPatch, kernel: str, edited: str, old: bytes, new: bytes, changes: bool
 ) -> None:

@@ -45,6 +45,7 @@ def fit_and_record(strategy: str, *, processes: bool = False) -> list[KernelStat
 
 
 @pytest.mark.parametrize("strategy", ["allreduce", "tree_aggregate", "model_averaging", "parameter_server"])
+@pytest.mark.quick_sample
 def test_every_rank_reports_compiled_kernels(strategy: str) -> None:
     with use_compiled_kernels(True):
         statuses = fit_and_record(strategy)

@@ -61,6 +61,7 @@ def test_reading_stops_once_the_vocabulary_is_too_large(tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize("options", [{"min_count": 2}, {"size": 5}, {"hash": 8}], ids=str)
+@pytest.mark.quick_sample
 def test_values_outside_the_vocabulary_do_not_count(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_VOCABULARY_BYTES", 25_000)
     rows = pa.Table.from_batches(map(build_batch, range(5)))

@@ -101,6 +101,7 @@ WRITERS = {"parquet": pq.write_table, "feather": feather.write_feather, "jsonl":
 
 
 @pytest.mark.parametrize("form", ["arrow", "pandas", *WRITERS, "delta"])
+@pytest.mark.quick_sample
 def test_nested_and_respelled_columns_train_and_score_alike(form, model, tmp_path):
     table = make_table()
     data = {"arrow": table, "pandas": table.to_pandas()}.get(form, str(tmp_path / f"rows.{form}"))

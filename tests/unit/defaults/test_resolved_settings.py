@@ -123,6 +123,7 @@ def test_the_fit_of_each_task_repeats(name, tmp_path):
         {"callbacks": [sparkdl.BestModel("val_f1"), sparkdl.train.TimeBudget(1e6)], "metrics": ["f1"]},
     ],
 )
+@pytest.mark.quick_sample
 def test_a_fit_with_settings_repeats(arguments, tmp_path):
     trained = sparkdl.fit(FEW, spec=SPEC, **{"net": {"name": "tabular", "hidden": 8}, "training": SHORT} | arguments)
     assert trained.settings.to_arguments()["spec"].defaults_version == NEWEST_VERSION

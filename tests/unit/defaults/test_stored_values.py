@@ -50,6 +50,7 @@ def change_the_rules(monkeypatch):
 
 
 @pytest.mark.parametrize("name", FITS)
+@pytest.mark.quick_sample
 def test_resuming_ignores_changed_rules(name, tmp_path, monkeypatch):
     patch_default(monkeypatch, NETWORKS, max_epochs=4)
     checkpoints = sparkdl.CheckpointPlan(tmp_path, keep_last=100)

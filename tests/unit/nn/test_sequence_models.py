@@ -79,6 +79,7 @@ def test_recurrent_layers_remember_the_first_word(net: Layer) -> None:
     assert accuracy_after(net, first_word, 120) > 0.95
 
 
+@pytest.mark.long
 def test_transformer_needs_positional_encoding_to_learn_order() -> None:
     block = Checkpointed(TransformerBlock(2, mask_value=0.0))
     tail = [block, GlobalAvgPool(0.0), Dense(2)]

@@ -69,6 +69,7 @@ def hub(folder, tmp_path, monkeypatch):
         server.shutdown()
 
 
+@pytest.mark.long
 def test_hub_errors_are_clear_and_a_cached_model_loads_offline(hub):
     with pytest.raises(ConfigError, match=r"'tiny/typo' .* not found"):
         pretrained.load("tiny/typo")

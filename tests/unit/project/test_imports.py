@@ -16,6 +16,8 @@ import pytest
 
 from tests.support.case_groups import within
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "sparkdl"
 FILES = sorted(PACKAGE.rglob("*.py"))

@@ -8,9 +8,12 @@ import sys
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+import pytest
 
 import sparkdl
 from tests.support.spark_processes import environment
+
+pytestmark = pytest.mark.long
 
 CONFIG = """
 data = {train = "rows.parquet", test = "rows.parquet", features = ["a", "b"], label = "y"}

@@ -6,9 +6,13 @@ import re
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 import sparkdl
 from sparkdl.tasks import Task
 from sparkdl.tasks.registry import APPLICATIONS, IMPLIED_BY_LOSS, REGRESSION, TASKS
+
+pytestmark = pytest.mark.long
 
 # The branches on a task that are counted separately, by file. Remove an entry with its branch, and never add one.
 SETUP_BRANCHES = Counter(

@@ -47,6 +47,7 @@ def contents(path: str) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("when", [pytest.param("before", marks=pytest.mark.long), "after"])
 @pytest.mark.parametrize(("operation", "at"), [("replace", 1), ("replace", 2), ("rename", 1), ("rename", 2)])
+@pytest.mark.quick_sample
 def test_old_or_new_folder_survives_a_kill(tmp_path: Path, operation: str, at: int, when: str) -> None:
     path = str(tmp_path / "model")
     publish_folder(FILES, path, OLD)

@@ -27,6 +27,7 @@ def s3():
 
 @pytest.mark.versions
 @pytest.mark.parametrize("scheme", ["s3", "s3a"])
+@pytest.mark.long
 def test_file_operations_keep_keys_literal(s3, scheme):
     name = "a b%20é=#1"
     root = f"{scheme}://{s3.bucket}/{name}"
@@ -55,6 +56,7 @@ def test_folder_with_directory_markers_can_be_replaced(s3, caplog):
     assert {key: data for key, data in s3.read_all().items() if data} == {"model/b": b"new"}
 
 
+@pytest.mark.long
 def test_model_and_checkpoints_are_stored_without_spark(s3):
     rows, spec = day(1), sparkdl.DataSpec(("x", "z"), "y")
 

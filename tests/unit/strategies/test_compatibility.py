@@ -44,6 +44,7 @@ def test_dense_updates_give_the_same_weights_with_every_synchronous_strategy(cap
 
 
 @pytest.mark.parametrize("name", DENSE_ONLY)
+@pytest.mark.quick_sample
 def test_fallback_to_dense_updates_warns_only_for_large_tables(name, caplog):
     strategy, training = DENSE_ONLY[name]
     train(strategy, rows=50, steps_per_epoch=1, **training)

@@ -138,6 +138,7 @@ class InfiniteLoss(nn.SoftmaxCrossEntropy):
     ],
 )
 @pytest.mark.usefixtures("one_core", "untimed_allreduce")
+@pytest.mark.quick_sample
 def test_skipped_steps_are_counted_on_all_ranks(strategy, expected):
     class Recorder(sparkdl.Callback):
         def end(self, run):

@@ -169,6 +169,7 @@ def test_a_bounded_read_waits_for_the_slowest() -> None:
 
 
 @pytest.mark.parametrize("tau", [0, 1, 2, 4, pytest.param(8, marks=pytest.mark.long)])
+@pytest.mark.quick_sample
 def test_stale_gradients_are_stable_up_to_the_limit(tau: int) -> None:
     """w <- w - eta h w(t - tau) on a quadratic of curvature h: stable iff eta h < 2 sin(pi / (2 (2 tau + 1)))."""
     limit = 2 * math.sin(math.pi / (2 * (2 * tau + 1)))

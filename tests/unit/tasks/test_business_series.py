@@ -63,6 +63,7 @@ def model():
     ],
     ids=["December", "December 24", "fourth Thursday", "month end"],
 )
+@pytest.mark.quick_sample
 def test_the_calendar_is_learned_without_columns(model, end, is_high):
     days = pd.date_range("2019-01-01", end)
     result = model.forecast(tabulate(days, draw_noise(1, len(days)) + 100 * is_high(days)))

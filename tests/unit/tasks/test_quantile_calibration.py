@@ -11,6 +11,7 @@ from sparkdl.tasks._quantile import compute_weighted_quantiles
 
 
 @pytest.mark.parametrize(("rows", "high"), [(50, 0.8), (100, 0.9), (1000, np.float32(0.99))])
+@pytest.mark.quick_sample
 def test_ten_rows_beyond_a_quantile_suffice_on_both_sides(rows: int, high: float) -> None:
     train = pd.DataFrame(np.random.default_rng(0).normal(size=(rows, 2)), columns=["x", "y"])
     valid = train * [1, 5]

@@ -79,6 +79,7 @@ def test_sparse_updates_agree_with_dense_ones(workers):
 
 
 @pytest.mark.parametrize("window", [5001, 100_000, 10**30])
+@pytest.mark.quick_sample
 def test_window_beyond_the_longest_history_costs_no_more(window, tmp_path):
     spec = replace(SPEC, window=window)
     sparkdl.fit(EVENTS[:220], "recommender", spec, training={"epochs": 1}, workers=1).save(tmp_path / "model")

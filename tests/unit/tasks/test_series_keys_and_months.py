@@ -26,6 +26,7 @@ def test_spellings_of_a_key_are_one_series():
 
 
 @pytest.mark.parametrize(("frequency", "given"), [("BME", None), ("BME", "BM"), ("BMS", None), ("BQE", "BQE-DEC")])
+@pytest.mark.quick_sample
 def test_forecasts_continue_on_business_days(frequency, given):
     times = pd.date_range("2010-01-01", periods=68, freq=frequency)
     assert list(forecast(times[:60], frequency=given)["time"]) == list(times[60:])

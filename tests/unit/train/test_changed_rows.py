@@ -189,6 +189,7 @@ class Disk(LocalFiles):
 
 
 @within("seed", range(4))
+@pytest.mark.long
 def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed: int) -> None:
     """Under random stops and disk failures, the latest and all retained checkpoints stay readable."""
     rng, folder = np.random.default_rng(seed), tmp_path / str(seed)

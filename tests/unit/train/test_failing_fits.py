@@ -60,6 +60,7 @@ def fit(strategy, valid_every, **options):
     ],
     valid_every=[pytest.param(1, id="in_validation"), pytest.param(3, id="in_a_step")],
 )
+@pytest.mark.quick_sample
 def test_a_failing_fit_saves_the_trained_weights(strategy, valid_every, tmp_path):
     checkpoints = {"folder": tmp_path, "every_epochs": 100}
     with pytest.MonkeyPatch.context() as patch, pytest.raises(TrainingError, match="cluster is gone"):

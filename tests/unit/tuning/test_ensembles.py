@@ -34,6 +34,7 @@ def fits(rows: Any, spec: sparkdl.DataSpec, nets: list[Any], **settings: Any) ->
 
 
 @pytest.mark.parametrize("kind", ["classes", "values", "members"])
+@pytest.mark.quick_sample
 def test_ensemble_predicts_the_mean_and_is_a_model_like_any_other(kind: str, tmp_path: Path) -> None:
     if kind == "members":
         rows: Any = people(80)

@@ -319,6 +319,7 @@ def test_several_workers_share_a_trial() -> None:
 
 
 @pytest.mark.parametrize("key", ["optimizer.lr", "training.epochs", "model.dropout"])
+@pytest.mark.quick_sample
 def test_search_space_errors_use_the_syntax_of_the_caller(key: str) -> None:
     with pytest.raises(ConfigError, match=rf"^space: {key} must be .*; got True"):
         search_blobs({key: [True]})

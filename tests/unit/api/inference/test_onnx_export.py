@@ -73,6 +73,7 @@ def test_hashed_categories_are_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("scale", [None, "standard", "quantile", "bins"])
+@pytest.mark.quick_sample
 def test_large_integers_keep_their_precision(scale: Any, tmp_path: Path) -> None:
     days, path = np.arange(ROWS) % 28, tmp_path / "model.onnx"
     table = pa.table({"day": 20240301 + days, "x": days / 7, "y": days % 2})

@@ -64,6 +64,7 @@ def predict_or_fail(model, rows):
 
 
 @pytest.mark.parametrize(("name", "kind", "values"), COLUMNS)
+@pytest.mark.quick_sample
 def test_one_dict_equals_the_batch_path(name, kind, values):
     data = {"features": [name, "big"], "columns": {name: kind} if kind else {}}
     model = fit_quickly(ROWS, "amount", data, net={"name": "mlp", "hidden": [8]}, loss="mse", training={"epochs": 1})

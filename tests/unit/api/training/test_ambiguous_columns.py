@@ -73,6 +73,7 @@ def model():
     ],
     ids=lambda spell: spell(1),
 )
+@pytest.mark.quick_sample
 def test_different_strings_that_repeat_get_different_embeddings(spell):
     values = list(map(spell, range(30)))
     model = fit(pd.DataFrame({"c": np.array(values)[CODES], "y": EFFECTS[CODES]}))
@@ -87,6 +88,7 @@ def test_different_strings_that_repeat_get_different_embeddings(spell):
     [("c", str), ("c", "{:07}".format), ("c", lambda i: f"{i}.{'10' if i % 2 else '1'}"), ("order_id", float)],
     ids=["same length", "leading zeros", "mixed places", "float id"],
 )
+@pytest.mark.quick_sample
 def test_categories_that_rarely_repeat_keep_their_order(name, spell):
     model = fit(pd.DataFrame({name: [spell(1000 + 2 * k) for k in range(239)] + [spell(1479)], "y": np.arange(240.0)}))
     assert list_inputs(model) == [name, f"{name}:number"]

@@ -84,6 +84,7 @@ def test_channels_first_is_named():
         (LSTM, (6,), (6, 1)),
     ],
 )
+@pytest.mark.quick_sample
 def test_nested_lists_give_the_shape(net, given, expected):
     x = np.random.default_rng(0).random((8, *given))
     model = fit(x.tolist(), net)
@@ -93,6 +94,7 @@ def test_nested_lists_give_the_shape(net, given, expected):
 
 @pytest.mark.parametrize("padding", [False, True])
 @pytest.mark.parametrize("net", [LSTM, TRANSFORMER], ids=["lstm", "transformer"])
+@pytest.mark.quick_sample
 def test_token_lists_may_vary_in_length(net, padding):
     x = [[30 + i % 2, *range(1, 1 + i % 5)] for i in range(30)]
     model = fit(x, net | {"vocabulary": 40, "padding": padding}, epochs=40)

@@ -126,6 +126,7 @@ def learn_encoding(typed):
     ],
     ids=lambda value: value if isinstance(value, str) else value[2],
 )
+@pytest.mark.quick_sample
 def test_strings_are_encoded_like_the_numbers_and_times_that_they_spell(strings, typed, caplog):
     model = fit({"c": strings})
     assert not caplog.text
@@ -242,6 +243,7 @@ def test_a_stock_answer_does_not_hide_free_text(stock_rows, kind):
     [(DAYS.date, {}), (DAYS, {"x": 1.0}), (DAYS.tz_localize("Asia/Tokyo"), {})],
     ids=["dates", "naive, beside a number", "zone"],
 )
+@pytest.mark.quick_sample
 def test_one_row_accepts_every_type_of_time(trained, others):
     model = fit({"t": trained, **others})
     moment = dt.datetime(2018, 3, 4)

@@ -51,6 +51,7 @@ class SpoilWeights(sparkdl.Callback):
 @pytest.mark.parametrize(
     ("variant", "scale"), [(NOT_FINITE, 1.0), (FINITE, 1e-9), (FINITE, 1e9)], ids=["not finite", "tiny", "huge"]
 )
+@pytest.mark.quick_sample
 def test_bagging_replaces_a_diverged_network(variant, scale, monkeypatch, caplog):
     patch_default(monkeypatch, bagging.BAGGING, variants=(Variant(), variant, Variant()))
     model = fit(scale)
@@ -69,6 +70,7 @@ def test_bagging_replaces_a_diverged_first_network(caplog):
 
 
 @pytest.mark.parametrize("variants", [(NOT_FINITE, Variant()), (NOT_FINITE,)], ids=["one variant", "all variants"])
+@pytest.mark.long
 def test_the_best_effort_selects_no_diverged_variant(variants, monkeypatch, caplog):
     monkeypatch.setattr(bagging, "BEST_VARIANTS", variants)
     model = fit(effort="best")

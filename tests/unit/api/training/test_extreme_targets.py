@@ -37,6 +37,7 @@ def train(rows, loss="mae", label="y", spec=None, epochs=2, batch_size=600, **op
 @pytest.mark.parametrize(
     ("wild", "count", "offset"), [(9_999_999.0, 1, 0.0), (-1e15, 3, 0.0), (999_999.0, 30, 0.0), (0.0, 1, 1.7e9)]
 )
+@pytest.mark.quick_sample
 def test_median_ignores_wild_labels(wild, count, offset):
     predicted = train(make_rows(wild, count, offset), epochs=12, batch_size=50).predict(PROBES).ravel()
     np.testing.assert_allclose(predicted - offset, [10, 50, 90], atol=5)
@@ -69,6 +70,7 @@ def test_quantiles_of_groups_that_differ_by_orders_of_magnitude():
     ],
     ids=["normal", "lognormal", "mostly zeros", "ratings", "two values"],
 )
+@pytest.mark.quick_sample
 def test_ordinary_targets_are_only_standardized(y, caplog):
     for loss in ("mae", "mse"):
         model = train(pa.table({"x": X, "y": y}), loss, epochs=1)
@@ -92,6 +94,7 @@ def test_transform_does_not_depend_on_the_workers():
 
 
 @pytest.mark.parametrize("loss", ["mae", "quantile"])
+@pytest.mark.long
 def test_transform_survives_saving_resuming_fine_tuning_and_ensembling(loss, tmp_path):
     options = {"schedule": None, "loss": loss}
     model = train(make_rows(), epochs=2, **options)

@@ -200,6 +200,7 @@ def test_a_strategy_that_cannot_keep_muon_says_so(strategy, message):
     ],
     ids=str,
 )
+@pytest.mark.quick_sample
 def test_a_setting_changes_only_what_it_names_and_a_budget_also_bagging(setting, bags):
     planned = plan("table", 30_000, 2, **setting)
     assert planned.fit_spec.optimizer == plan("table", 30_000, 2).fit_spec.optimizer
@@ -279,6 +280,7 @@ def fit_batch_norm_on_one_worker():
 
 
 @pytest.mark.parametrize(("strategy", "workers"), [(None, 2), (None, 8), (AllReduce(), 8)])
+@pytest.mark.quick_sample
 def test_batch_norm_is_synchronized(strategy, workers):
     np.testing.assert_allclose(
         fit_batch_norm(workers, strategy=strategy).params, fit_batch_norm_on_one_worker().params, atol=1e-7

@@ -57,6 +57,7 @@ def measure_imbalance(model):
     ],
     ids=["samples", "virtual workers", "balanced", "focal"],
 )
+@pytest.mark.quick_sample
 def test_an_epoch_adds_up_to_the_gradient_of_all_rows(options):
     model = fit(**options)
     slope = np.average((Y - 0.5) * ROWS.a, weights=ROWS.w)
@@ -65,6 +66,7 @@ def test_an_epoch_adds_up_to_the_gradient_of_all_rows(options):
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=lambda keys: "-".join([keys["name"], *list(keys)[1:]]))
+@pytest.mark.quick_sample
 def test_every_strategy_balances_the_classes(strategy):
     assert abs(measure_imbalance(fit(strategy=strategy, workers=2))) < 0.15
 
@@ -86,6 +88,7 @@ def test_pytorch_divides_by_the_class_weights_of_each_minibatch():
     assert measure_imbalance(fit(None, loss=torch.nn.CrossEntropyLoss(torch.tensor([1.0, 31.0])))) < -0.5
 
 
+@pytest.mark.long
 def test_all_bagged_networks_balance_the_classes():
     rng = np.random.default_rng(0)
     y = (np.arange(1200) % 60 == 0) * 1

@@ -84,6 +84,7 @@ def test_statistics_describe_all_rows(change, seed, tmp_path):
 
 
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.quick_sample
 def test_samples_depend_on_neither_order_nor_partitions(change, tmp_path):
     rows, spec = apply_change(change, make_rows(0), replace(BINNED, valid_fraction=0.3), copies=3)
     whole = describe(rows, spec, tmp_path)
@@ -110,7 +111,8 @@ def fit(rows, spec, net):
     return sparkdl.fit(rows, net, spec, training=training, lr=0.02, schedule="cosine", workers=1)
 
 
-@pytest.mark.parametrize("net", [TABULAR, pytest.param(MLP, marks=pytest.mark.long)], ids=["tabular", "mlp"])
+@pytest.mark.parametrize("net", [TABULAR, MLP], ids=["tabular", "mlp"])
+@pytest.mark.long
 def test_quality_stays(net):
     rows = make_rows(0, 1000)
     test = make_rows(1, 2000).assign(count=1)

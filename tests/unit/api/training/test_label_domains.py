@@ -46,6 +46,7 @@ def fit(rows: Any, loss: Any, outputs: int = 1, label: Any = "y", **spec: Any) -
 
 
 @pytest.mark.parametrize(("loss", "outputs", "valid", "invalid"), CASES.values(), ids=CASES)
+@pytest.mark.quick_sample
 def test_label_outside_the_domain_is_refused_or_skipped(loss: nn.Loss, outputs: int, valid: Any, invalid: Any) -> None:
     rows = make_rows(valid, invalid)
     with pytest.raises(DataError, match=rf"'y': out of range .{type(loss).__name__} .* row {ROWS - 1},.*skip"):

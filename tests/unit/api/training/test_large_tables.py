@@ -113,6 +113,7 @@ def model():
     return fit(ROWS)
 
 
+@pytest.mark.long
 def test_the_combinations_that_predict_the_label_are_chosen(model):
     assert set(list_groups(model.data)[:2]) == {"site x when by 1 d", "site x line x when by 1 h of the day"}
     assert measure(model, NEW) < 0.5 * measure(fit(ROWS, {"defaults_version": 6}), NEW)

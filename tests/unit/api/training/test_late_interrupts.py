@@ -57,6 +57,7 @@ def expected():
 
 @pytest.mark.parametrize("times", [1, 2])
 @pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.quick_sample
 def test_model_is_returned(monkeypatch, expected, phase, times):
     interrupt_before(monkeypatch, *PHASES[phase], times)
     model = fit(on_interrupt="return")

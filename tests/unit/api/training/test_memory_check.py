@@ -49,6 +49,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.quick_sample
 def test_error_names_the_key_and_a_value_that_fits(name: str) -> None:
     value, fit = CASES[name]
     with pytest.raises(ConfigError, match=r"needs at least .*weights .*optimizer state .*20\.0 MB is avail") as error:

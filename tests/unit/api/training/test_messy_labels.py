@@ -112,6 +112,7 @@ def test_class_names_with_separators_are_no_tag_lists(labels):
 
 
 @pytest.mark.parametrize("marker", ["?", " ", "NA", "nan", "#N/A"])
+@pytest.mark.quick_sample
 def test_missing_markers_among_classes_are_skipped_or_give_a_warning(marker, caplog):
     rows = make_table(["yes", "no", marker] * 4)
     assert marker in read(rows)[0].classes
@@ -143,6 +144,7 @@ def trained_on_lists():
 
 
 @pytest.mark.parametrize("write", WRITERS.values(), ids=WRITERS)
+@pytest.mark.quick_sample
 def test_written_tag_lists_train_like_lists(write, trained_on_lists, tmp_path, caplog):
     lists = make_table(TAGS * 3)
     path = tmp_path / "a.csv"

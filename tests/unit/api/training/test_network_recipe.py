@@ -60,6 +60,7 @@ def trained():
     ],
     ids=str,
 )
+@pytest.mark.quick_sample
 def test_every_job_type_learns_from_unscaled_columns(strategy, trained, caplog):
     model = fit(training=SHORT, strategy=strategy, workers=2)
     assert score(model) > 0.93

@@ -295,6 +295,7 @@ class TestTabular:
 
 
 @pytest.mark.parametrize("strategy", ["tree_aggregate", "allreduce", "parameter_server"])
+@pytest.mark.quick_sample
 def test_resume_past_the_end_of_a_shorter_epoch(strategy: str, tmp_path: Path) -> None:
     """Stop after 5 of 6 updates, then resume on data with only 2 updates per epoch. That epoch starts again."""
 
@@ -329,6 +330,7 @@ def test_resume_detects_changed_preset_overrides(plan: CheckpointPlan) -> None:
     ("schedule", "epochs", "warns"),
     [(optim.Cosine(), 5, True), (optim.Cosine(), 3, False), (optim.StepDecay(every=1), 5, False)],
 )
+@pytest.mark.quick_sample
 def test_more_epochs_warn_only_if_the_schedule_changes(plan, caplog, schedule, epochs, warns) -> None:
     fit(checkpoints=plan, schedule=schedule, callbacks=[Interrupt(4)])
     fit(checkpoints=plan, schedule=schedule, epochs=epochs)

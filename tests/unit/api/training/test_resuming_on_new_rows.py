@@ -47,6 +47,7 @@ def fit(rows, plan, epochs, net=LINEAR, spec=SPEC, training=(), **options):
     ],
     ids=["early stopping", "best", "target", "plateau", "cosine", "averaging", "lbfgs", "tabular"],
 )
+@pytest.mark.quick_sample
 def test_the_new_rows_are_learned(options, tmp_path):
     fit(OLD, tmp_path, 4, **options)
     model = fit(NEW, CheckpointPlan(tmp_path, resume=tmp_path), 14, **options)

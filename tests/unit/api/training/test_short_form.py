@@ -166,6 +166,7 @@ def test_completion_lists_what_exists():
     ],
     ids=["missing values", "label column", "several targets", "frame", "images", "sequences", "sparse"],
 )
+@pytest.mark.quick_sample
 def test_arrays_are_trained_on_and_scored(x, y, network, outputs):
     model = fit(x, y, valid=(x, y))
     assert model.settings["model.name"].value == network
@@ -193,6 +194,7 @@ def test_unsuitable_arrays_are_rejected(arguments, message):
 
 
 @pytest.mark.parametrize("net", [None, {"name": "mlp", "hidden": [5]}, lambda shape, outputs: nn.Dense(outputs)])
+@pytest.mark.quick_sample
 def test_a_model_as_weights_equals_its_folder_and_supplies_the_rest(net, tmp_path):
     model = fit(ROWS, net, label="price", features=["a", "city"], loss="mae")
     model.save(tmp_path / "model")

@@ -115,6 +115,7 @@ def test_rare_values_are_learned_and_the_setting_switches_that_off(model, plain)
         (ROWS.assign(item_id=0, x=0.0), "tabular", {}),  # all rows of a user share a fold
     ],
 )
+@pytest.mark.quick_sample
 def test_other_fits_do_without(rows, net, spec):
     info = read(rows, net, spec)
     assert "statistics" not in info.to_json()["preprocess"]

@@ -38,6 +38,7 @@ def to_frame(*values: Any) -> pd.DataFrame:
     [(DAYS, {}), (DAYS, {"trend": False}), (DAYS.tz_localize("Asia/Tokyo"), {}), (DAYS.strftime("%Y-%m-%d"), {})],
     ids=["timestamps", "no trend", "zone", "strings"],
 )
+@pytest.mark.quick_sample
 def test_model_of_midnights_takes_every_form(times: Any, kind: dict[str, Any], tmp_path: Path) -> None:
     fit(times, **kind).save(tmp_path / "model")
     model = sparkdl.load(tmp_path / "model")

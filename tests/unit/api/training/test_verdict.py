@@ -104,6 +104,7 @@ def test_class_baseline_predicts_the_weighted_training_frequencies(caplog):
         ),
     ],
 )
+@pytest.mark.quick_sample
 def test_each_task_supplies_its_baseline(label, options, expected):
     spec = options.get("spec", {"target": "values"})
     verdict = train(label, **options | {"spec": spec}).verdict
@@ -132,6 +133,7 @@ def test_a_fit_without_validation_rows_says_so(features):
         ({"label": "value", "loss": nn.Quantile((0.2, 0.8)), "spec": {"target": "values"}}, 3),
     ],
 )
+@pytest.mark.quick_sample
 def test_metrics_are_those_of_the_returned_model(options, epoch):
     model = train(**options)
     measured = model.evaluate(VALID, workers=1)
@@ -177,6 +179,7 @@ def test_random_labels_give_a_warning(loss, caplog):
         ("value", lambda rows: np.exp(rows.value / 5), False),
     ],
 )
+@pytest.mark.quick_sample
 def test_a_column_that_reveals_the_label_is_named_and_an_id_is_not(label, derive, has_valid, caplog):
     rows, valid = (part.assign(outcome=derive(part)) for part in (TRAIN, VALID))
     spec = {"target": "values"} if label == "value" else {}

@@ -70,6 +70,7 @@ def encode(info, values):
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.quick_sample
 def test_equal_values_encode_equally_in_scoring_and_evaluation(name):
     kind, original, others = CASES[name]
     info = fit_info(original, kind)

@@ -80,6 +80,7 @@ def test_storage_options_also_serve_to_identify_the_table(monkeypatch):
             read(f"{s3.url}/t/city=Ulm", **s3.options)
 
 
+@pytest.mark.long
 def test_folder_of_a_managed_iceberg_table_is_read_unless_it_is_ambiguous(iceberg, tmp_path, caplog):
     assert read(tmp_path / "db/t") == [2, 3, 4]
     assert "A catalog manages" in caplog.text

@@ -67,6 +67,7 @@ def test_duplicates_are_split_proportionally(tmp_path: Path) -> None:
     ],
     ids=["one-shard", "classes", "weighted", "values", "array", "bins"],
 )
+@pytest.mark.quick_sample
 def test_split_and_statistics_ignore_arrival_order(spec: DataSpec, shards: int, tmp_path: Path) -> None:
     (train, valid), info = split(TABLE, spec, tmp_path)
     shuffled = TABLE.take(np.random.default_rng(1).permutation(4000))

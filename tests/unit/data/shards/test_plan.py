@@ -34,6 +34,7 @@ def collect_batches(plan, cuts, epoch):
 
 @within("parts", [1, 2, 3, 5, 8])
 @pytest.mark.parametrize(("rows", "batch"), [(1, 1), (7, 3), (100, 100), (200, 32), (1001, 300), (50, 64)])
+@pytest.mark.quick_sample
 def test_each_row_once_and_the_same_batches_for_any_number_of_workers(rows, batch, parts):
     plan = BatchPlan(rows, batch, seed=3)
     whole = plan.select_batch_rows(0, rows, 1)

@@ -92,6 +92,7 @@ def test_every_registered_kind_has_a_case():
 
 
 @pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.long] * (n == "image")) for n in CASES])
+@pytest.mark.quick_sample
 def test_a_kind_trains_saves_predicts_and_explains(name, tmp_path):
     table = make_table(name).slice(0, 4)
     model = fit(name)

@@ -114,6 +114,7 @@ def model_of_all_forms(tmp_path_factory):
 
 
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.quick_sample
 def test_a_column_is_read_as_numbers_of_its_unit(model_of_all_forms, form):
     model = model_of_all_forms
     values, unit, factor = FORMS[form]
@@ -209,6 +210,7 @@ def test_cells_of_a_workbook_are_read(kind, tmp_path):
         ("h", ("hour", "weekday", "yearday")),
     ],
 )
+@pytest.mark.quick_sample
 def test_periods_are_read_as_their_starts(frequency, parts, tmp_path):
     periods = pd.Series(
         [pd.NaT, *pd.period_range("2000-01", periods=199, freq=frequency)], dtype=f"period[{frequency}]"

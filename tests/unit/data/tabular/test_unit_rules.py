@@ -85,6 +85,7 @@ def mixing(tmp_path_factory):
 
 
 @pytest.mark.parametrize("column", COMMON_AND_RARE)
+@pytest.mark.quick_sample
 def test_units_stay_apart_and_new_amounts_keep_their_size(mixing, column):
     low, *_, high = sorted({*range(50, 850)} - {*N})
     row = {name: common.format(N[1]) for name, (common, _) in COMMON_AND_RARE.items()}
@@ -148,6 +149,7 @@ def guessing(tmp_path_factory):
 
 
 @pytest.mark.parametrize("column", GUESSED)
+@pytest.mark.quick_sample
 def test_a_guess_fails_no_later_row(guessing, column, tmp_path, caplog):
     row = {name: values[0] for name, values in GUESSED.items()}
     odd = row | {column: "2010-20"}

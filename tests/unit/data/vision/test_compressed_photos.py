@@ -201,6 +201,7 @@ def test_the_validation_rows_do_not_depend_on_the_cropping(size, tmp_path):
 
 
 @in_rotation(form=["paths", "table", "folder"], network=["named", "layers"])
+@pytest.mark.quick_sample
 def test_a_network_for_images_finds_the_files_of_every_source(form, network, tmp_path):
     net, shape = ({"name": "cnn", "filters": [2, 2], "hidden": 4}, None) if network == "named" else (NET, (16, 16, 3))
     sources = write_photos(tmp_path)

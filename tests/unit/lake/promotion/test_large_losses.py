@@ -54,6 +54,7 @@ def make_rows(new, old=(1,) * 8, rows=50):
 
 
 @pytest.mark.parametrize("metric", ["mse", "rmse", "mae", "r2"])
+@pytest.mark.quick_sample
 def test_one_ruined_partition_is_rejected_under_both_policies(regressors, metric):
     rules = replace(SAFETY, metric=METRICS[metric]())
     rows = make_rows([127] + [1] * 7)
@@ -69,6 +70,7 @@ def test_the_reason_names_a_ruined_partition_that_the_mean_hides(regressors):
 
 
 @pytest.mark.parametrize("metric", ["accuracy", "auc", "f1", "log_loss"])
+@pytest.mark.quick_sample
 def test_a_perfect_classifier_is_replaced_despite_one_mistake_but_not_despite_many(classifiers, metric):
     y = np.arange(400) % 2
     old = (2 * y - 1) * np.linspace(2, 3, 400)
@@ -145,5 +147,6 @@ def test_a_production_model_without_a_finite_metric_can_be_replaced(regressors):
         pytest.param("4 times, all from one partition", 0.75, 0.88, 1.0, marks=pytest.mark.long),
     ],
 )
+@pytest.mark.quick_sample
 def test_rejection_rates_on_eight_partitions_of_15_rows(candidate, tail, low, high):
     assert low <= measure_rejections(CANDIDATES[candidate], (8, 15), 60, tail=tail) <= high

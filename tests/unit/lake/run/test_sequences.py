@@ -211,9 +211,9 @@ class Production(RuleBasedStateMachine):
             assert name in line
 
 
-@pytest.mark.parametrize(("examples", "steps"), [(2, 5), pytest.param(12, 20, marks=pytest.mark.long)])
-def test_random_sequences(examples, steps):
-    run_state_machine_as_test(Production, settings=settings(max_examples=examples, stateful_step_count=steps))
+@pytest.mark.long
+def test_random_sequences():
+    run_state_machine_as_test(Production, settings=settings(max_examples=12, stateful_step_count=20))
 
 
 @pytest.mark.long

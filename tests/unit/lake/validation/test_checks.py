@@ -191,6 +191,7 @@ def test_plots_draw_user_text_literally_and_never_fail_the_run(tmp_path: Any, mo
     ("rows", "shift", "least", "most"),
     [(10, 0, 0, 1), (20, 0, 0, 1), (60, 0, 0, 1), (20, 3, 95, 100), (300, 1, 100, 100)],
 )
+@pytest.mark.quick_sample
 def test_drift_alarms_in_100_samples(rows, shift, least, most):
     def profile(x):
         result = DataProfile(ColumnNamesByType(("x",), (), ()))

@@ -138,6 +138,7 @@ def test_max_sends_the_gradient_to_the_largest(options: dict[str, Any], size: tu
 @each_size
 @within("count_include_pad", [True, False])
 @pytest.mark.usefixtures("blocks")
+@pytest.mark.quick_sample
 def test_average_gradient_is_the_adjoint(
     options: dict[str, Any], size: tuple[int, int], count_include_pad: bool
 ) -> None:
@@ -253,6 +254,7 @@ def test_tie_sends_gradient_to_one_position(stride: int) -> None:
 @each_max_option
 @each_size
 @pytest.mark.usefixtures("blocks")
+@pytest.mark.quick_sample
 def test_minus_infinity_is_a_value_like_others(options: dict[str, Any], size: tuple[int, int]) -> None:
     """Where nothing exceeds the padding, the gradient goes to the first element that lies on the image."""
     layer, x = MaxPool2D(**options), np.zeros((2, *size, 3))

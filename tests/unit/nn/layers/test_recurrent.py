@@ -310,6 +310,7 @@ def test_recomputation_needs_less_memory() -> None:
         (LSTM, False, True),
     ],
 )
+@pytest.mark.quick_sample
 def test_first_layer_of_a_net_needs_no_more_memory(cls: type, recompute: bool, bidirectional: bool) -> None:
     """The gradient of its input is not wanted, and nothing is kept in its place."""
     layer = cls(32, bidirectional=bidirectional, recompute=recompute)

@@ -71,6 +71,7 @@ def test_plan_against_exhaustive_search(step_slots):
         LSTM(4, 2, bidirectional=True, mask_value=9.0, dropout=0.3),
     ],
 )
+@pytest.mark.quick_sample
 def test_budget_changes_no_gradient(plain):
     results = []
     for memory_mb in (None, 0.013, 1):
@@ -105,6 +106,7 @@ def measure_peak_mb(layer, steps):
         LSTM(32, 2),
     ],
 )
+@pytest.mark.quick_sample
 def test_peak_memory_is_within_the_budget(layer):
     steps = 64
     inputs_and_masks_mb = steps * 32 * (2 * 8 + 1 + 32 * (layer.dropout > 0)) / 2**20

@@ -90,6 +90,7 @@ CASES: dict[str, tuple[str, tuple[int, ...], Shapes, dict[str, Any], int]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.quick_sample
 def test_every_tensor_is_mapped(case: str) -> None:
     name, in_shape, shapes, options, tensors = CASES[case]
     layout, state = Layout(ZOO[name](in_shape, 10, **options).declare_params(in_shape)), state_of(shapes)

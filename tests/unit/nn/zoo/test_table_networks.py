@@ -84,11 +84,13 @@ STEPWISE = {
 
 
 @pytest.mark.parametrize("build", PAIRED.values(), ids=PAIRED)
+@pytest.mark.quick_sample
 def test_networks_learn_feature_interactions(build: Callable[..., Layer]) -> None:
     assert accuracy_after(build(TABLE, 2), TABLE, pairs, 150) > 0.95
 
 
 @pytest.mark.parametrize("build", STEPWISE.values(), ids=STEPWISE)
+@pytest.mark.quick_sample
 def test_lists_are_read_in_their_order(build: Callable[..., Layer]) -> None:
     assert accuracy_after(build(lists(6), 2), lists(6), baskets, 80) > 0.9
 

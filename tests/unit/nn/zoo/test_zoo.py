@@ -122,6 +122,7 @@ def test_large_images_use_original_stem(build: Callable[..., Layer], stem: tuple
 
 
 @pytest.mark.parametrize("build", [resnet18, resnet20, resnet50])
+@pytest.mark.quick_sample
 def test_residual_blocks_start_as_their_shortcuts_if_asked_to(build: Callable[..., Layer]) -> None:
     shape = (16, 16, 3)
     for zero_init in (False, True):
