@@ -35,7 +35,11 @@ SOURCE = Source("the recipe of deep networks", __name__)
 MIN_BATCH = 32
 MAX_DEPTH = 20  # deeper networks have shortcuts
 MIN_RATE_SHARE = 0.3  # on few rows
-DECAY_ROWS_PER_INPUT = 10  # limits `full_decay_rows`, because few inputs hardly overfit and need large weights
+# A classifier of vectors gets the full rate from this many rows per input, divided by the number of further classes.
+RATE_ROWS_PER_INPUT = 40
+# A regression on vectors has a weight decay of 1 up to this many rows, and rows per input.
+DECAY_ROWS = 300
+DECAY_ROWS_PER_INPUT = 10
 MAX_ACTIVATIONS = 1 << 27  # of one forward pass, beyond which a minibatch is divided
 # Orthogonalizing may cost about as much as the gradients of a minibatch, counted up to MUON_ROWS rows. Costs are
 # parameters times the shorter side of their matrix.
@@ -54,15 +58,14 @@ class Regularization(NamedTuple):
             arXiv:2405.13698). Small data therefore gets a stronger decay.
         full_rate_rows: Below this many rows, the rate falls with their square root.
         error_ratio: See `UndoOverfitting`. Below 1, calibrated probabilities count more than a little accuracy.
-        full_decay_rows: Up to this many rows, the weight decay is 1, which also removes the random initial weights.
-            With more rows, this lower limit falls in proportion.
+        min_weight_decay: Lower limit of the weight decay, which precedes the upper one.
     """
 
     max_weight_decay: float
     total_decay: float = 6.0
     full_rate_rows: int = 1
     error_ratio: float = 1.0
-    full_decay_rows: int = 0
+    min_weight_decay: float = 0.0
 
 
 class NetworkDefaults(NamedTuple):
@@ -91,6 +94,7 @@ class NetworkDefaults(NamedTuple):
         max_valid_rows: Most rows that are held out.
         max_shrunk_rows: Up to this many training rows, the outputs shrink as far as held-out rows demand.
         speeds_short_fits: Whether a rate that is lowered for few rows rises again with fewer epochs.
+        adapts_to_vectors: Whether the width of a vector and the kind of label decide how few rows are few.
     """
 
     is_default: bool = False
@@ -114,6 +118,7 @@ class NetworkDefaults(NamedTuple):
     max_valid_rows: int = 20_000
     max_shrunk_rows: int = 0
     speeds_short_fits: bool = False
+    adapts_to_vectors: bool = False
 
 
 NETWORKS = VersionTable(
@@ -121,7 +126,7 @@ NETWORKS = VersionTable(
     {
         8: {"is_default": True},
         9: {
-            "vectors": Regularization(max_weight_decay=0.2, error_ratio=0.85, full_decay_rows=300),
+            "adapts_to_vectors": True,
             "max_shrunk_rows": 4000,
             "speeds_short_fits": True,
         },
@@ -169,8 +174,7 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
     share *= values.plain_depth / max(_measure_plain_depth(model), values.plain_depth)
     steps = _choose_epochs(info, values) * info.train_rows / _choose_batch_size(info, values)
     decay = min(limits.total_decay / (values.lr * steps), limits.max_weight_decay)
-    full_decay_rows = min(limits.full_decay_rows, DECAY_ROWS_PER_INPUT * math.prod(info.shape))
-    decay = max(decay, min(full_decay_rows / info.train_rows, 1.0))
+    decay = max(decay, limits.min_weight_decay)
     if is_warm_start:
         share *= values.warm_start_share
         decay *= values.warm_start_share
@@ -193,7 +197,18 @@ def _choose_regularization(info: DataInfo, model: Model, values: NetworkDefaults
     if isinstance(info.shape, Inputs):
         return values.tables
     reads_tokens = any(isinstance(layer, Embedding) for layer, _ in iter_layers(model.net, info.shape))
-    return values.signals if reads_tokens or len(info.shape) > 1 else values.vectors
+    if reads_tokens or len(info.shape) > 1:
+        return values.signals
+    limits = values.vectors
+    if not values.adapts_to_vectors:
+        return limits
+    (width,) = info.shape or (1,)
+    if model.loss.from_logits:
+        outputs = max(math.prod(model.out_shape) - 1, 1) if info.classes else 1
+        return limits._replace(full_rate_rows=min(limits.full_rate_rows, RATE_ROWS_PER_INPUT * width // outputs + 1))
+    # At a low rate, the random initial weights would remain as noise in the predictions. The decay removes them.
+    decay = min(DECAY_ROWS, DECAY_ROWS_PER_INPUT * width) / info.train_rows
+    return limits._replace(full_rate_rows=1, min_weight_decay=min(decay, 1.0))
 
 
 def _measure_plain_depth(model: Model) -> int:

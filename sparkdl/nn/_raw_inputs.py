@@ -15,6 +15,7 @@ log = logging.getLogger(__name__)
 
 CHECKED_ROWS = 64
 MAX_DEVIATION = 50.0  # a rare value may lie thousands of standard deviations from its feature's mean
+SPARSE_SHARE = 0.1
 MIN_LOG_RATIO = 5.0  # of the likelihoods
 
 
@@ -27,7 +28,7 @@ class RawInputCheck:
     has_warned: bool = False
 
     def __call__(self, x: Array) -> None:
-        if self.has_warned or _is_called_by_package() or not self._looks_raw(x[:CHECKED_ROWS]):
+        if self.has_warned or not x.size or _is_called_by_package() or not self._looks_raw(x[:CHECKED_ROWS]):
             return
         self.has_warned = True
         log.warning(
@@ -39,7 +40,14 @@ class RawInputCheck:
     def _looks_raw(self, x: Array) -> bool:
         """Compare the likelihoods of x under Laplace distributions of the raw and of the standardized features."""
         x = x.astype(np.float64)
-        as_raw = np.minimum(np.abs(x - self.mean) / self.std, MAX_DEVIATION) + np.log(self.std)
+        # Sparse features lie near their mean in both forms, but their standardized zeros have one exact value.
+        zeros = (x != 0) & np.isclose(x, -self.mean / self.std, rtol=1e-5, atol=0)
+        if zeros.mean() > SPARSE_SHARE:
+            return False
+        # Standardized features with heavy tails are narrow too, so a small scale counts for less.
+        log_std = np.log(self.std)
+        log_std = np.maximum(log_std, np.minimum(log_std + 1, 0))
+        as_raw = np.minimum(np.abs(x - self.mean) / self.std, MAX_DEVIATION) + log_std
         as_standardized = np.minimum(np.abs(x), MAX_DEVIATION)
         return bool(np.nansum(as_standardized - as_raw) > MIN_LOG_RATIO)
 

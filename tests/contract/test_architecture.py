@@ -1,4 +1,4 @@
-"""A default fit calls each function that the table of ARCHITECTURE.md names as the core."""
+"""A fit that sets only its job type calls each function that the table of ARCHITECTURE.md names as the core."""
 
 import inspect
 import pkgutil

@@ -19,6 +19,7 @@ from sparkdl.apps.tabular import networks
 from sparkdl.backends import LocalBackend
 from sparkdl.comm import in_process_group
 from sparkdl.comm.compress import TopK
+from sparkdl.comm.gossip.exchange import Peers
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.errors import ConfigError
 from sparkdl.planner import planning
@@ -288,7 +289,7 @@ def test_gossip_in_bfloat16_keeps_the_mean_and_sends_half(sent):
 
     def mix(transport):
         context = SimpleNamespace(run=TrainState(weights[transport.rank]), task=task, comm=transport)
-        Replica(context, None, False, None, 16).mix(transport, [1 - transport.rank], {1 - transport.rank: 0.5})
+        Replica(context, None, False, None, 16).mix(transport, Peers([1 - transport.rank], {1 - transport.rank: 0.5}))
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(mix, in_process_group(2)))

@@ -41,12 +41,14 @@ class BaggingDefaults(NamedTuple):
         variants: The hyperparameters of the networks after the first, in turn.
         uses_all_rows: Whether every second network trains on the validation rows too.
         muon: Further arguments of Muon.
+        max_shrunk_rows: Up to this many training rows, the outputs shrink as far as held-out rows demand.
     """
 
     bags: int = 1
     variants: Sequence[Variant] = (Variant(),)
     uses_all_rows: bool = False
     muon: Mapping[str, Any] = {}
+    max_shrunk_rows: int = 0
 
 
 BAGGING = VersionTable(
@@ -55,6 +57,7 @@ BAGGING = VersionTable(
         4: {"bags": 5},
         # Five iterations give no better model, and make a step a tenth longer.
         7: {"variants": DEFAULT_VARIANTS, "uses_all_rows": True, "muon": {"momentum": 0.85, "iterations": 3}},
+        9: {"max_shrunk_rows": 200},
     },
 )
 
@@ -110,7 +113,7 @@ class BaggingRules:
         variants = self._list_variants(selects)
         uses_all_rows = self._values.uses_all_rows
         finisher = Bagging(bags, rotates, ancestor, variants=variants, selects=selects, uses_all_rows=uses_all_rows)
-        finisher = replace(finisher, backtests=not self.origin.is_warm_start)
+        finisher = replace(finisher, backtests=not self.origin.is_warm_start, shrinks=self._shrinks)
         changed = {"optimizer": fit_spec.optimizer, "training": fit_spec.training, "callbacks": callbacks}
         decisions = [*choice.decisions, Decision(SOURCE, changed)]
         if "bags" not in self.args and SAVED_BAGS not in (self.origin.network_config or {}):
@@ -133,6 +136,13 @@ class BaggingRules:
     @property
     def _may_bag(self) -> bool:
         return self.constraints.separates_networks and not self.origin.is_warm_start
+
+    @property
+    def _shrinks(self) -> bool:
+        """Whether the fit is a default one, on so few rows that its validation rows may select any epoch."""
+        constraints = self.constraints
+        is_default = self._may_bag and not (constraints.budget or constraints.small_batch_setting)
+        return is_default and self.info.train_rows <= self._values.max_shrunk_rows
 
     @property
     def _effort(self) -> str:

@@ -16,6 +16,7 @@ import numpy as np
 
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess, has_converged
+from sparkdl.api.training.shrinkage import shrink_and_assess
 from sparkdl.api.training.verdict import add_verdict, warn_of_seen_validation_rows
 from sparkdl.apps.tabular.backtest import add_later_metrics
 from sparkdl.apps.tabular.best import FOLDS, train_best_networks
@@ -48,6 +49,7 @@ class Bagging(Finisher):
         selects: Whether the model consists of the best variants, instead of the first network and each variant in turn.
         uses_all_rows: Whether every second network trains on all rows, if the folds rotate.
         backtests: Whether a network from scratch can stand for the model on later rows.
+        shrinks: Whether a single network is checked for overfitting, which its few validation rows cannot show.
     """
 
     bags: int
@@ -57,6 +59,7 @@ class Bagging(Finisher):
     selects: bool = field(default=False, kw_only=True)
     uses_all_rows: bool = field(default=False, kw_only=True)
     backtests: bool = field(default=False, kw_only=True)
+    shrinks: bool = field(default=False, kw_only=True)
 
     @property
     def networks(self) -> int:
@@ -86,6 +89,8 @@ class Bagging(Finisher):
             log.info("the model has 1 of %d networks, because training was stopped: %s", self.bags, model.stop_reason)
         if self.bags > 1 and is_complete:
             model = self._add_bags_and_assess(model, loop)
+        elif self.shrinks and is_complete:
+            model = shrink_and_assess(model, loop)
         else:
             model = assess(model, loop)
         if self.backtests and is_complete and model.stop_reason != INTERRUPTED:

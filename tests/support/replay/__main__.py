@@ -128,7 +128,10 @@ def main():
     args = parse_arguments()
     recorded, declared = baseline.read_baseline(ROOT)
     check_declarations(declared)
-    base, limit = choose_base(ROOT, baseline.find_commit(ROOT, args.base) if args.base else recorded)
+    wanted = baseline.find_commit(ROOT, args.base) if args.base else recorded
+    if wanted != recorded:  # the declarations describe the differences from the baseline
+        declared = {}
+    base, limit = choose_base(ROOT, wanted)
     with tempfile.TemporaryDirectory() as temporary:
         scratch = Path(temporary)
         checkouts = [ROOT, extract_commit(ROOT, base, scratch / "base")] if base else [ROOT]

@@ -123,6 +123,7 @@ STRATEGIES = {
 TASKS = {
     "classification": table("tabular", COLUMNS, "class", "classification"),
     "binary": table(TABULAR, COLUMNS, "flag", "classification", epochs=None),
+    "few_rows": describe(partial(rows.make_table, 61), TABULAR, COLUMNS, "flag", "classification", epochs=None),
     "regression": table(TABULAR, COLUMNS, "value", "regression", loss="mse", epochs=None),
     "targets": table(TABULAR, COLUMNS, ["value", "count"], "regression", loss="mse"),
     "poisson": table(TABULAR, COLUMNS, "count", "regression", loss="poisson"),

@@ -14,8 +14,7 @@ from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess
 from sparkdl.api.training.networks import build_network
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_loss
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
-from sparkdl.api.training.shrinkage import shrink_outputs
-from sparkdl.api.training.verdict import add_warnings
+from sparkdl.api.training.shrinkage import shrink_and_assess
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
@@ -116,11 +115,8 @@ class NetworkFinisher(Finisher):
             return model
         loop.keep(model)
         finished = settle_statistics(model, loop)
-        warnings: tuple[str, ...] = ()
-        if self.shrinks and model.stop_reason is None:
-            loop.keep(replace(finished, stop_reason=INTERRUPTED))
-            finished, warnings = shrink_outputs(finished, loop)
-        return add_warnings(assess(finished, loop, is_changed=finished.params is not model.params), warnings)
+        complete = shrink_and_assess if self.shrinks and model.stop_reason is None else assess
+        return complete(finished, loop, is_changed=finished.params is not model.params)
 
 
 def _scale_inputs(choice: Choice, origin: Origin, constraints: Constraints, is_followed: bool) -> Choice:

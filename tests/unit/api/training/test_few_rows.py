@@ -12,7 +12,8 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, nn
-from sparkdl.api.training import shrinkage
+from sparkdl.api.training import held_out, shrinkage
+from sparkdl.api.training.sample import Rows
 from sparkdl.errors import ConfigError, Interrupted
 from sparkdl.train import INTERRUPTED
 from tests.support.spark_processes import ROOT
@@ -49,21 +50,54 @@ def noisy():
 def test_noisy_rows_give_a_loss_near_that_of_a_constant_and_a_warning(noisy):
     model, unshrunk = noisy
     test = make_noisy_rows(2000, 1)
-    assert replace(model, params=unshrunk).evaluate(test)["loss"] > 1.15 * np.log(2)
+    assert replace(model, params=unshrunk).evaluate(test)["loss"] > 1.08 * np.log(2)
     assert model.evaluate(test)["loss"] < 1.02 * np.log(2)
     assert (model.data.train_rows, model.data.valid_rows) == (200, 0)
     assert any("overfits its 200 training rows" in warning for warning in model.verdict.warnings)
 
 
-def test_the_outputs_move_toward_the_log_frequencies_by_one_factor(noisy):
+def test_a_classifier_gets_one_factor_on_its_logits_and_keeps_its_classes(noisy):
     model, unshrunk = noisy
-    rows = make_noisy_rows(200)
-    x = model.data.preprocess(np.stack(rows.x))
-    prior = np.log(np.bincount(rows.y) / len(rows))
-    before, after = (model.model.predict_raw(params, x) - prior for params in (unshrunk, model.params))
+    x = model.data.preprocess(np.stack(make_noisy_rows(200).x))
+    before, after = (model.model.predict_raw(params, x) for params in (unshrunk, model.params))
     scale = (before * after).sum() / (before * before).sum()
     assert 0 < scale < 0.6
     np.testing.assert_allclose(after, scale * before, atol=1e-4)
+
+
+def test_useless_logits_of_a_rare_class_shrink_toward_its_frequency():
+    rng = np.random.default_rng(0)
+    rows = held_out.HeldOut(4 * rng.normal(size=(400, 2)), (rng.random(400) < 0.1) * 1, np.ones(400))
+    prior = np.log([[0.9, 0.1]])
+    center, scale, _ = shrinkage.choose_shrinkage(nn.SoftmaxCrossEntropy(), rows, prior)
+    assert center is prior
+    assert scale < 0.1
+
+
+@pytest.mark.parametrize("copies", [3, pytest.param(10, marks=pytest.mark.long)])
+def test_copies_of_noisy_rows_are_held_out_together(copies):
+    model = fit(pd.concat([make_noisy_rows(110)] * copies), epochs=10)
+    assert model.evaluate(make_noisy_rows(1000, 1))["loss"] < 1.08 * np.log(2)
+
+
+def test_only_rows_that_their_inputs_identify_count_as_copies():
+    def find(x, y):
+        return held_out.find_originals(Rows(np.repeat(x, 2, axis=0), y, np.ones(len(y))))
+
+    numbers = np.random.default_rng(0).normal(size=(50, 3))
+    labels = np.arange(50).repeat(2)
+    np.testing.assert_array_equal(find(numbers, labels % 2), labels)
+    assert find(numbers, np.arange(100) % 2) is None  # the labels of equal inputs differ
+    assert find(np.eye(50), labels % 2) is None  # one category
+
+
+@pytest.mark.long
+def test_the_default_table_model_is_near_a_constant_on_noise():
+    rng = np.random.default_rng(0)
+    rows = pd.DataFrame(rng.normal(size=(1060, 6))).add_prefix("x").assign(y=rng.integers(0, 2, 1060))
+    for seed in range(3):
+        model = sparkdl.fit(rows[:60], label="y", training={"seed": seed}, workers=1)
+        assert model.evaluate(rows[60:])["loss"] < 1.1 * np.log(2)
 
 
 @pytest.mark.parametrize("true_scale", [0.3, 0.6, 1.0, 2.0])
@@ -71,7 +105,7 @@ def test_the_scale_is_the_slope_of_the_targets_on_the_outputs_up_to_one(true_sca
     rng = np.random.default_rng(0)
     z = 5 + rng.normal(size=(4000, 1))
     y = 5 + true_scale * (z - 5) + 0.1 * rng.normal(size=z.shape)
-    scale = shrinkage.choose_scale(nn.MSE(), shrinkage.HeldOut(z, y, np.ones(len(z))), np.full((1, 1), 5.0))
+    _, scale, _ = shrinkage.choose_shrinkage(nn.MSE(), held_out.HeldOut(z, y, np.ones(len(z))), np.full((1, 1), 5.0))
     assert scale == pytest.approx(min(true_scale, 1), abs=0.02)
 
 
@@ -79,7 +113,7 @@ def test_a_gain_that_chance_explains_keeps_the_outputs():
     z = np.ones((40, 1))
     y = z.copy()
     y[0] = -9  # one row makes 0.75 the best scale
-    assert shrinkage.choose_scale(nn.MSE(), shrinkage.HeldOut(z, y, np.ones(40)), np.zeros((1, 1))) == 1
+    assert shrinkage.choose_shrinkage(nn.MSE(), held_out.HeldOut(z, y, np.ones(40)), np.zeros((1, 1))).scale == 1
 
 
 @pytest.mark.parametrize("spec", [{}, {"valid_fraction": 0.3}, {"weight": "w"}, {"key": ["site"]}], ids=str)
@@ -134,7 +168,7 @@ def test_repeating_a_finished_fit_gives_the_same_shrunken_model(tmp_path):
 
 def test_an_interrupt_of_the_folds_keeps_the_trained_network(monkeypatch):
     monkeypatch.setattr(
-        shrinkage, "measure_statistics", lambda _, params, *rows: signal.raise_signal(signal.SIGINT) or params
+        held_out, "measure_statistics", lambda _, params, *rows: signal.raise_signal(signal.SIGINT) or params
     )
     kept = KeepWeights()
     with pytest.raises(Interrupted) as raised:
@@ -182,3 +216,16 @@ def test_the_bare_network_warns_once_of_raw_inputs(mean, std, tmp_path, caplog):
             model.model.predict(model.params, x)
             model.model.predict_raw(model.params, x)
         assert ["model.data.preprocess(x)" in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("rate", [0.005, 0.05])
+def test_sparse_counts_are_told_from_their_standardized_form(rate, caplog):
+    counts = np.random.default_rng(0).poisson(rate, (600, 50)).astype(float)
+    mean, std = counts.mean(axis=0), counts.std(axis=0) + 1e-9
+    model = nn.Model(nn.Dense(1), nn.MSE(), (50,)).expect_standardized_inputs(mean, std)
+    params = model.init(np.random.default_rng(0))
+    for rows in (slice(None), *(slice(i, i + 1) for i in range(20))):
+        model.predict(params, ((counts - mean) / std)[rows].astype(np.float32))
+    assert caplog.messages == []
+    model.predict(params, counts)
+    assert len(caplog.messages) == 1
