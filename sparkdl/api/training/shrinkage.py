@@ -1,9 +1,9 @@
 """Shrinking the outputs of a network that has trained on few rows.
 
 A network that has memorized its rows is overconfident on new ones. Its outputs z become c + s (z - c), where s <= 1
-minimizes the loss on held-out rows, and the output layer absorbs that map. For a classifier, c is 0: temperature scaling
-(Guo et al., arXiv:1706.04599), which keeps the predicted classes. For a regression, and for a classifier whose loss is
-far lower that way, c gives the baseline's prediction.
+minimizes the loss on held-out rows, and the output layer absorbs that map. For a classifier, c is 0, which keeps
+the predicted classes (temperature scaling; Guo et al., arXiv:1706.04599). For a regression, and for a classifier whose
+loss is far lower that way, c gives the baseline's prediction.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def shrink_and_assess(model: TrainedModel, loop: FinishedLoop, *, is_changed: bo
 
 
 def _can_shrink(model: TrainedModel) -> bool:
-    """Return whether the outputs predict one label per row, no calibration follows, and the driver can hold the rows."""
+    """Return whether the model predicts a row's label, no calibration follows, and the rows fit on the driver."""
     info = model.data
     task = model._task
     is_suited = task.needs_label and not task.calibrates and model.model.loss.comparable and not info.spec.has_masks
