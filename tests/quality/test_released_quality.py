@@ -52,7 +52,7 @@ def test_a_slightly_worse_default_is_detected(name, default, value, monkeypatch)
         # The replicas' rates are halved instead of doubled.
         ("model_averaging", POLICIES, {"max_rate_factor": 0.5}),
         ("gossip", POLICIES, {"min_period": 1000, "max_period": 1000}),
-        ("cnn", NETWORKS, {"lr": 2e-5}),
+        ("short_cnn", NETWORKS, {"lr": 0.002}),
     ],
 )
 def test_a_wrong_rate_or_period_is_detected(name, default, value, monkeypatch):

@@ -120,7 +120,7 @@ def regress_with_local_steps(strategy, seed):
     return regress(columns, signal, seed, {"name": "tabular", "hidden": 32}, **options)
 
 
-def classify_images(seed):
+def classify_images(seed, **options):
     """Each image of 8 x 8 pixels shows stripes, whose angle gives the probabilities of the classes."""
     rng = np.random.default_rng(DATA_SEED)
     angle, phase = rng.uniform(0, 2 * np.pi, (2, TRAIN_ROWS + TEST_ROWS, 1))
@@ -129,7 +129,7 @@ def classify_images(seed):
     scores = 1.5 * np.cos(4 * angle + np.arange(3) * 2 * np.pi / 3)
     classes = (scores + rng.gumbel(size=scores.shape)).argmax(axis=1)
     rows = pd.DataFrame({"pixels": pixels.tolist(), "y": classes})
-    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(["pixels"], "y", shape=(8, 8, 1)), seed, "cnn")
+    model = fit(rows[:TRAIN_ROWS], sparkdl.DataSpec(["pixels"], "y", shape=(8, 8, 1)), seed, "cnn", **options)
     test = rows[TRAIN_ROWS:]
     return Outcome(compute_mse(model.predict(test), np.eye(3)[classes[TRAIN_ROWS:]]), model, test)
 
@@ -267,7 +267,7 @@ NEWER_PROGRAMS = {
 }
 # No release can run these programs, so each has a limit on its error instead. A release moves them to PROGRAMS.
 UNRELEASED_PROGRAMS = {}
-FIRST_VERSIONS = dict.fromkeys(NEWER_PROGRAMS, (0, 3)) | {"segmentation": (0, 6)}
+FIRST_VERSIONS = dict.fromkeys(NEWER_PROGRAMS, (0, 3)) | dict.fromkeys(("segmentation", "short_cnn"), (0, 6))
 PROGRAMS = {
     "classification": classify,
     "regression": regress_typed_columns,
@@ -292,6 +292,7 @@ PROGRAMS = {
     "model_averaging": partial(regress_with_local_steps, "model_averaging"),
     "gossip": partial(regress_with_local_steps, "gossip"),
     "cnn": classify_images,
+    "short_cnn": partial(classify_images, training={"epochs": 1}),  # a whole fit converges at almost any rate
 }
 
 

@@ -172,7 +172,7 @@ INPUTS = {
     "vector": mixed(MLP, ["vector"], "class", "reconstruction"),
     "tokens": mixed({"name": "lstm_classifier", "vocabulary": 10, "units": 8}, ["tokens"], "flag", "text"),
     "series": mixed({"name": "transformer_classifier", "blocks": 1, "dim": 8}, ["series"], "flag", "cnn"),
-    "pixels": images(CNN, ["pixels"], "class", "cnn", epochs=5),
+    "pixels": images(CNN, ["pixels"], "class", "cnn", "short_cnn", epochs=5),
     "png": images(CNN, ["png"], "class", "cnn", training={"augment": [*SHIFTS, "color_jitter", "cutout"]}),
     "jpeg": images(CNN, ["jpeg"], "class", "cnn", training={"augment": ["random_resized_crop"]}),
     "png_masks": images(
