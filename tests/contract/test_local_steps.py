@@ -17,6 +17,7 @@ from sparkdl import nn, optim
 from sparkdl.backends import LocalBackend
 from sparkdl.comm import in_process_group
 from sparkdl.comm.gossip import Full, Ring
+from sparkdl.comm.gossip.exchange import Peers
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.config import SCHEMA
 from sparkdl.data import ShardReader
@@ -209,8 +210,8 @@ def test_a_slow_exchange_keeps_second_moments_positive_and_the_sum_of_the_weight
             receive(*args)
 
         transport.recv = train_and_receive
-        replica = Replica(SimpleNamespace(run=run, task=task, comm=transport), None, True, None)
-        replica.mix(transport, [1 - transport.rank], {1 - transport.rank: 0.5})
+        replica = Replica(SimpleNamespace(run=run, task=task, comm=transport), None, True, None, is_asynchronous=True)
+        replica.mix(transport, Peers([1 - transport.rank], {1 - transport.rank: 0.5}))
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(mix, in_process_group(2)))
