@@ -203,7 +203,7 @@ def _choose_regularization(info: DataInfo, model: Model, values: NetworkDefaults
     if not values.adapts_to_vectors:
         return limits
     (width,) = info.shape or (1,)
-    if model.loss.from_logits:
+    if info.classes or model.loss.from_logits:
         outputs = max(math.prod(model.out_shape) - 1, 1) if info.classes else 1
         return limits._replace(full_rate_rows=min(limits.full_rate_rows, RATE_ROWS_PER_INPUT * width // outputs + 1))
     # At a low rate, the random initial weights would remain as noise in the predictions. The decay removes them.

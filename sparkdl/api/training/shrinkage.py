@@ -81,7 +81,7 @@ def _shrink(model: TrainedModel, loop: FinishedLoop, signals: TrainState) -> tup
     held_out = None if constant is None else predict_held_out(model, loop, train, signals)
     if constant is None or held_out is None:
         return model, ()
-    shrinkage = choose_shrinkage(model.model.loss, held_out, constant)
+    shrinkage = choose_shrinkage(model.model.loss, held_out, constant, model._task.is_classification)
     if shrinkage.scale == 1:
         return model, ()
     params = _scale_output_layers(model, train.x[:VERIFIED_ROWS], shrinkage.center, shrinkage.scale)
@@ -106,10 +106,10 @@ def _predict_smoothed_constant(model: TrainedModel, train: Rows) -> Array:
     return clipped / clipped.sum() if model.classes and len(clipped) > 1 else clipped
 
 
-def choose_shrinkage(loss: nn.Loss, rows: HeldOut, constant: Array) -> Shrinkage:
+def choose_shrinkage(loss: nn.Loss, rows: HeldOut, constant: Array, is_classifier: bool = False) -> Shrinkage:
     """Choose the center and the scale. `constant` (1, ...) holds the outputs that give the baseline's prediction."""
     toward_baseline = _choose_scale(loss, rows, constant)
-    if not loss.from_logits:
+    if not is_classifier:
         return toward_baseline
     tempered = _choose_scale(loss, rows, np.zeros_like(constant))
     return toward_baseline if toward_baseline.loss < (1 - CLASS_CHANGE_GAIN) * tempered.loss else tempered

@@ -69,7 +69,7 @@ def test_useless_logits_of_a_rare_class_shrink_toward_its_frequency():
     rng = np.random.default_rng(0)
     rows = held_out.HeldOut(4 * rng.normal(size=(400, 2)), (rng.random(400) < 0.1) * 1, np.ones(400))
     prior = np.log([[0.9, 0.1]])
-    center, scale, _ = shrinkage.choose_shrinkage(nn.SoftmaxCrossEntropy(), rows, prior)
+    center, scale, _ = shrinkage.choose_shrinkage(nn.SoftmaxCrossEntropy(), rows, prior, is_classifier=True)
     assert center is prior
     assert scale < 0.1
 
