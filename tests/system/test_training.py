@@ -205,7 +205,6 @@ class Broken(nn.Layer):
         return dy
 
 
-@pytest.mark.smoke
 @pytest.mark.versions
 def test_worker_exception_reaches_the_caller(spark: SparkSession) -> None:
     df = create_dataframe(spark, blobs(16))

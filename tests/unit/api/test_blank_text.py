@@ -48,6 +48,7 @@ QUICK_CASES = ("classes", "median")
         for name, case in CASES.items()
     ],
 )
+@pytest.mark.quick_sample
 def test_blank_and_unknown_text_get_the_prior(
     label: Any, options: dict[str, Any], prior: list[float], tolerance: float
 ) -> None:

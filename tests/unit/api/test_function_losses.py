@@ -25,6 +25,7 @@ def cross_entropy(z, y):
 @pytest.mark.parametrize(
     ("function", "equal"), [(cross_entropy, "softmax_cross_entropy"), (lambda z, y: np.mean((z - y) ** 2), "mse")]
 )
+@pytest.mark.quick_sample
 def test_a_function_trains_like_the_equal_loss(function, equal):
     actual, expected = (fit({"name": "mlp", "hidden": [4]}, loss) for loss in (function, equal))
     assert actual.classes == expected.classes

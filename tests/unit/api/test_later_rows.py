@@ -113,6 +113,7 @@ def test_two_years_keep_the_season_of_later_rows_but_not_their_year():
     assert 0.1 < np.abs(blurred - values)[:, 4:6].max() < 2 * np.pi * 22 / 365
 
 
+@pytest.mark.long
 def test_a_label_that_does_not_depend_on_the_time_gets_no_warning():
     rows = ROWS.assign(y=ROWS.x + np.random.default_rng(1).normal(size=len(ROWS)))
     verdict = fit(rows, epochs=5).verdict
@@ -134,6 +135,7 @@ def test_neither_a_future_time_nor_a_rare_one_orders_the_rows():
 
 
 @pytest.mark.parametrize("placeholders", [1, 400])
+@pytest.mark.quick_sample
 def test_a_placeholder_is_not_the_end_of_the_period(placeholders):
     rows = ROWS.astype({"date": "datetime64[us]"})
     rows.loc[rows.sample(placeholders, random_state=0).index, "date"] = np.datetime64("9999-12-31")

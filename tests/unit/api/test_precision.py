@@ -63,6 +63,7 @@ def test_strategies_round_and_say_if_a_rank_emulates(strategy, caplog):
 
 
 @pytest.mark.parametrize("name", ["dense", "convolution"])
+@pytest.mark.quick_sample
 def test_virtual_workers_stay_bitwise(name):
     one, three = (fit(NETWORKS[name], training={"virtual_workers": 4}, workers=n) for n in (1, 3))
     np.testing.assert_array_equal(one.params, three.params)

@@ -156,6 +156,7 @@ def test_huge_k_lists_the_whole_catalog(k: int) -> None:
 
 
 @pytest.mark.parametrize("window", [100_000, HUGE])
+@pytest.mark.quick_sample
 def test_huge_recommender_window_stands_for_all_events(window: int, tmp_path: Any) -> None:
     model = fit_recommender(window=window, width=8)
     np.testing.assert_array_equal(model.params, fit_recommender(window=5000, width=8).params)

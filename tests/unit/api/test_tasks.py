@@ -41,6 +41,7 @@ def test_quantile_loss_matches_scikit_learn():
     assert loss.unit * total / weight == pytest.approx(expected)
 
 
+@pytest.mark.long
 def test_quantiles_are_ordered_calibrated_and_saved(tmp_path):
     valid = make_rows(2000, seed=2)
     fit_quickly(ROWS, "amount", loss="quantile", valid=valid, workers=2).save(tmp_path / "model")
@@ -57,6 +58,7 @@ def test_quantiles_are_ordered_calibrated_and_saved(tmp_path):
 
 
 @pytest.mark.parametrize(("loss", "power"), [("poisson", 1), ({"name": "tweedie", "power": 1.7}, 1.7)])
+@pytest.mark.quick_sample
 def test_count_models_learn_large_means(loss, power):
     model = fit_quickly(ROWS, "visits", {"numbers": {"scale": "standard"}}, loss=loss)
     y, scores = model.predict(TEST)[:, 0], model.evaluate(TEST)
@@ -66,6 +68,7 @@ def test_count_models_learn_large_means(loss, power):
 
 
 @pytest.mark.parametrize("loss", ["quantile", "tweedie"])
+@pytest.mark.quick_sample
 def test_onnx_export_matches_predict(loss, tmp_path):
     onnxruntime = pytest.importorskip("onnxruntime")
     model = fit_quickly(ROWS[:100], "amount", {"features": ["x"]}, loss=loss, training={"epochs": 1})
@@ -131,6 +134,7 @@ def test_fine_tuning_keeps_the_meaning_of_each_tag_output(tagger, tmp_path, capl
 
 
 @pytest.mark.parametrize(("label", "loss"), [("tags", None), ("amount", "quantile")])
+@pytest.mark.quick_sample
 def test_ensembles_support_tags_and_quantiles(label, loss):
     spec = sparkdl.DataSpec(FEATURES, label, valid_fraction=0.2)
     model = fit_ensemble(ROWS[:100], "mlp", spec, members=2, loss=loss, training={"epochs": 1}, workers=1)

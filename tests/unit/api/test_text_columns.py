@@ -79,6 +79,7 @@ def test_blank_text_is_missing_and_long_text_is_truncated_and_counted(name, capl
 
 
 @pytest.mark.parametrize("tune", ["frozen", "lora", pytest.param("full", marks=pytest.mark.long)])
+@pytest.mark.quick_sample
 def test_saved_model_predicts_and_trains_without_the_original_encoder(tune, tmp_path):
     source = shutil.copytree(GOLDEN / "bert", tmp_path / "bert")
     kind, revision = Text(source, tune), pretrained.load(source).revision
@@ -175,6 +176,7 @@ def test_two_workers_match_dense_updates_on_one(options, densely_updated):
 
 
 @pytest.mark.parametrize("tune", ["frozen", "full"])
+@pytest.mark.quick_sample
 def test_images_of_any_size_are_learned_and_corrupt_ones_reported(tune):
     rows = pd.DataFrame({"text": [*make_images(), None] * 10, "intent": list("abcd") * 10})
     model = fit(Image(GOLDEN / "resnet", tune), rows, epochs=8 if tune == "frozen" else 1)

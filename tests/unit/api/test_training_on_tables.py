@@ -52,6 +52,7 @@ def vectors(model: sparkdl.TrainedModel, name: str = "job") -> Any:
     return model.model.layout.view_by_name(model.params)[f"table_embedding_0/{name}/E"]
 
 
+@pytest.mark.long
 def test_a_table_trains_scores_and_is_saved(tmp_path: Path) -> None:
     recipe = TabularModelPreset({"hidden": 32, "members": 2, "dropout": 0.0})
     model = sparkdl.fit(people(), recipe, SPEC, **{**SHORT, "training": Training(epochs=8, batch_size=32)})
@@ -157,6 +158,7 @@ def test_any_network_accepts_tabular_features(tmp_path: Path) -> None:
         ZOO["tabular"]((4,), 2)
 
 
+@pytest.mark.long
 def test_fine_tuning_indexes_new_categories(tmp_path: Path) -> None:
     first = sparkdl.fit(people(), SMALL, SPEC, **SHORT)
     first.save(str(tmp_path / "first"))

@@ -27,6 +27,7 @@ from sparkdl.versions import tomllib
     ],
     ids=str,
 )
+@pytest.mark.quick_sample
 def test_init_leaves_out_a_saved_index(tmp_path, monkeypatch, name, values, is_feature):
     monkeypatch.chdir(tmp_path)
     pd.DataFrame({name: values, "a": [1, 2, 3] * 2, "y": ["p", "q"] * 3}).to_csv("a.csv", index=False)

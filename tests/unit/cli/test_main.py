@@ -64,6 +64,7 @@ def test_train_without_a_configuration_matches_init_then_train(frame: pd.DataFra
         ([0, 1, 2], "--task regression", "values"),
     ],
 )
+@pytest.mark.quick_sample
 def test_task_is_inferred_from_all_labels(labels: list[float], flags: str, target: str) -> None:
     pd.DataFrame({"x": 1.0, "y": labels}).to_parquet("t.parquet")
     assert run(f"init --data t.parquet --label y {flags}") == 0

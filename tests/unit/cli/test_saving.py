@@ -138,6 +138,7 @@ def test_interrupted_job_may_have_its_checkpoints_in_the_model_folder(tmp_path: 
 
 
 @pytest.mark.parametrize("names", [["notes.txt"], [".env"], ["model.json", "notes.txt"]])
+@pytest.mark.quick_sample
 def test_save_with_overwrite_keeps_unrelated_files(rows: str, tmp_path: Path, names: list[str]) -> None:
     model, folder = train(rows, {}).model, tmp_path / "documents"
     folder.mkdir()

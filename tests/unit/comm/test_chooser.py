@@ -167,6 +167,7 @@ def test_unmeasured_algorithms_get_the_worst_correction():
 
 
 @pytest.mark.parametrize("size", [2, 3, 4])
+@pytest.mark.quick_sample
 def test_all_ranks_agree_and_log_the_choice_once(size, caplog):
     caplog.set_level(logging.INFO, "sparkdl.comm.chooser")
 

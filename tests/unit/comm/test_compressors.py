@@ -111,6 +111,7 @@ def test_top_k_sends_the_largest():
     np.testing.assert_array_equal(round_trip(compress.TopK(1.0), v), v)
 
 
+@pytest.mark.long
 def test_random_k_samples_uniformly():
     v, c = np.arange(1.0, 21), compress.RandomK(0.25, feedback=False)
     draws = np.stack([round_trip(c, v, seed=seed) for seed in range(2000)])
@@ -119,6 +120,7 @@ def test_random_k_samples_uniformly():
     assert np.abs((draws > 0).mean(axis=0) - 0.25).max() < 5 * np.sqrt(0.25 * 0.75 / 2000)
 
 
+@pytest.mark.long
 def test_threshold_sends_steps_and_adapts():
     c = compress.Threshold(1.0, ratio=0.5)
     state = c.init(4, np.float64)

@@ -183,6 +183,7 @@ def test_consensus_distance_is_the_rms_distance_to_the_mean(size):
     assert result == pytest.approx([expected] * size, rel=1e-12)
 
 
+@pytest.mark.long
 def test_network_transports_match_in_process_transport():
     """The vectors exceed the transports' buffers."""
 

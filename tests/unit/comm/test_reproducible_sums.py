@@ -47,6 +47,7 @@ def test_shared_memory_matches_recursive_doubling_bitwise(size: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ["inproc", "shm", "tcp"])
+@pytest.mark.quick_sample
 def test_reproducible_mode_selects_only_butterfly_algorithms(kind: str) -> None:
     def work(transport: Transport) -> set[str]:
         return {choice.algorithm for choice in AllReducer(transport, budget_s=0.05, reproducible=True).table}

@@ -156,6 +156,7 @@ def test_old_module_path_does_not_shadow_a_function(monkeypatch):
     assert caught[0].filename == __file__
 
 
+@pytest.mark.long
 def test_aliases_and_lazy_subpackages_work_from_a_zip_file(tmp_path):
     package = Path(sparkdl.__file__).parent
     with zipfile.ZipFile(tmp_path / "sparkdl.zip", "w") as archive:

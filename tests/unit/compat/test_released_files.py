@@ -95,6 +95,7 @@ def test_fine_tuning_keeps_the_target_scale(release, tmp_path):
 
 
 @releases_with("search")
+@pytest.mark.quick_sample
 def test_search_runs_only_the_remaining_trials(release, tmp_path):
     trials = []
     result = releases.search(shutil.copytree(GOLDEN / release / "search", tmp_path / "search"), trials.append)
@@ -103,6 +104,7 @@ def test_search_runs_only_the_remaining_trials(release, tmp_path):
 
 
 @releases_with("registry")
+@pytest.mark.quick_sample
 def test_registry_serves_and_rolls_back(release, tmp_path):
     registry = sparkdl.lake.Registry.at(str(shutil.copytree(GOLDEN / release / "registry", tmp_path / "r")), "golden")
     first, second, _ = read_expected(release, "registry")
@@ -171,6 +173,7 @@ def test_pipeline_model_predicts_the_same(release, spark):
 
 
 @pytest.mark.parametrize("epochs", [EPOCHS, 2 * EPOCHS])
+@pytest.mark.quick_sample
 def test_schedule_change_is_detected_without_a_stored_run_length(epochs, tmp_path, caplog):
     train("tabular", shutil.copytree(GOLDEN / "f2e516a/tabular/unfinished", tmp_path / "checkpoints"), epochs)
     assert ("changes the learning rate schedule" in caplog.text) is (epochs > EPOCHS)

@@ -83,6 +83,7 @@ def test_old_tabular_model_predicts_and_can_be_fine_tuned(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.quick_sample
 def test_each_strategy_resumes_from_an_old_checkpoint(version: str, mode: str, tmp_path: Path) -> None:
     shutil.copytree(GOLDEN / version / mode, tmp_path / mode)
     model = train(*MODES[mode], EPOCHS, tmp_path / mode)

@@ -13,6 +13,7 @@ from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsi
 
 
 @pytest.mark.parametrize("instructions", [True, False])
+@pytest.mark.quick_sample
 def test_tile_matches_integer_matmul(instructions: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not instructions:
         monkeypatch.setattr(byte_tiles, "INSTRUCTIONS", {})

@@ -75,6 +75,7 @@ LEARNERS = {
 
 
 @pytest.mark.parametrize("net", LEARNERS.values(), ids=LEARNERS)
+@pytest.mark.quick_sample
 def test_recurrent_layers_remember_the_first_word(net: Layer) -> None:
     assert accuracy_after(net, first_word, 120) > 0.95
 

@@ -135,6 +135,7 @@ def test_batched_products_match_the_reference(layouts: tuple[str, str]) -> None:
 @within("layouts", PAIRS)
 @within("threads", [2, 5])
 @within("shapes", [((200, 70), (70, 33)), ((9, 70), (70, 129)), ((9, 70), (70, 63)), ((3, 20, 70), (3, 70, 200))])
+@pytest.mark.quick_sample
 def test_threads_share_a_product(shapes, threads, layouts, monkeypatch):
     monkeypatch.setattr(fast, "MIN_SHARED_WORK", 1)
     a, b = (LAYOUTS[name](drawn(*shape)) for name, shape in zip(layouts, shapes, strict=True))

@@ -68,6 +68,7 @@ def test_special_cases_are_plain_averaging(case: OuterCase, steps: int) -> None:
 
 @each
 @pytest.mark.parametrize(("steps", "fixed_point"), [(1, 0.8), (4, 0.71679), (16, 0.55099)])
+@pytest.mark.quick_sample
 def test_fixed_point_on_two_quadratics(case: OuterCase, steps: int, fixed_point: float) -> None:
     """sum c_i b_i / sum c_i with c_i = 1 - (1 - eta h_i)^H: momentum over the rounds does not move it."""
     c = 1 - (1 - RATE * H) ** steps
@@ -154,6 +155,7 @@ def pull_together(elastic: Elastic, xs: Any, centre: Any) -> None:
 
 
 @pytest.mark.parametrize("elastic", [Elastic(), Elastic(alpha=0.2)], ids=["default", "alpha"])
+@pytest.mark.quick_sample
 def test_elastic_averaging_preserves_the_sum_and_reaches_consensus(elastic: Elastic) -> None:
     rng = np.random.default_rng(5)
     xs, centre = rng.standard_normal((4, 7)), rng.standard_normal(7)

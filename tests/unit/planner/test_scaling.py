@@ -259,6 +259,7 @@ def test_missing_matplotlib_still_prints_the_table(
         ),
     ],
 )
+@pytest.mark.quick_sample
 def test_errors_are_reported_in_one_line(
     args: list[str], code: int, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -116,6 +116,7 @@ def test_the_named_command_selects_the_missing_data(monkeypatch, tmp_path):
     assert catalog.select_datasets(names) == [each for each in catalog.DATASETS if each.name != "replays/flights"]
 
 
+@pytest.mark.long
 def test_a_benchmark_without_data_fails(monkeypatch, tmp_path):
     monkeypatch.setenv("SPARKDL_DATA", str(tmp_path))
     command = [sys.executable, "-m", "bench.tasks.backtests", "stores"]

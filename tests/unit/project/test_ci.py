@@ -63,6 +63,7 @@ def test_tier_runs_again_after_an_input_is_changed_added_or_deleted(project):
 
 
 @pytest.mark.parametrize("failing", ["run", "test-versions"])
+@pytest.mark.quick_sample
 def test_failure_ends_the_run_and_is_not_recorded(project, failing):
     code, targets = run(project, failing=failing)
     assert (code, targets[-1]) == (2, failing)
@@ -79,6 +80,7 @@ def test_only_a_whole_run_records_its_commit_as_the_baseline(project):
 
 
 @pytest.mark.parametrize(("argument", "grid"), [("--all", "all"), ("long", "drawn")])
+@pytest.mark.quick_sample
 def test_named_tiers_run_whole_and_all_runs_every_combination(project, argument, grid):
     assert "test-long" in run(project, argument)[1]
     assert set((project / "grids").read_text().split()) == {grid}

@@ -70,6 +70,7 @@ def test_committed_and_uncommitted_changes_select_only_their_tests(project):
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
+@pytest.mark.quick_sample
 def test_latest_change_comes_first_and_the_rest_is_listed(project, is_committed):
     for source in SOURCES:
         write(project, source, "# broad")
@@ -112,6 +113,7 @@ def test_new_files_and_changed_ones_without_long_tests_always_run(project):
 
 
 @pytest.mark.parametrize("state", ["unknown", "unrecorded", "shallow", "exported"])
+@pytest.mark.quick_sample
 def test_all_source_counts_as_changed_without_the_recorded_commit(project, state):
     write(project, SOURCES[5], "# changed")
     commit_all(project)

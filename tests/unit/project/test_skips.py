@@ -11,6 +11,7 @@ from tests.support.spark_processes import environment
 @pytest.mark.parametrize(
     ("flags", "summary"), [([], "4 skipped"), (["--strict-skips"], "1 failed, 1 skipped, 2 errors")]
 )
+@pytest.mark.quick_sample
 def test_only_expected_skips_pass_in_strict_mode(tmp_path, flags, summary):
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('absent_package')\n")
     (tmp_path / "test_functions.py").write_text(

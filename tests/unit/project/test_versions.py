@@ -30,6 +30,7 @@ def run_python(code: str, **environment: str) -> str:
 
 
 @pytest.mark.parametrize(("version", "supported"), [("3.4", False), ("3.5", True), ("4.9", True), ("5.0", False)])
+@pytest.mark.quick_sample
 def test_spark_version_is_checked_without_importing_spark(tmp_path: Path, version: str, supported: bool) -> None:
     (tmp_path / "pyspark").mkdir()
     (tmp_path / "pyspark" / "__init__.py").write_text("raise RuntimeError('PySpark was imported')")
@@ -98,6 +99,7 @@ def test_backend_imports_without_the_other_backends_library(
     assert run_python(f"import sys; sys.modules[{missing!r}] = None; {code}", **environment) == ""
 
 
+@pytest.mark.long
 def test_scoring_workers_do_not_import_pandas() -> None:
     """The import would cost every new Python worker a second."""
     assert run_python("import sys; sys.modules['pandas'] = None; import sparkdl.lake.promotion.scores") == ""

@@ -187,6 +187,7 @@ class Server:
 
 
 @pytest.mark.parametrize("skips_invalid", [False, True])
+@pytest.mark.quick_sample
 def test_a_rare_client_holds_back_a_version(old, new, skips_invalid):
     if skips_invalid:
         old, new = old.with_invalid_rows_allowed(), new.with_invalid_rows_allowed()

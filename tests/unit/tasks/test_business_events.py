@@ -44,6 +44,7 @@ def cut(events, spec=SPEC):
     ],
     ids=["AM and PM", "day-first", "month names", "offsets", "seconds"],
 )
+@pytest.mark.quick_sample
 def test_times_as_text_are_ordered_as_times(write):
     events = EVENTS[:120]
     times = pd.Timestamp("2024-01-31 02:00") + pd.to_timedelta(7 * events.time, "h")

@@ -109,6 +109,7 @@ def test_rare_sales_have_sound_means_and_quantiles():
     assert result.p10[result.id != "s0"].min() == 0
 
 
+@pytest.mark.long
 def test_a_random_walk_does_not_beat_its_last_value():
     rows = tabulate(DAYS, draw_noise(60, 100, 0).cumsum(axis=1))
     verdict = fit(rows).verdict

@@ -69,6 +69,7 @@ def test_the_microbatches_of_a_step_have_different_negatives(monkeypatch):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.quick_sample
 def test_sparse_updates_agree_with_dense_ones(workers):
     options = {"workers": workers, "optimizer": sparkdl.optim.SGD(0.1)}
     sparse, dense = (

@@ -136,6 +136,7 @@ def test_best_weights_are_written_when_they_have_changed(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("damage", ["flipped", "gone"])
+@pytest.mark.quick_sample
 def test_corrupt_base_falls_back_to_the_previous_full_checkpoint(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, damage: str
 ) -> None:

@@ -109,6 +109,7 @@ def test_planner_times_sparse_steps(task, monkeypatch):
     assert updated_rows[0] == np.ceil(task.sparse_embeddings.tables[0].estimate_used_rows(task.info, BATCH))
 
 
+@pytest.mark.long
 def test_resumed_fit_is_bitwise_identical(tmp_path):
     spec = sparkdl.DataSpec(["id"], "y", columns={"id": Category(dim=DIM)}, min_category_count=1, valid_fraction=0.0)
     tasks = []

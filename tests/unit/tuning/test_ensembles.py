@@ -110,6 +110,7 @@ def test_distillation_gradient_matches_finite_differences(kind: str, members: in
     assert (up - down) / 2e-5 == pytest.approx(float((dz * step).sum()), rel=1e-6)
 
 
+@pytest.mark.long
 def test_student_learns_teacher_predictions() -> None:
     """The labels are noise, so only the teacher carries signal."""
     rows = blobs(200)

@@ -91,6 +91,7 @@ def test_results_are_a_table_with_the_best_first() -> None:
 
 @pytest.mark.parametrize("net", ["mlp", nn.zoo.mlp])
 @pytest.mark.usefixtures("one_core")
+@pytest.mark.quick_sample
 def test_winning_baseline_reports_its_values(net: Any) -> None:
     space = {"optimizer.lr": [1e-9], "model.hidden": [[4]], "training.batch_size": [16], "loss.label_smoothing": [0.5]}
     result = search_blobs(space, net, sampler=RandomSearch(2), monitor="val_accuracy", rows=blobs(160))

@@ -22,6 +22,7 @@ def model():
 
 
 @pytest.mark.parametrize("permutations", [1, 4])
+@pytest.mark.quick_sample
 def test_attributions_sum_to_the_change_of_the_predicted_class(model, permutations):
     result, y = model.explain(ROWS, baseline=BASELINE, permutations=permutations), model.predict(ROWS)
     np.testing.assert_allclose(result.baseline, model.predict(BASELINE)[0, y.argmax(axis=1)], atol=1e-6)
@@ -47,6 +48,7 @@ def test_linear_model_gets_slope_times_distance_from_the_mean():
     np.testing.assert_allclose(model.explain(x).values, slopes * (x - x.mean(axis=0)), atol=1e-3)
 
 
+@pytest.mark.long
 def test_text_columns_are_explained_as_one_feature():
     rows = ROWS.assign(shop=[f"it was {grade} today" for grade in ROWS.grade])
     model = fit_quickly(rows, "up", {"columns": {"shop": "text"}}, training={"epochs": 1})

@@ -137,6 +137,7 @@ def test_regression_calibration_and_zero_repeats_are_rejected(linear_rows: pa.Ta
 
 
 @pytest.mark.parametrize("text", [r"$\nope{$ $$", "東京\t" + "x" * 500], ids=["math", "long"])
+@pytest.mark.quick_sample
 def test_plots_draw_user_text_literally(text: str, tmp_path: Path) -> None:
     matplotlib = pytest.importorskip("matplotlib")
     data = pa.table({text: [0.0, 1.0] * 10, "y": ["!", text] * 10})

@@ -105,6 +105,7 @@ def test_a_second_reading_is_used_only_where_it_adds_something(model):
     np.testing.assert_array_equal(new.params, old.params)
 
 
+@pytest.mark.long
 def test_declared_kinds_and_earlier_defaults_keep_one_reading():
     rows = ROWS[["customer", "y"]]
     for spec in ({"columns": {"customer": "number"}}, {"text": ["customer"]}, {"defaults_version": 4}):
@@ -168,6 +169,7 @@ def test_fine_tuning_keeps_the_inputs_and_adds_new_codes(model, tmp_path):
         fit(ROWS, spec={"ambiguous": ["day"]}, weights=tmp_path / "old")
 
 
+@pytest.mark.long
 def test_resumed_fit_with_a_validation_set_is_identical(tmp_path):
     class Stop(Callback):
         def epoch_end(self, run, logs):

@@ -120,6 +120,7 @@ def test_padding_keeps_nulls_and_warns_of_lost_steps(caplog):
     assert "more than 2 steps" in caplog.text
 
 
+@pytest.mark.long
 def test_photos_are_flipped_and_shifted_unless_the_user_objects():
     x, y = make_photos(120)
     chosen = fit(x.tolist(), CNN, y, epochs=5).settings["training.augment"].value

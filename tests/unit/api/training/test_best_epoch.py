@@ -14,6 +14,7 @@ pytestmark = pytest.mark.usefixtures("one_core")
 
 
 @pytest.mark.parametrize(("loss", "figure"), [(None, "log_loss"), (nn.MSE(), "mse")], ids=["classes", "values"])
+@pytest.mark.quick_sample
 def test_best_epoch_is_selected_by_ensemble_prediction(loss: nn.Loss | None, figure: str) -> None:
     """Half of the labels are noise, so the members overfit quickly."""
     rng = np.random.default_rng(0)

@@ -69,6 +69,7 @@ def test_identical_rows_with_a_missing_category():
 
 
 @pytest.mark.parametrize("net", ["mlp", "deepfm", "wide_deep", "dcn_v2", "dlrm", {"name": "mlp"}], ids=str)
+@pytest.mark.quick_sample
 def test_networks_for_tables_embed_integer_identifiers(net):
     with_gap = [None, *np.arange(59) % 5]  # pandas makes these floats
     kinds = get_kinds(fit({"user_id": np.arange(60) % 7, "itemId": with_gap, "x": AMOUNTS}, net))
@@ -213,6 +214,7 @@ def test_declared_format_settles_ambiguous_dates(tmp_path):
 
 
 @pytest.mark.parametrize("features", [["amount"], ["amount", "day"]], ids=["array", "table"])
+@pytest.mark.quick_sample
 def test_strings_are_read_in_the_formats_of_the_training_file(tmp_path, features):
     rows = pd.DataFrame({"amount": GERMAN, "day": DAYS.strftime("%d.%m.%Y"), "y": [0, 1] * 30})
     rows.to_csv(tmp_path / "a.csv", sep=";", index=False)

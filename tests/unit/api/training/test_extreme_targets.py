@@ -109,6 +109,7 @@ def test_transform_survives_saving_resuming_fine_tuning_and_ensembling(loss, tmp
 
 
 @pytest.mark.parametrize("loss", ["mae", "quantile"])
+@pytest.mark.quick_sample
 def test_onnx_export_inverts_the_transform(loss, tmp_path):
     runtime = pytest.importorskip("onnxruntime")
     model = sparkdl.fit(make_rows(), "tabular", DataSpec(["x"], "y"), loss=loss, training={"epochs": 1}, workers=1)

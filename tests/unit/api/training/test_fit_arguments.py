@@ -44,6 +44,7 @@ def fit(data: Any, net: Any = "mlp", spec: DataSpec = ROWS, epochs: int = 1, **s
 
 
 @pytest.mark.parametrize("net", ["mlp", "tabular"])
+@pytest.mark.quick_sample
 def test_rows_with_ignore_index_are_excluded(net: str) -> None:
     """A row whose label is ignore_index belongs to no class, neither in training nor in validation or evaluation."""
     rng = np.random.default_rng(0)

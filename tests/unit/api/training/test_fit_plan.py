@@ -158,6 +158,7 @@ class OwnGossip(Gossip):
 
 
 @pytest.mark.parametrize(("rows", "bags"), [(30_000, 5), (400_000, 1)])
+@pytest.mark.quick_sample
 def test_every_data_parallel_strategy_keeps_the_recipe_and_reports_what_it_drops(rows, bags):
     default = plan("table", rows, 2).fit_spec
     keep_average = ("tree_aggregate", "allreduce", "model_averaging", "gossip", AllReduce(compressor=TopK(0.1)))
@@ -401,6 +402,7 @@ def test_resuming_rejects_an_explicit_batch_size_in_place_of_the_large_default(f
 
 
 @pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.quick_sample
 def test_microbatches_give_the_gradient_of_the_whole_minibatch(workers):
     def fit(**training):
         training |= {"epochs": 2, "batch_size": 50, "dtype": "float64"}

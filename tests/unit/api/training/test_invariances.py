@@ -94,6 +94,7 @@ def test_samples_depend_on_neither_order_nor_partitions(change, tmp_path):
 
 
 @pytest.mark.parametrize("change", CHANGES[:2])
+@pytest.mark.quick_sample
 def test_probe_rows_are_uniform_on_any_number_of_shards(change):
     rows, spec = apply_change(change, make_rows(0), BINNED)
     samples = []

@@ -83,6 +83,7 @@ def test_subclass_may_take_further_labels() -> None:
 
 
 @pytest.mark.parametrize("weight", [-1.0, np.nan, np.inf, None, 1e300])
+@pytest.mark.quick_sample
 def test_unusable_weight_is_refused_or_skipped(weight: float | None) -> None:
     rows = make_rows(1.0, 2.0).append_column("w", pa.array([1.0] * (ROWS - 1) + [weight]))
     with pytest.raises(DataError, match="column 'w'"):

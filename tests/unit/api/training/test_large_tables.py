@@ -209,6 +209,7 @@ def test_the_rows_of_a_fit_learn_the_time_of_day_from_other_days(model):
     assert counts[:, list_groups(model.data).index("site x when by 1 d")].all()
 
 
+@pytest.mark.long
 def test_periods_are_left_out_if_they_cannot_help_or_are_unwanted():
     later = read(ROWS, valid=draw(3, 2000, range(45, 60)))
     unwanted = read(ROWS, {"period_statistics": False})

@@ -74,6 +74,7 @@ def test_an_interrupt_of_the_check_for_overfitting_returns_the_model(monkeypatch
 
 
 @pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.quick_sample
 def test_model_is_attached_to_the_exception(monkeypatch, expected, phase):
     interrupt_before(monkeypatch, *PHASES[phase])
     with pytest.raises(Interrupted) as caught:

@@ -74,6 +74,7 @@ def test_classes_are_named() -> None:
     ],
     ids=["sharded", "partitioned", "frozen"],
 )
+@pytest.mark.quick_sample
 def test_only_the_copies_that_exist_are_counted(relief: dict[str, Any]) -> None:
     columns = {"c": {"kind": "category", "hash": 65_000, "dim": 16}}  # 4.2 MB
     with pytest.raises(ConfigError, match="the driver and 2 workers"):

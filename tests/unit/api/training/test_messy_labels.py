@@ -61,6 +61,7 @@ def list_warnings(caplog):
 
 
 @pytest.mark.parametrize(("sep", "marks", "task"), [(",", ",.", "regression"), (";", ".,", None)])
+@pytest.mark.quick_sample
 def test_words_among_numbers_are_named_or_skipped_in_any_number_format(tmp_path, sep, marks, task):
     prices = 900 + 3.5 * np.arange(60)
     texts = [f"{price:,.2f}".translate(str.maketrans(",.", marks)) for price in prices]
@@ -347,6 +348,7 @@ def test_rare_tags_are_on_both_sides_of_the_split(fraction, key):
 
 
 @pytest.mark.parametrize("marker", ["nan", "NULL", "#N/A"])
+@pytest.mark.quick_sample
 def test_missing_markers_are_no_tags(marker):
     rows = make_table(["a|b", "a", "b", marker] * 5)
     with pytest.raises(DataError, match="not a list of tags"):

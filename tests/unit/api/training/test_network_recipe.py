@@ -80,6 +80,7 @@ def test_every_job_type_learns_from_unscaled_columns(strategy, trained, caplog):
     ],
     ids=["layers", "scale", "standardize", "version", "recipe", "sgd"],
 )
+@pytest.mark.quick_sample
 def test_inputs_that_stay_unscaled_are_named(options, caplog):
     assert fit(**{"training": {"epochs": 1}} | options).data.preprocess.mean is None
     assert f"{FAR}: 'age' (mean 39." in caplog.text
@@ -200,6 +201,7 @@ def test_only_clear_overfitting_is_undone(loss, accuracy, epoch):
 
 
 @pytest.mark.parametrize("recipe", [None, True])
+@pytest.mark.quick_sample
 def test_the_verdict_measures_the_returned_model_and_its_batch_statistics(recipe):
     net = [nn.BatchNorm(momentum=0.999), nn.Dense(2)]
     model = fit(net, spec={"scale": 1.0}, training={"epochs": 3, "recipe": recipe}, optimizer=optim.Adam(0.1))

@@ -68,6 +68,7 @@ def test_rescaling_targets_rescales_predictions(loss: nn.Loss) -> None:
     assert other.history[-1]["loss"] == pytest.approx(unit * one.history[-1]["loss"], rel=1e-2)
 
 
+@pytest.mark.long
 def test_each_target_is_standardized_separately() -> None:
     y = np.stack([1e6 + 1e4 * X[:, 0], 0.01 * X[:, 1]], axis=1)
     rows = table().drop(["y"]).append_column("y", pa.array(y.tolist()))
@@ -119,6 +120,7 @@ def test_onnx_export_preserves_large_targets(net: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("net", ["mlp", SMALL], ids=["mlp", "tabular"])
+@pytest.mark.quick_sample
 def test_r2_is_precise_for_targets_with_a_large_offset(net: Any) -> None:
     rows = table(1.7e9, 1)
     model = trained(rows, net, metrics=["r2"], valid=rows, training=Training(epochs=1, batch_size=10))

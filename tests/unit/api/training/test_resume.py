@@ -196,6 +196,7 @@ def test_fine_tuning_keeps_scaling_and_classes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("loss", [None, nn.MSE()], ids=["classes", "values"])
+@pytest.mark.quick_sample
 def test_fine_tuning_keeps_the_tabular_architecture(
     tmp_path: Path, loss: nn.Loss | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -284,6 +285,7 @@ class TestTabular:
         assert from_scratch.model.layout.shapes() != shapes[0]
 
     @pytest.mark.parametrize("net", ["wide_deep", "deepfm"])
+    @pytest.mark.quick_sample
     def test_classes_and_categories_may_grow_at_once(self, net: str, tmp_path: Path) -> None:
         spec, training = sparkdl.DataSpec(("c",), "y"), Training(epochs=1)
         old, new = (

@@ -101,12 +101,14 @@ def test_another_loss_forgets_the_best_score(tmp_path):
     assert fit(OLD, CheckpointPlan(tmp_path, resume=tmp_path), 4, callbacks=[BestModel()], loss=loss).saved_epoch > 2
 
 
+@pytest.mark.long
 def test_default_epochs_that_are_used_up_are_refused(tmp_path):
     sparkdl.fit(OLD[:64], "mlp", SPEC, checkpoints=tmp_path, workers=1)
     with pytest.raises(ConfigError, match="Increase epochs"):
         sparkdl.fit(NEW, "mlp", SPEC, checkpoints=CheckpointPlan(tmp_path, resume=tmp_path), workers=1)
 
 
+@pytest.mark.long
 def test_target_statistics_count_the_new_rows(tmp_path):
     shops = np.arange(1500) % 150
     old = pd.DataFrame({"shop": [f"shop {i}" for i in shops], "z": np.arange(1500.0), "y": shops % 2})

@@ -33,6 +33,7 @@ def fit(*arguments, **options):
 
 
 @pytest.mark.parametrize("label", ["churn", "price"])
+@pytest.mark.quick_sample
 def test_the_label_alone_trains_the_model_of_the_command_line(label, tmp_path, capsys):
     path = tmp_path / "rows.csv"
     ROWS.assign(zip=RNG.integers(10_000, 10_400, COUNT)).to_csv(path)
@@ -84,6 +85,7 @@ def test_the_fields_of_structs_are_features_except_the_label():
     assert model.data.spec.features == ("user.age", "user.home.city")
 
 
+@pytest.mark.long
 def test_many_integer_labels_are_classes_if_any_argument_says_so():
     rows = pd.concat([ROWS] * 3).assign(churn=np.arange(3 * COUNT) % 30)
     arguments = {"net": "mlp", "label": "churn", "optimizer": "adam"}
@@ -142,6 +144,7 @@ def test_habits_of_keras_in_other_calls_name_the_fix():
         fit(X, Y).evaluate(X, Y)
 
 
+@pytest.mark.long
 def test_a_number_among_few_hashed_words_is_learned():
     years = np.random.default_rng(0).integers(1990, 2025, (900, 1))
     x = scipy.sparse.hstack([scipy.sparse.random(900, 1024, 0.005, random_state=0).ceil(), years]).tocsr()

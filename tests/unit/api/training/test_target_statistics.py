@@ -135,6 +135,7 @@ def test_the_setting_applies_to_other_networks_and_is_checked(model, tmp_path):
 
 
 @pytest.mark.parametrize("classes", [2, 3])
+@pytest.mark.quick_sample
 def test_scored_rows_get_the_weighted_means_of_the_training_rows(classes):
     rows = ROWS.assign(y=ROWS["y"].rank().astype(int) % classes, w=np.resize([0, 10, 10, 10, 30], len(ROWS)))
     rows["later"] = rows.index >= 1200
@@ -281,6 +282,7 @@ def test_fine_tuning_never_mixes_the_sums_of_two_labels(model, tmp_path, caplog)
 
 
 @pytest.mark.parametrize("file", ["", "weights.safetensors"])
+@pytest.mark.quick_sample
 def test_fine_tuning_keeps_the_inputs(model, plain, tmp_path, file):
     for first in (model, plain):
         first.save(tmp_path / "model", overwrite=True)

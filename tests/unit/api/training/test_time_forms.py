@@ -60,6 +60,7 @@ def test_model_that_saw_an_hour_still_refuses_dates(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first", [DATE, np.datetime64(DATE), pd.Timestamp(DATE, tz="Asia/Tokyo")], ids=repr)
+@pytest.mark.quick_sample
 def test_first_value_does_not_change_the_hour_of_later_ones(first: Any) -> None:
     model = fit(DAYS + pd.to_timedelta(np.arange(30), "h"))
     rows = to_frame(first, EVENING)

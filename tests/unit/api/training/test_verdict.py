@@ -113,6 +113,7 @@ def test_each_task_supplies_its_baseline(label, options, expected):
 
 
 @pytest.mark.parametrize("features", [("a",), ("a", "b")])
+@pytest.mark.quick_sample
 def test_a_fit_without_validation_rows_says_so(features):
     model = train(features=features, valid=None)
     assert model.verdict.metrics["loss"] == pytest.approx(model.evaluate(TRAIN)["loss"], rel=1e-5)
@@ -162,6 +163,7 @@ def test_many_outputs_are_scored_on_fewer_rows(monkeypatch):
 
 
 @pytest.mark.parametrize("loss", [None, nn.SoftmaxCrossEntropy(class_weights="balanced")])
+@pytest.mark.quick_sample
 def test_random_labels_give_a_warning(loss, caplog):
     verdict = train("noise", loss=loss, callbacks=[BestModel()]).verdict
     assert verdict.beats_baseline is False

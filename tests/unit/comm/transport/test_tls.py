@@ -51,6 +51,7 @@ def test_custom_certificate_chain_is_accepted(tmp_path):
     run(ranks, lambda t: t.close())
 
 
+@pytest.mark.long
 def test_another_certificate_is_refused(caplog):
     """Also where the rank behind it knows the secret."""
     allgather = thread_allgather(2)

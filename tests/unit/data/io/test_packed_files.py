@@ -57,6 +57,7 @@ def read_rows(path, **options):
 
 
 @pytest.mark.parametrize("name", WRITERS)
+@pytest.mark.quick_sample
 def test_files_are_read_whatever_their_extension(tmp_path, name):
     WRITERS[name](tmp_path / name)
     assert read_rows(tmp_path / name) == ROWS

@@ -92,6 +92,7 @@ def test_folder_of_a_managed_iceberg_table_is_read_unless_it_is_ambiguous(iceber
 
 
 @pytest.mark.parametrize("name", ["v10.metadata.json", "v10.gz.metadata.json", "v10.metadata.json.gz"])
+@pytest.mark.quick_sample
 def test_hadoop_table_is_read_at_its_highest_version_whatever_the_hint(iceberg, tmp_path, name):
     _, second, third = sorted((tmp_path / "db/t/metadata").glob("*.metadata.json"))
     folder = tmp_path / "hadoop/metadata"

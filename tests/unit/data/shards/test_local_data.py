@@ -47,6 +47,7 @@ def spool(data, spec=SPEC, parts=2, folder=None, **options):
 
 
 @pytest.mark.parametrize("parts", [1, 2, 5])
+@pytest.mark.quick_sample
 def test_ids_and_batches_do_not_depend_on_the_number_of_shards(tmp_path, parts):
     data, spec = table(), replace(SPEC, valid_fraction=0.2)
     shuffled = data.take(np.random.default_rng(1).permutation(len(data)))

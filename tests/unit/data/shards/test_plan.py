@@ -62,6 +62,7 @@ def test_two_shards_together_cover_each_batch(rows, batch, epoch, cut, seed):
 
 @within("parts", [2, 3, 5, 8])
 @pytest.mark.parametrize(("rows", "batch"), [(60_000, 128), (60_000, 256), (1797, 32), (10_007, 200)])
+@pytest.mark.quick_sample
 def test_each_worker_has_its_share_of_each_batch(rows, batch, parts):
     cuts = np.arange(parts + 1) * rows // parts
     for a, b in pairwise(cuts):

@@ -34,6 +34,7 @@ def read_rows(shards):
 
 @pytest.mark.parametrize("name", SPECS)
 @pytest.mark.parametrize(("before", "after"), [(1, Placement((None, 1, 0), 3)), (3, Placement((0,)))])
+@pytest.mark.quick_sample
 def test_regrouping_equals_a_direct_write(tmp_path, name, before, after):
     with write_local_shards(iter(TABLE.to_batches(70)), SPECS[name], before, tmp_path) as first:
         between = first.reshard(Placement.from_rank_count(2))

@@ -32,6 +32,7 @@ def fit(values, kind="category", **options):
     kind=[pytest.param("category", id="vocabulary"), pytest.param({"kind": "category", "hash": 1000}, id="hashed")],
     trained=[pytest.param(DECIMALS[0], id="scale 2"), pytest.param(DECIMALS[2], id="scale 8")],
 )
+@pytest.mark.quick_sample
 def test_decimals_match_other_scales_floats_integers_and_strings(trained, kind, tmp_path):
     fit(trained, kind).save(tmp_path / "m")
     model = sparkdl.load(tmp_path / "m")
@@ -45,6 +46,7 @@ def test_decimals_match_other_scales_floats_integers_and_strings(trained, kind, 
 
 
 @pytest.mark.parametrize("texts", [TEXTS, ["0.0", "1.5", "-20.0", "0.25"], ["0.00", "1.50", "-20.00", "0.25"]], ids=str)
+@pytest.mark.quick_sample
 def test_numbers_match_strings_with_a_regular_spelling(texts):
     model = fit(pa.array(texts))
     for values in NUMBERS:

@@ -158,6 +158,7 @@ def test_another_unit_is_missing_unless_the_unit_is_declared(caplog):
     ],
     ids=["timetable", "races"],
 )
+@pytest.mark.quick_sample
 def test_all_rows_decide_whether_a_clock_has_hours(texts, unit):
     assert get_kind(fit(texts)).unit == unit
 
@@ -189,6 +190,7 @@ def test_earlier_defaults_keep_their_categories():
 
 
 @pytest.mark.parametrize("kind", ["time", "duration"])
+@pytest.mark.quick_sample
 def test_cells_of_a_workbook_are_read(kind, tmp_path):
     values = FORMS["time"][0] if kind == "time" else [dt.timedelta(minutes=3 * int(m)) for m in MINUTES]
     workbook = openpyxl.Workbook()

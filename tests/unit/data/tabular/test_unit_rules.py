@@ -96,6 +96,7 @@ def test_units_stay_apart_and_new_amounts_keep_their_size(mixing, column):
 
 
 @pytest.mark.parametrize(("capital", "other"), [("5M", "5m"), ("60M", "1H"), ("1440M", "1D")])
+@pytest.mark.quick_sample
 def test_a_capital_m_is_not_guessed_to_mean_minutes(capital, other):
     model = fit([f"{n}{('M', other[-1], 'D')[i % 3]}" for i, n in enumerate(N)])
     assert len(np.unique(encode(model, capital, other), axis=0)) == 2
@@ -128,6 +129,7 @@ def test_a_quarter_is_not_its_first_month():
 
 
 @pytest.mark.parametrize("width", [1, 2])
+@pytest.mark.quick_sample
 def test_a_clock_may_omit_zero_seconds(width):
     model = fit([f"{n % 24:0{width}}:{n % 59:02}:{n % 7:02}".removesuffix(":00") for n in N])
     np.testing.assert_array_equal(*encode(model, "22:15", "22:15:00"))
@@ -162,6 +164,7 @@ def test_a_guess_fails_no_later_row(guessing, column, tmp_path, caplog):
 
 
 @pytest.mark.parametrize("form", ["2024-{1:02}-{0:02}", "{0}/{1}/2024 8:15"])
+@pytest.mark.quick_sample
 def test_a_time_that_the_file_reader_guessed_fails_no_later_row(form, tmp_path, caplog):
     values = [form.format(1 + n % 28, 1 + n % 11) for n in N]
     pd.DataFrame({"x": values, "y": N}).to_csv(tmp_path / "train.csv", index=False)
@@ -224,6 +227,7 @@ def test_repeated_amounts_keep_their_size_and_only_a_new_unit_is_unseen(caplog):
 
 
 @pytest.mark.parametrize(("minutes", "longest"), [(60, "72:00:05"), (20, "0:12:01"), (30, "01:02:01")])
+@pytest.mark.quick_sample
 def test_durations_may_omit_zero_hours(minutes, longest, caplog):
     model = fit([f"{n % minutes}:{n % 59:02}" if n % 9 else longest for n in N])
     np.testing.assert_array_equal(*encode(model, "12:10", "0:12:10"))

@@ -21,6 +21,7 @@ def find(*columns):
 
 
 @pytest.mark.parametrize("length", [5, 30, 1000])
+@pytest.mark.quick_sample
 def test_words_are_no_numbers(length):
     counts = count_words(length)
     tf_idf = counts * np.log((ROWS + 1) / ((counts > 0).sum(axis=0) + 1))
@@ -29,6 +30,7 @@ def test_words_are_no_numbers(length):
 
 
 @pytest.mark.parametrize("length", [5, 100])
+@pytest.mark.quick_sample
 def test_dense_and_large_entries_are_numbers(length):
     rng = np.random.default_rng(0)
     rare_amount = 5000.0 * (rng.random(ROWS) < 0.1)

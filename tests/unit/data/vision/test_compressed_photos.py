@@ -96,6 +96,7 @@ def test_decoding_at_a_reduced_size_shows_the_same_region(orientation):
 
 
 @pytest.mark.parametrize("is_tuned", [False, True])
+@pytest.mark.quick_sample
 def test_crops_come_from_the_whole_photo(is_tuned, tmp_path):
     spec = load_encoders(DataSpec("x", "y", columns={"x": ENCODER})) if is_tuned else SPEC
     _, _, *batches = store(make_photos(40, 80, 240), spec, tmp_path, (Flip(), CROP))
@@ -169,6 +170,7 @@ def test_draws_depend_neither_on_resuming_nor_on_the_workers(tmp_path):
 
 
 @pytest.mark.parametrize(("is_cut", "message"), [(True, "truncated"), (False, "exceeds limit")])
+@pytest.mark.quick_sample
 def test_damaged_and_oversized_photos_are_found_while_reading(is_cut, message, tmp_path, monkeypatch):
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 100_000)
     files = make_photos()["x"].to_pylist()

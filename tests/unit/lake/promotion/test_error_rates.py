@@ -46,6 +46,7 @@ def few_draws(monkeypatch):
     ("partitions", "day_effect"),
     [(2, 0.5), (1, 0.0), *(pytest.param(*case, marks=pytest.mark.long) for case in [(3, 0.5), (8, 0.5), (8, 0.0)])],
 )
+@pytest.mark.quick_sample
 def test_an_equally_good_model_is_rarely_called_worse(partitions, day_effect):
     assert measure_rejections(partitions, day_effect, 0.0) < 0.09
 

@@ -53,6 +53,7 @@ def classes() -> pa.Table:
 
 
 @pytest.mark.parametrize(("name", "weight"), [("mse", None), ("mae", "w"), ("r2", "w")])
+@pytest.mark.quick_sample
 def test_regression_metrics_match_evaluate(values: pa.Table, name: str, weight: str | None) -> None:
     metric = METRICS[name]()
     values = values[:300]
@@ -69,6 +70,7 @@ def test_regression_metrics_match_evaluate(values: pa.Table, name: str, weight: 
 
 
 @pytest.mark.parametrize("name", ["accuracy", "log_loss", "auc"])
+@pytest.mark.quick_sample
 def test_classification_metrics_match_evaluate(classes: pa.Table, name: str) -> None:
     rows, metric = classes.filter(pa.array(classes["y"].to_numpy() < 2)), METRICS[name]()
     first = replace(linear(rows, [-1, 1, 0, 0]), metrics=(metric,))

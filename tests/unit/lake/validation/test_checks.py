@@ -163,6 +163,7 @@ def test_too_few_rows_stop_the_run() -> None:
     assert run_checks(make_profile([])).stops == ("the new partitions hold 0 rows, fewer than checks.min_rows = 1.",)
 
 
+@pytest.mark.long
 def test_report_includes_plots_of_drifted_columns(tmp_path: Any) -> None:
     pytest.importorskip("matplotlib")
     before = run_checks(make_profile(np.linspace(0, 1, 1000)))

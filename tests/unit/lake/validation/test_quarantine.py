@@ -86,6 +86,7 @@ def test_the_first_version_leaves_out_one_broken_stretch(tmp_path):
     assert (list_quarantined(result), result.record["rows"]) == (["5", "6"], 1200)
 
 
+@pytest.mark.long
 def test_the_quarantine_can_be_turned_off_and_a_stop_limit_comes_first(tmp_path):
     nights = Nights(tmp_path, {1: line(1), 2: spoil(2, lambda y: 0 * y)}, **LINEAR)
     nights.run(1)

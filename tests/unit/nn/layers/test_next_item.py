@@ -60,6 +60,7 @@ def test_padding_and_other_rows_change_neither_loss_nor_gradient(ordered):
 
 
 @pytest.mark.parametrize("groups", [1, 3])
+@pytest.mark.quick_sample
 def test_negatives_are_kept_with_the_probability_that_corrects_them(groups):
     net = nn.NextItem(items=300, negatives=100)
     rng = np.random.default_rng(0)

@@ -101,6 +101,7 @@ def run(layer: Layer, x: Array, dy: Array | float = 1.0) -> tuple[Array, Array]:
 @each_max_option
 @each_size
 @pytest.mark.usefixtures("blocks")
+@pytest.mark.quick_sample
 def test_max_matches_definition(options: dict[str, Any], size: tuple[int, int]) -> None:
     layer, x = MaxPool2D(**options), RNG.standard_normal((3, *size, 2)) - 3  # all negative: zeros would win
     y, _ = run(layer, x)
@@ -114,6 +115,7 @@ def test_max_matches_definition(options: dict[str, Any], size: tuple[int, int]) 
 @each_size
 @within("count_include_pad", [True, False])
 @pytest.mark.usefixtures("blocks")
+@pytest.mark.quick_sample
 def test_average_matches_definition(options: dict[str, Any], size: tuple[int, int], count_include_pad: bool) -> None:
     layer = AvgPool2D(**options, count_include_pad=count_include_pad)
     x = RNG.standard_normal((3, *size, 2))
@@ -125,6 +127,7 @@ def test_average_matches_definition(options: dict[str, Any], size: tuple[int, in
 @each_max_option
 @each_size
 @pytest.mark.usefixtures("blocks")
+@pytest.mark.quick_sample
 def test_max_sends_the_gradient_to_the_largest(options: dict[str, Any], size: tuple[int, int]) -> None:
     """y is positively homogeneous in x wherever no two values are equal: <dy, y> = <dx, x>; dy keeps its sum."""
     layer, x = MaxPool2D(**options), RNG.permutation(3 * size[0] * size[1] * 2).reshape(3, *size, 2) - 50.5

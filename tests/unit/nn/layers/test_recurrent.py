@@ -247,6 +247,7 @@ def test_recomputation_changes_no_gradient(cls: type, options: dict[str, Any]) -
 @each_layer
 @within("bidirectional", [True, False])
 @within("recompute", [True, False])
+@pytest.mark.quick_sample
 def test_dropout_is_a_layer_between_the_layers(cls: type, bidirectional: bool, recompute: bool) -> None:
     both, p = subject(cls, layers=2, bidirectional=bidirectional, recompute=recompute, dropout=0.4)
     first, last = (cls(H, bidirectional=bidirectional, return_sequences=i == 0) for i in range(2))

@@ -53,6 +53,7 @@ def search_exhaustively(steps, slots, step_slots):
 
 
 @pytest.mark.parametrize("step_slots", [1, 2, 5])
+@pytest.mark.quick_sample
 def test_plan_against_exhaustive_search(step_slots):
     for slots in range(step_slots + 1, 13):
         for steps in range(1, 25):

@@ -109,6 +109,7 @@ def test_config_accepts_weights_by_label(given: Any, expected: Any) -> None:
 
 @pytest.mark.parametrize("labels", [(1, 2), ("ham", "spam")])
 @pytest.mark.usefixtures("one_core")
+@pytest.mark.quick_sample
 def test_fit_applies_class_weights(labels: tuple[Any, Any]) -> None:
     """With uninformative features, the predictions equal the weighted label frequencies."""
     y = [labels[i % 4 == 0] for i in range(40)]  # 3 of 4 are labels[0]

@@ -45,6 +45,7 @@ def test_golden_files_are_complete() -> None:
 
 
 @in_rotation(net=NETS, export=["dynamo-any", "dynamo-two", "script-any", "script-two"])
+@pytest.mark.quick_sample
 def test_exported_nets_are_read_trained_and_written_again(net: str, export: str) -> None:
     path = GOLDEN / "onnx" / f"{net}-{export}.onnx"
     source = onnx.load(path)
@@ -81,6 +82,7 @@ def test_dynamic_batch_models_accept_any_batch_size(net: str, exporter: str) -> 
     close(outputs(from_onnx(source), x.astype(np.float32)), onnx_outputs(source, x))
 
 
+@pytest.mark.long
 def test_damaged_files_give_a_network_or_a_clear_error() -> None:
     rng, errors = np.random.default_rng(7), 0
     for path in FILES * 2:

@@ -132,6 +132,7 @@ def test_batch_is_split_only_with_enough_work(threads: MinibatchThreadPool) -> N
 @pytest.mark.usefixtures("default_thresholds")
 @pytest.mark.parametrize("threads", [8], indirect=True)
 @pytest.mark.parametrize(("rows", "parts"), [(8, [8]), (24, [8, 8, 8]), (64, [8] * 8)])
+@pytest.mark.quick_sample
 def test_a_batch_uses_as_many_threads_as_it_can_occupy(threads, rows, parts):
     seen = []
 
