@@ -35,8 +35,8 @@ SOURCE = Source("the recipe of deep networks", __name__)
 MIN_BATCH = 32
 MAX_DEPTH = 20  # deeper networks have shortcuts
 MIN_RATE_SHARE = 0.3  # on few rows
-# A classifier of vectors gets the full rate from this many rows per input, divided by the number of further classes.
-RATE_ROWS_PER_INPUT = 40
+# A classifier of vectors gets the full rate from this many rows per input, divided by (classes - 1)^2.
+RATE_ROWS_PER_INPUT = 200
 # A regression on vectors has a weight decay of 1 up to this many rows, and rows per input.
 DECAY_ROWS = 300
 DECAY_ROWS_PER_INPUT = 10
@@ -204,8 +204,8 @@ def _choose_regularization(info: DataInfo, model: Model, values: NetworkDefaults
         return limits
     (width,) = info.shape or (1,)
     if info.classes or model.loss.from_logits:
-        outputs = max(math.prod(model.out_shape) - 1, 1) if info.classes else 1
-        return limits._replace(full_rate_rows=min(limits.full_rate_rows, RATE_ROWS_PER_INPUT * width // outputs + 1))
+        rows = math.ceil(RATE_ROWS_PER_INPUT * width / max(len(info.classes) - 1, 1) ** 2)
+        return limits._replace(full_rate_rows=min(limits.full_rate_rows, rows))
     # At a low rate, the random initial weights would remain as noise in the predictions. The decay removes them.
     decay = min(DECAY_ROWS, DECAY_ROWS_PER_INPUT * width) / info.train_rows
     return limits._replace(full_rate_rows=1, min_weight_decay=min(decay, 1.0))

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 SCALES = np.linspace(1, 0.02, 50)  # never 0, which would lose the ranking
 STANDARD_ERRORS = 1.0  # by which a scale must lower the loss
 GROUPS = 20  # of rows, from which that standard error is estimated
-LARGE_GAIN = 0.2  # the share of the loss that counts even if it comes from a few rows, as with a rare class
+MUCH_WORSE = 1.25  # times the baseline's loss. Then any gain counts, also one from a few rows of a rare class
 CLASS_CHANGE_GAIN = 0.1  # the share of the loss that justifies predicting other classes
 LOW_SCALE = 0.5  # gets a warning
 VERIFIED_ROWS = 16
@@ -108,15 +108,17 @@ def _predict_smoothed_constant(model: TrainedModel, train: Rows) -> Array:
 
 def choose_shrinkage(loss: nn.Loss, rows: HeldOut, constant: Array, is_classifier: bool = False) -> Shrinkage:
     """Choose the center and the scale. `constant` (1, ...) holds the outputs that give the baseline's prediction."""
-    toward_baseline = _choose_scale(loss, rows, constant)
+    baseline = loss(np.broadcast_to(constant, rows.z.shape).astype(rows.z.dtype), rows.y, rows.w)[0]
+    errors = 0.0 if loss(*rows)[0] > MUCH_WORSE * baseline > 0 else STANDARD_ERRORS
+    toward_baseline = _choose_scale(loss, rows, constant, errors)
     if not is_classifier:
         return toward_baseline
-    tempered = _choose_scale(loss, rows, np.zeros_like(constant))
+    tempered = _choose_scale(loss, rows, np.zeros_like(constant), errors)
     return toward_baseline if toward_baseline.loss < (1 - CLASS_CHANGE_GAIN) * tempered.loss else tempered
 
 
-def _choose_scale(loss: nn.Loss, rows: HeldOut, center: Array) -> Shrinkage:
-    """Return the scale with the lowest loss, or 1 if chance explains that gain."""
+def _choose_scale(loss: nn.Loss, rows: HeldOut, center: Array, errors: float) -> Shrinkage:
+    """Return the scale with the lowest loss, or 1 if its gain is within this many standard errors."""
 
     def sum_losses(scale: float, part: Array | slice = slice(None)) -> float:
         z = center + scale * (rows.z[part] - center)
@@ -125,7 +127,7 @@ def _choose_scale(loss: nn.Loss, rows: HeldOut, center: Array) -> Shrinkage:
     best = min(SCALES.tolist(), key=sum_losses)
     groups = np.array_split(np.arange(len(rows.y)), min(GROUPS, len(rows.y)))  # copies follow each other
     gains = np.array([sum_losses(1, group) - sum_losses(best, group) for group in groups])
-    chance = min(STANDARD_ERRORS * gains.std(ddof=1) * math.sqrt(len(groups)), LARGE_GAIN * abs(sum_losses(1)))
+    chance = errors * gains.std(ddof=1) * math.sqrt(len(groups))
     scale = best if gains.sum() > chance else 1.0
     return Shrinkage(center, scale, sum_losses(scale))
 

@@ -124,6 +124,12 @@ def test_a_regression_on_noisy_rows_is_near_the_mean(spec):
     assert model.evaluate(test)["mse"] < 1.08 * test.value.var()
 
 
+def test_validation_rows_restore_an_epoch_before_the_overfitting():
+    model = fit(make_noisy_rows(200), "mlp", DataSpec(["x"], "value", valid_fraction=0.5), loss="mse", batch_size=8)
+    losses = model.history["val_loss"]
+    assert model.saved_epoch == 1 + np.argmin(losses) < len(losses)
+
+
 def test_images_with_random_labels_give_a_loss_near_that_of_a_constant():
     rng = np.random.default_rng(0)
     rows = pd.DataFrame({"x": rng.normal(size=(400, 6, 6, 2)).tolist(), "y": rng.integers(0, 3, 400)})
