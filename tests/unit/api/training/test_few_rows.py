@@ -125,7 +125,7 @@ def test_a_regression_on_noisy_rows_is_near_the_mean(spec):
 
 
 def test_validation_rows_restore_an_epoch_before_the_overfitting():
-    model = fit(make_noisy_rows(200), "mlp", DataSpec(["x"], "value", valid_fraction=0.5), loss="mse", batch_size=8)
+    model = fit(make_noisy_rows(400), "mlp", replace(SPEC, valid_fraction=0.5), epochs=40)
     losses = model.history["val_loss"]
     assert model.saved_epoch == 1 + np.argmin(losses) < len(losses)
 
