@@ -125,6 +125,9 @@ class _Assessment:
         label = ", ".join(self.config.resolve_spec().label_columns) or "prediction"
         names = (name for name in m.columns if name in self.facts.expected_shares)  # a stand-in may lack some
         findings = {("input", name): self._check_input(name) for name in names}
+        # A summary, such as "photo (brightness)", is missing together with its column.
+        emptied = tuple(f"{name} (" for (_, name), finding in findings.items() if finding and finding[0] == "missing")
+        findings = {subject: finding for subject, finding in findings.items() if not subject[1].startswith(emptied)}
         findings["prediction", "prediction"] = self._check_predictions(("prediction", "prediction"))
         findings["label", label] = self._check_labels(("label", label))
         findings["metric", label] = self._check_metric(("metric", label))

@@ -25,12 +25,14 @@ from pyspark.sql.types import NumericType
 from sparkdl._typing import Array
 from sparkdl.api.sources import create_backend
 from sparkdl.backends.base import BroadcastRef
+from sparkdl.data.io.arrow import is_text
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.lake.monitoring.inputs import ColumnMeasurement, ColumnReference
+from sparkdl.lake.monitoring.inputs import ColumnMeasurement, ColumnReference, EncodedColumn
 from sparkdl.lake.monitoring.reference import VersionReference
 from sparkdl.lake.partitions.rows import PARTITION
 from sparkdl.lake.serving import VERSION
 from sparkdl.lake.validation.statistics import ColumnNamesByType, select_checked_values
+from sparkdl.lake.validation.summaries import summarize_column
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks.groups import collect, map_groups
 from sparkdl.tasks.label_reader import Targets
@@ -128,6 +130,7 @@ def _select_columns(
     columns |= {(name,): quote_column(name) for name in present if name.startswith((VALUES, AMBIGUOUS, LABEL))}
     columns |= {("slice", name): quote_column(name).cast("string") for name in slices if name in present}
     for reference in references.values():
+        columns |= {("content", name): quote_column(name) for name in reference.contents if name in present}
         for name in filter(present.__contains__, reference.columns):
             key = _get_input_key(name, reference.columns[name])
             if key[0] == "presence":  # the values may be large
@@ -197,6 +200,7 @@ class _ScoredRows:
             for name, own in reference.columns.items()
             if (key := _get_input_key(name, own)) in columns
         }
+        self._inputs |= _encode_summaries(columns, reference)
         self._is_ambiguous = columns[AMBIGUOUS,].to_numpy() if (AMBIGUOUS,) in columns else np.zeros(count, bool)
         self._is_unscored = np.zeros(count, bool)
         self._values = np.full((count, 1), np.nan)
@@ -243,6 +247,22 @@ class _ScoredRows:
         if not self._has_classes:
             return np.asarray(values.mean(axis=1))
         return values[:, -1] if values.shape[1] <= 2 else np.asarray(values.argmax(axis=1), np.float64)
+
+
+def _encode_summaries(columns: Mapping[Key, pa.ChunkedArray], reference: VersionReference) -> dict[str, EncodedColumn]:
+    encoded = {}
+    for name, content in reference.contents.items():
+        values = columns.get(("content", name))
+        if values is None or (content == "image" and _has_placeholders(values)):
+            continue
+        for summary, numbers in summarize_column(name, content, values.combine_chunks()).items():
+            encoded[summary] = reference.columns[summary].encode(numbers)
+    return encoded
+
+
+def _has_placeholders(images: pa.ChunkedArray) -> bool:
+    """Return whether a column is from a request log, which keeps the word "image" in place of each image."""
+    return is_text(images.type) and pc.all(pc.equal(images, "image")).as_py() is not False
 
 
 def _to_matrix(lists: pa.ListArray) -> Array:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import posixpath
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -19,6 +19,7 @@ from sparkdl.lake.promotion.gate import choose_metric
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.runner import STATISTICS
 from sparkdl.lake.validation.statistics import ReferenceStatistics
+from sparkdl.lake.validation.summaries import Content, name_summaries
 from sparkdl.nn import unwrap_loss
 from sparkdl.tasks.label_reader import LabelReader
 from sparkdl.tasks.registry import get_task
@@ -40,6 +41,7 @@ class VersionReference:
         has_classes: Whether a prediction holds one probability per class.
         trained_until: The last partition that it was trained on, if known.
         held_out: The metric that promoted it and its number of rows, if that is the metric of `scorer`.
+        contents: What the inputs hold whose summaries are among `columns`.
         is_stand_in: Whether all this describes another version, because the registry lacks the one that was named.
     """
 
@@ -48,6 +50,7 @@ class VersionReference:
     has_classes: bool
     trained_until: str | None
     held_out: tuple[float, int] | None
+    contents: Mapping[str, Content] = field(default_factory=dict, kw_only=True)
     is_stand_in: bool = False
 
     @property
@@ -90,6 +93,8 @@ def _describe_version(
         for name, histogram in statistics.columns.items()
         if name in spec.features or name in spec.entries
     }
+    contents = {name: content for name, content in statistics.contents.items() if name in columns}
+    columns |= {name: ColumnReference(statistics.columns[name], None) for name in name_summaries(contents)}
     scorer = create_scorer(model)
     evaluation = version.about.get("evaluation", {})
     score = evaluation["score"] if scorer and evaluation.get("metric") == scorer.name else {}
@@ -99,6 +104,7 @@ def _describe_version(
         has_classes=bool(Scorer(model.model, model.params, model.data).classes),
         trained_until=trained[-1] if trained else None,
         held_out=(score["challenger"], score["rows"]) if isinstance(score.get("challenger"), float) else None,
+        contents=contents,
     )
 
 

@@ -322,6 +322,7 @@ class MonitorRun:
             if m.labeled and versions[m.version].was_trained_on(m.partition, self._to_key):
                 yield f"Version {m.version} was trained on {m.partition}, so its metric there may be too good."
             if absent := [name for name in versions[m.version].expected_shares if name not in m.columns]:
+                absent = [name for name in absent if name.rpartition(" (")[0] not in absent]  # without their summaries
                 yield f"The stored predictions lack the inputs {', '.join(absent)}, so their drift is unknown."
         sliced = {m.slice for m in measurements}
         for name in self._config.evaluation.slices:

@@ -16,6 +16,7 @@ from sparkdl.lake.report.charts import draw_drift_histograms
 from sparkdl.lake.validation._labels import find_ruined_labels, has_implausibly_equal_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumericHistogram
 from sparkdl.lake.validation.statistics import RECENT, DataProfile, ReferenceStatistics
+from sparkdl.lake.validation.summaries import name_summaries
 from sparkdl.storage.files import Files
 
 log = logging.getLogger(__name__)
@@ -113,8 +114,12 @@ def run_data_quality_checks(
     compared = {name: c for name, c in comparisons.items() if c is not None}
     drift = {name: c.stability for name, c in compared.items()}
     measurements = [*_measure_row_counts(rows, profile.duplicate_fraction, old.partitions, config)]
+    # A summary is missing together with its column, and one long text is no reason to stop.
+    lenient = replace(config, nulls=DataCheckThresholds(), outside=replace(config.outside, stop=None))
+    summaries = name_summaries(profile.contents)
     for name, d in now.items():
-        measurements += _measure_column_quality(name, profile, d, old.columns.get(name), config)
+        limits = lenient if name in summaries else config
+        measurements += _measure_column_quality(name, profile, d, old.columns.get(name), limits)
     labels = label if isinstance(label, tuple) else (label,)
     drift_checks = {
         name: _measure_drift(name, comparison, old.drift.get(name, ()), config, name in labels)
@@ -126,7 +131,7 @@ def run_data_quality_checks(
     if (total := sum(rows.values())) < config.min_rows:
         stops.insert(0, f"the new partitions hold {total:,} rows, fewer than checks.min_rows = {config.min_rows:,}.")
     moved = tuple(name for name, check in drift_checks.items() if check.exceeds("warn") or check.exceeds("stop"))
-    updated = old.with_new_run(now, rows, drift)
+    updated = replace(old.with_new_run(now, rows, drift), contents={**old.contents, **profile.contents})
     ruined = {}
     if isinstance(label, str) and profile.labels:
         # A run stores its statistics only if it has accepted all partitions in them.

@@ -16,7 +16,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from sparkdl._compat import check_format_version
-from sparkdl.data import DataSpec, Number
+from sparkdl.data import DataSpec, Image, Kind, Number, Text
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.materialize import exclude_modules_from_gc
 from sparkdl.data.spark.sampling import detect_text_and_sparse_columns, sample_strings
@@ -25,9 +25,11 @@ from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.string_columns import LEVELS, choose_unit, is_formatted
 from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.data.text_labels import find_label_unit
+from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.lake.sources.expressions import row_hash, separate_copies
 from sparkdl.lake.validation._labels import PartitionLabels, summarize_labels
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
+from sparkdl.lake.validation.summaries import Content, name_summaries, summarize_column
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.versions import try_cast
@@ -54,11 +56,13 @@ class DataProfile:
 
     NaN and infinities count as missing. The sample holds all rows of a small dataset. It is drawn by row hash, so
     duplicates are sampled together and their rate can be estimated. `repeats` is a lower bound on their
-    number. A scalar `label` is also summarized by partition.
+    number. A scalar `label` is also summarized by partition. `contents` says what the columns hold whose summaries
+    are among the numbers.
     """
 
     def __init__(self, kinds: ColumnNamesByType, *, label: str | None = None) -> None:
         self.kinds = kinds
+        self.contents: Mapping[str, Content] = {}
         self.labels = dict[str, PartitionLabels]()
         self._label = label
         self.rows = Counter[str]()
@@ -195,12 +199,14 @@ class ReferenceStatistics:
         partitions: Row counts of recent partitions.
         drift: Each column's population stability index in recent runs.
         uniform_labels: Labels that have filled a whole partition, such as the sales of 0 on a holiday.
+        contents: What each column holds whose summaries are among `columns`.
     """
 
     columns: Mapping[str, ColumnHistogram] = field(default_factory=dict)
     partitions: Mapping[str, int] = field(default_factory=dict)
     drift: Mapping[str, Sequence[float]] = field(default_factory=dict)
     uniform_labels: Sequence[Any] = field(default=(), kw_only=True)
+    contents: Mapping[str, Content] = field(default_factory=dict, kw_only=True)
 
     def with_new_run(
         self, columns: Mapping[str, ColumnHistogram], partitions: Mapping[str, int], drift: Mapping[str, float]
@@ -222,6 +228,7 @@ class ReferenceStatistics:
             "partitions": dict(self.partitions),
             "drift": dict(self.drift),
             **({"uniform_labels": list(self.uniform_labels)} if self.uniform_labels else {}),
+            **({"contents": dict(self.contents)} if self.contents else {}),
         }
 
     @classmethod
@@ -234,7 +241,8 @@ class ReferenceStatistics:
                 columns[name] = NumericHistogram(**{**d, "edges": tuple(d["edges"]), "counts": tuple(d["counts"])})
             else:
                 columns[name] = CategoryCounts(**d)
-        return cls(columns, data["partitions"], data["drift"], uniform_labels=data.get("uniform_labels", ()))
+        optional = {name: data[name] for name in ("uniform_labels", "contents") if name in data}
+        return cls(columns, data["partitions"], data["drift"], **optional)
 
 
 def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tags: bool = False) -> ColumnNamesByType:
@@ -243,6 +251,13 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tag
     `target` is "classes" for classification or "values" for regression. A text label with values holds numbers, unless
     `has_tags` is set.
     """
+    return classify_columns(df, spec, target, has_tags=has_tags)[0]
+
+
+def classify_columns(
+    df: DataFrame, spec: DataSpec, target: str, *, has_tags: bool
+) -> tuple[ColumnNamesByType, dict[str, Content]]:
+    """Return the result of `group_columns_by_type`, and the content of each feature that is summarized."""
     types = dict(df.dtypes)
     undeclared = [name for name in spec.features if name not in spec.columns]
     sample = sample_strings(df, [name for name in undeclared if types[name] == "string"])
@@ -260,42 +275,72 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str, *, has_tag
         labels = sample_strings(df, [spec.label_name])[spec.label_name]
         formatted |= {spec.label_name} if spec.label_unit or find_label_unit(labels, spec.missing) else set()
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
+    contents = {}
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
         kind = types[name].partition("(")[0]
         declared = spec.columns.get(name) or detected.get(name)
         scalar = kind in ("tinyint", "smallint", "int", "bigint", "float", "double", "decimal", "boolean", "string")
         scalar &= declared is None or declared.drift_group != "others"
         scalar &= not (kind == "string" and name in formatted)
+        if name in spec.features and (content := _find_content(name, kind, declared, spec, sample.get(name))):
+            contents[name] = content
+            scalar = False
         categorical = kind in ("string", "boolean") if declared is None else declared.drift_group == "categories"
         if name in spec.label_columns:
             categorical = target == "classes" or kind == "boolean" or (kind == "string" and has_tags)
         groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)
-    return ColumnNamesByType(*(tuple(names) for names in groups.values()))
+    return ColumnNamesByType(*(tuple(names) for names in groups.values())), contents
+
+
+def _find_content(
+    name: str, spark_type: str, kind: Kind | None, spec: DataSpec, sample: pa.Array | None
+) -> Content | None:
+    """Return what a feature holds, if that has summaries. `sample` has the first rows of an undeclared string."""
+    strings = [] if sample is None else sample.drop_null().to_pylist()
+    is_named = spec.features == (name,) and bool(strings) and all(map(IMAGE_NAME.fullmatch, strings))
+    is_file = spark_type == "binary" or spark_type.startswith(("struct<bytes:", "struct<origin:", "struct<path:"))
+    if is_named or is_file or isinstance(kind, Image) or (spec.image != "none" and spark_type == "string"):
+        return "image"
+    if spark_type.startswith("array<"):
+        return "list"
+    return "text" if isinstance(kind, Text) and spark_type == "string" else None
 
 
 def profile_rows(
-    df: DataFrame, partition: str, kinds: ColumnNamesByType, missing: Iterable[str], *, label: str | None = None
+    df: DataFrame,
+    partition: str,
+    kinds: ColumnNamesByType,
+    missing: Iterable[str],
+    *,
+    label: str | None = None,
+    contents: Mapping[str, Content] | None = None,
 ) -> DataProfile:
-    """Compute a DataFrame's column statistics. `missing` lists the strings to treat as null.
+    """Compute a DataFrame's column statistics, and those of the summaries of the columns in `contents`.
 
-    One pass suffices, unless duplicates would bias the sample of a large table.
+    `missing` lists the strings to treat as null. One pass suffices, unless duplicates would bias the sample of a large
+    table.
     """
+    contents = contents or {}
     columns = [quote_column(partition).cast("string"), row_hash(df), *select_checked_values(df, kinds, missing)]
+    columns += map(quote_column, contents)
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
-    profile = _profile_columns(selected, kinds, label)
+    kinds = kinds._replace(numbers=(*kinds.numbers, *name_summaries(contents)))
+    profile = _profile_columns(selected, kinds, label, contents)
+    profile.contents = contents
     if kinds.numbers and profile.rows.total() > profile.sample.rows and profile.duplicate_fraction > MAX_DUPLICATES:
         profile.repeats = profile.duplicate_fraction * profile.rows.total()
         separated = selected.withColumn(f"c{HASH}", separate_copies(F.col(f"c{HASH}")))
-        profile.sample = _profile_columns(separated, kinds, None).sample
+        profile.sample = _profile_columns(separated, kinds, None, contents).sample
     return profile
 
 
-def _profile_columns(selected: DataFrame, kinds: ColumnNamesByType, label: str | None) -> DataProfile:
+def _profile_columns(
+    selected: DataFrame, kinds: ColumnNamesByType, label: str | None, contents: Mapping[str, Content]
+) -> DataProfile:
     slots = get_default_parallelism(selected.sparkSession)
+    compute = partial(_profile_partition, kinds, label=label, contents=contents)
     try:
-        profiles = collect_statistics(
-            selected, slots, partial(_profile_partition, kinds, label=label), partial(_merge_json, kinds)
-        )
+        profiles = collect_statistics(selected, slots, compute, partial(_merge_json, kinds))
     except SPARK_ERRORS as e:
         raise convert_ingest_error(e) from e
     return merge_profiles(kinds, profiles)
@@ -325,10 +370,17 @@ def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataPro
     return total
 
 
-def _profile_partition(kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch], label: str | None = None) -> str:
+def _profile_partition(
+    kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch], label: str | None, contents: Mapping[str, Content]
+) -> str:
+    """Profile batches whose last columns are those of `contents`. Their summaries become the last numbers."""
     profile = DataProfile(kinds, label=label)
-    for batch in batches:
-        profile.add(batch)
+    position = 2 + len(kinds.numbers) - len(name_summaries(contents))
+    for batch in filter(len, batches):
+        columns = batch.columns[: batch.num_columns - len(contents)]
+        summaries = map(summarize_column, contents, contents.values(), batch.columns[len(columns) :])
+        columns[position:position] = [numbers for each in summaries for numbers in each.values()]
+        profile.add(pa.record_batch(columns, names=list(map(str, range(len(columns))))))
     exclude_modules_from_gc()
     return profile.to_json()
 

@@ -1,0 +1,97 @@
+"""Numbers that summarize each image, sequence or text, so that checks and the monitor can treat them as columns."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Literal
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from sparkdl._images import open_reduced_image
+from sparkdl._typing import Array
+from sparkdl.data.io.arrow import is_number, is_text
+from sparkdl.data.vision.decode import spark_image_to_array
+from sparkdl.data.vision.values import IMAGE_SIGNATURE, load_image_value
+
+Content = Literal["image", "list", "text"]
+
+STATISTICS: Mapping[Content, tuple[str, ...]] = {
+    "image": ("brightness", "contrast", "height", "width"),
+    "list": ("length", "mean", "spread"),
+    "text": ("length",),
+}
+SIDE = 32  # pixels that suffice to measure an image
+
+
+def name_summaries(contents: Mapping[str, Content]) -> dict[str, str]:
+    """Map the name of each summary, such as "photo (brightness)", to its column."""
+    return {f"{name} ({statistic})": name for name, content in contents.items() for statistic in STATISTICS[content]}
+
+
+def summarize_column(name: str, content: Content, values: pa.Array) -> dict[str, pa.Array]:
+    """Compute a column's summaries, by name. They are NaN for missing and unreadable values."""
+    if content == "text":
+        numbers = pc.utf8_length(values.cast(pa.string())).to_numpy(zero_copy_only=False)[:, None]
+    elif content == "image":
+        numbers = np.array([_measure_image(value.as_py()) for value in values]).reshape(len(values), -1)
+    elif is_text(values.type):  # a request log holds JSON
+        numbers = np.array([_measure_json(text) for text in values.to_pylist()]).reshape(len(values), -1)
+    else:
+        numbers = _measure_lists(values)
+    columns = (pa.array(column, pa.float64()) for column in numbers.astype(np.float64).T)
+    return dict(zip(name_summaries({name: content}), columns, strict=True))
+
+
+def _measure_image(value: Any) -> tuple[float, ...]:
+    """Return the mean and the standard deviation of the 8-bit color values, and the size."""
+    with suppress(TypeError, ValueError, KeyError):
+        content = load_image_value(value)
+        if isinstance(content, Mapping):
+            pixels = spark_image_to_array(content, None)
+            size: tuple[float, ...] = pixels.shape[:2]
+        elif IMAGE_SIGNATURE.match(content):
+            image, size = open_reduced_image(bytes(content), 3, lambda size: min(SIDE / min(size), 1), legacy=False)
+            pixels = np.asarray(image)
+        else:  # raw pixels
+            pixels = np.frombuffer(content, np.uint8)
+            size = math.nan, math.nan
+        return pixels.mean(), pixels.std(), *size
+    return (math.nan,) * len(STATISTICS["image"])
+
+
+def _measure_json(text: str | None) -> Array:
+    with suppress(TypeError, ValueError, OverflowError, RecursionError):
+        return np.asarray(_measure_lists(pa.array([json.loads(text or "")]))[0])
+    return np.full(len(STATISTICS["list"]), np.nan)
+
+
+def _measure_lists(lists: pa.Array) -> Array:
+    """Return (N, 3): each list's length, and the mean and the standard deviation of its finite numbers at any depth."""
+    count = len(lists)
+    results = np.full((count, len(STATISTICS["list"])), np.nan)
+    if not _is_list(lists.type):
+        return results
+    results[:, 0] = pc.list_value_length(lists).to_numpy(zero_copy_only=False)
+    owners = np.arange(count)
+    while _is_list(lists.type):
+        owners = np.repeat(owners, pc.list_value_length(lists).fill_null(0).to_numpy())
+        lists = lists.flatten()
+    if not is_number(lists.type):
+        return results
+    x = lists.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+    owners = owners[np.isfinite(x)]
+    x = x[np.isfinite(x)]
+    with np.errstate(all="ignore"):
+        sizes = np.bincount(owners, minlength=count)
+        results[:, 1] = np.bincount(owners, x, count) / sizes
+        results[:, 2] = np.sqrt(np.bincount(owners, np.square(x - results[owners, 1]), count) / sizes)
+    return results
+
+
+def _is_list(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
