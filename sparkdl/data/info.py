@@ -272,3 +272,8 @@ def _parse_target_mean_and_std(stored: Any) -> TargetScale | None:
     Older models saved a flat list that was never applied to the outputs, so that format is ignored.
     """
     return (tuple(stored[0]), tuple(stored[1])) if stored and isinstance(stored[0], list) else None
+
+
+def describe_view(info: DataInfo) -> tuple[Shape, bool, float]:
+    """Return what decides which pixels of an image a model of masks predicts."""
+    return info.target_shape, info.spec.resize == "crop", info.spec.crop_fraction or 1

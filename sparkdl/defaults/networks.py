@@ -142,7 +142,10 @@ def is_followed(training: Training, spec: DataSpec, is_named: bool, is_warm_star
 
 
 def shrinks_outputs(info: DataInfo, constraints: Constraints, is_warm_start: bool) -> bool:
-    """Return whether a fit checks its outputs on held-out rows. The user's optimizer needs `training.recipe`."""
+    """Return whether a new network on few rows is checked for overfitting.
+
+    With the user's own optimizer or schedule, that happens only if `training.recipe` is set.
+    """
     is_own = constraints.given.training.recipe or constraints.small_batch_setting is None
     return bool(is_own) and not is_warm_start and info.train_rows <= NETWORKS.select(info.spec).max_shrunk_rows
 
@@ -193,11 +196,15 @@ def fill_components(given: FitComponents, info: DataInfo, model: Model, is_warm_
     )
 
 
+def reads_signals(info: DataInfo, model: Model) -> bool:
+    """Return whether the array that a network takes is an image or a sequence, instead of a vector of numbers."""
+    return len(info.shape) > 1 or any(isinstance(layer, Embedding) for layer, _ in iter_layers(model.net, info.shape))
+
+
 def _choose_regularization(info: DataInfo, model: Model, values: NetworkDefaults) -> Regularization:
     if isinstance(info.shape, Inputs):
         return values.tables
-    reads_tokens = any(isinstance(layer, Embedding) for layer, _ in iter_layers(model.net, info.shape))
-    if reads_tokens or len(info.shape) > 1:
+    if reads_signals(info, model):
         return values.signals
     limits = values.vectors
     if not values.adapts_to_vectors:

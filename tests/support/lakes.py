@@ -83,6 +83,9 @@ class Tables(dict[int, pa.Table]):
     ) -> Findings:
         return Findings({value: len(self[int(value)]) for value in window.fresh}, self.stops)
 
+    def locate_invalid_row(self, error: Exception) -> Exception:
+        return error
+
     def concat(self, values: tuple[str, ...]) -> pa.Table:
         return pa.concat_tables(self[int(value)] for value in values)
 
@@ -111,10 +114,12 @@ class CheckedTables(Tables):
         fresh = rows.fresh
         names = [*spec.features, spec.label]
         numbers = [n for n in names if pa.types.is_floating(fresh[n].type) or pa.types.is_integer(fresh[n].type)]
-        categories = [name for name in names if name not in numbers]
+        others = [name for name in names if pa.types.is_nested(fresh[name].type) or fresh[name].type == pa.binary()]
+        categories = [name for name in names if name not in (*numbers, *others)]
         columns = [fresh[PARTITION], np.random.default_rng(0).integers(1 << 62, size=len(fresh))]
         columns += [fresh[name].cast("double") for name in numbers] + [fresh[n].cast("string") for n in categories]
-        profile = DataProfile(ColumnNamesByType(tuple(numbers), tuple(categories), ()), label=spec.label)
+        columns += [fresh[name].is_null() for name in others]
+        profile = DataProfile(ColumnNamesByType(tuple(numbers), tuple(categories), tuple(others)), label=spec.label)
         for batch in pa.table({str(i): column for i, column in enumerate(columns)}).to_batches():
             profile.add(batch)
         return run_data_quality_checks(profile, window.fresh, spec.label, self.config.checks, reference_statistics)

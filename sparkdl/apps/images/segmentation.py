@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.info import describe_view
 from sparkdl.data.spec import SEGMENTATION as NAME
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Layer, Loss, PerPixel
@@ -86,8 +87,7 @@ class Segmentation(Classification):
         return index, ((index >= 0) | (y == data.spec.unlabelled)).all(axis=(1, 2))
 
     def merge_targets(self, datasets: Sequence[DataInfo]) -> DataInfo:
-        views = {(data.target_shape, data.spec.resize == "crop", data.spec.crop_fraction or 1) for data in datasets}
-        if len(views) > 1:
+        if len({*map(describe_view, datasets)}) > 1:
             raise ConfigError(
                 "Segmentation models can be compared only if they predict the same pixels; got different data.shape, "
                 "data.resize or data.crop_fraction. Keep those settings, or use a new registry.name."

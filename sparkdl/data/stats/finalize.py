@@ -24,6 +24,7 @@ from sparkdl.data.stats._class_split import check_validation_classes, choose_mov
 from sparkdl.data.stats._label_checks import check_class_labels
 from sparkdl.data.stats.dataset import MAX_LABELS, DatasetStats, describe_invalid_rows, format_row_errors
 from sparkdl.data.stats.grouped_split import check_grouped_split
+from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.data.stats.label_stats import LabelSummary
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.identifiers import _warn_of_identifiers_in_array
@@ -71,7 +72,8 @@ def build_data_info(
     spec = packing.spec
     label_format = _settle_label_format(stats, packing)
     if (text := format_row_errors(stats, packing)) is not None:
-        raise DataError(text)
+        sizes = {shape: each.rows for (name, shape), each in stats.sizes.items() if name == packing.features.name}
+        raise InvalidRowsError(text, spec=spec, shape=max(sizes, key=sizes.__getitem__, default=None))
     _check_labels_and_split(stats, packing, labels, _can_reread)
     refused = _summarize_invalid_rows(stats, packing)
     shape, target_shape = next(iter(stats.shapes))

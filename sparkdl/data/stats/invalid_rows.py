@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Shape
+from sparkdl.errors import DataError
 
 # An optional input column of ascending values partition * PARTITION_ROWS + row, like monotonically_increasing_id.
 POSITION = "_sparkdl_position"
@@ -16,6 +17,20 @@ NOT_AN_IMAGE = "not an image"
 NOT_A_MASK = "not a mask of its image"
 OUTSIDE_DOMAIN = "out of range"  # followed by the rule of a loss
 EXCERPT = 80  # characters of a value that a message shows
+
+
+class InvalidRowsError(DataError):
+    """Some rows are invalid. The attributes let a caller that knows where the rows are stored find them again.
+
+    Attributes:
+        spec: The `DataSpec` that has refused the rows.
+        shape: If the rows differ in the shape of their feature, the most frequent shape.
+    """
+
+    def __init__(self, message: str, *, spec: Any = None, shape: Shape | None = None) -> None:
+        super().__init__(message)
+        self.spec = spec
+        self.shape = shape
 
 
 class InvalidRowSummary(NamedTuple):

@@ -7,13 +7,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from sparkdl.api import TrainedModel
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact
+from sparkdl.defaults import networks
+from sparkdl.defaults.resolved import Setting
 from sparkdl.lake.registry.store import Version
 from sparkdl.lake.run.warm_start import has_architecture_changed, has_effort_changed
 from sparkdl.lake.validation.distribution import NumericHistogram
 from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
 from sparkdl.storage.records import stringify_non_finite
+from sparkdl.train import FitSpec
 
 GROWTH = 2.0  # of the history; the cost of all refits is then twice that of the last
 RANGE_MARGIN = 0.2  # share of a column's range by which a value must exceed it
@@ -22,8 +26,8 @@ MIN_ROWS = 10
 MAX_WAIT = 64  # runs
 # Keys of [data] that an update would ignore, because it keeps the encoding of the features and the labels.
 ENCODING_KEYS = (
-    *("task", "classes", "tags", "text", "image", "resize"),
-    *("scale", "standardize", "standardize_target", "target_statistics", "period_statistics"),
+    *("task", "classes", "tags", "text", "image", "shape", "pad", "resize", "crop_fraction", "channels", "unlabelled"),
+    *("scale", "mean", "std", "standardize", "standardize_target", "target_statistics", "period_statistics"),
 )
 
 
@@ -31,11 +35,12 @@ def has_model_changed(config: Config, version: Version) -> bool:
     """Return whether the network, effort, loss, features or their encoding differ from those of `version`."""
     before = version.about["config"]
     now = json.loads(json.dumps(stringify_non_finite(redact(to_dict(config)))))  # as the registry stores it
+    encoding = {"pad": False} | before["data"]  # which releases up to 0.5.0 lack
     return (
         has_architecture_changed(config, version)
         or has_effort_changed(config, version)
         or before.get("loss") != now.get("loss")
-        or any(before["data"].get(key) != now["data"].get(key) for key in ENCODING_KEYS)
+        or any(encoding.get(key) != now["data"].get(key) for key in ENCODING_KEYS)
     )
 
 
@@ -52,6 +57,8 @@ class LastRefit:
         failures: Number of later fits from scratch that were worse than an update.
         wait: Number of runs until the next attempt.
         untyped: Those of `empty` that were not strings. The model cannot read a single string in them.
+        epochs: The epochs that it has trained, or 0 if a release up to 0.6.0 has made the fit.
+        recipe: Its "weight_decay" and "augment", if the recipe of deep networks has chosen its optimizer.
     """
 
     rows: int
@@ -62,10 +69,12 @@ class LastRefit:
     failures: int = 0
     wait: int = 0
     untyped: Sequence[str] = ()
+    epochs: int = 0
+    recipe: Mapping[str, Any] | None = None
 
     @classmethod
-    def from_statistics(cls, statistics: Mapping[str, Any], rows: int, lr: float, batch_size: int) -> LastRefit:
-        """Describe a fit on the data that the stored reference statistics summarize."""
+    def from_fit(cls, task: FitSpec, model: TrainedModel, statistics: Mapping[str, Any], rows: int) -> LastRefit:
+        """Describe the fit of `model` on the data that the stored reference statistics summarize."""
         columns = ReferenceStatistics.from_json(statistics).columns
         ranges = {
             name: (d.low, d.high)
@@ -74,7 +83,18 @@ class LastRefit:
         }
         empty = [name for name, d in columns.items() if d.missing == d.total_row_count]
         untyped = [name for name in empty if isinstance(columns[name], NumericHistogram)]
-        return cls(rows, lr, batch_size, ranges, empty, untyped=untyped)
+        batch_size = int(task.training.batch_size)
+        epochs = min(max(len(model.history), 1), int(task.training.epochs))
+        facts = cls(rows, task.optimizer.lr, batch_size, ranges, empty, untyped=untyped, epochs=epochs)
+        settings: Mapping[str, Setting] = model.settings or {}
+        if "optimizer.name" not in settings or settings["optimizer.name"].source != networks.SOURCE.name:
+            return facts
+        augment = settings["training.augment"]
+        recipe = {
+            "weight_decay": settings["optimizer.weight_decay"].value,
+            "augment": augment.value if augment.source == networks.SOURCE.name else [],
+        }
+        return replace(facts, recipe=recipe)
 
     def postpone(self) -> LastRefit:
         """Note a failed attempt. Each doubles the wait, so that a hopeless reason costs little."""

@@ -8,11 +8,13 @@ from functools import cached_property
 
 import pyarrow as pa
 from pyspark.sql import DataFrame
-from pyspark.sql.types import AtomicType, BinaryType, NullType
+from pyspark.sql.types import AtomicType, BinaryType, NullType, UserDefinedType
 
 from sparkdl.api import TrainedModel
 from sparkdl.config import Config
-from sparkdl.lake.adaptive.update import can_mix
+from sparkdl.data.text.encoders import list_pretrained_features
+from sparkdl.lake.adaptive.rehearsal import reads_signals
+from sparkdl.lake.adaptive.update import can_mix, has_own_length
 from sparkdl.lake.partitions.rows import collect_together, sample_partitions
 from sparkdl.lake.partitions.window import choose_remembered_partitions
 from sparkdl.lake.run.selection import Selection
@@ -22,6 +24,7 @@ from sparkdl.tasks.groups import Frame
 # Below these sizes, Spark's overhead exceeds the time of an update.
 MAX_LOCAL_VALUES = 2_000_000
 MAX_LOCAL_BYTES = 64 << 20
+MAX_LOCAL_WORK = 1e11  # forward operations of one pass, for which an update takes a core about a minute
 MAX_SAMPLE_ROWS = 5_000
 MAX_SAMPLE_WORK = 1e11  # forward operations
 
@@ -80,10 +83,10 @@ def open_rows(config: Config, selection: Selection, model: TrainedModel, is_firs
     sizes = {p.value: typical if p.rows is None else p.rows for p in selection.manifest.partitions if p.value in values}
     size_bytes = sum(p.bytes for p in listing.partitions if p.value in values)
     frames = [train, selection.rows.holdout, *([] if selection.rows.older is None else [selection.rows.older])]
-    is_local = size_bytes <= MAX_LOCAL_BYTES and _can_collect(config, model, train, sum(sizes.values()))
+    work = model.model.net.estimate_cost(model.model.in_shape).work
+    is_local = size_bytes <= MAX_LOCAL_BYTES and _can_collect(config, model, train, sum(sizes.values()), work)
     if is_local:
         frames = collect_together(frames)
-    work = model.model.net.estimate_cost(model.model.in_shape).work
     sample_rows = min(
         MAX_SAMPLE_ROWS,
         MAX_SAMPLE_WORK / max(work, 1),
@@ -94,12 +97,18 @@ def open_rows(config: Config, selection: Selection, model: TrainedModel, is_firs
     return RunRows(frames[0], frames[1], older, sizes, fresh, sample_rows, config.evaluation.holdout_fraction, is_local)
 
 
-def _can_collect(config: Config, model: TrainedModel, rows: Frame, count: int) -> bool:
-    """Return whether the updates are short, on few scalar values, and the user has not asked to distribute them."""
+def _can_collect(config: Config, model: TrainedModel, rows: Frame, count: int, work: float) -> bool:
+    """Return whether the updates are short, on few values, and the user has not asked to distribute them."""
     if not isinstance(rows, DataFrame) or count * len(rows.columns) > MAX_LOCAL_VALUES:
         return False
+    if config.training.workers > 1 or not isinstance(config.strategy, Auto):
+        return False
     types = [field.dataType for field in rows.schema]
+    if reads_signals(model):
+        is_short = count * work <= MAX_LOCAL_WORK and not has_own_length(config.training, config.strategy)
+        has_vectors = any(isinstance(t, UserDefinedType) for t in types)
+        spec = model.data.spec
+        has_paths = spec.image != "none" and not isinstance(rows.schema[spec.features[0]].dataType, BinaryType)
+        return is_short and not (has_vectors or has_paths or list_pretrained_features(model.data))
     is_scalar = all(isinstance(t, AtomicType | NullType) and not isinstance(t, BinaryType) for t in types)
-    is_distributed = config.training.workers > 1 or not isinstance(config.strategy, Auto)
-    is_short = can_mix(config.training, config.strategy, model)
-    return is_scalar and config.data.spec.image == "none" and not is_distributed and is_short
+    return is_scalar and can_mix(config.training, config.strategy, model)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import posixpath
 import statistics
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 
-from sparkdl._typing import Array
+from sparkdl._typing import Array, Label
 from sparkdl.api import TrainedModel
 from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.resume import CheckpointPlan
@@ -19,12 +20,16 @@ from sparkdl.config import Config
 from sparkdl.errors import ConfigError
 from sparkdl.lake.adaptive.categories import CategoryHistory
 from sparkdl.lake.adaptive.mixture import MIXTURES, NETWORKS, choose_mixture, mix, update_scores
+from sparkdl.lake.adaptive.novelty import Novelty, find_novelty
 from sparkdl.lake.adaptive.refit import LastRefit, has_model_changed
+from sparkdl.lake.adaptive.rehearsal import reads_signals
 from sparkdl.lake.adaptive.rows import RunRows, open_rows
 from sparkdl.lake.adaptive.state import AdaptiveState, read_state
 from sparkdl.lake.adaptive.update import Updater, can_mix
+from sparkdl.lake.partitions.invalid_rows import attribute_invalid_rows
 from sparkdl.lake.partitions.rows import sample_partitions
-from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, choose_metric
+from sparkdl.lake.promotion.gate import PromotionVerdict, can_compare, check_safety, choose_metric
+from sparkdl.lake.promotion.new_classes import ClassRecall, list_new_classes, measure_recalls
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.policy import is_given
@@ -38,6 +43,7 @@ log = logging.getLogger(__name__)
 
 SAFETY_CONFIDENCE = 0.05  # a candidate is rejected if it is worse with a probability of 95 %
 REFIT_CONFIDENCE = 0.2  # a fit from scratch loses to an update if it is worse with a probability of 80 %
+KEPT_RECALL = 0.8  # it also loses with a lower share of the update's recall of new classes
 
 
 @dataclass(frozen=True)
@@ -85,14 +91,23 @@ class AdaptiveTrainer:
         self._state = None if parent is None else read_state(registry.files, parent)
         is_comparable = model is not None and model.data.spec.label == config.data.spec.label
         self.start = model if parent and is_comparable and not has_model_changed(config, parent) else None
+        self._novelty: tuple[RunRows, Novelty] | None = None
         self._opened: tuple[Selection, RunRows] | None = None
 
     def find_surprises(self, selection: Selection) -> dict[str, str]:
         """Return the reason for each new partition that contradicts the parent version."""
-        if self.start is None or self._list_filled_columns(selection):
+        if self.start is None or self._find_misfit(selection, self.start):
             return {}
         new, usual = self._open(selection, self.start).samples
-        return find_surprises(self.start, new, usual)
+        with attribute_invalid_rows(self.start.data.evaluation_spec):
+            return find_surprises(self.start, new, usual)
+
+    def measure_recalls(
+        self, selection: Selection, model: TrainedModel, labels: Sequence[Label]
+    ) -> tuple[ClassRecall, ...]:
+        """Measure how well a model that this run has trained finds some classes."""
+        rows = self._open(selection, model)
+        return measure_recalls(model, labels, rows.holdout, rows.samples[0]) if labels else ()
 
     def train_and_check(
         self, selection: Selection, production: TrainedModel | None
@@ -112,6 +127,7 @@ class AdaptiveTrainer:
         champion = production
         if production is not None and (
             production.data.spec.required_columns != candidate.model.data.spec.required_columns
+            or not can_compare(candidate.model, production)
             or production._task.primary_metric != candidate.model._task.primary_metric
             or self._list_filled_columns(selection)
         ):
@@ -125,6 +141,7 @@ class AdaptiveTrainer:
             older=rows.older,
             fresh=selection.window.fresh,
             is_replacement=production is not None,
+            adds_class=self._novelty is not None and self._novelty[1].has_new_class,
         )
         return candidate, verdict
 
@@ -140,8 +157,8 @@ class AdaptiveTrainer:
             )
         if state is None:
             return self._refit(selection, None, "the previous version has no adaptive state")
-        if filled := self._list_filled_columns(selection):
-            return self._refit(selection, state, f"{filled[0]} is no longer empty")
+        if misfit := self._find_misfit(selection, self.start):
+            return self._refit(selection, state, misfit)
         rows = self._open(selection, self.start)
         new = sample_partitions(rows.train, dict.fromkeys(rows.fresh, 1.0))
         state = replace(
@@ -151,20 +168,44 @@ class AdaptiveTrainer:
         )
         read_history = partial(selection.read_history, self._lake) if selection.rewritten else None
         counted = update_target_statistics(self.start.data, rows.train, selection.window, read_history)
-        updated = self._update(selection, replace(self.start, data=counted), state, rows, "")
+        has_new_class = self._examine(selection, self.start).has_new_class
+        rehearses = has_new_class or (bool(state.refit.epochs) and reads_signals(self.start))
+        updated = self._update(selection, replace(self.start, data=counted), state, rows, "", rehearses)
+        return self._consider_refit(selection, state, updated, self.start if has_new_class else None)
+
+    def _consider_refit(
+        self, selection: Selection, state: AdaptiveState, updated: AdaptedModel, lacking: TrainedModel | None
+    ) -> AdaptedModel:
+        """Try a fit from scratch if there is a reason, and return the better model. `lacking` lacks a new class."""
         assert selection.report.profile is not None
         stale = state.categories.list_stale_columns(updated.model.data)
         reason = state.refit.find_reason(selection.report.profile, _count_rows(selection), stale)
+        new = [] if lacking is None else list_new_classes(updated.model, lacking)
+        recalls = self.measure_recalls(selection, updated.model, new)
+        is_missed = any(each.is_missed for each in recalls)
+        if reason is None and is_missed and not state.refit.wait:
+            reason = "an update has not learned a new class"
         if reason is None:
             refit = replace(state.refit, wait=max(0, state.refit.wait - 1))
             return replace(updated, state=replace(updated.state, refit=refit))
         refitted = self._refit(selection, state, reason, stale)
-        rules = replace(self._config.evaluation, confidence=REFIT_CONFIDENCE, floor=None, forgetting=None, margin=0.0)
-        verdict = check_safety(refitted.model, updated.model, rows.holdout, rules, fresh=selection.window.fresh)
-        if not verdict.reasons:
+        found = self.measure_recalls(selection, refitted.model, new)
+        if _count_hits(found) < KEPT_RECALL * _count_hits(recalls):
+            objection = "it finds fewer rows of a new class"
+        else:
+            objection = self._find_objection(selection, refitted.model, updated.model)
+        if not objection:
             return refitted
-        log.info("keeping the updated model instead of the one from scratch: %s", verdict)
+        log.info("keeping the updated model instead of the one from scratch: %s", objection)
         return replace(updated, state=replace(updated.state, refit=state.refit.postpone()))
+
+    def _find_objection(self, selection: Selection, model: TrainedModel, other: TrainedModel) -> str:
+        """Describe the comparison on the held-out rows, but only if `model` is probably worse than `other`."""
+        if not can_compare(model, other):
+            return ""
+        rules = replace(self._config.evaluation, confidence=REFIT_CONFIDENCE, floor=None, forgetting=None, margin=0.0)
+        verdict = check_safety(model, other, self._open(selection, model).holdout, rules, fresh=selection.window.fresh)
+        return str(verdict) if verdict.reasons else ""
 
     def _refit(
         self, selection: Selection, state: AdaptiveState | None, reason: str, stale: list[str] | None = None
@@ -190,18 +231,24 @@ class AdaptiveTrainer:
             on_start=on_start,
         )
         (task,) = tasks
-        refit = LastRefit.from_statistics(
-            selection.report.statistics, _count_rows(selection), task.optimizer.lr, int(task.training.batch_size)
-        )
+        refit = LastRefit.from_fit(task, model, selection.report.statistics, _count_rows(selection))
         remembered = self._open(selection, model)
         scores = np.zeros(len(MIXTURES)) if state is None else state.scores
         state = AdaptiveState(None, scores, categories.restart(model.data, remembered.train), refit)
-        if not can_mix(self._config.training, self._config.strategy, model):
-            return AdaptedModel(model, state, reason)
-        return replace(self._update(selection, model, state, remembered, "refit-"), refit_reason=reason)
+        plain = AdaptedModel(model, state, reason)
+        if reads_signals(model) or not can_mix(self._config.training, self._config.strategy, model):
+            return plain
+        updated = self._update(selection, model, state, remembered, "refit-", rehearses=False)
+        return plain if self._find_objection(selection, updated.model, model) else replace(updated, refit_reason=reason)
 
     def _update(
-        self, selection: Selection, model: TrainedModel, state: AdaptiveState, rows: RunRows, prefix: str
+        self,
+        selection: Selection,
+        model: TrainedModel,
+        state: AdaptiveState,
+        rows: RunRows,
+        prefix: str,
+        rehearses: bool,
     ) -> AdaptedModel:
         """Train the networks briefly on the remembered partitions. `prefix` names the checkpoints."""
         self._phases.begin("train", "updating the model")
@@ -215,6 +262,8 @@ class AdaptiveTrainer:
             (lambda _: None) if rows.is_local else partial(self._plan_checkpoints, selection, prefix),
             Progress(quiet=True) if rows.is_local else self._phases.progress,
         )
+        if rehearses:
+            return AdaptedModel(updater.rehearse(model, _count_rows(selection)), replace(state, networks=None))
         if not can_mix(self._config.training, self._config.strategy, model):
             return AdaptedModel(updater.update_single(model), replace(state, networks=None))
         networks = np.stack([model.params] * len(NETWORKS)) if state.networks is None else state.networks
@@ -255,6 +304,18 @@ class AdaptiveTrainer:
             version = None if version.parent is None else self._registry.version(version.parent)
         return version
 
+    def _find_misfit(self, selection: Selection, model: TrainedModel) -> str | None:
+        """Say what a model cannot take of the new rows, if a fit from scratch can."""
+        if filled := self._list_filled_columns(selection):
+            return f"{filled[0]} is no longer empty"
+        return self._examine(selection, model).misfit
+
+    def _examine(self, selection: Selection, model: TrainedModel) -> Novelty:
+        rows = self._open(selection, model)
+        if self._novelty is None or self._novelty[0] is not rows:
+            self._novelty = rows, find_novelty(model, rows.samples[0], self._config.data.spec)
+        return self._novelty[1]
+
     def _list_filled_columns(self, selection: Selection) -> list[str]:
         profile = selection.report.profile
         return [] if self._state is None or profile is None else self._state.refit.list_filled_columns(profile)
@@ -266,6 +327,10 @@ class AdaptiveTrainer:
 
     def _plan_checkpoints(self, selection: Selection, prefix: str, name: str) -> CheckpointPlan:
         return plan_checkpoints(self._config, self._registry, self._parent, selection.manifest, prefix + name)
+
+
+def _count_hits(recalls: Sequence[ClassRecall]) -> float:
+    return sum(each.recall * each.rows for each in recalls)
 
 
 def _count_rows(selection: Selection) -> int:

@@ -10,6 +10,7 @@ import math
 import zlib
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,14 +27,15 @@ from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.sources import Source
 from sparkdl.lake.adaptive.mixture import widen
 from sparkdl.lake.adaptive.refit import LastRefit
-from sparkdl.lake.partitions.rows import sample_partitions
+from sparkdl.lake.adaptive.rehearsal import Rehearsal
+from sparkdl.lake.partitions.rows import repeat_partitions
 from sparkdl.lake.run.warm_start import fit_unless_interrupted
 from sparkdl.nn.codec import encode
 from sparkdl.optim import Cosine, WarmUp
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.traits import get_traits
 from sparkdl.tasks.groups import Frame
-from sparkdl.train import Callback
+from sparkdl.train import Callback, Training
 from sparkdl.train.checkpoint.warm_start import SavedWeights
 
 
@@ -70,10 +72,10 @@ WARM_UP_SHARE = 0.05
 def can_mix(training: TrainingConfig, strategy: Strategy, model: TrainedModel) -> bool:
     """Return whether three networks are cheap to keep, their updates are short, and no calibration depends on them."""
     is_large = model.params.size > MAX_MIXED_PARAMETERS or bool(list_pretrained_features(model.data))
-    return not (model._task.calibrates or is_large or _has_own_length(training, strategy))
+    return not (model._task.calibrates or is_large or has_own_length(training, strategy))
 
 
-def _has_own_length(training: TrainingConfig, strategy: Strategy) -> bool:
+def has_own_length(training: TrainingConfig, strategy: Strategy) -> bool:
     """Return whether the user has decided how long a fit trains."""
     is_sized = name_length_setting(training.settings) is not None
     return is_sized or bool(training.callbacks) or get_traits(strategy).is_full_batch
@@ -105,24 +107,41 @@ class Updater:
 
     def update_single(self, model: TrainedModel) -> TrainedModel:
         """Update a model that consists of one network."""
-        return self._fit(model, model.params, SINGLE)
+        return self._update(model, model.params, SINGLE)
+
+    def rehearse(self, model: TrainedModel, history_rows: int) -> TrainedModel:
+        """Update one network with the recipe of its last fit from scratch, on a history of this many rows."""
+        coverage = min(sum(self.sizes.values()) / max(history_rows, 1), 1.0)
+        rehearsal = Rehearsal(model, self.refit, self.sizes, self.fresh, coverage)
+        copies = rehearsal.choose_copies(self.config.training.settings)
+        complete = partial(rehearsal.complete_training, rows=self._count_rows(copies))
+        settings = self._choose_settings(model, "rehearsal", complete, rehearsal.choose_optimizer())
+        if self.refit.recipe is not None:
+            settings.pop("schedule", None)
+        params = rehearsal.decay_weights() if "optimizer" in settings else model.params
+        return self._fit(model, params, "rehearsal", copies, settings)
 
     def update_networks(self, model: TrainedModel, networks: Array) -> tuple[TrainedModel, Array]:
         """Update the weights (3, P) of three networks like `model`. Return the slow model, and the new weights."""
         layout = model.model.layout
-        slow = self._fit(model, networks[0], SLOW)
+        slow = self._update(model, networks[0], SLOW)
         start, average = (widen(params, layout, slow) for params in networks[1:])
-        fast = self._fit(slow, start + PULL * (slow.params - start), FAST)
+        fast = self._update(slow, start + PULL * (slow.params - start), FAST)
         # The fast network's rows are not a subset of the slow one's, so they may have added a class.
         slow_params, average = (widen(params, slow.model.layout, fast) for params in (slow.params, average))
         average += AVERAGING_RATE * (slow_params - average)
         described = slow if fast.model.layout.size == slow.model.layout.size else fast
         return described, np.stack([slow_params, fast.params, average])
 
-    def _fit(self, model: TrainedModel, params: Array, memory: Memory) -> TrainedModel:
+    def _update(self, model: TrainedModel, params: Array, memory: Memory) -> TrainedModel:
         fractions = self._choose_fractions(memory)
-        salt = f"{memory.name} {[*self.sizes][-1]}"
-        rows = sum(self.sizes[value] * fraction for value, fraction in fractions.items())
+        shorten = partial(self._shorten, model, self._count_rows(fractions))
+        settings = self._choose_settings(model, memory.name, shorten, {"lr": min(memory.lr, self.refit.lr)})
+        return self._fit(model, params, memory.name, fractions, settings)
+
+    def _fit(
+        self, model: TrainedModel, params: Array, name: str, copies: Mapping[str, float], settings: Mapping[str, Any]
+    ) -> TrainedModel:
         weights = SavedWeights(
             "the previous version",
             dict(model.model.layout.view_by_name(params)),
@@ -133,13 +152,19 @@ class Updater:
         )
         return fit_unless_interrupted(
             self.config,
-            sample_partitions(self.rows, fractions, salt),
+            repeat_partitions(self.rows, copies, self._make_salt(name)),
             hints=ColumnHints(value_counts=self.counts),
             source=SOURCE,
-            checkpoints=self.plan_checkpoints(memory.name),
+            checkpoints=self.plan_checkpoints(name),
             callbacks=[self.progress],
-            overrides=self._choose_settings(model, memory, max(1, round(rows)), salt) | {"weights": weights},
+            overrides={**settings, "weights": weights},
         )
+
+    def _make_salt(self, name: str) -> str:
+        return f"{name} {[*self.sizes][-1]}"
+
+    def _count_rows(self, copies: Mapping[str, float]) -> int:
+        return max(1, round(sum(self.sizes[value] * count for value, count in copies.items())))
 
     def _choose_fractions(self, memory: Memory) -> dict[str, float]:
         """Return the share of each partition's rows to train on."""
@@ -150,8 +175,17 @@ class Updater:
         thinning = min(1.0, max(memory.old_rows, memory.old_ratio * new) / max(old, 1))
         return {value: share * (1.0 if value in self.fresh else thinning) for value, share in shares.items()}
 
-    def _choose_settings(self, model: TrainedModel, memory: Memory, rows: int, salt: str) -> dict[str, Any]:
-        """Return the arguments of `fit` that make it short and gentle, where the user has set none."""
+    def _shorten(self, model: TrainedModel, rows: int, training: Training) -> Training:
+        if not model.model.loss.compared_rows:
+            batch_size = max(32, min(rows // 16, 256), rows // 400)
+            training = apply_defaults(training, batch_size=min(batch_size, self.refit.batch_size))
+        steps = STEPS * min(len(self.fresh), MAX_STEP_FACTOR)
+        return apply_defaults(training, epochs=max(1, round(steps * min(training.batch_size / rows, 1))))
+
+    def _choose_settings(
+        self, model: TrainedModel, name: str, complete: Callable[[Training], Training], optimizer: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        """Return the arguments of `fit` for an update, with its `optimizer` keys unless the user has set any."""
         config = self.config
         spec = config.data.spec
         monitors = config.training.callbacks or config.checkpoint.keep_best or config.schedule.monitored_metric
@@ -160,15 +194,10 @@ class Updater:
         if get_traits(config.strategy).is_full_batch:
             return {"spec": spec}
         training = config.training.settings
-        training = replace(training, seed=zlib.crc32(f"{training.seed} {salt}".encode()))
-        if not model.model.loss.compared_rows:
-            batch_size = max(32, min(rows // 16, 256), rows // 400)
-            training = apply_defaults(training, batch_size=min(batch_size, self.refit.batch_size))
-        steps = STEPS * min(len(self.fresh), MAX_STEP_FACTOR)
-        training = apply_defaults(training, epochs=max(1, round(steps * min(training.batch_size / rows, 1))))
+        training = complete(replace(training, seed=zlib.crc32(f"{training.seed} {self._make_salt(name)}".encode())))
         settings: dict[str, Any] = {"spec": spec, "training": training}
         if config.get_user_specified_section("optimizer") is None:
-            settings["optimizer"] = {"lr": min(memory.lr, self.refit.lr)}
+            settings["optimizer"] = optimizer
         if config.get_user_specified_section("schedule") is None:
             settings["schedule"] = WarmUp(epochs=WARM_UP_SHARE * training.epochs, then=Cosine())
         return settings

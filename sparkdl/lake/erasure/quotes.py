@@ -68,7 +68,7 @@ def remove_messages(record: Mapping[str, Any]) -> dict[str, Any]:
     if "quarantine" in record:  # up to release 0.4
         cleaned["quarantine"] = [entry | {"reason": REMOVED} for entry in record["quarantine"]]
     if evaluation := record.get("evaluation"):
-        blanks = {"reasons": [REMOVED], "slices": {}}
+        blanks = {"reasons": [REMOVED], "slices": {}, "new_classes": []}
         cleaned["evaluation"] = evaluation | {key: blank for key, blank in blanks.items() if evaluation.get(key)}
     if record.get("training", {}).get("refit"):  # it may give the extreme values of a column
         reason = re.sub(r"(?<=its range) of .*", "", record["training"]["refit"])

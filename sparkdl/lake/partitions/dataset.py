@@ -19,7 +19,9 @@ from sparkdl.data import DataInfo
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import match_columns, quote_column
 from sparkdl.data.spark.snapshots import cache_rows
+from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake.partitions.invalid_rows import Files, locate_invalid_row
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.rows import add_partition_values
 from sparkdl.lake.partitions.values import normalize_partition_value
@@ -27,8 +29,10 @@ from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
 from sparkdl.lake.sources.files import FileSource
+from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.validation.checks import DataQualityReport, _check_holdout, run_data_quality_checks
-from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile, group_columns_by_type, profile_rows
+from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile, classify_columns, profile_rows
+from sparkdl.lake.validation.summaries import Content
 from sparkdl.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.spark.session import use_driver_python
 
@@ -89,6 +93,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         self._cleanup = ExitStack()
         self._hashed_columns = tuple(sorted({*spec.required_columns} - {config.lake.partition}))
         self._fingerprints = defaultdict[str, dict[tuple[str, str], str]](dict)  # by prefix, partition value and digest
+        self._last_read: tuple[Manifest, TrainingWindow] | None = None
 
     def list_partitions(self, until: str) -> Manifest:
         return replace(self._source.list_partitions(until), columns=self._hashed_columns)
@@ -134,6 +139,7 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         Rows are assigned by a hash of the `data.key` columns, or of all the model's columns if no key is set. Every run
         therefore holds out the same rows. The sample of older rows to train on again differs from run to run.
         """
+        self._last_read = manifest, window
         if isinstance(self._source, FileSource):
             self._source.info = info and self._task.describe_input(info).info
         fresh, read = self._open_selected_partitions(manifest, window)
@@ -188,19 +194,36 @@ class LakeTable(AbstractContextManager["LakeTable"]):
     ) -> DataQualityReport:
         task = self._task
         spec, ids = task.select_checked_columns(self._config.data.spec)
-        kinds = group_columns_by_type(rows.fresh, spec, task.default_loss.target, has_tags=task.has_tags)
+        kinds, contents = classify_columns(rows.fresh, spec, task.default_loss.target, has_tags=task.has_tags)
         if ids:  # only their nulls are counted
             numbers, categories, others = (tuple(name for name in names if name not in ids) for names in kinds)
             kinds = kinds._replace(numbers=numbers, categories=categories, others=(*others, *ids))
         checks = self._config.checks
-        profile = self._profile_rows(rows.fresh, kinds)
+        profile = self._profile_rows(rows.fresh, kinds, contents)
         report = run_data_quality_checks(profile, window.fresh, spec.label, checks, reference_statistics)
         # The other holdout partitions were checked as training partitions, in this run or an earlier one.
         unchecked = [value for value in window.holdout if value not in window.known]
         if not unchecked:
             return report
-        profile = self._profile_rows(rows.holdout.where(self._build_partition_filter(unchecked)), kinds)
+        profile = self._profile_rows(rows.holdout.where(self._build_partition_filter(unchecked)), kinds, contents)
         return _check_holdout(report, profile, unchecked, spec.label, checks)
+
+    def locate_invalid_row(self, error: InvalidRowsError) -> DataError:
+        assert self._last_read is not None
+        manifest, window = self._last_read
+        values = [*dict.fromkeys((*window.fresh, *window.holdout, *window.train, *window.replay, *window.older))]
+        every = self._read_partitions(manifest, values)
+
+        def read(some: Sequence[str]) -> DataFrame:
+            return _add_missing_columns(self._read_partitions(manifest, some), every)
+
+        def open_files(value: str) -> Files | None:
+            if not isinstance(self._source, FileSource | SnapshotSource):
+                return None
+            files, read_files = self._source.open_files(manifest, value)
+            return files, lambda some: _add_missing_columns(match_columns(read_files(some), self._columns), every)
+
+        return locate_invalid_row(error, values, read, open_files)
 
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
@@ -235,10 +258,10 @@ class LakeTable(AbstractContextManager["LakeTable"]):
         rows = fresh.select(*map(quote_column, self._columns)).unionByName(rest)
         return fresh, lambda values: rows.where(self._build_partition_filter(values))
 
-    def _profile_rows(self, df: DataFrame, kinds: ColumnNamesByType) -> DataProfile:
+    def _profile_rows(self, df: DataFrame, kinds: ColumnNamesByType, contents: Mapping[str, Content]) -> DataProfile:
         spec = self._config.data.spec
         label = spec.label if isinstance(spec.label, str) else None
-        profile = profile_rows(df, self._lake.partition, kinds, spec.missing, label=label)
+        profile = profile_rows(df, self._lake.partition, kinds, spec.missing, label=label, contents=contents)
         profile.labels = {normalize_partition_value(v, self._lake.type): own for v, own in profile.labels.items()}
         profile.rows = Counter(
             {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}

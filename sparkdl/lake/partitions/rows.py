@@ -21,6 +21,7 @@ PARTITION = "__partition"  # column with each row's partition value, as the mani
 SOURCE = "__source"
 TIMESTAMP_LENGTH = len("2013-02-01 05:00:00.000001")
 _HASH = "__sparkdl_hash"
+_COPY = "__sparkdl_copy"
 RESOLUTION = 1 << 30
 
 
@@ -50,6 +51,19 @@ def sample_partitions(rows: Frame, fractions: Mapping[str, float], salt: str = "
     share = F.pmod(F.xxhash64(_HASH, F.lit(salt)), F.lit(RESOLUTION)) / RESOLUTION
     sampled = hashed.where(share < F.try_element_at(by_value, F.col(PARTITION))).drop(_HASH)
     return sampled if len(partial) == len(fractions) else rows.where(~is_sampled).union(sampled)
+
+
+def repeat_partitions(rows: Frame, copies: Mapping[str, float], salt: str) -> Frame:
+    """Give each row the number of copies of its partition. A number below 1 is the probability of keeping the row."""
+    rows = sample_partitions(rows, copies, salt)
+    counts = {value: max(int(count), 1) for value, count in copies.items()}
+    if max(counts.values()) == 1:
+        return rows
+    if not isinstance(rows, DataFrame):
+        index = pc.index_in(rows[PARTITION], pa.array(list(counts), pa.string())).to_numpy()
+        return rows.take(np.repeat(np.arange(len(rows)), np.array([*counts.values()])[index]))
+    by_value = F.create_map(*(F.lit(item) for pair in counts.items() for item in pair))
+    return rows.withColumn(_COPY, F.explode(F.sequence(F.lit(1), by_value[F.col(PARTITION)]))).drop(_COPY)
 
 
 def split_by_partition(rows: pa.Table) -> dict[str, pa.Table]:

@@ -14,6 +14,8 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import PromotionRulesConfig
+from sparkdl.data.info import describe_view
+from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import DataError
 from sparkdl.lake.formatting import format_number
 from sparkdl.lake.partitions.rows import PARTITION
@@ -21,6 +23,7 @@ from sparkdl.lake.promotion._damage import MIN_HITS, Damage, is_bounded
 from sparkdl.lake.promotion._uncertainty import MetricFunction, draw_differences
 from sparkdl.lake.promotion.baseline import describe_baseline, find_baseline_outputs
 from sparkdl.lake.promotion.histories import sum_holdout_scores
+from sparkdl.lake.promotion.new_classes import ClassRecall
 from sparkdl.lake.promotion.scores import GroupedMetricSums, MetricComparison, compute_metric_sums_for_models
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import get_metric_direction
@@ -55,6 +58,7 @@ class PromotionVerdict:
         baseline: The metric of a constant prediction, such as the mean label, if the task has one.
         warnings: Findings that do not prevent a promotion.
         unit: What the counts in the comparisons count: "rows", "users" or "series".
+        new_classes: The recall of the classes that production lacks, or has not been shown to have learned.
     """
 
     metric: str
@@ -71,6 +75,7 @@ class PromotionVerdict:
     baseline: float | None = field(default=None, kw_only=True)
     warnings: tuple[str, ...] = field(default=(), kw_only=True)
     unit: str = field(default="rows", kw_only=True)
+    new_classes: tuple[ClassRecall, ...] = field(default=(), kw_only=True)
 
     def __str__(self) -> str:
         rows, new, old = self.score
@@ -96,6 +101,7 @@ class PromotionVerdict:
             "contrast": self.contrast and self.contrast._asdict(),
             "slices": {name: score._asdict() for name, score in self.slices.items()},
             "partitions": {value: score._asdict() for value, score in self.partitions.items()},
+            "new_classes": [each._asdict() for each in self.new_classes],
         }
 
 
@@ -130,7 +136,19 @@ def evaluate_candidate(
         DataError: If the metric cannot be computed on the holdout rows.
         ConfigError: If the metric does not suit the models.
     """
-    return apply_holdout_rules(compare_models(challenger, champion, holdout, older, config, history), config)
+    try:
+        return apply_holdout_rules(compare_models(challenger, champion, holdout, older, config, history), config)
+    except InvalidRowsError:
+        if champion is None or champion._task.reads_histories:
+            raise
+        return _check_alone(challenger, holdout, config)
+
+
+def _check_alone(challenger: TrainedModel, holdout: Any, config: PromotionRulesConfig) -> PromotionVerdict:
+    """Check a candidate on rows that one of the versions has refused. If that was the candidate, it does so again."""
+    verdict = check_safety(challenger, None, holdout, config, is_replacement=True)
+    warning = "the production version cannot read the held-out rows, so the versions were not compared."
+    return replace(verdict, warnings=(*verdict.warnings, warning))
 
 
 def check_safety(
@@ -142,15 +160,21 @@ def check_safety(
     older: Any = None,
     fresh: Collection[str] = (),
     is_replacement: bool = False,
+    adds_class: bool = False,
 ) -> PromotionVerdict:
     """Check a candidate that has learned from newer data, and reject it only if it is clearly or far worse.
 
     A gain on the `fresh` partitions, oldest first, excuses a loss of similar size elsewhere, as after a sudden change.
-    `is_replacement` tells that a production version exists although it cannot be compared, so `champion` is None. The
-    other arguments are those of `evaluate_candidate`.
+    `is_replacement` tells that a production version exists although it cannot be compared, so `champion` is None.
+    `adds_class` tells that the candidate has learned a new class, which costs a little on the others and may be absent
+    from the few held-out rows. The other arguments are those of `evaluate_candidate`.
     """
     try:
         evidence = compare_models(challenger, champion, holdout, older, config)
+    except InvalidRowsError:
+        if champion is None:
+            raise
+        return _check_alone(challenger, holdout, config)
     except NoEvidenceError:
         metric = choose_metric(challenger, config).name
         reasons = [] if np.isfinite(challenger.params).all() else ["its weights are not finite"]
@@ -158,7 +182,7 @@ def check_safety(
             reasons.append(f"there is too little evidence that its {metric} reaches the floor {config.floor:g}")
         warning = f"the held-out rows are too few to compute the {metric}, so the new version was not checked."
         return PromotionVerdict(metric, MetricComparison(0, math.nan), reasons=tuple(reasons), warnings=(warning,))
-    return apply_safety_rules(evidence, config, fresh=fresh, is_replacement=is_replacement)
+    return apply_safety_rules(evidence, config, fresh=fresh, is_replacement=is_replacement, adds_class=adds_class)
 
 
 def apply_holdout_rules(evidence: Evidence, config: PromotionRulesConfig) -> PromotionVerdict:
@@ -168,7 +192,12 @@ def apply_holdout_rules(evidence: Evidence, config: PromotionRulesConfig) -> Pro
 
 
 def apply_safety_rules(
-    evidence: Evidence, config: PromotionRulesConfig, *, fresh: Collection[str] = (), is_replacement: bool = False
+    evidence: Evidence,
+    config: PromotionRulesConfig,
+    *,
+    fresh: Collection[str] = (),
+    is_replacement: bool = False,
+    adds_class: bool = False,
 ) -> PromotionVerdict:
     """Make the decision of `check_safety`."""
     verdict, gains, damage = evidence
@@ -182,12 +211,21 @@ def apply_safety_rules(
         warning = f"{rows:,} held-out rows are too little evidence to compare the versions."
         verdict = replace(verdict, warnings=(*verdict.warnings, warning))
     verdict = _summarize_gains(verdict, gains, config)
-    verdict = _apply_limits(verdict, config, needs_gain=not (has_adapted or is_weak))
+    is_excused = has_adapted or is_weak or (adds_class and config.confidence < 0.5)
+    verdict = _apply_limits(verdict, config, needs_gain=not is_excused)
     if verdict.baseline is not None and not has_adapted and (old is not None or is_replacement):
         worst = min(sign * value for value in (verdict.baseline, old) if value is not None)
         if sign * new < worst - config.margin and not verdict.reasons:
             return replace(verdict, reasons=("it is worse than a constant prediction",))
     return _reject_large_loss(verdict, damage, newest)
+
+
+def can_compare(challenger: TrainedModel, champion: TrainedModel) -> bool:
+    """Return whether the production version reads only columns of the candidate, and predicts the same things."""
+    new = challenger.data.spec
+    old = champion.data.spec
+    has_same_view = not new.has_masks or describe_view(challenger.data) == describe_view(champion.data)
+    return has_same_view and new.tags == old.tags and {*old.required_columns} <= {*new.required_columns}
 
 
 def choose_metric(model: TrainedModel, config: PromotionRulesConfig) -> Metric:

@@ -32,6 +32,7 @@ from sparkdl.data.shards.pack import ValidatedLabeledRows
 from sparkdl.data.spark.columns import Groups, quote_column, select_columns_as_arrays, split_arrays_into_columns
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.errors import ConfigError
+from sparkdl.lake.partitions.invalid_rows import attribute_invalid_rows
 from sparkdl.spark.session import get_default_parallelism
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.tasks import Task
@@ -109,10 +110,11 @@ def compute_metric_sums_for_models(
             evaluator, baseline=baseline, metric_sets=(*evaluator.metric_sets, evaluator.metric_sets[0])
         )
     tables = [evaluator.task.make_examples(table, evaluator.specs[0]) for table in tables]
-    if isinstance(tables[0], DataFrame):
-        totals = _evaluate_on_spark(evaluator, tables)
-    else:
-        totals = [evaluator.evaluate_batches(table.combine_chunks().to_batches()) for table in tables]
+    with attribute_invalid_rows(evaluator.specs[0]):
+        if isinstance(tables[0], DataFrame):
+            totals = _evaluate_on_spark(evaluator, tables)
+        else:
+            totals = [evaluator.evaluate_batches(table.combine_chunks().to_batches()) for table in tables]
 
     def compute_metric(model_index: int, sums: Array) -> float | None:
         metric_set = evaluator.metric_sets[model_index]

@@ -10,6 +10,7 @@ from itertools import pairwise, takewhile
 from typing import Any
 
 from sparkdl.lake.monitoring.result import METRIC_CODE
+from sparkdl.lake.promotion.new_classes import ClassRecall, read_recalls
 from sparkdl.lake.registry.run_records import RunRecord, find_open_notice, has_found_no_data
 from sparkdl.lake.registry.status import RegistryStatus
 from sparkdl.lake.report.rendering import format_time, parse_time
@@ -55,13 +56,20 @@ class HealthCheck:
     now: datetime
     location: str
 
+    @property
+    def recalls(self) -> list[ClassRecall]:
+        """The production version's recall of its new classes."""
+        production = self.status.production
+        own = (record for record in self.records if production and record.get("version") == production.name)
+        return read_recalls(next(own, {}).get("evaluation"))
+
     def list_findings(self) -> list[Finding]:
         """Return the findings, worst first. There are none if the model is healthy."""
         findings = [*self._check_production()]
         for result in self.monitoring:
             findings += self._check_alerts(result)
             findings += self._check_coverage(result)
-        findings += [*self._check_runs(), *self._check_erasure(), *self._check_quarantine()]
+        findings += [*self._check_runs(), *self._check_classes(), *self._check_erasure(), *self._check_quarantine()]
         return sorted(findings, key=lambda finding: [*VERDICTS].index(finding.tone))
 
     def _check_production(self) -> Iterator[Finding]:
@@ -97,6 +105,12 @@ class HealthCheck:
             title = f"The last {len(rejected)} candidates were rejected"
             show = f"sparkdl registry show {self.location} {rejected[0].get('version', 'VERSION')}"
             yield Finding("warn", title, (), "Production learns no new data. Inspect the latest candidate:", show)
+
+    def _check_classes(self) -> Iterator[Finding]:
+        if missed := [each for each in self.recalls if each.is_missed]:
+            title = "A new class is not learned" if len(missed) == 1 else f"{len(missed)} new classes are not learned"
+            details = [f"{each.label}: a recall of {each.recall:.0%} on {each.rows:,} {each.source}" for each in missed]
+            yield Finding("warn", title, details, "Check the labels, or add rows, and repeat the run:", RETRAIN)
 
     def _check_erasure(self) -> Iterator[Finding]:
         partitions, holders = find_open_notice(self.records, self.status.acknowledged)

@@ -86,6 +86,7 @@ def render_page(
     shown = list(records[-MAX_RUNS:])
     kept = [(ago, record) for ago, record in enumerate(reversed(records)) if record["decision"] == "kept"]
     runs_since_rejection, rejected = kept[0] if kept else (0, None)
+    health = HealthCheck(status, versions, records, monitoring, now, location)
     return render_template(
         "page.html.jinja",
         name=name,
@@ -93,8 +94,9 @@ def render_page(
         age_limit_s=round(estimate_age_limit(records).total_seconds()),
         location=location,
         status=status,
-        findings=HealthCheck(status, versions, records, monitoring, now, location).list_findings(),
+        findings=health.list_findings(),
         rejected=rejected,
+        recalls=health.recalls,
         later=runs_since_rejection,
         records=shown,
         omitted=len(records) - len(shown),

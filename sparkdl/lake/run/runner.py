@@ -6,7 +6,7 @@ import logging
 import platform
 import posixpath
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -19,12 +19,14 @@ from sparkdl._stopping import get_stop_request
 from sparkdl.api import TrainedModel
 from sparkdl.config import Config, RegistryConfig, to_dict
 from sparkdl.credentials import redact, redact_text
+from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import Cancelled, ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.lake.adaptive.trainer import AdaptedModel, AdaptiveTrainer
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import parse_partition_value
 from sparkdl.lake.promotion.baseline import describe_baseline
-from sparkdl.lake.promotion.gate import PromotionVerdict, check_safety, evaluate_candidate
+from sparkdl.lake.promotion.gate import PromotionVerdict, can_compare, check_safety, evaluate_candidate
+from sparkdl.lake.promotion.new_classes import list_new_classes, measure_recalls, read_recalls
 from sparkdl.lake.promotion.scores import check_models_comparable, check_same_goal
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.reader import MANIFEST
@@ -94,7 +96,8 @@ class RetrainResult:
         warnings = [f"warning: {text}" for text in self.record["checks"]["warnings"]]
         if "retained" in self.record:
             warnings.append(f"warning: {RetainedRows(**self.record['retained'])}")
-        return "\n".join([f"{as_of}: {reason}", f"plan: {self.record['window']['plan']}.", *warnings])
+        recalls = [str(each) for each in read_recalls(self.record.get("evaluation")) if not each.is_missed]
+        return "\n".join([f"{as_of}: {reason}", f"plan: {self.record['window']['plan']}.", *recalls, *warnings])
 
 
 class Draft(NamedTuple):
@@ -140,13 +143,14 @@ class RetrainRun:
 
     def train_draft(self, lock: Lock, parent: Version | None) -> Draft:
         """Train as if `parent` were in production, but neither publish nor record. The caller holds the `lock`."""
-        with self.phases:
+        with self.phases, self._locate_invalid_rows():
             self._status = replace(self.registry.read_status(), production=parent)
             return self._train(parent, lock)
 
     def _train_and_decide(self, lock: Lock) -> RetrainResult:
         try:
-            draft = self._train(self._choose_warm_start_version(), lock)
+            with self._locate_invalid_rows():
+                draft = self._train(self._choose_warm_start_version(), lock)
             self.phases.begin("publish", "publishing")
             version = self.registry.publish(draft.write_files, draft.metadata)
         except OnlyBrokenDataError as e:
@@ -158,12 +162,20 @@ class RetrainRun:
 
     def dry_run(self) -> RetrainResult:
         """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
-        with self.phases, suppress(OnlyBrokenDataError):
+        with self.phases, suppress(OnlyBrokenDataError), self._locate_invalid_rows():
             self._status = self.registry.read_status()
             self._select_and_check_data(self._choose_warm_start_version(), save_quarantine=lambda _: None)
         return RetrainResult(
             self.record | {"decision": "planned", "reason": "dry run; nothing was trained or written."}
         )
+
+    @contextmanager
+    def _locate_invalid_rows(self) -> Iterator[None]:
+        try:
+            yield
+        except InvalidRowsError as e:
+            log.info("searching the lake for an invalid row")
+            raise self.lake.locate_invalid_row(e) from None
 
     def _find_result_of_earlier_run(self) -> RetrainResult | None:
         """Return the result of an earlier retraining run with the same data cutoff, or None if there was none.
@@ -292,7 +304,13 @@ class RetrainRun:
         else:
             trained, verdict = trainer.train_and_check(selection, production)
             self.record["training"] = trained.describe()
-        self.record["checks"]["warnings"] += verdict.warnings
+        if champion is not None and production is not None:
+            labels = list_new_classes(trained.model, production, read_recalls(champion.about.get("evaluation")))
+            if trainer is None:
+                verdict = replace(verdict, new_classes=measure_recalls(trained.model, labels, selection.rows.holdout))
+            else:
+                verdict = replace(verdict, new_classes=trainer.measure_recalls(selection, trained.model, labels))
+        self.record["checks"]["warnings"] += [*verdict.warnings, *(str(c) for c in verdict.new_classes if c.is_missed)]
         get_stop_request().raise_if_aborted()
         if lock.lost:
             raise TrainingError(
@@ -331,7 +349,7 @@ class RetrainRun:
         )
         self.phases.begin("evaluate", "comparing the versions")
         model = trained.model
-        if production is not None and {*production.data.spec.required_columns} - {*model.data.spec.required_columns}:
+        if production is not None and not can_compare(model, production):
             return trained, check_safety(model, None, rows.holdout, config.evaluation, is_replacement=True)
         return trained, evaluate_candidate(
             model, production, rows.holdout, rows.older, config.evaluation, history=rows.train

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
+from sparkdl.data.stats.invalid_rows import InvalidRowsError
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.window import TrainingWindow, plan_adaptive_window, plan_training_window
@@ -79,6 +80,9 @@ class RetrainingDataSource(Protocol):
         self, rows: Any, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
     ) -> DataCheckResults:
         """Validate the new rows against the configured limits and the previous model's training statistics."""
+
+    def locate_invalid_row(self, error: InvalidRowsError) -> DataError:
+        """Return an error about the rows that were read last, with the partition and the file of an invalid one."""
 
 
 class OnlyBrokenDataError(DataError):

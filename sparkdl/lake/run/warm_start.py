@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 WORK = "work"  # registry subfolder for the checkpoints of an unfinished run
 OPTIMIZER = "optimizer.safetensors"  # in a version's folder
-SHAPE_KEYS = (("data", "features"), ("data", "columns"))  # keys outside [model] that determine weight shapes
+SHAPE_KEYS = ("features", "columns", "shape", "channels")  # of [data], which determine weight shapes
 IGNORED_SECTIONS = ("monitor", "evaluation", "checks", "registry")  # sections that do not invalidate checkpoints
 
 
@@ -184,9 +184,9 @@ def _without_default_bagging(config: Config) -> Config:
 def has_architecture_changed(config: Config, parent_version: Version) -> bool:
     """Return whether the configured network or features differ from those of `parent_version`."""
     before = parent_version.about["config"]
-    now = stringify_non_finite(redact(to_dict(config)))
+    now = json.loads(json.dumps(stringify_non_finite(redact(to_dict(config)))))  # as the registry stores it
     sections = ("model", *HISTORY_TASKS)
-    return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or any(
+    return any(before["data"].get(key) != now["data"].get(key) for key in SHAPE_KEYS) or any(
         before.get(section) != now.get(section) for section in sections
     )
 

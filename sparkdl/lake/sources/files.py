@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 import pyarrow as pa
@@ -89,6 +89,13 @@ class FileSource:
                 [file for members in self._group_by_partition(manifest.until).values() for file in members]
             )
         return self._read_files([file for _, file in files])
+
+    def open_files(
+        self, manifest: Manifest, value: str
+    ) -> tuple[list[LakeFile], Callable[[Sequence[LakeFile]], DataFrame]]:
+        """Return the files of a partition, and a function that reads some of them."""
+        assert manifest.until is not None
+        return self._group_by_partition(manifest.until)[value], self._read_files
 
     def count_rows(self, manifest: Manifest, values: Collection[str]) -> dict[str, int]:
         """Return each table partition's row count from its Parquet footers, independently of Spark.

@@ -93,6 +93,15 @@ class SnapshotSource:
     def close(self) -> None:
         self._snapshots.clear()
 
+    def open_files(
+        self, manifest: Manifest, value: str
+    ) -> tuple[list[LakeFile], Callable[[Sequence[LakeFile]], DataFrame]]:
+        """Return the files of a partition, and a function that reads some of them."""
+        assert manifest.until is not None
+        snapshot = self._get_snapshot(manifest.version)
+        files = group_by_partition(self._lake, manifest.until, snapshot.files)[value]
+        return files, lambda some: self._read_snapshot_files(snapshot, some, to_spark_schema(snapshot.schema, None))
+
     def get_latest_version(self) -> str:
         """Return the table's latest version."""
         return self._get_snapshot(None).version

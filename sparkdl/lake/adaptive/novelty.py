@@ -1,0 +1,64 @@
+"""What a sample of the new rows holds that a model has never seen."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from sparkdl.api import TrainedModel
+from sparkdl.data import DataSpec
+from sparkdl.data.io.normalize import normalize_string
+from sparkdl.data.stats.invalid_rows import InvalidRowsError
+from sparkdl.data.text_labels import split_tags
+from sparkdl.lake.partitions.invalid_rows import attribute_invalid_rows
+
+SIZE_REASONS = (": wrong length in ", ": wrong size in ")
+# Fewer rows of unknown classes are the tail of rare classes, which an ordinary update adds.
+MIN_ROWS = 5
+MIN_SHARE = 0.005
+
+
+class Novelty(NamedTuple):
+    """Whether the rows have classes that an update can add, and what only a fit from scratch can take, if anything."""
+
+    has_new_class: bool = False
+    misfit: str | None = None
+
+
+def find_novelty(model: TrainedModel, rows: pa.Table, given: DataSpec) -> Novelty:
+    """Examine new rows. A size counts as new only if the user's spec, `given`, leaves the shape to the fit.
+
+    Raises:
+        DataError: If a row is invalid for another reason.
+    """
+    if not len(rows):
+        return Novelty()
+    scorer = model._scorer
+    try:
+        with attribute_invalid_rows(model.data.evaluation_spec):
+            encoded = scorer.convert_labelled_batch_to_arrays(rows.combine_chunks().to_batches()[0])
+    except InvalidRowsError as e:
+        is_open = given.shape is None and len(given.features) == 1 and not given.columns
+        if is_open and any(f"{given.features[0]!r}{reason}" in str(e) for reason in SIZE_REASONS):
+            return Novelty(misfit=f"the size of {given.features[0]} has changed")
+        raise
+    least = max(MIN_ROWS, MIN_SHARE * len(rows))
+    if model.data.spec.tags and not given.tags and _count_new_tags(rows, model.data.spec) >= least:
+        return Novelty(misfit=f"{given.label_name} has a new tag")
+    if encoded is None or not model.data.classes:
+        return Novelty()
+    _, is_known = scorer._task.encode_targets(encoded.rows.y, scorer.data)
+    return Novelty(has_new_class=bool((~is_known).sum() >= least))
+
+
+def _count_new_tags(rows: pa.Table, spec: DataSpec) -> int:
+    """Count the rows of the most frequent tag that a multi-label model lacks."""
+    known = {normalize_string(str(tag)) for tag in spec.tags}
+    counts = Counter[str]()
+    for value in rows[spec.label_name].drop_null().to_pylist():
+        if isinstance(value, str):
+            value = () if normalize_string(value) in (*known, *spec.missing) else split_tags(normalize_string(value))
+        counts.update({normalize_string(str(tag)) for tag in value if tag is not None} - known)
+    return max(counts.values(), default=0)
