@@ -18,8 +18,9 @@ from sparkdl.api import TrainedModel
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data.text.encoders import list_finetuned_encoders, list_pretrained_features
 from sparkdl.defaults import networks
+from sparkdl.defaults.constraints import name_length_setting
 from sparkdl.defaults.large_batch import BAGS
-from sparkdl.defaults.omissions import apply_defaults, is_omitted
+from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.inputs import Inputs
 from sparkdl.lake.adaptive.refit import LastRefit
 from sparkdl.train import Training
@@ -113,7 +114,7 @@ class Rehearsal:
     def _count_epochs(self, training: Training) -> float:
         """Return the passes that take the place of one copy. Copies would lengthen the user's epochs."""
         passes = self._count_passes().values()
-        has_own_length = not is_omitted(training.epochs) or training.steps_per_epoch is not None
+        has_own_length = name_length_setting(training) is not None
         is_embedded = any(not feature.kind.is_fine_tuned for feature in list_pretrained_features(self.model.data))
         if has_own_length or is_embedded:  # a frozen encoder would run again for each copy
             return max(passes)

@@ -235,11 +235,12 @@ class AdaptiveTrainer:
         remembered = self._open(selection, model)
         scores = np.zeros(len(MIXTURES)) if state is None else state.scores
         state = AdaptiveState(None, scores, categories.restart(model.data, remembered.train), refit)
-        plain = AdaptedModel(model, state, reason)
         if reads_signals(model) or not can_mix(self._config.training, self._config.strategy, model):
-            return plain
+            return AdaptedModel(model, state, reason)
         updated = self._update(selection, model, state, remembered, "refit-", rehearses=False)
-        return plain if self._find_objection(selection, updated.model, model) else replace(updated, refit_reason=reason)
+        if self._find_objection(selection, updated.model, model):
+            return AdaptedModel(model, replace(state, networks=np.stack([model.params] * len(NETWORKS))), reason)
+        return replace(updated, refit_reason=reason)
 
     def _update(
         self,

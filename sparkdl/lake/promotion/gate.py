@@ -139,7 +139,7 @@ def evaluate_candidate(
     try:
         return apply_holdout_rules(compare_models(challenger, champion, holdout, older, config, history), config)
     except InvalidRowsError:
-        if champion is None or champion._task.reads_histories:
+        if champion is None:
             raise
         return _check_alone(challenger, holdout, config)
 
