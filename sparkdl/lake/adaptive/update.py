@@ -112,11 +112,13 @@ class Updater:
     def rehearse(self, model: TrainedModel, history_rows: int) -> TrainedModel:
         """Update one network with the recipe of its last fit from scratch, on a history of this many rows."""
         coverage = min(sum(self.sizes.values()) / max(history_rows, 1), 1.0)
-        rehearsal = Rehearsal(model, self.refit, self.sizes, self.fresh, coverage)
-        copies = rehearsal.choose_copies(self.config.training.settings)
+        given = self.config.training.settings
+        refit = replace(self.refit, recipe=None) if given.recipe is False else self.refit
+        rehearsal = Rehearsal(model, refit, self.sizes, self.fresh, coverage)
+        copies = rehearsal.choose_copies(given)
         complete = partial(rehearsal.complete_training, rows=self._count_rows(copies))
         settings = self._choose_settings(model, "rehearsal", complete, rehearsal.choose_optimizer())
-        if self.refit.recipe is not None:
+        if refit.recipe is not None:
             settings.pop("schedule", None)
         params = rehearsal.decay_weights() if "optimizer" in settings else model.params
         return self._fit(model, params, "rehearsal", copies, settings)
