@@ -18,7 +18,10 @@ import argparse
 import io
 import re
 import tempfile
+import threading
+import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -38,6 +41,7 @@ FIRST = 8  # the partition of the first run
 NEW_CLASS = 10
 SHIFT = 12
 LAST = 15  # which is only scored
+SAMPLE_S = 1.0
 
 
 def darken(content: bytes) -> bytes:
@@ -96,14 +100,32 @@ def draw_lake(scenario: Scenario) -> tuple[pd.DataFrame, pd.DataFrame, list[Any]
     return lake.assign(x=shifted), rows[rows.part > NEW_CLASS], late
 
 
-def measure_cpu_seconds(pid: str = "self") -> float:
-    """Add up the CPU time of a process and its descendants, including those that have ended. Needs Linux."""
-    try:
-        ticks = sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
-        children = [each for path in Path(f"/proc/{pid}/task").glob("*/children") for each in path.read_text().split()]
-    except OSError:  # it has just ended
-        return 0.0
-    return ticks / os.sysconf("SC_CLK_TCK") + sum(map(measure_cpu_seconds, children))
+class CpuClock:
+    """Adds up the CPU time of this process and its descendants, on Linux.
+
+    A thread samples them, because no parent accounts for Spark's Python workers once they have ended.
+    """
+
+    def __init__(self) -> None:
+        self._ticks: dict[str, int] = {}
+        threading.Thread(target=self._watch, daemon=True).start()
+
+    def read_seconds(self) -> float:
+        """Return the total so far."""
+        self._sample(str(os.getpid()))
+        return sum(self._ticks.copy().values()) / os.sysconf("SC_CLK_TCK")
+
+    def _watch(self) -> None:
+        while True:
+            self.read_seconds()
+            time.sleep(SAMPLE_S)
+
+    def _sample(self, pid: str) -> None:
+        with suppress(OSError):  # the process has just ended
+            self._ticks[pid] = sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]))
+            for path in Path(f"/proc/{pid}/task").glob("*/children"):
+                for child in path.read_text().split():
+                    self._sample(child)
 
 
 def retrain_nightly(scenario: Scenario, folder: str, spark: SparkSession) -> Iterator[sparkdl.TrainedModel]:
@@ -136,15 +158,17 @@ def score(model: sparkdl.TrainedModel, rows: pd.DataFrame) -> float:
     return float(-np.log(np.maximum(probabilities, 1e-12)).mean())
 
 
-def replay(models: Iterator[sparkdl.TrainedModel], lake: pd.DataFrame, later: pd.DataFrame, late: list[Any]) -> Result:
+def replay(
+    models: Iterator[sparkdl.TrainedModel], lake: pd.DataFrame, later: pd.DataFrame, late: list[Any], clock: CpuClock
+) -> Result:
     """Run one side. The first run, which is a fit from scratch on both sides, does not count toward the CPU time."""
     first = next(models)
     losses = [score(first, lake[lake.part == FIRST + 1])]
     seconds = recall = 0.0
     for part in range(FIRST + 1, LAST):
-        start = measure_cpu_seconds()
+        start = clock.read_seconds()
         model = next(models)
-        seconds += measure_cpu_seconds() - start
+        seconds += clock.read_seconds() - start
         losses.append(score(model, lake[lake.part == part + 1]))
         if part == NEW_CLASS:
             new = later[later.y.isin(late)]
@@ -168,13 +192,14 @@ def main() -> None:
         "| Inputs | Log loss | First version's log loss | Recall after one night | CPU seconds |",
         "|---" * 5 + "|",
     ]
+    clock = CpuClock()
     for name in names:
         scenario = SCENARIOS[name]
         lake, later, late = draw_lake(scenario)
         with tempfile.TemporaryDirectory() as folder:
             lake.to_parquet(f"{folder}/lake", partition_cols=["part"], index=False)
             sides = (side(scenario, folder, spark) for side in (retrain_nightly, fit_nightly))
-            ours, rival = (replay(models, lake, later, late) for models in sides)
+            ours, rival = (replay(models, lake, later, late, clock) for models in sides)
         cells = (f"{a:.3g} / {b:.3g} = {a / max(b, 1e-9):.2f}" for a, b in zip(ours, rival, strict=True))
         table.append(f"| {name} | {' | '.join(cells)} |")
     print(*table, sep="\n")
