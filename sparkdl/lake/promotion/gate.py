@@ -141,12 +141,12 @@ def evaluate_candidate(
     except InvalidRowsError:
         if champion is None:
             raise
-        return _check_alone(challenger, holdout, config)
+        return _check_alone(challenger, holdout, older, config)
 
 
-def _check_alone(challenger: TrainedModel, holdout: Any, config: PromotionRulesConfig) -> PromotionVerdict:
+def _check_alone(challenger: TrainedModel, holdout: Any, older: Any, config: PromotionRulesConfig) -> PromotionVerdict:
     """Check a candidate on rows that one of the versions has refused. If that was the candidate, it does so again."""
-    verdict = check_safety(challenger, None, holdout, config, is_replacement=True)
+    verdict = check_safety(challenger, None, holdout, config, older=older, is_replacement=True)
     warning = "the production version cannot read the held-out rows, so the versions were not compared."
     return replace(verdict, warnings=(*verdict.warnings, warning))
 
@@ -174,7 +174,7 @@ def check_safety(
     except InvalidRowsError:
         if champion is None:
             raise
-        return _check_alone(challenger, holdout, config)
+        return _check_alone(challenger, holdout, older, config)
     except NoEvidenceError:
         metric = choose_metric(challenger, config).name
         reasons = [] if np.isfinite(challenger.params).all() else ["its weights are not finite"]

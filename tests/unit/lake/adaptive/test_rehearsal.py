@@ -8,9 +8,12 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl._images import decode_mask
+from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.adaptive import rehearsal
 from sparkdl.lake.erasure.quotes import remove_messages
+from sparkdl.lake.promotion.gate import check_safety, evaluate_candidate
 from sparkdl.storage.records import encode_checksummed_json
 from tests.support.lakes import Nights
 from tests.support.pictures import draw_squares, encode, to_files
@@ -201,3 +204,29 @@ def test_masks_of_another_shape_cost_one_fit_from_scratch(tmp_path):
     assert nights.run(3).record["training"] == {"refit": None, "mixture": None}
     assert nights.run(4, data={"shape": [8, 8, 3]}).record["training"]["refit"]
     assert sparkdl.load(nights.registry.latest().model_path).data.target_shape == (8, 8)
+
+
+def test_a_new_class_of_pixels_is_measured(tmp_path):
+    def draw(day):
+        pixels, masks = draw_squares(100, day, (16, 16))
+        return to_files(pixels, masks if day > 2 else masks % 2)
+
+    data = {"features": ["x"], "task": "segmentation", "shape": [16, 16, 3]}
+    model = {"name": "unet", "bags": None, "filters": [4, 8]}
+    nights = Nights(tmp_path, {day: draw(day) for day in (1, 2, 3)}, model=model, data=data, training={"epochs": 3})
+    nights.run(2)
+    (entry,) = nights.run(3).record["evaluation"]["new_classes"]
+    held_out = nights.lake.select(("3",), held_out=True)
+    is_new = np.stack([decode_mask(content) for content in held_out["y"].to_pylist()]) == 2
+    found = sparkdl.load(nights.registry.latest().model_path).predict(held_out).argmax(axis=3)[is_new] == 2
+    assert (entry["label"], entry["source"], entry["rows"]) == (2, "held-out pixels", is_new.sum())
+    assert entry["recall"] == pytest.approx(found.mean(), abs=0.02)
+
+
+@pytest.mark.parametrize("check", [evaluate_candidate, check_safety])
+def test_an_older_row_that_neither_version_reads_does_not_switch_off_the_gate(check):
+    rows = draw_sequences(0)
+    network = {key: value for key, value in LSTM.items() if value is not None}
+    model = sparkdl.fit(rows, network, sparkdl.DataSpec(["x"], "y"), epochs=1, workers=1)
+    with pytest.raises(DataError, match="wrong length"):
+        check(model, model, holdout=rows, older=draw_sequences(1, lengths=(5,)), config=PromotionRulesConfig())
