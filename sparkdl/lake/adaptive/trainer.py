@@ -238,7 +238,8 @@ class AdaptiveTrainer:
         if reads_signals(model) or not can_mix(self._config.training, self._config.strategy, model):
             return AdaptedModel(model, state, reason)
         updated = self._update(selection, model, state, remembered, "refit-", rehearses=False)
-        if self._find_objection(selection, updated.model, model):
+        # Plain steps can undo the recipe of deep networks. The table model trains with such steps anyway.
+        if refit.recipe is not None and self._find_objection(selection, updated.model, model):
             return AdaptedModel(model, replace(state, networks=np.stack([model.params] * len(NETWORKS))), reason)
         return replace(updated, refit_reason=reason)
 
