@@ -20,7 +20,7 @@ EXCERPT = 80  # characters of a value that a message shows
 
 
 class InvalidRowsError(DataError):
-    """Some rows are invalid. The attributes let a caller that knows where the rows are stored find them again.
+    """An error about invalid rows. Retraining uses its attributes to find their partition and file.
 
     Attributes:
         spec: The `DataSpec` that has refused the rows.

@@ -74,7 +74,7 @@ class LastRefit:
 
     @classmethod
     def from_fit(cls, task: FitSpec, model: TrainedModel, statistics: Mapping[str, Any], rows: int) -> LastRefit:
-        """Describe the fit of `model` on the data that the stored reference statistics summarize."""
+        """Record a fit from scratch: its hyperparameters, and the column ranges in the reference `statistics`."""
         columns = ReferenceStatistics.from_json(statistics).columns
         ranges = {
             name: (d.low, d.high)

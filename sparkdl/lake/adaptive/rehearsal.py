@@ -65,7 +65,7 @@ class Rehearsal:
     coverage: float
 
     def choose_copies(self, training: Training) -> dict[str, float]:
-        """Return how often an epoch holds each row of a partition: a whole number, or a probability below 1."""
+        """Return each partition's number of copies per row in one epoch. A value below 1 is a sampling probability."""
         passes = self._count_passes()
         epochs = self._count_epochs(training)
         copies = {value: count / epochs for value, count in passes.items()}
@@ -86,7 +86,7 @@ class Rehearsal:
         return replace(apply_defaults(training, augment=stored.augment), recipe=True)
 
     def choose_optimizer(self) -> dict[str, Any]:
-        """Return the keys to override in the optimizer of the model's recipe."""
+        """Return the update's learning rate and, with the recipe of deep networks, its weight decay."""
         lr = self.refit.lr * math.sqrt(self.coverage)
         if self.refit.recipe is not None:
             return {"lr": RECIPE_RATE_SHARE * lr, "weight_decay": self.refit.recipe["weight_decay"]}
@@ -112,7 +112,7 @@ class Rehearsal:
         return {value: epochs * (OLD_SHARE + NEW_SHARE * 0.5 ** ages[value]) for value in self.sizes}
 
     def _count_epochs(self, training: Training) -> float:
-        """Return the passes that take the place of one copy. Copies would lengthen the user's epochs."""
+        """Return the number of epochs into which the passes over each partition are divided."""
         passes = self._count_passes().values()
         has_own_length = name_length_setting(training) is not None
         is_embedded = any(not feature.kind.is_fine_tuned for feature in list_pretrained_features(self.model.data))

@@ -105,7 +105,7 @@ class AdaptiveTrainer:
     def measure_recalls(
         self, selection: Selection, model: TrainedModel, labels: Sequence[Label]
     ) -> tuple[ClassRecall, ...]:
-        """Measure how well a model that this run has trained finds some classes."""
+        """Measure a candidate's recall of the classes `labels`, on held-out rows or else on new training rows."""
         rows = self._open(selection, model)
         return measure_recalls(model, labels, rows.holdout, rows.samples[0]) if labels else ()
 
@@ -307,7 +307,7 @@ class AdaptiveTrainer:
         return version
 
     def _find_misfit(self, selection: Selection, model: TrainedModel) -> str | None:
-        """Say what a model cannot take of the new rows, if a fit from scratch can."""
+        """Return why the new rows need a fit from scratch, such as a new size or tag, or None if they do not."""
         if filled := self._list_filled_columns(selection):
             return f"{filled[0]} is no longer empty"
         return self._examine(selection, model).misfit

@@ -78,7 +78,7 @@ def locate_invalid_row(
 def _search(
     spec: DataSpec, parts: Sequence[Part], read: Callable[[Sequence[Part]], DataFrame]
 ) -> tuple[Part, str] | None:
-    """Return the first part with an invalid row, and the description of that row."""
+    """Bisect partitions or files. Return the first one with an invalid row and its error text, or None."""
     while len(parts) > 1:
         half = len(parts) // 2
         rows = read(parts[:half])

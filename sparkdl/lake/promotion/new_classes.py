@@ -94,7 +94,7 @@ def list_new_classes(model: TrainedModel, earlier: TrainedModel, recalls: Sequen
 def measure_recalls(
     model: TrainedModel, labels: Sequence[Label], held_out: Frame, trained: Frame | None = None
 ) -> tuple[ClassRecall, ...]:
-    """Measure the most frequent of some classes. The `trained` rows stand in where too few are held out."""
+    """Measure the recall of up to MAX_LISTED `labels`. A class with too few held-out rows uses the `trained` rows."""
     if not labels:
         return ()
     recalls = _measure(model, labels, held_out, "held-out")
