@@ -32,13 +32,27 @@ def build_transformer() -> Any:
     return keras.Model(x, layers.Dense(3, "softmax")(pooled))
 
 
+def build_masked_attention() -> Any:
+    """Build a classifier of token ids, whose attention and pooling ignore the id 0."""
+    x = keras.Input((6,), dtype="int32")
+    words = layers.Embedding(4, 4, mask_zero=True)(x)
+    pooled = layers.GlobalAveragePooling1D()(layers.MultiHeadAttention(1, 2)(words, words))
+    return keras.Model(x, layers.Dense(3, "softmax")(pooled))
+
+
+def fix_inference_mode(model: Any) -> Any:
+    """Wrap a model so that its export leaves out random augmentation."""
+    x = keras.Input(model.input_shape[1:])
+    return keras.Model(x, model(x, training=False))
+
+
 def build_models() -> dict[str, Any]:
     """Build the models by file name."""
     normalization = layers.Normalization()
     normalization.adapt(np.arange(12.0).reshape(3, 4))
     convolution = [layers.Conv2D(4, 3), layers.BatchNormalization(name="norm"), layers.ReLU(), layers.MaxPooling2D()]
     words = [layers.Embedding(4, 4), layers.Conv1D(4, 3, activation="relu"), layers.GlobalMaxPooling1D()]
-    return {
+    models = {
         "zero_biases": stack((4,), layers.Dense(8, "relu", name="hidden"), layers.Dropout(0.2)),
         "mlp": stack((4,), layers.Dense(8, "relu"), layers.Dropout(0.2), layers.Dense(8, "relu")),
         "binary": stack((4,), layers.Dense(8, "relu"), classes=1),
@@ -49,6 +63,15 @@ def build_models() -> dict[str, Any]:
         "unrolled_gru": stack((3, 2), layers.GRU(4, unroll=True)),
         "transformer": build_transformer(),
         "normalization": stack((4,), normalization),
+    }
+    unbiased = [layers.Conv2D(2, 3, use_bias=False), layers.BatchNormalization(), layers.ReLU(), layers.Flatten()]
+    flipping = stack((2, 2, 1), layers.RandomFlip("horizontal", name="flip"), layers.Flatten())
+    return models | {
+        "mask_zero": build_masked_attention(),
+        "folded_batch_norm": stack((4, 4, 1), *unbiased),
+        "depthwise": stack((4, 4, 2), layers.DepthwiseConv2D(3), layers.Flatten()),
+        "random_flip": flipping,
+        "random_flip_off": fix_inference_mode(flipping),
     }
 
 

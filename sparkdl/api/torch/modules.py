@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from sparkdl._typing import Label, Shape
 from sparkdl.api.sources import _open_source
 from sparkdl.api.training.arrays import expect_image_files
@@ -91,16 +93,24 @@ def _outputs_one_probability(net: Any) -> bool:
 def _check_final_activation(net: Any, loss: Loss | None) -> None:
     """Raise ConfigError if the loss would replace the softmax of an ONNX network by sigmoids, or the reverse."""
     activation = split_final_activation(net)[1]
-    if isinstance(activation, Softmax) and predicts_probabilities(loss):
+    if activation is None or (loss is not None and not predicts_probabilities(loss)):
+        return
+    applies_softmax = loss is None or takes_classes(loss) or _normalizes_outputs(loss)
+    if isinstance(activation, Softmax) and not applies_softmax:
         raise ConfigError(
             "A network that ends in a softmax needs one class per row; got independent labels. Pass the classes, "
             'as in y.argmax(1), with the loss "cross_entropy".'
         )
-    if isinstance(activation, Sigmoid) and takes_classes(loss):
+    if isinstance(activation, Sigmoid) and applies_softmax:
         raise ConfigError(
             "A network that ends in a sigmoid needs labels of 0 and 1; got classes. Map the labels to 0 and 1, and use "
             'the loss "binary_cross_entropy".'
         )
+
+
+def _normalizes_outputs(loss: Loss) -> bool:
+    """Return whether a loss predicts one distribution over its outputs, as that of soft labels does."""
+    return bool(np.isclose(loss.to_predictions(np.ones((1, 2))).sum(), 1))
 
 
 def _reject_module_options(spec: DataSpec, graph: OperatorGraph | None) -> None:

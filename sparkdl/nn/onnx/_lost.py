@@ -32,7 +32,7 @@ def describe_lost_training_behavior(source: LoadedGraph, nodes: Sequence[Node], 
         lost.append("its Dropout nodes are in inference mode, so they do nothing")
     elif is_torch and not active:
         lost.append("it has no dropout, so any that the module had is lost")
-    if _has_folded_batch_norm(source.graph):
+    if _has_folded_batch_norm(source.graph) or (source.producer == "tf2onnx" and _has_fused_convolution(source.graph)):
         lost.append("BatchNorm was probably folded into the layers before it")
     if names := source.resolved.folded_copies:
         lost.append(f"constant folding may have untied {_join(names)}, which equal other weights")
@@ -54,7 +54,7 @@ def _list_lost_keras_layers(source: LoadedGraph) -> list[str]:
     """Describe what Keras leaves out of its export. Nodes are named "model/layer/operation"."""
     nodes = source.graph.node
     lost = ["it records no dropout, random augmentation, regularizers or trainable=False"]
-    scopes = (re.search(r"([^/]+)/batchnorm/", str(node.name)) for node in nodes)
+    scopes = (re.search(r"([^/]+)/batchnorm/", str(node.name)) for node in nodes if node.op_type in ("Mul", "Add"))
     if names := dict.fromkeys(match[1] for match in scopes if match):
         lost.append(f"BatchNorm ({_join(names)}) has become a scale and a shift, without batch statistics")
     biased = {str(node.name).rpartition("/")[0] for node in nodes if node.op_type == "Add"}
@@ -83,6 +83,12 @@ def _has_folded_batch_norm(graph: Any) -> bool:
         or (node.op_type == "Conv" and sum(str(name).startswith(FOLDED_PREFIX + "Conv") for name in node.input[1:]) > 1)
         for node in graph.node
     )
+
+
+def _has_fused_convolution(graph: Any) -> bool:
+    """Return whether tf2onnx has merged later nodes into a Conv. Into a depthwise one, it merges only the bias."""
+    fused = (node for node in graph.node if re.fullmatch(r"Conv__\d+", str(node.name)))
+    return any(all(each.name != "group" or each.i == 1 for each in node.attribute) for node in fused)
 
 
 def _list_removed_parameters(source: LoadedGraph) -> list[str]:

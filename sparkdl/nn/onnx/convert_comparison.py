@@ -65,11 +65,19 @@ def _make_min_max_converter(largest: bool) -> Converter:
     return convert_node
 
 
+def _convert_equal(reader: GraphImportContext, op: OnnxNode) -> None:
+    difference = add_arithmetic(reader, "subtract", reader.get_operand(op, 0), reader.get_operand(op, 1))
+    differs = reader.tensors.apply_layers(difference, Elementwise("sign"), Elementwise("abs"))
+    reader.set_output(op, _add_logical_not(reader, differs))
+
+
 def _convert_where(reader: GraphImportContext, op: OnnxNode) -> None:
     reader.set_output(op, _add_where(reader, *(reader.get_operand(op, i) for i in range(3))))
 
 
 COMPARISON_CONVERTERS: dict[str, Converter] = {
+    "And": _make_min_max_converter(largest=False),
+    "Equal": _convert_equal,
     "Greater": _make_comparison_converter(swap_operands=False, negate_result=False),
     "GreaterOrEqual": _make_comparison_converter(swap_operands=True, negate_result=True),
     "Less": _make_comparison_converter(swap_operands=True, negate_result=False),
@@ -77,5 +85,6 @@ COMPARISON_CONVERTERS: dict[str, Converter] = {
     "Max": _make_min_max_converter(largest=True),
     "Min": _make_min_max_converter(largest=False),
     "Not": lambda reader, op: reader.set_output(op, _add_logical_not(reader, reader.get_tensor_input(op))),
+    "Or": _make_min_max_converter(largest=True),
     "Where": _convert_where,
 }

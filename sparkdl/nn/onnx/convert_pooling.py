@@ -96,7 +96,7 @@ def _make_reduce_converter(
     def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         x, axes = reader.get_tensor_input(op), reader.get_int_list_option(op, "axes")
         x = x if layer_before is None else reader.tensors.apply_layer(layer_before, x)
-        if not axes and op.get_attribute("noop_with_empty_axes"):
+        if op.get_attribute("noop_with_empty_axes") and not axes:
             chosen: list[int] = []
         else:
             chosen = sorted({axis % len(x.axes) for axis in axes or range(len(x.axes))})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -44,6 +45,8 @@ def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> L
         raise InvalidValueError(
             f"from_onnx: the model uses opset {opset}; the installed onnx supports 1 to {newest}. Upgrade onnx."
         )
+    if model.producer_name == "tf2onnx":
+        _reject_random_layers(model.graph)
     weights = {tensor.name: _read_weight(tensor) for tensor in model.graph.initializer}
     inputs = [i for i in model.graph.input if i.name not in weights]
     names = ", ".join(str(i.name) for i in inputs)
@@ -74,6 +77,17 @@ def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> L
         )
     resolved = _expand_erfc(resolve_initializers(model.graph, weights, model.producer_name))
     return LoadedGraph(model.graph, opset, resolved, shapes, max(counts), model.producer_name)
+
+
+def _reject_random_layers(graph: Any) -> None:
+    """Raise ValueError for Keras's augmentation layers, which it exports in training mode unless told otherwise."""
+    draws = (str(node.name) for node in graph.node if "Random" in node.op_type)
+    if layers := dict.fromkeys(re.sub(r"/(stateless_)?random_(uniform|normal).*", "", name) for name in draws):
+        raise InvalidValueError(
+            f"from_onnx: a Keras export must not draw random numbers, as layers such as RandomFlip do; got "
+            f"{', '.join(layers)}. Export keras.Model(x, model(x, training=False)) for a new keras.Input x, and set "
+            "training.augment."
+        )
 
 
 def _expand_erfc(graph: ResolvedGraph) -> ResolvedGraph:

@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl import nn
 from sparkdl.ml import NeuralNetworkClassificationModel, NeuralNetworkClassifier
 from sparkdl.nn.imported import get_import_record
 from sparkdl.nn.onnx import from_onnx
@@ -31,7 +32,9 @@ def make_rows(name: str) -> pa.Table:
     return pa.table({"x": KERAS[f"{name}/x"].tolist(), "y": [0, 1] * 3})
 
 
-@pytest.mark.parametrize("name", ["mlp", "binary", "cnn", "embedding", "lstm", "unrolled_gru", "transformer"])
+@pytest.mark.parametrize(
+    "name", ["mlp", "binary", "cnn", "embedding", "lstm", "unrolled_gru", "transformer", "mask_zero", "random_flip_off"]
+)
 def test_fit_starts_at_the_probabilities_of_keras(name: str, tmp_path: Path) -> None:
     rows = make_rows(name)
     sparkdl.fit(rows, read(name), SPEC, workers=1, **UNCHANGED).save(tmp_path / "model")
@@ -51,6 +54,17 @@ def test_one_hot_labels_do_not_turn_the_softmax_into_sigmoids() -> None:
     one_hot = np.eye(KERAS["mlp/y"].shape[1])[[0, 1] * 3]
     with pytest.raises(sparkdl.errors.ConfigError, match="argmax"):
         sparkdl.fit(KERAS["mlp/x"], one_hot, read("mlp"))
+
+
+@pytest.mark.parametrize(
+    "loss", ["cross_entropy", nn.SoftmaxCrossEntropy(class_weights="balanced"), nn.Focal(), nn.KLDivergence()]
+)
+def test_a_named_loss_replaces_the_softmax(loss: Any) -> None:
+    classes = [0, 1, 2] * 2
+    labels = np.eye(3)[classes].tolist() if loss == nn.KLDivergence() else classes
+    rows = pa.table({"x": KERAS["mlp/x"].tolist(), "y": labels})
+    model = sparkdl.fit(rows, read("mlp"), SPEC, loss=loss, workers=1, **UNCHANGED)
+    np.testing.assert_allclose(model.predict(rows), KERAS["mlp/y"], atol=1e-5)
 
 
 def test_regression_keeps_the_final_sigmoid() -> None:
@@ -85,6 +99,16 @@ def test_lost_layers_are_named(caplog: pytest.LogCaptureFixture) -> None:
     assert "BatchNorm (norm)" in warnings["cnn"]
     assert [name for name, warning in warnings.items() if "bias" in warning] == []
     assert "Normalization layer" in get_import_record(read("normalization").net).warning
+
+
+def test_batch_norm_that_was_folded_into_a_convolution_is_named() -> None:
+    assert "BatchNorm was probably folded" in get_import_record(read("folded_batch_norm").net).warning
+    assert "BatchNorm" not in get_import_record(read("depthwise").net).warning
+
+
+def test_a_random_layer_is_named_with_the_remedy() -> None:
+    with pytest.raises(ValueError, match=r"got \w+/flip\. .*training=False"):
+        read("random_flip")
 
 
 def test_a_recurrent_loop_names_the_remedy() -> None:
