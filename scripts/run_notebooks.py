@@ -31,6 +31,8 @@ def executed(path: Path, folder: Path, env: dict[str, str], more: str = "") -> A
     for cell in notebook.cells:
         if cell.cell_type == "code":
             cell.outputs = [output for output in cell.outputs if output.get("name") != "stderr"]
+            # A fit empties the output of a warning that its card shows.
+            cell.outputs = [output for output in cell.outputs if output.get("data") != {"text/plain": ""}]
             for output in cell.outputs:
                 if "text" in output:  # the dashboard URL is valid only during the run
                     output.text = re.sub(r"^dashboard: .*\n", "", output.text, flags=re.MULTILINE)

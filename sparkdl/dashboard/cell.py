@@ -8,6 +8,7 @@ import threading
 import time
 import uuid
 from collections.abc import Sequence
+from typing import Any
 
 from typing_extensions import Self
 
@@ -44,6 +45,7 @@ class CellDisplay:
         self._collector = collector
         self._notes = FitNotes(choices)
         self._warnings: list[str] = []
+        self._announced = {STOPPING}  # that one is outdated once the fit has stopped
         self._id = uuid.uuid4().hex
         self._is_shown = False
         self._closed = threading.Event()
@@ -88,12 +90,26 @@ class CellDisplay:
             notes = self._notes._replace(warnings=[*self._warnings], dashboard=self.dashboard)
             bundle = render_fit(self._collector.to_json(about=False), notes, is_final=self._closed.is_set())
             publisher = sys.modules["IPython"].get_ipython().display_pub
+            for text in notes.warnings:
+                self._announce(publisher, text)
             publisher.publish(bundle, metadata={}, transient={"display_id": self._id}, update=self._is_shown)
         except Exception as e:
             log.info("the notebook cell was not updated: %s: %s", type(e).__name__, e)
             return False
         self._is_shown = True
         return True
+
+    def _announce(self, publisher: Any, text: str) -> None:
+        """Send a warning once as a new output, for Zeppelin and papermill's log, which ignore updates.
+
+        An update then empties that output, so that other front ends show the warning only in the card.
+        """
+        if text in self._announced or len(text) > MAX_TEXT_CHARS:  # a long one is logged as usual
+            return
+        self._announced.add(text)
+        transient = {"display_id": uuid.uuid4().hex}
+        publisher.publish({"text/plain": f"Warning: {text}"}, metadata={}, transient=transient, update=False)
+        publisher.publish({"text/plain": ""}, metadata={}, transient=transient, update=True)
 
 
 def choose_pause(elapsed_s: float) -> float:

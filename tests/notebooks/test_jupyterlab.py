@@ -103,4 +103,6 @@ def test_a_fit_is_shown_live_interrupted_and_after_reopening(lab_url, page, tmp_
     check_themes(page, tmp_path / "reopened")
     assert cards.all_inner_texts() == shown
     assert page.locator(".sparkdl-card mjx-container, .sparkdl-card b b, .sparkdl-card a").count() == 0
-    assert [output.output_type for output in nbformat.read(path, 4).cells[3].outputs] == ["display_data"]
+    card, *warnings = nbformat.read(path, 4).cells[3].outputs
+    assert card.output_type == "display_data"
+    assert [output.data for output in warnings] == [{"text/plain": ""}] * len(warnings)

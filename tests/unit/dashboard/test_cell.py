@@ -94,6 +94,13 @@ def test_a_failure_and_a_bounded_number_of_warnings_stay_in_the_cell(outputs):
     assert len(page) < 30_000
 
 
+def test_a_warning_appears_once_whether_or_not_the_front_end_applies_updates(outputs):
+    fit(callbacks=AtEpochEnd(lambda: logging.getLogger("sparkdl.test").warning("a column leaks")))
+    ignoring = [each.data["text/plain"] for each in outputs() if not each.update]
+    applying = {each.transient["display_id"]: each.data["text/plain"] for each in outputs()}
+    assert str(ignoring).count("a column leaks") == str(applying).count("a column leaks") == 1
+
+
 @pytest.mark.parametrize("quiet", [False, True])
 def test_an_explicit_progress_callback_replaces_the_display(outputs, capsys, quiet):
     fit(callbacks=sparkdl.Progress(quiet=quiet))
