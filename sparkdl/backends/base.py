@@ -11,6 +11,7 @@ from sparkdl.data import DataInfo, Placement, ShardHandle
 from sparkdl.storage.files import Files
 
 LEAST_S, FACTOR = 30.0, 5.0  # a task may take LEAST_S, or FACTOR times the slowest earlier task if that is more
+ARRIVAL_S = 30.0  # default wait for an executor that a fit can do without
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -200,6 +201,17 @@ class DecommissionMonitor(Protocol):
         """Describe a running worker whose executor is being decommissioned, or return None if there is none."""
 
 
+@runtime_checkable
+class SchedulerClient(Protocol):
+    """A backend that can see the cluster's scheduler, and ask it for executors."""
+
+    def count_running_tasks(self) -> int:
+        """Return how many tasks of the application hold a slot."""
+
+    def request_slots(self, count: int) -> bool:
+        """Ask for `count` task slots in all under dynamic allocation, and return whether that worked. 0 withdraws."""
+
+
 class WorkerStart(NamedTuple):
     """A request for one worker that runs independently of all others.
 
@@ -340,10 +352,22 @@ def get_job_error(handle: LaunchHandle) -> Exception | None:
     return None
 
 
-def wait_for_slots(backend: Backend, workers: int) -> TaskSlots:
+def choose_wait_s(network: TransportOptions, can_do_without: bool) -> float:
+    """Return how long to wait for the next executor: the user's timeout, whose default is shorter for a spare one."""
+    is_default = network.start_timeout_s == TransportOptions.start_timeout_s
+    return ARRIVAL_S if is_default and can_do_without else network.start_timeout_s
+
+
+def wait_for_slots(backend: Backend, workers: int, timeout_s: float) -> TaskSlots:
     """Wait for the requested Spark executors, and return the task slots. Local backends return at once."""
     wait = getattr(backend, "wait_for_slots", None)
-    return backend.slots() if wait is None else cast(TaskSlots, wait(workers))
+    return backend.slots() if wait is None else cast(TaskSlots, wait(workers, timeout_s=timeout_s))
+
+
+def record_wait(backend: Backend, slots: int, seconds: float) -> None:
+    """Record that the cluster has stayed at `slots` for `seconds` although more were requested."""
+    if (record := getattr(backend, "record_wait", None)) is not None:
+        record(slots, seconds)
 
 
 def count_hosts(backend: Backend) -> int:

@@ -39,13 +39,38 @@ def list_usable_executors(context: SparkContext) -> dict[str, Executor]:
     if scala.isLocal():
         return {}
     backend = scala.schedulerBackend()
+    most = count_resource_slots(context)  # `maxTasks` counts only the cores
     return {
         each.id(): Executor(
-            each.hostPort().rpartition(":")[0], each.maxTasks(), each.activeTasks(), each.addTime().getTime() / 1000
+            each.hostPort().rpartition(":")[0],
+            min(each.maxTasks(), most),
+            each.activeTasks(),
+            each.addTime().getTime() / 1000,
         )
         for each in _list_executors(context)
         if each.maxTasks() and not each.isExcluded() and backend.isExecutorActive(each.id())
     }
+
+
+def count_resource_slots(context: SparkContext) -> float:
+    """Return how many tasks an executor's custom resources allow, or infinity if its cores are the limit."""
+    scala: Any = context._jsc.sc()
+    profile = scala.resourceProfileManager().defaultResourceProfile()
+    if profile.limitingResource(scala.conf()) in ("", "cpus"):
+        return math.inf
+    return int(profile.maxTasksPerExecutor(scala.conf()))
+
+
+def request_executors(context: SparkContext, count: int) -> bool:
+    """Ask for `count` executors in all, or for as many as dynamic allocation wants if that is more.
+
+    Dynamic allocation itself requests executors only for queued tasks, and running workers queue none. Return whether
+    the cluster manager has received the request.
+    """
+    scala: Any = context._jsc.sc()
+    targets = scala.executorAllocationManager().get().numExecutorsTargetPerResourceProfileId()
+    own = targets.apply(scala.resourceProfileManager().defaultResourceProfile().id())
+    return bool(scala.requestTotalExecutors(max(count, own), 0, get_jvm(context).PythonUtils.toScalaMap({})))
 
 
 def assign_executors(holders: Sequence[str | None], executors: Mapping[str, Executor]) -> list[str]:

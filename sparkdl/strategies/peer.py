@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -13,8 +12,15 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, Protocol
 
-from sparkdl._stopping import get_stop_request
-from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, TaskSlots
+from sparkdl.backends.base import (
+    Backend,
+    ProcessGroupCredentials,
+    Shards,
+    TaskSlots,
+    choose_wait_s,
+    record_wait,
+    wait_for_slots,
+)
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.compress import Uncompressed
@@ -34,6 +40,7 @@ from sparkdl.fields import NATURAL, check_fields
 from sparkdl.strategies._advice import CommunicationMonitor, Remedy, advise_on_local_steps
 from sparkdl.strategies._deprecated import add_spare_property
 from sparkdl.strategies._local_steps import drop_replicas, estimate_default_averaging
+from sparkdl.strategies._resizing import is_finished, replace_shards
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.traits import StrategyTraits, is_built_in
 from sparkdl.strategies.tree_aggregate import TreeAggregate
@@ -41,8 +48,6 @@ from sparkdl.train import FitSpec, TrainingLoop, TrainState
 
 log = logging.getLogger(__name__)
 
-SLOTS_S = 60.0  # how long to wait for the slots of lost executors to come back
-POLL_S = 0.5
 MAX_DEFAULT_WORKERS = 1 << 16
 NETWORK_ADVICE = (
     "Executors must be able to connect to each other and to the driver; see port_range, interface and cidr in "
@@ -205,6 +210,7 @@ class PeerStrategy(Strategy, ABC):
             TrainingError: If a failure is permanent or `max_restarts` is exceeded.
             ConfigError: If the driver or a worker may not open enough files and sockets.
         """
+        strategy = self  # more workers may have to synchronize batch normalization
         attempt = 0
         budget = RestartBudget(self.max_restarts, loop.run.step)
         wanted = len(shards.handles)
@@ -212,12 +218,18 @@ class PeerStrategy(Strategy, ABC):
         if self.get_state_partitioning(loop.task, wanted) is not None:
             loop.run.move_to_disk()
         with loop.manage_fit_lifecycle(), ExitStack() as stack:
-            while not _is_finished(loop):
-                failure = self._launch_workers(loop, shards, backend, attempt, wanted)
+            while not is_finished(loop):
+                failure = strategy._launch_workers(loop, shards, backend, attempt, wanted)
                 if failure is None:
                     budget.record_progress(loop.run.step)
-                    if not _is_finished(loop):
-                        with loop.save_if_failing():
+                    if is_finished(loop):
+                        break
+                    with loop.save_if_failing():
+                        if loop.growth is not None and loop.growth.is_due:
+                            strategy, placement = loop.growth.place_workers(shards)
+                            shards = replace_shards(shards, placement, backend, stack)
+                            wanted = max(wanted, len(shards.handles))
+                        else:
                             shards = self._move_shards(loop.task, shards, backend, stack, wanted)
                 elif loop.run.stop_reason is not None:
                     log.info("the workers exited while the fit was being stopped: %s", failure.error)
@@ -225,14 +237,16 @@ class PeerStrategy(Strategy, ABC):
                     if failure.transient:
                         log.warning("another fit of this application holds the task slots; waiting for it")
                         continue
+                    if failure.error.started:
+                        record_wait(backend, failure.error.started, self._choose_launch_wait_s(loop))
                     with loop.save_if_failing():
                         wanted = self._choose_worker_count_after_partial_start(loop.task, failure.error)
                         shards = self._reshard(loop.task, shards, backend, stack, wanted) if wanted else shards
                     if not wanted:
-                        return self._continue_with_fallback(loop, shards, backend, stack)
+                        return strategy._continue_with_fallback(loop, shards, backend, stack)
                 elif failure.unreachable and attempt == 0 and self.on_insufficient_slots == "tree_aggregate":
                     self._warn_of_fallback(f"{str(failure.error).rstrip('.')}. {NETWORK_ADVICE}")
-                    return self._continue_with_fallback(loop, shards, backend, stack)
+                    return strategy._continue_with_fallback(loop, shards, backend, stack)
                 elif not failure.transient:
                     with loop.save_if_failing() if attempt else nullcontext():  # keeps the survivors' state
                         raise failure.error
@@ -265,16 +279,23 @@ class PeerStrategy(Strategy, ABC):
         """Estimate the bytes per synchronous local step relative to allreduce's. None rules out advice on them."""
         return None
 
+    def _choose_launch_wait_s(self, loop: TrainingLoop) -> float:
+        """Return how long the workers that have started wait for the next one to get a task slot."""
+        can_grow = loop.growth is not None and loop.growth.is_possible
+        return choose_wait_s(self.network, can_grow and self.min_workers == 1)
+
     def _launch_workers(
         self, loop: TrainingLoop, shards: Shards, backend: Backend, attempt: int, requested_workers: int
     ) -> LaunchFailure | None:
         """Launch the workers once and return the failure, if any.
 
-        The launch also ends cleanly after an epoch if more of the `requested_workers` can now get a slot, and after any
-        step if an executor is being decommissioned.
+        The launch also ends cleanly after an epoch if more of the `requested_workers` can now get a slot or the fit
+        should grow, and after any step if an executor is being decommissioned.
         """
         run = loop.run
         size = len(shards.handles)
+        if loop.growth is not None:
+            loop.growth.record_launch(self, size)
         reserve_descriptors(f"The driver of {size} workers", size, THREAD_DESCRIPTORS * size)
         group = ProcessGroupCredentials(uuid.uuid4().hex, attempt, secrets.token_bytes(32))
         if run.step_in_epoch == 0:
@@ -319,6 +340,8 @@ class PeerStrategy(Strategy, ABC):
                 peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
 
             def can_add_workers() -> bool:
+                if loop.growth is not None and loop.growth.is_due:
+                    return True
                 return self._poll_scale_up_worker_count(loop.task, backend, size, requested_workers) > size
 
             communication = CommunicationMonitor(run)
@@ -334,7 +357,16 @@ class PeerStrategy(Strategy, ABC):
                     advise_on_local_steps(loop.task, record, traffic)
                 communication.record_epoch(record, self._list_remedies(loop.task, replicas))
 
-            monitor = LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers, on_epoch=on_epoch)
+            monitor = LaunchMonitor(
+                loop,
+                coordinator,
+                peers,
+                self.network,
+                parts,
+                can_add_workers,
+                on_epoch=on_epoch,
+                partial_timeout_s=self._choose_launch_wait_s(loop),
+            )
             return monitor.wait_for_completion()
 
     def _restore_state_for_restart(
@@ -363,7 +395,7 @@ class PeerStrategy(Strategy, ABC):
         workers = self._poll_scale_up_worker_count(task, backend, size, wanted)
         if workers > size:
             return self._reshard(task, shards, backend, stack, workers)
-        error = TrainingError(f"A decommissioned executor was not replaced within {SLOTS_S:g} s")
+        error = TrainingError("A decommissioned executor was not replaced")
         return self._recover_shards(LaunchFailure(error, transient=True), shards, backend, stack, task)
 
     def _recover_shards(
@@ -371,10 +403,11 @@ class PeerStrategy(Strategy, ABC):
     ) -> Shards:
         """Prepare the data shards for a restart: rebuild lost shards, or reshard if fewer workers remain."""
         wanted = len(shards.handles)
-        slots = _wait_for_slots(backend, wanted)
-        if 0 < slots < wanted:  # without any executor, rebuilding waits for the first one
+        may_shrink = bool(self.min_workers) or self.on_insufficient_slots != "error"
+        found = wait_for_slots(backend, wanted, choose_wait_s(self.network, may_shrink and self.min_workers <= 1))
+        slots = 0 if found.dynamic else found.tasks or 0  # under dynamic allocation, the launch requests executors
+        if 0 < slots < wanted:
             workers = self._count_valid_workers(task, slots)
-            may_shrink = self.min_workers or self.on_insufficient_slots != "error"
             if not may_shrink or workers < max(1, self.min_workers):
                 remedy = f"Set strategy.min_workers = {workers} to continue on fewer" if workers else TOO_FEW
                 cause = str(failure.error).rstrip(".")
@@ -407,12 +440,8 @@ class PeerStrategy(Strategy, ABC):
         """Reshard the data for `workers` workers. The new shards replace those that `stack` deletes."""
         if workers == len(shards.handles):
             return shards
-        log.warning("continuing with %d workers instead of %d", workers, len(shards.handles))
         placement = replace(self.placement(workers), ranges=task.training.virtual_workers)
-        shards = backend.spread(shards, placement)
-        stack.close()
-        stack.callback(shards.delete)
-        return shards
+        return replace_shards(shards, placement, backend, stack)
 
     def _choose_worker_count_after_partial_start(self, task: FitSpec, error: InsufficientSlotsError) -> int:
         """Decide how to continue when only some workers got a task slot.
@@ -459,21 +488,3 @@ class PeerStrategy(Strategy, ABC):
             drop_replicas(loop.run)
         loop.task = loop.task.with_shard_sizes(shards.info)  # the number of shards may have changed
         self.create_fallback().continue_training(loop, shards, backend)
-
-
-def _is_finished(loop: TrainingLoop) -> bool:
-    """Return whether the fit was stopped or has finished its last epoch."""
-    return loop.run.stop_reason is not None or loop.run.epoch >= loop.task.training.epochs
-
-
-def _wait_for_slots(backend: Backend, workers: int) -> int:
-    """Wait a limited time for lost executors to return. Return the number of Spark task slots, at most `workers`."""
-    deadline = time.monotonic() + SLOTS_S
-    while True:
-        get_stop_request().raise_if_aborted()
-        slots = backend.slots()
-        if slots.dynamic or slots.tasks is None or slots.tasks >= workers:  # dynamic: the launch requests executors
-            return workers
-        if time.monotonic() >= deadline:
-            return slots.tasks
-        time.sleep(POLL_S)

@@ -20,6 +20,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, POSITIVE, check_fields
 from sparkdl.strategies._advice import JobOverheadMonitor
 from sparkdl.strategies._deprecated import add_spare_property
+from sparkdl.strategies._resizing import train_through_driver
 from sparkdl.strategies.allreduce.deterministic_steps import list_reduction_subtrees_by_rank
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.traits import StrategyTraits
@@ -82,6 +83,9 @@ class TreeAggregate(Strategy):
             shards: The training data, one shard per worker.
             backend: Runs the workers, as threads, processes or Spark tasks.
         """
+        train_through_driver(self, loop, shards, backend, functools.partial(self._run_epochs, loop, backend))
+
+    def _run_epochs(self, loop: TrainingLoop, backend: Backend, shards: Shards) -> None:
         task, run = loop.task, loop.run
         parts = len(shards.handles)
         nbytes = StepVector.compute_buffer_length(task.model.layout) * run.params.itemsize

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 EpochRecord = dict[str, Any]  # name -> number, or list of numbers (a confusion matrix)
 
-NOT_PLOTTED = {"epoch", "step", "rows", "lr", "samples_per_s", "skipped", "slowest_rank", "period", "replicas"}
+PARALLELISM = {"slowest_rank", "period", "replicas", "workers"}
+NOT_PLOTTED = {"epoch", "step", "rows", "lr", "samples_per_s", "skipped", *PARALLELISM}
 TABLE_ROWS = 20  # epochs shown from the start and the end of a long history
 
 

@@ -13,6 +13,7 @@ from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.train.callbacks.base import Callback, Callbacks
 from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.config import FitSpec
+from sparkdl.train.growth import Growth
 from sparkdl.train.interrupt import stop_on_interrupt
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.dirty_rows import DirtyRowTracker
@@ -53,6 +54,7 @@ class TrainingLoop:
         run: Training state, updated in place.
         callbacks: Callbacks, called in order.
         checkpoints: Checkpoint writer, or None.
+        growth: Decides when a built-in strategy takes more workers, or None if it never does.
 
     Raises:
         ConfigError: If the schedule monitors an unknown metric.
@@ -64,11 +66,14 @@ class TrainingLoop:
         run: TrainState,
         callbacks: Sequence[Callback] = (),
         checkpoints: CheckpointManager | None = None,
+        *,
+        growth: Growth | None = None,
     ) -> None:
         self.task = task
         self.run = run
         self.callbacks = Callbacks(callbacks)
         self.checkpoints = checkpoints
+        self.growth = growth
         self.profile = Profile("driver") if task.training.profile else None
         self._last_step_updates = 1
         self._last_reported_step = -1
@@ -130,6 +135,8 @@ class TrainingLoop:
         run = self.run
         while run.epoch < self.task.training.epochs and run.stop_reason is None:
             self._run_epoch(steps)
+            if self.growth is not None and self.growth.is_due:
+                return  # the strategy continues with more workers
 
     def notify_step_end(self, logs: Mapping[str, float]) -> None:
         """Pass the logs of a completed update to the callbacks.
@@ -139,6 +146,8 @@ class TrainingLoop:
         """
         if self._checks_bfloat16 and self.run.workers is not None:
             self._checks_bfloat16 = not self.run.workers.report_bfloat16_emulation()
+        if self.growth is not None:
+            self.growth.record_step()
         self.callbacks.step_end(self.run, logs)
 
     def record_reported_step(self, counters: Mapping[str, Any], logs: Mapping[str, float]) -> None:
@@ -160,6 +169,8 @@ class TrainingLoop:
             record: The epoch's metrics by name.
         """
         self.run.history.append(record)
+        if self.growth is not None:
+            self.growth.record_epoch()
         self.callbacks.epoch_end(self.run, record)
 
     def save_checkpoint_if_due(self) -> None:

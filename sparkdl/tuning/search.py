@@ -28,8 +28,9 @@ from sparkdl.api.training.request import resolve_spec
 from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
 from sparkdl.backends import Backend, ProcessBackend
-from sparkdl.backends.base import wait_for_slots
+from sparkdl.backends.base import choose_wait_s, wait_for_slots
 from sparkdl.backends.spark.base import BaseSparkBackend
+from sparkdl.comm import TransportOptions
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
 from sparkdl.config.settings import REVISION, flatten_settings, get_revision
@@ -257,7 +258,8 @@ def run_search(
         warn_of_lost_omissions(settings.data, settings.training.settings, settings.strategy)
         settings, request = resolve_search(settings, tune, data, valid, classes)
         backend = create_backend(data, tune.workers, master)
-        free = wait_for_slots(backend, tune.slots * tune.workers)
+        network = getattr(settings.strategy, "network", TransportOptions())
+        free = wait_for_slots(backend, tune.slots * tune.workers, choose_wait_s(network, tune.workers == 1))
         start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
         files = backend.files(tune.folder) if tune.folder else open_temporary_files()
         if tune.folder:

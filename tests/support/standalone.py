@@ -115,17 +115,19 @@ class StandaloneCluster(ExitStack):
     def __enter__(self) -> StandaloneCluster:
         try:
             self.url = self._start_daemon(self.master, "master.Master", "--port", 0).wait_for(r"spark://[\d.]+:\d+")
-            resources = ("--cores", 1, "--memory", "1g")
-            self._daemons = [
-                self._start_daemon(host, "worker.Worker", *resources, "--work-dir", host.folder / f"work-{i}", self.url)
-                for i, host in enumerate(self.workers)
-            ]
-            for daemon in self._daemons:
+            self._daemons: list[Process] = []
+            for daemon in [self.start_worker(host) for host in self.workers]:
                 daemon.wait_for("Successfully registered with master")
         except BaseException:
             self.close()
             raise
         return self
+
+    def start_worker(self, host: Host, *options: object, cores: int = 1) -> Process:
+        """Start a worker, without waiting until it has registered."""
+        resources = ("--cores", cores, "--memory", "1g", "--work-dir", host.folder / f"work-{len(self._daemons)}")
+        self._daemons.append(self._start_daemon(host, "worker.Worker", *resources, *options, self.url))
+        return self._daemons[-1]
 
     def start(self, host: Host, *command: object) -> Process:
         process = Process(host, command)

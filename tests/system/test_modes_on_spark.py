@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,6 @@ from sparkdl.strategies import (
     PeerStrategy,
     TreeAggregate,
 )
-from sparkdl.strategies import peer as peers_module
 from sparkdl.train import Callback, TrainState
 from sparkdl.versions import create_dataframe
 from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
@@ -115,6 +115,9 @@ def test_a_worker_that_dies_is_replaced(
     assert kept == any("the surviving workers' state" in r.getMessage() for r in caplog.records)
 
 
+IMPATIENT = replace(QUICK, start_timeout_s=3.0)
+
+
 def plain(layer: nn.Layer) -> nn.Sequential:
     """A net in which nothing depends on how a minibatch is split."""
     return nn.Sequential((layer, nn.Dense(8), nn.Tanh(), nn.Dense(3)))
@@ -135,9 +138,8 @@ def test_min_workers_decides_whether_a_fit_continues_on_fewer_slots(
     """After the loss one slot is left: where that may do, the rows go to one worker, and the result is the same."""
     slots = iter([TaskSlots(2)])
     monkeypatch.setattr(SparkBackend, "slots", lambda self: next(slots, TaskSlots(1)))
-    monkeypatch.setattr(peers_module, "SLOTS_S", 0.1)
     given: dict[str, Any] = {"optimizer": SGD(0.05), "training": {"dtype": "float64"}}
-    strategy = AllReduce(network=QUICK, **options)
+    strategy = AllReduce(network=IMPATIENT, **options)
     mark = tmp_path / "mark"
     net = plain(Saboteur("SIGKILL", 6, str(mark), rank))
     if not options:
@@ -175,11 +177,10 @@ def test_virtual_workers_keep_weights_identical_when_the_worker_count_changes(
     alone = train(blobs(80), workers=1, strategy=TreeAggregate(), **given)
     mark, count = tmp_path / "mark", Count()
     monkeypatch.setattr(SparkBackend, "slots", lambda self: TaskSlots(1 if mark.exists() and count.epochs < 2 else 2))
-    monkeypatch.setattr(peers_module, "SLOTS_S", 0.1)
-    net, strategy = net_with(Saboteur("SIGKILL", 11, str(mark))), AllReduce(network=QUICK, min_workers=1)
+    net, strategy = net_with(Saboteur("SIGKILL", 11, str(mark))), AllReduce(network=IMPATIENT, min_workers=1)
     with caplog.at_level(logging.WARNING, "sparkdl"):
         model = train(df, net, strategy=strategy, callbacks=[count], **given)
-    said = [r.getMessage() for r in caplog.records if r.getMessage().startswith("continuing with")]
+    said = [r.getMessage() for r in caplog.records if "workers instead of" in r.getMessage()]
     assert said == ["continuing with 1 workers instead of 2", "continuing with 2 workers instead of 1"]
     assert_same(model, alone)
 

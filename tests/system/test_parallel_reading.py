@@ -177,7 +177,7 @@ def test_scoring_splits_only_what_pays_and_can_be_read_twice(spark):
 
 
 def test_cheap_scoring_of_a_wide_file_keeps_its_partitions(spark, tmp_path, monkeypatch):
-    monkeypatch.setattr("sparkdl.data.spark.parallelism._count_slots", lambda _: 32)
+    monkeypatch.setattr("sparkdl.data.spark.parallelism.read_default_parallelism", lambda _: 32)
     padding = pa.array([os.urandom(20_000) for _ in range(1000)])
     pq.write_table(pa.table({"x": range(1000), "padding": padding}), tmp_path / "rows.parquet")
     df = spark.read.parquet(str(tmp_path / "rows.parquet"))

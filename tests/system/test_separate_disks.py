@@ -22,7 +22,6 @@ from sparkdl.data import Shard
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import TrainingError
 from sparkdl.spark.executors import list_usable_executors, visit_executors
-from sparkdl.strategies import peer
 from sparkdl.tuning.spark_slots import SparkTrialExecutor
 from tests.support.separate_disks import ROWS, open_cluster
 from tests.support.waits import wait_until
@@ -32,6 +31,7 @@ pytestmark = pytest.mark.long
 SPEC = sparkdl.DataSpec(["features"], "label")
 VALIDATED = sparkdl.DataSpec(["features"], "label", valid_fraction=0.25)
 RING = {"name": "allreduce", "algorithm": "ring"}
+IMPATIENT = {"network": {"start_timeout_s": 3}}
 STRATEGIES = ["tree_aggregate", RING, {"name": "model_averaging", "period": 2}, "gossip"]
 
 
@@ -190,15 +190,15 @@ def lose_an_executor_and_resume(app):
             app.grant(2)
         return True
 
-    with mock.patch.object(peer, "SLOTS_S", 0.1), pytest.raises(TrainingError, match="min_workers = 1"):
-        fit(app.rows, RING, lose, workers=2, **options)
+    with pytest.raises(TrainingError, match="min_workers = 1"):
+        fit(app.rows, RING | IMPATIENT, lose, workers=2, **options)
     assert any(folder.glob("step-*"))
     with mock.patch.object(logging.getLogger("sparkdl.backends.spark.base"), "filters", [grant_when_asked]):
         model = fit(app.rows, RING, **options)
     assert len(model.history[-1]["compute_s"]) == 2
     assert_undisturbed(model)
-    with mock.patch.object(peer, "SLOTS_S", 0.1), pytest.raises(TrainingError, match="strategy need more"):
-        fit(app.rows, {"name": "parameter_server", "servers": 2}, lose)
+    with pytest.raises(TrainingError, match="strategy need more"):
+        fit(app.rows, {"name": "parameter_server", "servers": 2} | IMPATIENT, lose)
 
 
 def test_a_fixed_count_fails_with_a_checkpoint_and_the_next_fit_waits_for_executors(run):
@@ -214,7 +214,7 @@ def silence_a_host(app):
             os.kill(pid, signal.SIGSTOP)
 
     try:
-        with mock.patch.object(peer, "SLOTS_S", 0.1):
+        with mock.patch("sparkdl.backends.base.ARRIVAL_S", 0.1):
             model = fit(app.rows, RING | {"network": {"timeout_s": 10}}, silence)
     finally:
         for pid in stopped:

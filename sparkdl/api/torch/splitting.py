@@ -79,6 +79,15 @@ def list_idle_parameters(graph: OperatorGraph, task: FitSpec, workers: int) -> l
     return list(map(glob.escape, graph.list_idle_parameters(sizes)))
 
 
+def depends_on_workers(graph: OperatorGraph, task: FitSpec, strategy: Strategy, workers: int) -> bool:
+    """Return whether more workers would train a network differently from what was checked for `workers`."""
+    if task.training.virtual_workers is not None:
+        return False
+    has_sums = any(v.rule == "sum" for v in graph.variables) and not isinstance(strategy, AllReduce | TreeAggregate)
+    takes_other_branches = list_idle_parameters(graph, task, workers) != list_idle_parameters(graph, task, workers + 1)
+    return has_sums or takes_other_branches
+
+
 def _count_parts(training: Training, workers: int, rows: int) -> int:
     shares = training.virtual_workers or workers
     return shares * math.ceil(rows / shares / (training.microbatch_size or rows))

@@ -31,7 +31,8 @@ from sparkdl.api.training.target_statistics import add_target_statistics
 from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.api.training.workers import Cluster, describe_cluster
 from sparkdl.backends import Backend, Shards
-from sparkdl.backends.base import wait_for_slots
+from sparkdl.backends.base import choose_wait_s, wait_for_slots
+from sparkdl.comm import TransportOptions
 from sparkdl.compiled.precision import Precision
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, Placement
@@ -94,7 +95,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
         request = adapt_to_columns(request)
         prepared = prepare_spec(request)
         backend = create_backend(request.data, request.workers, request.backend)
-        slots = wait_for_slots(backend, request.workers)
+        slots = wait_for_slots(backend, request.workers, _choose_wait_s(request))
         strategy, workers = request.strategy.plan(request.workers, slots)
         get_traits(strategy).check_backend(backend)
         with lock_checkpoint_folder(request.checkpoints, backend) as lock:
@@ -124,7 +125,8 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             if _may_hold_out(request, spec, start):
                 spec = networks.fill_validation(spec, source.count_rows)
                 decisions.append(Decision(networks.SOURCE, {"data": spec}))
-            cluster = describe_cluster(request, strategy, workers or source.count_slots(), slots)
+            most = workers or slots.default or slots.tasks or source.count_slots()
+            cluster = describe_cluster(request, strategy, most, slots)
             count = cluster.most
             if not cluster.is_fixed:
                 count = cluster.round_count(source.guess_shard_count(spec, cluster.most))
@@ -136,6 +138,14 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
                     request.recipe.profile_inputs(shards, backend)
                 loss = cast("Loss | None", request.settings.loss)
                 yield Dataset(shards, placement, loss, start, cluster, backend, lock, decisions)
+
+
+def _choose_wait_s(request: FitRequest) -> float:
+    """Return how long the fit waits for the next requested executor."""
+    traits = get_traits(request.strategy)
+    can_grow = (traits.is_automatic or traits.is_resizable) and not request.workers and not request.settings.scale_lr
+    needs_workers = getattr(request.strategy, "min_workers", 0) > 1
+    return choose_wait_s(getattr(request.strategy, "network", TransportOptions()), can_grow and not needs_workers)
 
 
 def _find_known_epochs(request: FitRequest, prepared: DataSpec) -> int | None:

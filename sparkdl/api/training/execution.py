@@ -19,6 +19,7 @@ from sparkdl.api.training._collapse import check_loss_cannot_collapse
 from sparkdl.api.training.copies import drop_needless_spreading
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, awaits_refit
+from sparkdl.api.training.growth import FitGrowth
 from sparkdl.api.training.memory import check_training_memory, is_model_divided
 from sparkdl.api.training.plan import FitPlan
 from sparkdl.api.training.precision import (
@@ -42,6 +43,7 @@ from sparkdl.strategies import Strategy
 from sparkdl.strategies.compatibility import check_fit_compatibility, warn_of_dense_updates
 from sparkdl.train import INTERRUPTED, Callback, CheckpointManager, FitSpec, TrainingLoop, TrainState
 from sparkdl.train.callbacks.base import Callbacks
+from sparkdl.train.growth import Growth
 from sparkdl.train.interrupt import stop_on_interrupt
 from sparkdl.train.step.gradient import drop_cached_shard_workers
 
@@ -114,7 +116,16 @@ def train(
             on_start(fit_spec, run)
         Callbacks(plan.callbacks).start_phase("starting the workers")
         outcome.begin(run)
-        first = train_on_shards(fit_spec, run, plan.strategy, dataset.shards, dataset.backend, plan.callbacks, writer)
+        growth = FitGrowth(plan, dataset, run)
+        try:
+            first = train_on_shards(
+                fit_spec, run, plan.strategy, dataset.shards, dataset.backend, plan.callbacks, writer, growth=growth
+            )
+        finally:
+            growth.withdraw_request()
+        if growth.workers != plan.workers:
+            plan = plan.with_workers(growth.cluster.strategy, growth.cluster.place(growth.workers))
+            dataset = replace(dataset, cluster=replace(dataset.cluster, most=max(dataset.cluster.most, plan.workers)))
         first = replace(first, _module=plan.module).with_precision(requested)
         finish(first, fit_spec, plan, dataset, outcome, writer)
     return outcome.model
@@ -221,6 +232,8 @@ def train_on_shards(
     backend: Backend,
     callbacks: Sequence[Callback] = (),
     checkpoints: CheckpointManager | None = None,
+    *,
+    growth: Growth | None = None,
 ) -> TrainedModel:
     """Train on already materialized data shards until the last epoch. Several fits may share the shards.
 
@@ -235,7 +248,7 @@ def train_on_shards(
     task = add_divisor(task, shards, backend)
     first_step = run.step
     nonfinite = _count_nonfinite(run.params)  # an imported network may have infinite masks
-    loop = TrainingLoop(task, run, callbacks, checkpoints)
+    loop = TrainingLoop(task, run, callbacks, checkpoints, growth=growth)
     with _limit_blas(task, shards, backend):
         try:
             strategy.train(loop, shards, backend)

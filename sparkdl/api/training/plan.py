@@ -8,7 +8,13 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from sparkdl.api.torch.splitting import check_buffer_rules, list_idle_parameters, verify_and_adapt
+from sparkdl.api.torch.splitting import (
+    MAX_DIFFERENCE,
+    check_buffer_rules,
+    depends_on_workers,
+    list_idle_parameters,
+    verify_and_adapt,
+)
 from sparkdl.api.training.column_kinds import INFERRED
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import Finisher
@@ -44,6 +50,7 @@ from sparkdl.train import Callback, FitSpec, Training
 log = logging.getLogger(__name__)
 
 SCALED_RATE = Source("multiplied by the workers, for training.scale_lr", FitSettings.__module__)
+RESIZED = Source("the executors that the fit had at its end", __name__)
 IMPORTED = Source("verification of the PyTorch module", verify_and_adapt.__module__)
 
 
@@ -67,6 +74,8 @@ class FitPlan:
         arguments: The recorded arguments that repeat the fit, if any.
         synchronous: The fit with the batch size of synchronous training, if local steps have enlarged the batches.
         is_assessed: Whether the model needs a calibration and a verdict.
+        before_replicas: The fit before its batch size was adapted to the replicas of local steps.
+        depends_on_workers: Whether the network would train differently on more workers, beyond rounding and noise.
     """
 
     fit_spec: FitSpec = field(repr=False)
@@ -84,11 +93,20 @@ class FitPlan:
     arguments: Mapping[str, Any] | None = field(default=None, repr=False, kw_only=True)
     synchronous: FitSpec | None = field(default=None, repr=False, kw_only=True)
     is_assessed: bool = field(default=True, repr=False, kw_only=True)
+    before_replicas: FitSpec | None = field(default=None, repr=False, kw_only=True)
+    depends_on_workers: bool = field(default=False, repr=False, kw_only=True)
 
     @property
     def workers(self) -> int:
         """The number of ranks."""
         return len(self.placement.parts)
+
+    def with_workers(self, strategy: Strategy, placement: Placement) -> FitPlan:
+        """Return the plan with the strategy and the workers that the fit has ended on."""
+        workers = len(placement.parts)
+        decisions = [*self.decisions, Decision(RESIZED, {"strategy": strategy, "training.workers": workers})]
+        arguments = self.arguments and {**self.arguments, "values": self.arguments["values"] | {"workers": workers}}
+        return replace(self, strategy=strategy, placement=placement, decisions=decisions, arguments=arguments)
 
     def describe_settings(self, replicas: int | None = None) -> ResolvedSettings:
         """List each setting with its source. Options of local steps assume `replicas`, by default one per worker."""
@@ -152,11 +170,17 @@ def plan_training(request: FitRequest, dataset: Dataset) -> FitPlan:
     if isinstance(fit_spec.model.net, OperatorGraph):
         check_buffer_rules(fit_spec.model.net, plan.strategy, plan.workers)
         plan = replace(plan, freeze=[*plan.freeze, *list_idle_parameters(fit_spec.model.net, fit_spec, plan.workers)])
+        plan = replace(
+            plan, depends_on_workers=depends_on_workers(fit_spec.model.net, fit_spec, plan.strategy, plan.workers)
+        )
     if module is None or not fit_spec.training.verify_import:
         return plan
     read_rows = partial(read_first_rows, dataset.shards, dataset.backend)
     verified = verify_and_adapt(module, fit_spec, request.settings.training, plan.workers, read_rows)
     decision = Decision(IMPORTED, {"training": verified.training})
+    differs = not verified.is_divisible or (module.differences and module.differences.gradient > MAX_DIFFERENCE)
+    if differs and verified.training.virtual_workers is None:
+        plan = replace(plan, depends_on_workers=True)
     return replace(plan, fit_spec=verified, decisions=[*plan.decisions, decision])
 
 
@@ -225,6 +249,7 @@ def plan_for_data(
         decisions=decisions,
         rule_values=rule_values,
         synchronous=synchronous if fit_spec.local_steps.batch_factor > 1 else None,
+        before_replicas=synchronous,
     )
 
 

@@ -130,6 +130,18 @@ def choose_workers(cluster: Cluster, task: FitSpec, workload: Workload) -> Worke
     return WorkerChoice(cluster.strategy, workers, reason)
 
 
+def choose_more_workers(
+    cluster: Cluster, task: FitSpec, workload: Workload, workers: int, slots: int, hand_over_s: float
+) -> int:
+    """Return the best count for the rest of a fit on `slots`, or `workers` if no larger one repays the hand-over."""
+    most = min(slots, task.training.virtual_workers or slots)
+    seconds = _estimate_by_count(replace(cluster, most=most), task, workload)
+    best = _find_fewest_near_best(seconds)
+    current_s = _estimate_fit_s(cluster, task, workload, workers) - estimate_start_s(workers, cluster.exchange)
+    grown_s = hand_over_s + seconds[best] - estimate_start_s(best, cluster.exchange)
+    return best if best > workers and TOLERANCE * grown_s < current_s else workers
+
+
 def choose_task_count(cluster: Cluster, workload: Workload, workers: int, fits: int) -> int:
     """Choose among how many tasks to divide independent single-worker fits, when `workers` are already running."""
 
@@ -174,23 +186,32 @@ def warn_of_waste(cluster: Cluster, task: FitSpec, workload: Workload, workers: 
         )
 
 
-def _choose_paying_count(cluster: Cluster, task: FitSpec, workload: Workload) -> tuple[int, str]:
-    """Return the fewest workers that come close to the best estimated time, and the reason."""
+def _estimate_by_count(cluster: Cluster, task: FitSpec, workload: Workload) -> dict[int, float]:
+    """Estimate the fit's time for an ascending selection of the worker counts that leave each worker enough rows."""
     rows_interact = task.training.mixup or (workload.batch_norms and not _can_synchronize(cluster, task))
     limit = workload.batch_size // (AMPLE_ROWS if rows_interact and not task.training.virtual_workers else 1)
     most = max(1, min(cluster.most, limit))
     counts = sorted(
         {most, *(1 << k for k in range(most.bit_length())), *(3 << k for k in range((most // 3).bit_length()))}
     )
-    seconds = {count: _estimate_fit_s(cluster, task, workload, count) for count in counts}
-    paying = next(count for count in counts if seconds[count] <= TOLERANCE * min(seconds.values()))
+    return {count: _estimate_fit_s(cluster, task, workload, count) for count in counts}
+
+
+def _find_fewest_near_best(seconds: dict[int, float]) -> int:
+    return next(count for count in seconds if seconds[count] <= TOLERANCE * min(seconds.values()))
+
+
+def _choose_paying_count(cluster: Cluster, task: FitSpec, workload: Workload) -> tuple[int, str]:
+    """Return the fewest workers that come close to the best estimated time, and the reason."""
+    seconds = _estimate_by_count(cluster, task, workload)
+    paying = _find_fewest_near_best(seconds)
     for_disk = min(cluster.most, math.ceil(workload.shard_bytes / MAX_SHARD_BYTES))
     workers = cluster.round_count(max(paying, for_disk))
     if workers == cluster.most:
         return workers, "no more task slots are available"
     if workers > paying:
         return workers, "fewer would hold too much data each" if workers == for_disk else "the strategy is distributed"
-    if workers == most:
+    if workers == max(seconds):
         return workers, "more would get too few rows each"
     return workers, f"more of the {cluster.most} task slots would cost more to start and synchronize than they save"
 
@@ -237,7 +258,7 @@ def protect_batch_norm(choice: WorkerChoice, cluster: Cluster, task: FitSpec, wo
     )
     fix = 'Raise training.batch_size, or use the "allreduce" strategy with sync_batch_norm and no microbatch_size.'
     counts = (n for n in range(choice.workers, 0, -1) if 0 < cluster.count_readers(n) <= most_readers)
-    fewer = next((n for n in counts if _accepts(strategy, task, n)), None)
+    fewer = next((n for n in counts if accepts_workers(strategy, task, n)), None)
     if fewer is None:
         raise ConfigError(f"{problem}. {fix}")
     log.warning("%s, so the fit uses %s. %s", problem, format_workers(fewer), fix)
@@ -270,7 +291,8 @@ def _warn_of_few_rows(key: str, rows: float) -> None:
     )
 
 
-def _accepts(strategy: Strategy, task: FitSpec, workers: int) -> bool:
+def accepts_workers(strategy: Strategy, task: FitSpec, workers: int) -> bool:
+    """Return whether the options of a strategy allow this many workers."""
     try:
         get_traits(strategy).check(task, workers)
     except ConfigError:

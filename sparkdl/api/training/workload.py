@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
@@ -43,6 +43,7 @@ JOB_S = 0.06  # of one Spark job
 TASK_S = 2e-3  # the driver's time for each task of a job
 START_S = 2.0  # to start more Python workers and regroup the shards
 CONNECT_S = 0.01  # per rank
+MAX_SLOWDOWN = 4.0  # of a slow or busy core against these constants
 
 
 @dataclass(frozen=True)
@@ -91,6 +92,20 @@ class Workload:
             minibatch_s += 2 * self.batch_norms * _estimate_exchange_s(0, workers, exchange)
         exchange_s = _estimate_exchange_s(self.gradient_bytes, workers, exchange)
         return self.accumulate * minibatch_s + exchange_s + self.update_s + self._estimate_muon_s(workers, exchange)
+
+    def calibrate(self, workers: int, exchange: Exchange, step_s: float, busy_share: float) -> Workload:
+        """Return the workload whose update takes the measured `step_s` on `workers`, computing for `busy_share` of it.
+
+        Up to `MAX_SLOWDOWN`, the core is taken to be slower at everything. Any further computation is work on the rows
+        that the count has missed, such as a custom layer's. Only the rows' time shrinks with more workers.
+        """
+        without_rows = replace(self, row_s=0.0)
+        busy_s = busy_share * step_s
+        slowdown = min(MAX_SLOWDOWN, busy_s / self.estimate_step_s(workers, "rare"))
+        rows_s = busy_s - slowdown * without_rows.estimate_step_s(workers, "rare")
+        rows = self.accumulate * math.ceil(self.batch_size / workers)
+        unexplained_s = step_s - rows_s - without_rows.estimate_step_s(workers, exchange)
+        return replace(self, row_s=rows_s / rows, update_s=self.update_s + unexplained_s)
 
     def _estimate_muon_s(self, workers: int, exchange: Exchange) -> float:
         """Estimate Muon's orthogonalization time per step, in float64 on every rank or in float32 on one rank each."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from fractions import Fraction
 from typing import Literal
 
@@ -27,27 +27,51 @@ def read_task_cpus(get_setting: GetSetting) -> Fraction:
     return Fraction(str(get_setting("spark.task.cpus", "1") or 1))
 
 
-def count_requested_slots(get_setting: GetSetting) -> float:
-    """Return the task slots of the fixed executors that an application requests: infinity if unknown, 0 if local."""
+def read_resource_slots(settings: Mapping[str, str]) -> float:
+    """Return how many tasks an executor's custom resources, such as GPUs, allow. Infinity if tasks need none."""
+    slots = math.inf
+    for key, value in settings.items():
+        if re.fullmatch(r"spark\.task\.resource\..+\.amount", key) and (need := Fraction(value)):
+            devices = int(settings.get(key.replace(".task.", ".executor.", 1), 1))
+            slots = min(slots, devices * (1 // need) if need < 1 else devices // need)  # no task spans two fractions
+    return slots
+
+
+def takes_whole_hosts(get_setting: GetSetting) -> bool:
+    """Return whether an executor takes all cores of its host, which is the default of a standalone cluster."""
+    return _is_standalone(get_setting) and not int(get_setting("spark.executor.cores", "0") or 0)
+
+
+def count_requested_slots(get_setting: GetSetting, resource_slots: float = math.inf) -> float:
+    """Return the task slots of the fixed executors that an application requests: infinity if unknown, 0 if local.
+
+    `resource_slots` is the number of tasks that an executor's custom resources allow.
+    """
     master = str(get_setting("spark.master", ""))
     task_cpus = read_task_cpus(get_setting)
     cores = int(get_setting("spark.executor.cores", "0") or 0)
     if master == "yarn" or master.startswith("k8s://"):
         executors = int(get_setting("spark.executor.instances", "") or DEFAULT_EXECUTORS)
-        return executors * ((cores or 1) // task_cpus)
+        return executors * min((cores or 1) // task_cpus, resource_slots)
     total = int(get_setting("spark.cores.max", "0") or 0)
     if simulated := re.match(r"local-cluster\[\s*(\d+)\s*,\s*(\d+)", master):
         cores = cores or int(simulated[2])
         total = total or int(simulated[1]) * int(simulated[2])
     elif master.startswith("local"):
         return 0
-    return (total // cores * (cores // task_cpus) if cores else total // task_cpus) or math.inf
+    if cores:
+        return total // cores * min(cores // task_cpus, resource_slots) or math.inf
+    # Custom resources belong to executors, whose number depends on the hosts.
+    return total // task_cpus if total and resource_slots == math.inf else math.inf
 
 
-def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskSlots:
+def estimate_task_capacity(
+    current_slots: int, get_setting: GetSetting, resource_slots: float = math.inf, executor_slots: int = 0
+) -> TaskSlots:
     """Return a cluster's current and maximum number of concurrent tasks, and the default worker count.
 
     `current_slots` is the number of tasks that can run now, and `get_setting(key, default)` reads a Spark setting.
+    `executor_slots` are those of the largest current executor, or 0 if unknown.
     Under dynamic allocation, the default worker count fills the current executors, the configured initial executors or
     two executors, whichever is most. `maxExecutors` is only a cap, because it is often set far above what a scheduler
     queue grants.
@@ -61,11 +85,11 @@ def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskS
         return int(get_setting(f"spark.{key}", "0") or 0)
 
     task_cpus = read_task_cpus(get_setting)
-    per_executor = max(1, read_int_setting("executor.cores") // task_cpus)
-    standalone = master.startswith(("spark://", "local-cluster"))
-    limits = [read_int_setting("cores.max") // task_cpus] if standalone else []
-    # By default, a standalone executor takes all cores of its host.
-    if read_int_setting("executor.cores") or not standalone:
+    per_executor = executor_slots or int(max(1, min(read_int_setting("executor.cores") // task_cpus, resource_slots)))
+    limits = []
+    if _is_standalone(get_setting) and (cores := read_int_setting("cores.max")):
+        limits.append(int(min(cores // task_cpus, count_requested_slots(get_setting, resource_slots))))
+    if executor_slots or not takes_whole_hosts(get_setting):
         limits.append(read_int_setting("dynamicAllocation.maxExecutors") * per_executor)
     limit = min((max(count, current_slots) for count in limits if count), default=None)
     executors = max(DEFAULT_EXECUTORS, *map(read_int_setting, INITIAL_EXECUTORS))
@@ -73,3 +97,7 @@ def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskS
         current_slots, min(executors, read_int_setting("dynamicAllocation.maxExecutors") or executors) * per_executor
     )
     return TaskSlots(current_slots, True, within, default=min(default, limit or default), limit=limit)
+
+
+def _is_standalone(get_setting: GetSetting) -> bool:
+    return str(get_setting("spark.master", "")).startswith(("spark://", "local-cluster"))

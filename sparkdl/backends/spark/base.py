@@ -9,17 +9,16 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, TypeVar, cast
-from weakref import WeakKeyDictionary
 
 from pyspark.sql import SparkSession
 
 from sparkdl._security import read_security
 from sparkdl._stopping import get_stop_request
-from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Shards, TaskSlots
-from sparkdl.backends.spark.allocation import count_requested_slots
+from sparkdl.backends.base import ARRIVAL_S, AdaptiveTimeout, BroadcastRef, Shards, TaskSlots
+from sparkdl.backends.spark.allocation import count_requested_slots, takes_whole_hosts
 from sparkdl.backends.spark.broadcast import SharedValue
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
 from sparkdl.backends.spark.partial_sums import (
@@ -52,11 +51,10 @@ T = TypeVar("T")
 
 REBUILDS = 2  # times that lost shards are rewritten within one job
 RETRIES = 3  # retries of a job with a hung worker
-ARRIVAL_S = 30.0
 SETTLE_S = 10.0
 POLL_S = 0.5
 
-_settled = WeakKeyDictionary[SparkSession, int]()  # the slots with which a wait ended, so that later fits skip it
+_settled: dict[str, tuple[int, float]] = {}  # by application, its slots and the seconds waited in vain for more
 
 
 class BaseSparkBackend(ABC):
@@ -99,29 +97,49 @@ class BaseSparkBackend(ABC):
     def is_running(self) -> bool:
         """Whether the Spark application is still running."""
 
-    def wait_for_slots(self, workers: int = 0, limit_s: float | None = None) -> TaskSlots:
+    @abstractmethod
+    def count_resource_slots(self) -> float:
+        """Return how many tasks an executor's custom resources, such as GPUs, allow. Infinity if tasks need none."""
+
+    def wait_for_slots(
+        self, workers: int = 0, limit_s: float | None = None, *, timeout_s: float = ARRIVAL_S
+    ) -> TaskSlots:
         """Wait for the executors that the application has requested, or until `workers` tasks can run at once.
 
-        The wait ends after ARRIVAL_S without a further executor. If the size of the request is unknown, it ends when
-        the newest executor is SETTLE_S old. Without any executor, it ends after `limit_s`.
+        The wait ends after `timeout_s` without a further executor, which includes the application's earlier waits with
+        as many slots. If the size of the request is unknown, it ends when the newest executor is SETTLE_S old. Without
+        any executor, it ends after `limit_s`. Under dynamic allocation, only a job can request executors and wait.
 
         Raises:
             TrainingError: If `limit_s` is None, and no executor arrives within an hour.
         """
-        slots = self.slots()
-        requested = count_requested_slots(partial(read_setting, self._spark))
-        wanted = min(workers or math.inf, requested)
-        start = changed = time.monotonic()
+        get_setting = partial(read_setting, self._spark)
+        slots = self._recount_slots()
+        known, waited_s = _settled.get(self._application, (0, 0.0))
+        if slots.dynamic:
+            if not slots.tasks and limit_s is None and takes_whole_hosts(get_setting):
+                self.run_tasks(int, 1, "sparkdl: measuring an executor")
+                slots = self.slots()
+            return slots._replace(default=min(slots.default, max(known, slots.tasks or 0))) if waited_s else slots
+        requested = count_requested_slots(get_setting, self.count_resource_slots())
+        wanted = min(workers or math.inf, max(requested, known))  # a program may have requested more than its settings
+        start = time.monotonic()
+        changed = start - waited_s if slots.tasks == known else start
         notice_s = 0.0
-        while not slots.dynamic and (tasks := slots.tasks or 0) < wanted and _settled.get(self._spark) != tasks:
+        while (tasks := slots.tasks or 0) < wanted:
             now = time.monotonic()
             if tasks and wanted == math.inf and self._measure_quiet_s() > SETTLE_S:
                 break
-            if tasks and now - changed > ARRIVAL_S:
-                log.warning(
-                    "continuing with %d of %g task slots: no executor has arrived for %g s", tasks, wanted, ARRIVAL_S
-                )
-                _settled[self._spark] = tasks
+            if tasks and now - changed >= timeout_s:
+                if notice_s:
+                    log.warning(
+                        "continuing with %d of %g task slots: no executor has arrived for %g s "
+                        "(strategy.network.start_timeout_s)",
+                        tasks,
+                        wanted,
+                        timeout_s,
+                    )
+                self.record_wait(tasks, now - changed)
                 break
             if not tasks and now - start > (limit_s or waits.NO_EXECUTORS_S):
                 if limit_s:
@@ -134,9 +152,23 @@ class BaseSparkBackend(ABC):
                 notice_s += waits.REPEAT_S
             get_stop_request().raise_if_aborted()
             time.sleep(POLL_S)
-            slots = self.slots()
+            slots = self._recount_slots()
             changed = time.monotonic() if (slots.tasks or 0) > tasks else changed
+        if tasks > _settled.get(self._application, (0, 0.0))[0]:
+            self.record_wait(tasks, 0.0)
         return slots
+
+    def record_wait(self, slots: int, seconds: float) -> None:
+        """Record that the application has stayed at `slots` for `seconds`, so that none of its sessions waits again."""
+        _settled[self._application] = (slots, seconds)
+
+    @cached_property
+    def _application(self) -> str:
+        return read_setting(self._spark, "spark.app.id") or read_setting(self._spark, "spark.remote")
+
+    def _recount_slots(self) -> TaskSlots:
+        """Return the task slots, without reusing an earlier measurement."""
+        return self.slots()
 
     def _measure_quiet_s(self) -> float:
         """Return the seconds since an executor last registered, or infinity if that is unknown."""

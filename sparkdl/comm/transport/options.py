@@ -21,7 +21,8 @@ class TransportOptions:
         timeout_s: Time without a heartbeat after which a peer is lost.
         connect_timeout_s: Time allowed for running ranks to connect to each other.
         operation_timeout_s: Time for which a live peer may block one send or receive.
-        start_timeout_s: Under dynamic allocation, the time to wait for the next worker to get a task slot.
+        start_timeout_s: Time to wait for the next executor or task slot. With the default, a fit that can do without
+            the executor waits only 30 seconds.
         port_range: First and last port to listen on, for firewalls. Defaults to any free port.
         interface: Network interface to listen on, such as "eth1".
         cidr: Network to listen in, such as "10.1.0.0/16". Cannot be combined with `interface`.

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pyspark.sql import DataFrame
 
 from sparkdl.data.spark._input_plan import FIXED_PARTITIONS, ROW_GROUP_BYTES, TASK_FILE_BYTES, InputPlan
-from sparkdl.data.spark.parallelism import _count_slots
+from sparkdl.data.spark.parallelism import read_default_parallelism
 from sparkdl.spark_settings import read_setting
 
 SPLIT_WORK = ROW_GROUP_BYTES // TASK_FILE_BYTES  # in one of the splits in which Spark reads large files
@@ -37,8 +37,8 @@ def _count_useful_tasks(df: DataFrame, limit: int) -> int:
     plan = InputPlan(df, df.columns, pruned=False)
     work = plan.source_work
     if work < math.inf:
-        return int(max(min(work, _count_slots(df.sparkSession)), work / SPLIT_WORK)) if work > limit else 0
+        return int(max(min(work, read_default_parallelism(df.sparkSession)), work / SPLIT_WORK)) if work > limit else 0
     # Only the partitions tell the size of an RDD, such as a snapshot.
     earlier = (int(fixed[1]) for fixed in map(FIXED_PARTITIONS.match, plan.operators) if fixed)
     partitions = plan.partitions or max(earlier, default=0)
-    return max(partitions, _count_slots(df.sparkSession)) if partitions >= limit else 0
+    return max(partitions, read_default_parallelism(df.sparkSession)) if partitions >= limit else 0

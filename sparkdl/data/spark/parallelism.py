@@ -46,7 +46,7 @@ def count_reading_tasks(df: DataFrame, spec: DataSpec, slots: int) -> int:
 
 def count_evaluation_tasks(df: DataFrame, spec: DataSpec, row_operations: int) -> int:
     """Return how many tasks pay for reading `df` and running a network with `row_operations` on each row."""
-    slots = _count_slots(df.sparkSession)
+    slots = read_default_parallelism(df.sparkSession)
     plan = InputPlan(df, spec.required_columns, spec.shape)
     tasks = count_reading_tasks(df, spec, slots)
     return max(tasks, _round_to_tasks(plan.work * _weigh_network(plan, row_operations), slots))
@@ -59,7 +59,7 @@ def has_expensive_rows(spec: DataSpec) -> bool:
 
 def distribute_scan(df: DataFrame, spec: DataSpec, scan: PyArrowParquetScan) -> PyArrowParquetScan | ParquetRowRanges:
     """Divide the direct Parquet scan of `df` among the tasks that pay."""
-    slots = _count_slots(df.sparkSession)
+    slots = read_default_parallelism(df.sparkSession)
     plan = InputPlan(df, spec.required_columns, spec.shape)
     paths = {path for extents in scan.partitions for path, *_ in extents}
     if not has_expensive_rows(spec) and min(plan.work, len(paths)) >= slots:  # spares reading all footers
@@ -78,7 +78,7 @@ def distribute_rows(df: DataFrame, spec: DataSpec) -> tuple[DataFrame, TableRead
     """Repartition `df` to suit its size, and return it with a reader of its Arrow batches. Rows may be reordered."""
     names = spec.required_columns
     plan = InputPlan(df, names, spec.shape)
-    slots = _count_slots(df.sparkSession)
+    slots = read_default_parallelism(df.sparkSession)
     tasks = _round_to_tasks(plan.work, slots)
     columns = [quote_name(name) for name in names]
     numbered = df.select(*columns, F.monotonically_increasing_id().alias(POSITION))
@@ -117,7 +117,7 @@ def split_for_scoring(
     is_candidate = plan.source_bytes < LISTED_BYTES and not re.search("LogicalRDD|Repartition ", plan.text)
     if not (is_candidate and plan.is_repeatable):
         return df
-    tasks = _count_slots(df.sparkSession)
+    tasks = read_default_parallelism(df.sparkSession)
     gain = 1
     if row_operations < math.inf:
         weight = _weigh_network(plan, row_operations)
@@ -139,7 +139,7 @@ def _round_to_tasks(work: float, slots: int) -> int:
     return max(1, math.floor(min(work, slots)))
 
 
-def _count_slots(spark: SparkSession) -> int:
+def read_default_parallelism(spark: SparkSession) -> int:
     """Return Spark's default parallelism without running a job."""
     if not is_connect_session(spark):
         return get_default_parallelism(spark)

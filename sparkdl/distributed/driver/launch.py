@@ -45,7 +45,7 @@ class LaunchMonitor:
     workers. `parts` says which rank stores which parameters, if the model is split across ranks. `pause` is called
     after each epoch. If `pause` returns True, the workers exit so that training can continue with another worker count.
     They also exit, after the current step, if one of their executors is being decommissioned. `on_epoch` receives each
-    epoch's history record.
+    epoch's history record. `partial_timeout_s` limits the wait for further task slots once a worker has one.
     """
 
     def __init__(
@@ -58,15 +58,20 @@ class LaunchMonitor:
         pause: Callable[[], bool] = lambda: False,
         *,
         on_epoch: Callable[[Mapping[str, Any]], None] = lambda record: None,
+        partial_timeout_s: float | None = None,
     ) -> None:
         self._loop, self._coordinator, self._peers = loop, coordinator, peers
         self._parts = None if parts is None else StatePartitionCollector(parts, loop.run)
         self._supervisor = supervisor.Supervisor(
-            coordinator.size, options.timeout_s, options.connect_timeout_s, start_timeout_s=options.start_timeout_s
+            coordinator.size,
+            options.timeout_s,
+            options.connect_timeout_s,
+            start_timeout_s=options.start_timeout_s,
+            partial_timeout_s=partial_timeout_s,
         )
         self._scheduled = peers if isinstance(peers, ScheduledLaunchHandle) else None
         self._cancelled = self._had_competitor = False
-        self._start_timeout_s = options.start_timeout_s
+        self._start_timeout_s = partial_timeout_s or options.start_timeout_s
         self._next_notice_s = NOTICE_S
         self._saved_counters = loop.run.get_progress_counters()  # from the last full state that rank 0 sent
         self._pause = pause

@@ -68,10 +68,17 @@ class Supervisor:
         connect_timeout_s: If ranks start together, each must connect within this time of the first. In any case they
             must connect within twice this time once all are running.
         start_timeout_s: If ranks start one by one, the launch is cancelled after this time without progress.
+        partial_timeout_s: Replaces `start_timeout_s` once a rank has started, if it is given.
     """
 
     def __init__(
-        self, size: int, timeout_s: float, connect_timeout_s: float, *, start_timeout_s: float = 180.0
+        self,
+        size: int,
+        timeout_s: float,
+        connect_timeout_s: float,
+        *,
+        start_timeout_s: float = 180.0,
+        partial_timeout_s: float | None = None,
     ) -> None:
         self.present: set[int] = set()  # ranks whose connections are open
         self._size, self._connect_timeout_s = size, connect_timeout_s
@@ -88,6 +95,7 @@ class Supervisor:
         self._stop_sent = False
         self._since = _LaunchEventTimes()
         self._start_timeout_s = start_timeout_s
+        self._partial_timeout_s = partial_timeout_s or start_timeout_s
         self._progress: WorkerStartupProgress | None = None  # None if all ranks start together
         self._stalled: InsufficientSlotsError | None = None
 
@@ -169,7 +177,8 @@ class Supervisor:
             self._since.started = now
         connected = len(self._evidence.hosts)
         started = max(progress.started, connected)
-        limit_s = self._start_timeout_s if started < self._size else 2 * self._connect_timeout_s
+        slot_s = self._partial_timeout_s if started else self._start_timeout_s
+        limit_s = slot_s if started < self._size else 2 * self._connect_timeout_s
         if progress.writes_shards and started > connected:
             limit_s = max(limit_s, WRITE_S)
         if not stopping and now - self._since.started <= limit_s:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Literal
 
 from sparkdl import simulate
@@ -30,6 +31,7 @@ from sparkdl.strategies._local_steps import (
     needs_shared_optimizer_state,
     warn_of_drift,
 )
+from sparkdl.strategies._resizing import train_through_driver
 from sparkdl.strategies.averaging._peers import QUANTIZERS, PeerAveragingTrainer, RoundOptions
 from sparkdl.strategies.averaging.driver import DriverAveragingTrainer, LocalSgdConfig
 from sparkdl.strategies.base import Strategy
@@ -109,6 +111,10 @@ class ModelAveraging(PeerStrategy):
         if self.through == "peers":
             super().train(loop, shards, backend)
             return
+        with loop.manage_fit_lifecycle():
+            train_through_driver(self, loop, shards, backend, partial(self._run_driver_rounds, loop, backend))
+
+    def _run_driver_rounds(self, loop: TrainingLoop, backend: Backend, shards: Shards) -> None:
         workers = len(shards.handles)
         self._warn_of_costly_options(loop.task, workers)
         options = self._resolve(loop.task, workers)
@@ -116,7 +122,7 @@ class ModelAveraging(PeerStrategy):
         timeout_s = self.network.operation_timeout_s
         rounds = LocalSgdConfig(options.period, options.outer, self.start_step, average_slots, timeout_s)
         with backend.share(adapt_to_replicas(loop.task, workers)) as task:
-            loop.fit(DriverAveragingTrainer(rounds, loop, shards, backend, task))
+            loop.run_remaining_epochs(DriverAveragingTrainer(rounds, loop, shards, backend, task))
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         hosts = RankPlacement.from_host_names(context.comm.hosts)

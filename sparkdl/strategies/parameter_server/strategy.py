@@ -16,13 +16,14 @@ from sparkdl.distributed.pool.pool import WorkerPool
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL
+from sparkdl.strategies._resizing import is_finished
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.parameter_server._on_driver import ElasticSteps, RedundantSteps, count_elastic_shares
 from sparkdl.strategies.parameter_server.recovery import restore_from_surviving_shards
 from sparkdl.strategies.parameter_server.slices import ServerSettings
 from sparkdl.strategies.parameter_server.weights import Damping
 from sparkdl.strategies.parameter_server.worker import AsyncParameterServerTrainer, BoundedStalenessTrainer
-from sparkdl.strategies.peer import PeerStrategy, _is_finished
+from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.traits import StrategyTraits
 from sparkdl.train import FitSpec, Training, TrainingLoop, TrainState
 
@@ -171,7 +172,7 @@ class ParameterServer(PeerStrategy):
             return
         self.check(loop.task, len(shards.handles))
         with loop.manage_fit_lifecycle(), ExitStack() as stack:
-            if _is_finished(loop):
+            if is_finished(loop):
                 return
             pool = WorkerPool(
                 loop,

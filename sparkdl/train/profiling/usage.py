@@ -67,6 +67,12 @@ class ResourceUsageByRank:
         self.spent[rank] = usage
         self.heard[rank] = time.monotonic()
 
+    def compute_busy_share(self) -> float | None:
+        """Return the share of the steps' time in which the workers neither wait nor communicate, or None if unknown."""
+        total = ResourceUsage(*self.spent.sum(axis=0).tolist())
+        busy_s = total.data_s + total.compute_s
+        return busy_s / (busy_s + total.exposed_s) if busy_s > 0 else None
+
     def record_numba_status(self, rank: int, status: KernelStatus) -> None:
         """Record whether a rank uses compiled kernels. Warn once for each cause that forces ranks to use NumPy."""
         if status.problem and not any(other and other.problem == status.problem for other in self.kernels):

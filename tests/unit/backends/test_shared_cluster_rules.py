@@ -13,7 +13,7 @@ import sparkdl
 from sparkdl.api.training.workload import Workload
 from sparkdl.backends.base import TaskSlots
 from sparkdl.backends.spark import base, broadcast
-from sparkdl.backends.spark.allocation import count_requested_slots
+from sparkdl.backends.spark.allocation import count_requested_slots, read_resource_slots
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.partial_sums import fill_gaps, find_gaps, plan_empty_tree
 from sparkdl.data.spark.materialize import write_shards
@@ -45,16 +45,25 @@ def test_requested_slots(master, settings, slots):
     assert count_requested_slots(settings.get) == slots
 
 
+@pytest.mark.parametrize(
+    ("devices", "need", "slots"), [("2", "1", 6), ("1", "0.25", 12), ("2", "0.4", 12), ("4", "2", 6)]
+)
+def test_requested_slots_follow_the_scarcest_resource(devices, need, slots):
+    settings = {"spark.master": "yarn", "spark.executor.instances": "3", "spark.executor.cores": "8"}
+    settings |= {"spark.executor.resource.fpga.amount": devices, "spark.task.resource.fpga.amount": need}
+    assert count_requested_slots(settings.get, read_resource_slots(settings)) == slots
+
+
 @pytest.mark.long
 def test_the_wait_for_executors_is_bounded_and_not_repeated(spark, monkeypatch, caplog):
-    monkeypatch.setattr(base, "count_requested_slots", lambda _: 4)
-    monkeypatch.setattr(base, "ARRIVAL_S", 0.0)
+    monkeypatch.setattr(base, "count_requested_slots", lambda *_: 4)
     monkeypatch.setattr(base, "_settled", {})
     backend = SparkBackend(spark)
     assert backend.wait_for_slots(2).tasks == 2
     assert not caplog.text
-    assert backend.wait_for_slots().tasks == backend.wait_for_slots().tasks == 2
-    assert caplog.text.count("continuing with 2 of 4 task slots") == 1
+    for session in (spark, spark, spark.newSession()):
+        assert SparkBackend(session).wait_for_slots(timeout_s=0.4).tasks == 2
+    assert caplog.text.count("continuing with 2 of 4 task slots") == caplog.text.count("waiting for executors") == 1
     monkeypatch.setattr(waits, "NO_EXECUTORS_S", 0)
     monkeypatch.setattr(backend, "slots", lambda: TaskSlots(0))
     with pytest.raises(TrainingError, match="granted no executor"):

@@ -15,7 +15,7 @@ from pyspark import RDD
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots, _WorkerLauncher
-from sparkdl.backends.spark.allocation import estimate_task_capacity, uses_dynamic_allocation
+from sparkdl.backends.spark.allocation import estimate_task_capacity, takes_whole_hosts, uses_dynamic_allocation
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
 from sparkdl.backends.spark.classic._worker_jobs import open_worker_launcher
@@ -27,7 +27,7 @@ from sparkdl.data import ShardHandle
 from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
-from sparkdl.spark.executors import assign_executors, list_usable_executors
+from sparkdl.spark.executors import assign_executors, count_resource_slots, list_usable_executors, request_executors
 from sparkdl.spark.jobs import SparkJobTracker, count_task_slots, locate_cached_partitions
 from sparkdl.spark.session import get_startup_conf
 from sparkdl.spark.waits import watch_jobs
@@ -40,11 +40,15 @@ T = TypeVar("T")
 
 
 class SparkBackend(BaseSparkBackend):
-    """Runs training jobs in a classic Spark session, over a persisted RDD with one entry per data shard."""
+    """Runs training jobs in a classic Spark session, over a persisted RDD with one entry per data shard.
+
+    It implements `SchedulerClient`.
+    """
 
     def __init__(self, spark: SparkSession) -> None:
         super().__init__(spark)
         self._context = spark.sparkContext
+        self._scala: Any = self._context._jsc.sc()  # `SparkContext.stop` discards `_jsc`
         self._conf = get_startup_conf(self._context)
 
     @property
@@ -86,10 +90,38 @@ class SparkBackend(BaseSparkBackend):
 
     def slots(self) -> TaskSlots:
         """Return how many Spark tasks can run concurrently under the default resource profile."""
-        return estimate_task_capacity(count_task_slots(self._context), self._conf.get)
+        tasks = count_task_slots(self._context)
+        is_measured = uses_dynamic_allocation(self._conf.get) and takes_whole_hosts(self._conf.get)
+        executor_slots = self._count_executor_slots() if is_measured else 0
+        return estimate_task_capacity(tasks, self._conf.get, self.count_resource_slots(), executor_slots)
 
     def poll_slot_count(self) -> int | None:
-        return self.slots().tasks
+        with suppress(*SPARK_ENDED):  # the fit's own jobs report that
+            return self.slots().tasks
+        return None
+
+    def count_resource_slots(self) -> float:
+        with suppress(*SPARK_ERRORS):  # internal APIs, which a vendor's Spark may change
+            return count_resource_slots(self._context)
+        return math.inf
+
+    def count_running_tasks(self) -> int:
+        with suppress(*SPARK_ENDED):
+            return int(self._scala.taskScheduler().taskIdToTaskSetManager().size())
+        return 0
+
+    def request_slots(self, count: int) -> bool:
+        with suppress(*SPARK_ENDED):
+            return self.is_running and request_executors(
+                self._context, math.ceil(count / (self._count_executor_slots() or 1))
+            )
+        return False
+
+    def _count_executor_slots(self) -> int:
+        """Return the task slots of the largest executor, or 0 if there is none or the platform hides them."""
+        with suppress(*SPARK_ERRORS):
+            return max((each.slots for each in list_usable_executors(self._context).values()), default=0)
+        return 0
 
     def count_hosts(self) -> int:
         """Return the number of hosts that have executors, or 0 in local mode and if the platform hides them."""

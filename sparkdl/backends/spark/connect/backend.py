@@ -10,7 +10,9 @@ import logging
 import math
 import re
 import socket
+import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -20,7 +22,12 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots
-from sparkdl.backends.spark.allocation import estimate_task_capacity, read_task_cpus, uses_dynamic_allocation
+from sparkdl.backends.spark.allocation import (
+    estimate_task_capacity,
+    read_resource_slots,
+    read_task_cpus,
+    uses_dynamic_allocation,
+)
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.connect.jobs import ConnectTrainingJob
 from sparkdl.backends.spark.connect.values import (
@@ -39,8 +46,9 @@ from sparkdl.data import ShardHandle
 from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.handles import ShardLocationDataFrame, shard_handles_from_arrow
 from sparkdl.data.spark.materialize import SparkShards
+from sparkdl.data.spark.parallelism import read_default_parallelism
 from sparkdl.errors import InvalidValueError
-from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS
+from sparkdl.spark.errors import SPARK_ENDED, SPARK_ERRORS, find_cancellation
 from sparkdl.spark.jobs import ConnectJobTracker
 from sparkdl.spark.waits import WaitMonitor, watch_jobs
 from sparkdl.spark_settings import read_setting
@@ -57,6 +65,9 @@ LEFT_BYTES = 2 << 30  # warn once a fit has uploaded this many bytes of artifact
 PROBE_ROWS = 1 << 14  # more than a cluster has slots
 PROBED = 512  # maximum number of connection probes, which must fit in the listen backlog
 REACH_S = 5.0  # timeout of a connection probe
+MIN_PARALLELISM = 2  # a cluster reports this default parallelism even if it has one core
+PARALLELISM_KEYS = ("spark.default.parallelism", "spark.sql.leafNodeDefaultParallelism")
+HOLD_S = 15.0  # upper bound only: the tasks that measure the slots are cancelled after two progress reports
 REACHED = StructType([StructField("reached", BooleanType())])
 UNITS = "bkmgtp"  # each 1024 of the one before
 
@@ -69,6 +80,7 @@ class ConnectBackend(BaseSparkBackend):
         super().__init__(spark)
         self._enclosed: list[ConnectBroadcastValue[Any]] = []
         self._uploaded_bytes = 0  # the server keeps artifacts until the session ends
+        self._measured_slots = 0
 
     @property
     def max_result_bytes(self) -> int | None:
@@ -135,22 +147,73 @@ class ConnectBackend(BaseSparkBackend):
         """Run a small Spark job to find how many tasks can run concurrently and whether they can reach this client."""
         get_setting = partial(read_setting, self._spark)
         host = self.driver_host
-        with listen(TransportOptions(route_to=host)) as listener, watch_jobs(self._spark, "count the task slots"):
+        jobs = self.create_job_tracker()
+        with listen(TransportOptions(route_to=host)) as listener, jobs, WaitMonitor(jobs, "count the task slots"):
             address = host, int(listener.getsockname()[1])
             probes = (
                 self._spark.range(PROBE_ROWS)
                 .mapInArrow(partial(_probe_driver_reachability, address), REACHED)
                 .toArrow()
             )
-        cpus = read_task_cpus(get_setting)
         unreached = "" if all(probes["reached"].to_pylist()) else host
-        return estimate_task_capacity(max(1, probes.num_rows // cpus), get_setting)._replace(unreached=unreached)
+        tasks = self._derive_slots(probes.num_rows)
+        if tasks is None:
+            if not self._measured_slots and jobs.reported:
+                least = 0 if uses_dynamic_allocation(get_setting) else PROBED  # queued tasks would start executors
+                self._measured_slots = self._measure_free_slots(max(least, probes.num_rows))
+            tasks = self._measured_slots or max(1, probes.num_rows // read_task_cpus(get_setting))
+        return estimate_task_capacity(tasks, get_setting, self.count_resource_slots())._replace(unreached=unreached)
 
-    def poll_slot_count(self) -> None:
-        """Return None, because Spark Connect cannot count task slots during training.
+    def poll_slot_count(self) -> int | None:
+        """Return the task slots if they follow from the cores. A job could not start while the workers are running."""
+        with suppress(*SPARK_ENDED):
+            return self._derive_slots(read_default_parallelism(self._spark))
+        return None
 
-        Counting requires a Spark job, which could not start while the workers occupy the cluster.
-        """
+    def count_resource_slots(self) -> float:
+        return self._resource_slots
+
+    @cached_property
+    def _resource_slots(self) -> float:
+        with suppress(*SPARK_ERRORS):  # a platform may hide its settings
+            return read_resource_slots(self._spark.conf.getAll)
+        return math.inf
+
+    def _derive_slots(self, parallelism: int) -> int | None:
+        """Return the task slots, or None if the server's default parallelism does not tell them."""
+        get_setting = partial(read_setting, self._spark)
+        master = get_setting("spark.master")
+        if threads := re.match(r"local\[(\d+)", master):
+            return max(1, int(threads[1]) // read_task_cpus(get_setting))
+        is_least = parallelism <= MIN_PARALLELISM and master.partition("[")[0] != "local"
+        if is_least or any(map(get_setting, PARALLELISM_KEYS)) or self._resource_slots < math.inf:
+            return None
+        return max(1, parallelism // read_task_cpus(get_setting))
+
+    def _recount_slots(self) -> TaskSlots:
+        self._measured_slots = 0
+        return self.slots()
+
+    def _measure_free_slots(self, most: int) -> int:
+        """Submit `most` tasks that wait, and return how many the server reports as running, or 0 without a report."""
+        counts: list[int] = []
+
+        def record(stages: Any, inflight_tasks: int, operation_id: str | None, done: bool) -> None:
+            if running := jobs.count_running_and_finished_tasks()[0]:
+                counts.append(running)
+            if len(counts) > 1:  # the first report may come while Spark is starting the tasks
+                jobs.cancel()
+
+        with self.create_job_tracker() as jobs, WaitMonitor(jobs, "count the task slots"):
+            self._spark.registerProgressHandler(record)  # type: ignore[arg-type]
+            try:
+                self._spark.range(0, most, 1, most).mapInArrow(_hold_slot, REACHED).toArrow()
+            except SPARK_ERRORS as error:
+                if len(counts) < 2 and find_cancellation(error) is not None:
+                    raise
+            finally:
+                self._spark.removeProgressHandler(record)  # type: ignore[arg-type]
+        return max(counts, default=0)
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ConnectTrainingJob:
         """Rebuild any lost data shards, then start one training worker per shard in a single Spark stage."""
@@ -203,6 +266,11 @@ def _probe_driver_reachability(address: tuple[str, int], batches: Iterator[pa.Re
         except OSError:
             reached = False
     yield pa.RecordBatch.from_arrays([pa.array([reached])], ["reached"])
+
+
+def _hold_slot(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    time.sleep(HOLD_S)
+    raise TimeoutError("The server has sent no progress report.")  # ends the job, whose other tasks would wait too
 
 
 def _call_for_each_task_index(fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
