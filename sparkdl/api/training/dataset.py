@@ -142,10 +142,11 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
 
 def _choose_wait_s(request: FitRequest) -> float:
     """Return how long the fit waits for the next requested executor."""
-    traits = get_traits(request.strategy)
-    can_grow = (traits.is_automatic or traits.is_resizable) and not request.workers and not request.settings.scale_lr
-    needs_workers = getattr(request.strategy, "min_workers", 0) > 1
-    return choose_wait_s(getattr(request.strategy, "network", TransportOptions()), can_grow and not needs_workers)
+    strategy = request.strategy
+    can_grow = get_traits(strategy).is_resizable and not request.workers and not request.settings.scale_lr
+    has_fallback = getattr(strategy, "on_insufficient_slots", "run") != "error"
+    can_do_without = (can_grow or has_fallback) and getattr(strategy, "min_workers", 0) <= 1
+    return choose_wait_s(getattr(strategy, "network", TransportOptions()), can_do_without)
 
 
 def _find_known_epochs(request: FitRequest, prepared: DataSpec) -> int | None:

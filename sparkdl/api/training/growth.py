@@ -22,7 +22,7 @@ from sparkdl.backends.base import SchedulerClient, Shards, count_hosts
 from sparkdl.data import Placement
 from sparkdl.strategies import Strategy
 from sparkdl.strategies.replica_batches import grow_batches
-from sparkdl.strategies.traits import get_traits
+from sparkdl.strategies.traits import get_traits, is_built_in
 from sparkdl.train import TrainState
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class FitGrowth:
         self._scheduler = dataset.backend if isinstance(dataset.backend, SchedulerClient) else None
         self._choice: WorkerChoice | None = None
         self._first_record = len(run.history)
-        self._is_resized = False
+        self._is_resized = "workers" in run.history
         self._is_explained = False
         # A fixed cluster must exceed the slots that the last decision knew, or equal runs would get unequal workers.
         self._known_slots = 0 if self.cluster.slots.dynamic else self.cluster.slots.tasks or 0
@@ -71,7 +71,8 @@ class FitGrowth:
     @property
     def is_possible(self) -> bool:
         gets_executors = self._scheduler is not None or not self.cluster.slots.dynamic
-        return gets_executors and self._find_obstacle(self._plan.workers) is None
+        has_later_epoch = self._run.epochs - self._run.epoch > 1
+        return gets_executors and has_later_epoch and self._find_obstacle(self._plan.workers) is None
 
     @property
     def is_due(self) -> bool:
@@ -86,7 +87,8 @@ class FitGrowth:
         if workers != self.workers:
             self._is_resized = True
             self._label_history()
-        self.cluster = replace(self.cluster, strategy=strategy)
+        if is_built_in(self._plan.strategy):  # a custom one may call a built-in one, and cannot take more workers
+            self.cluster = replace(self.cluster, strategy=strategy)
         self.workers = workers
         self._choice = None
         self._step_s.clear()
@@ -101,7 +103,8 @@ class FitGrowth:
         if not self._step_s:
             self._start_s = now - self._launched_at - elapsed_s
         self._step_s.append(elapsed_s / max(1, run.step_in_epoch - step))
-        if self.cluster.slots.tasks is not None and now - self._polled_at >= POLL_S:
+        is_settled = self._is_explained and self.cluster.is_fixed
+        if self.cluster.slots.tasks is not None and not is_settled and now - self._polled_at >= POLL_S:
             self._polled_at = now
             self._poll_cluster()
 

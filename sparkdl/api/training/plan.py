@@ -105,7 +105,9 @@ class FitPlan:
         """Return the plan with the strategy and the workers that the fit has ended on."""
         workers = len(placement.parts)
         decisions = [*self.decisions, Decision(RESIZED, {"strategy": strategy, "training.workers": workers})]
-        arguments = self.arguments and {**self.arguments, "values": self.arguments["values"] | {"workers": workers}}
+        arguments = self.arguments
+        if arguments and not arguments["values"].get("scale_lr"):  # whose rate follows the planned count
+            arguments = {**arguments, "values": arguments["values"] | {"workers": workers}}
         return replace(self, strategy=strategy, placement=placement, decisions=decisions, arguments=arguments)
 
     def describe_settings(self, replicas: int | None = None) -> ResolvedSettings:

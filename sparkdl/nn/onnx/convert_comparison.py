@@ -66,7 +66,10 @@ def _make_min_max_converter(largest: bool) -> Converter:
 
 
 def _convert_equal(reader: GraphImportContext, op: OnnxNode) -> None:
-    difference = add_arithmetic(reader, "subtract", reader.get_operand(op, 0), reader.get_operand(op, 1))
+    operands = reader.get_operand(op, 0), reader.get_operand(op, 1)
+    if any(isinstance(x, np.ndarray) and not np.isfinite(x).all() for x in operands):
+        raise op.build_import_error("its constant must be finite, because the operands are subtracted")
+    difference = add_arithmetic(reader, "subtract", *operands)
     differs = reader.tensors.apply_layers(difference, Elementwise("sign"), Elementwise("abs"))
     reader.set_output(op, _add_logical_not(reader, differs))
 

@@ -97,7 +97,7 @@ class SparkBackend(BaseSparkBackend):
 
     def poll_slot_count(self) -> int | None:
         with suppress(*SPARK_ENDED):  # the fit's own jobs report that
-            return self.slots().tasks
+            return self.slots().tasks if self.is_running else None
         return None
 
     def count_resource_slots(self) -> float:

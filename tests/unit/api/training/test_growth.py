@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 import logging
+from dataclasses import dataclass
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -13,10 +15,12 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.api.training import growth
 from sparkdl.api.training.copies import has_clusters
+from sparkdl.api.training.dataset import _choose_wait_s
 from sparkdl.api.training.workload import MAX_SLOWDOWN, Workload
 from sparkdl.backends import LocalBackend, TaskSlots
 from sparkdl.backends.base import ARRIVAL_S, choose_wait_s
 from sparkdl.comm import TransportOptions
+from sparkdl.strategies import AllReduce, Auto, Strategy, TreeAggregate
 from tests.support.growing_cluster import ROWS, fit_paced
 
 ROW_S = 0.002
@@ -31,6 +35,15 @@ class Threads(LocalBackend):
 
     def poll_slot_count(self):
         return 4
+
+
+@dataclass(frozen=True)
+class Delegating(Strategy):
+    def plan(self, workers, slots):
+        return self, 1
+
+    def train(self, loop, shards, backend):
+        TreeAggregate().train(loop, shards, backend)
 
 
 @pytest.fixture(autouse=True)
@@ -78,6 +91,13 @@ def test_virtual_workers_keep_their_bits(strategy):
 
 
 @pytest.mark.long
+def test_a_resumed_fit_keeps_recording_its_workers(tmp_path):
+    epochs = len(fit_until_grown(row_s=5 * ROW_S, checkpoints=tmp_path).history)
+    resumed = fit_paced(ROWS, 5 * ROW_S, EPOCHS, lambda run: run.stop("enough"), checkpoints=tmp_path, workers=1)
+    assert list(resumed.history["workers"][epochs - 1 :]) == [4, 1]
+
+
+@pytest.mark.long
 def test_the_default_strategy_synchronizes_batch_norm_when_it_grows():
     model = fit_until_grown(layers=[nn.BatchNorm()])
     assert model.settings["strategy.sync_batch_norm"].value
@@ -119,6 +139,7 @@ def test_a_fit_stays_on_a_cluster_that_has_not_changed(monkeypatch):
         ({"scale_lr": True}, "training.scale_lr"),
         ({"strategy": {"name": "allreduce", "shard_optimizer": True}}, "AllReduce cannot add workers"),
         ({"strategy": "hogwild"}, "Hogwild cannot add workers"),
+        ({"strategy": Delegating()}, "Delegating cannot add workers"),
     ],
 )
 def test_a_fit_says_why_it_does_not_grow(options, reason, caplog):
@@ -157,3 +178,12 @@ def test_only_the_default_wait_for_a_spare_executor_is_short():
     assert choose_wait_s(TransportOptions(), can_do_without=True) == ARRIVAL_S
     assert choose_wait_s(TransportOptions(), can_do_without=False) == TransportOptions().start_timeout_s
     assert choose_wait_s(TransportOptions(start_timeout_s=300), can_do_without=True) == 300
+
+
+@pytest.mark.parametrize(
+    ("strategy", "is_short"),
+    [(Auto(), True), (TreeAggregate(), True), (AllReduce(on_insufficient_slots="run"), True), (AllReduce(), False)],
+)
+def test_a_fixed_count_waits_long_only_if_the_fit_would_fail(strategy, is_short):
+    request = SimpleNamespace(strategy=strategy, workers=4, settings=SimpleNamespace(scale_lr=False))
+    assert (_choose_wait_s(request) == ARRIVAL_S) == is_short
