@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 import logging
 
-from sparkdl.api.autoconfig.images import DEFAULT_ENCODER, is_image_folder
+from sparkdl.api.autoconfig.features import DEFAULT_ENCODER
+from sparkdl.api.autoconfig.opening import is_image_folder
 from sparkdl.data.io.image_files import LABEL
 from sparkdl.resources import is_cluster_driver
 

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from sparkdl.api.autoconfig.columns import UNLABELED_TASKS, Selection, infer_columns
+from sparkdl.api.autoconfig import inference
+from sparkdl.api.autoconfig.choice import COMMAND_LINE
 from sparkdl.api.autoconfig.config import InferredConfig
+from sparkdl.api.autoconfig.features import UNLABELED_TASKS, Selection
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.data import DataFiles
-from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.spec import SEGMENTATION
+from sparkdl.defaults.columns import may_read_contents
 
 if TYPE_CHECKING:
-    from pyspark.sql import SparkSession
+    from pyspark.sql import DataFrame, SparkSession
 
 
 def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None:
@@ -49,29 +51,32 @@ def needs_label(args: argparse.Namespace) -> bool:
     return args.task not in UNLABELED_TASKS
 
 
-def infer_config(
-    args: argparse.Namespace,
-    spark: SparkSession | None,
-    data: DataConfig,
-    *,
-    earlier_features: Sequence[str] | None = None,
-) -> InferredConfig:
+def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: DataConfig) -> InferredConfig:
     """Infer the feature columns and the task, such as classification or regression, from the training data.
 
-    The options `--features`, `--exclude` and `--task` override what is inferred. See `Selection` for
-    `earlier_features`.
+    The options `--features`, `--exclude` and `--task` override what is inferred.
 
     Raises:
         DataError: If a named column is missing, or no column can be used as a feature.
     """
+    return inference.infer_config(open_training_data(spark, data), data, select_columns(args, data), COMMAND_LINE)[0]
+
+
+def select_columns(args: argparse.Namespace, data: DataConfig) -> Selection:
+    """Return what the options and the [data] section have chosen."""
+    has_split = bool(data.valid or data.spec.valid_column)
+    return Selection(
+        args.features, args.exclude, args.task, has_split=has_split, reads_contents=may_read_contents(data.spec)
+    )
+
+
+def open_training_data(spark: SparkSession | None, data: DataConfig) -> DataFrame | FileDataset:
+    """Open `data.train` with all its columns."""
     path = data.train or ""
     labels = data.spec.label_columns
-    given = Selection(args.features, args.exclude, args.task, earlier_features)
     if spark is None:
-        files = open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels)
-        return infer_columns(files, data, given)
+        return open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels)
     from sparkdl.data.spark.files import read_files
     from sparkdl.data.spark.hadoop_fs import to_spark_url
 
-    rows = read_files(spark, to_spark_url(path, spark), data.format, data.options, expected_columns=labels)
-    return infer_columns(rows, data, given)
+    return read_files(spark, to_spark_url(path, spark), data.format, data.options, expected_columns=labels)

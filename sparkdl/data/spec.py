@@ -29,6 +29,7 @@ from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 TARGETS = {"classification": "classes", "regression": "values"}
 SEGMENTATION = "segmentation"  # the task whose labels are masks
+SCALING = ("scale", "standardize", "mean", "std")
 REMOVED_KEYWORDS = {"_possible_codes", "_category_counts"}
 OMITTABLE = (
     "valid_fraction",

@@ -42,6 +42,7 @@ class Encodings(NamedTuple):
         min_marked_rows: From this many training rows, the table model learns how to predict rows after its period.
         finds_vector_numbers: Whether the numbers in a wide sparse vector are encoded like numeric columns.
         keeps_layers_sparse: Whether an estimator's `layers` read only the nonzero entries of such a vector.
+        reads_contents: Whether the values in lists, and not only their types, decide how the lists are read.
     """
 
     min_identifier_count: int = 2
@@ -49,6 +50,7 @@ class Encodings(NamedTuple):
     min_marked_rows: float = math.inf
     finds_vector_numbers: bool = False
     keeps_layers_sparse: bool = False
+    reads_contents: bool = False
 
 
 INFERENCE = VersionTable(
@@ -65,6 +67,7 @@ ENCODINGS = VersionTable(
     {
         7: {"large_table_rows": 100_000},
         8: {"min_marked_rows": 400, "finds_vector_numbers": True, "keeps_layers_sparse": True},
+        9: {"reads_contents": True},
     },
 )
 
@@ -89,6 +92,11 @@ def may_find_vector_numbers(spec: DataSpec) -> bool:
 def may_keep_layers_sparse(given: DataSpec) -> bool:
     """Return whether `layers` read sparse vectors as such in the version of the user's spec, whatever the solver."""
     return ENCODINGS.select_requested(given).keeps_layers_sparse
+
+
+def may_read_contents(given: DataSpec) -> bool:
+    """Return whether the values in lists decide how the lists are read, in the version of the user's spec."""
+    return ENCODINGS.select_requested(given).reads_contents
 
 
 def fill_identifier_defaults(spec: DataSpec) -> DataSpec:

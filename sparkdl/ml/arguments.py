@@ -14,19 +14,23 @@ from pyspark.sql import DataFrame
 from pyspark.sql import types as T
 
 from sparkdl.api import TrainedModel, load
+from sparkdl.api.autoconfig.features import Selection
+from sparkdl.api.autoconfig.inference import infer_network
 from sparkdl.api.frames import convert_frame, is_rdd
 from sparkdl.api.sources import expand_vector_features_in_spec, is_spark_frame
 from sparkdl.api.torch.modules import import_network_and_loss
 from sparkdl.api.torch.optimizers import convert_torch_optimization
+from sparkdl.api.training.columns import scales_arrays
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.targets import resolve_mask_target
-from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
+from sparkdl.config import SCHEMA, ConfigLocation, DataConfig, ModelConfig, TrainingConfig, apply_overrides
+from sparkdl.config.choices import DEFAULT
 from sparkdl.data import DataSpec, SparseVector
 from sparkdl.data.ml_attributes import list_string_indexer_classes
 from sparkdl.data.spark.columns import match_columns
 from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
-from sparkdl.defaults.columns import may_keep_layers_sparse
+from sparkdl.defaults.columns import may_keep_layers_sparse, may_read_contents
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml._perceptron import build_perceptron
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
@@ -206,7 +210,7 @@ def _choose_network(
             raise ConfigError("layers and network both define the network. Set only one of them.")
         is_new = param_values.get("initialModel") is None  # otherwise the fit takes the kinds from that model
         if is_new and len(spec.features) == 1 and not spec.columns and may_keep_layers_sparse(spec):
-            kinds = _detect_sparse_vectors(df, spec, None)
+            kinds = _detect_sparse_vectors(df, spec)
             spec = replace(spec, columns={name: replace(kind, scale="none") for name, kind in kinds.items()})
         return spec, partial(build_perceptron, tuple(param_values["layers"]))
     if "network" in param_values:
@@ -215,30 +219,31 @@ def _choose_network(
         return spec, "tabular"  # which stands for the task's own
     if resolve_mask_target(df, spec, param_values.get("loss"), None)[0].has_masks:
         return spec, "unet"
+    if not full_batch:
+        return _infer_network(df, spec, param_values.get("initialModel"))
+    # The presets use dropout, which L-BFGS does not support.
     types = [field.dataType for field in df.schema if field.name in spec.features]
     is_array = len(spec.features) == len(types) == 1 and isinstance(types[0], VectorUDT | T.ArrayType)
-    if not full_batch:  # the presets use dropout, which L-BFGS does not support
-        holds_files = types == [T.BinaryType()] and not spec.columns and spec.shape is None
-        if holds_files or spec.image != "none" or len(spec.shape or ()) == 3:
-            return spec, "cnn"
-        tabular = expand_vector_features_in_spec(df, spec)
-        is_table = tabular.entries or spec.columns or not is_array
-        if is_table or _detect_sparse_vectors(df, spec, param_values.get("initialModel")):
-            return tabular, "tabular"
     numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)
-    scaled = spec.standardize or spec.mean is not None or spec.scale != 1.0 or spec.columns or spec.numbers
+    scaled = scales_arrays(spec) or spec.columns or spec.numbers
     return replace(spec, standardize=True) if numeric and not scaled else spec, "mlp"
 
 
-def _detect_sparse_vectors(df: DataFrame, spec: DataSpec, initial_model: Any) -> dict[str, SparseVector]:
-    """Return the kinds of the feature columns with wide sparse vectors, which should go through an embedding layer.
-
-    When fine-tuning the model `initial_model`, there are none if that model read the vectors as dense arrays.
-    """
-    has_array_options = spec.shape or spec.standardize or spec.mean or spec.scale != 1.0
-    if has_array_options or not (kinds := detect_text_and_sparse_columns(df, spec.features)):
-        return {}
+def _infer_network(df: DataFrame, spec: DataSpec, initial_model: Any) -> tuple[DataSpec, str]:
+    """Return the default network for the features, and their options. An initial model keeps its own options."""
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
-    if model is not None and not model.data.spec.columns:
-        return {}
+    given = Selection(spec.features, reads_contents=may_read_contents(spec if model is None else model.data.spec))
+    given = given.add_options(spec.to_dict())
+    is_dense = model is not None and not model.data.spec.columns
+    given = given._replace(has_scaling=scales_arrays(spec) or spec.numbers is not None or is_dense)
+    inferred = infer_network(df, DataConfig(spec), given)
+    if model is None and inferred.options:
+        spec = replace(spec, **inferred.options | {"columns": {**inferred.options.get("columns", {}), **spec.columns}})
+    is_table = inferred.network == DEFAULT and "columns" not in inferred.options
+    return expand_vector_features_in_spec(df, spec) if is_table else spec, inferred.network
+
+
+def _detect_sparse_vectors(df: DataFrame, spec: DataSpec) -> dict[str, SparseVector]:
+    """Return the kinds of the feature columns with wide sparse vectors, unless the user treats them as arrays."""
+    kinds = {} if spec.shape or scales_arrays(spec) else detect_text_and_sparse_columns(df, spec.features)
     return {name: kind for name, kind in kinds.items() if isinstance(kind, SparseVector)}

@@ -1,8 +1,9 @@
-"""The configuration that is inferred from data, as commented TOML and as sections."""
+"""The configuration that is inferred from data, as sections and as commented TOML."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from importlib.resources import files
 from typing import Any
@@ -10,8 +11,10 @@ from typing import Any
 import jinja2
 
 from sparkdl.config import DataConfig
+from sparkdl.config.choices import DEFAULT
 from sparkdl.credentials import redact
-from sparkdl.versions import tomllib
+from sparkdl.data.spec import SEGMENTATION
+from sparkdl.tasks.registry import NETWORK_TASKS
 
 
 @dataclass(frozen=True)
@@ -21,13 +24,16 @@ class InferredConfig:
     Attributes:
         data: Paths, reader options and label.
         features: Column type of each feature, as in [data.columns]. The kind "array" marks a single array feature,
-            and "pixels" one that has the shape of an image.
+            "pixels" one that has the shape of an image, and "recording" one whose number of steps varies.
         skipped: Reason for leaving out each remaining column.
         regression: Whether the label is a regression target.
         multilabel: Whether the label is a list of tags or several 0/1 columns.
         ambiguous: Numeric features that may be codes.
-        network: "anomaly" or "autoencoder" for a task without a label.
+        network: The default network for the features.
         task: The name of a task that no loss implies.
+        options: Further arguments of `DataSpec`.
+        reason: Why the network is the default.
+        warnings: What the user should know about the choice.
     """
 
     data: DataConfig
@@ -36,16 +42,51 @@ class InferredConfig:
     regression: bool
     multilabel: bool = False
     ambiguous: tuple[str, ...] = field(default=(), kw_only=True)
-    network: str | None = field(default=None, kw_only=True)
+    network: str = field(default=DEFAULT, kw_only=True)
     task: str | None = field(default=None, kw_only=True)
+    options: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
+    reason: str = field(default="", kw_only=True)
+    warnings: tuple[str, ...] = field(default=(), kw_only=True)
+
+    @property
+    def loss(self) -> str | None:
+        """The name of the loss, or None if the default one applies."""
+        if self.task == SEGMENTATION:
+            return "softmax_cross_entropy"
+        if self.regression:
+            return "mse"
+        return "binary_cross_entropy" if self.multilabel else None
+
+    @property
+    def spec_arguments(self) -> dict[str, Any]:
+        """The inferred arguments of `DataSpec`."""
+        task = {} if self.task is None or self.network in NETWORK_TASKS else {"task": self.task}
+        return {"features": list(self.features), **task, **self.options}
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the inferred configuration as a dict of sections, with credentials masked."""
+        data = self.data
+        label = data.spec.label
+        keys = {
+            "train": data.train,
+            "valid": data.valid,
+            "test": data.test,
+            "format": data.format,
+            **redact({"options": dict(data.options)}),
+            "label": list(label) if isinstance(label, tuple) else label,
+            "ambiguous": list(self.ambiguous),
+        }
+        return {
+            "data": {key: value for key, value in keys.items() if value} | self.spec_arguments,
+            "model": {"name": self.network},
+            **({"loss": {"name": self.loss}} if self.loss else {}),
+            "training": {},
+            "output": {"model": "model"},
+        }
 
     def to_toml(self) -> str:
         """Render the configuration as commented TOML, with credentials masked."""
         environment = jinja2.Environment(trim_blocks=True, keep_trailing_newline=True, undefined=jinja2.StrictUndefined)
         environment.filters["toml"] = lambda value: json.dumps(value, ensure_ascii=False).replace("\x7f", r"\u007f")
         template = (files("sparkdl.api.autoconfig") / "templates" / "config.toml.jinja").read_text("utf-8")
-        return environment.from_string(template).render(vars(self) | redact({"options": dict(self.data.options)}))
-
-    def to_dict(self) -> dict[str, Any]:
-        """Return the inferred configuration as a dict of sections, with credentials masked."""
-        return tomllib.loads(self.to_toml())
+        return environment.from_string(template).render(config=self, data=self.to_dict()["data"])

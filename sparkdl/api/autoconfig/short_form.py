@@ -3,50 +3,45 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from sparkdl._text import format_names, match_name
-from sparkdl.api.array_pairs import FEATURES, LABEL, convert_unlabeled_array, is_array_pair, name_labels
-from sparkdl.api.autoconfig.columns import UNLABELED_TASKS, Selection, infer_columns
-from sparkdl.api.autoconfig.config import InferredConfig
-from sparkdl.api.autoconfig.images import is_image_folder
+from sparkdl.api.array_pairs import FEATURES, LABEL, is_array_pair, name_labels
+from sparkdl.api.autoconfig.choice import choose
+from sparkdl.api.autoconfig.features import OWN_NETWORK, SPLIT_KEYS, UNLABELED_TASKS, Selection
+from sparkdl.api.autoconfig.inference import infer_config
+from sparkdl.api.autoconfig.opening import is_image_folder, open_rows
 from sparkdl.api.autoconfig.stored import restore_structure
-from sparkdl.api.frames import convert_frame, is_instance, is_rdd
+from sparkdl.api.frames import is_instance, is_rdd
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import _open_source, is_spark_frame, supervise
-from sparkdl.api.training.column_kinds import find_sparse_kinds
+from sparkdl.api.sources import supervise
 from sparkdl.api.training.display import title_network
 from sparkdl.api.training.function_losses import is_foreign_loss
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.keywords import require_agreement
 from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.api.training.request import resolve_spec
-from sparkdl.api.training.resume import SCALING
 from sparkdl.api.training.settings import FitSettings, resolve_component
 from sparkdl.config import DataConfig
 from sparkdl.config.choices import DEFAULT, NETWORKS
 from sparkdl.data import DataSpec
-from sparkdl.data.io.files import open_file_dataset
-from sparkdl.data.io.in_memory import to_arrow_table
 from sparkdl.data.spec import TARGETS
-from sparkdl.data.stats.input_profile import is_image_shape
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
+from sparkdl.defaults.columns import may_read_contents
 from sparkdl.defaults.sources import STORED_MODEL, Decision, Source
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Loss
 from sparkdl.nn.zoo import ZOO
-from sparkdl.nn.zoo.families import PIXEL_NETWORKS, TABLE_NETWORKS, get_image_side
+from sparkdl.nn.zoo.families import PIXEL_NETWORKS
 from sparkdl.tasks.history_spec import HistorySpec
 from sparkdl.tasks.registry import NETWORK_TASKS, TASKS, choose_task, find_implied_task, find_named_task, lacks_label
 
-INFERRED = Source("inferred from the data", infer_columns.__module__)
-MAX_TABLE_WIDTH = 100  # a wider matrix more likely holds pixels or embeddings than separate features
-CREDITED = ("features", "label", "standardize", "valid_fraction")
-SPLIT_KEYS = ("valid_fraction", "valid_column", "valid_time")
+INFERRED = Source("inferred from the data", choose.__module__)
+CREDITED = ("features", "label", "scale", "standardize", "pad", "valid_fraction")
+ROLES = ("features", "label", "task", "weight", "valid_column", "text", "defaults_version")
 
 
 class Call(NamedTuple):
@@ -81,10 +76,12 @@ def complete_call(
     classes: Sequence[Any] | None,
     weights: Any,
     has_validation_set: bool,
+    read_settings: Callable[[], Mapping[str, Any]],
 ) -> Call:
     """Fill in what a call of `fit` omits, from the model in `weights` or else from the data.
 
-    `columns` holds the keywords `label`, `features` and `task`. The other arguments are those of `fit`.
+    `columns` holds the keywords `label`, `features` and `task`. `read_settings` returns those of the checkpoint to
+    resume, if any. The other arguments are those of `fit`.
 
     Raises:
         ConfigError: If the label is missing, or a keyword conflicts with `spec`.
@@ -114,7 +111,9 @@ def complete_call(
     has_own_task = isinstance(spec, DataSpec) and spec.label is not None
     if has_own_task or (classes is not None and loss is None):
         options.setdefault("task", "classification")
-    return _infer_call(data, net, options, excluded, loss, has_validation_set)
+    given = Selection(exclude=excluded, has_split=has_validation_set).keep_to(read_settings())
+    implied = {"label": LABEL, "task": "classification"} if is_image_folder(data) else {}
+    return _infer_call(data, net, options, given, loss, implied)
 
 
 def _check_network(net: Any, *, has_label: bool) -> None:
@@ -187,44 +186,36 @@ def _continue_model(
 
 
 def _infer_call(
-    data: Any, net: Any, options: dict[str, Any], excluded: Sequence[str], loss: Any, has_validation_set: bool
+    data: Any, net: Any, options: dict[str, Any], given: Selection, loss: Any, implied: Mapping[str, Any]
 ) -> Call:
-    """Complete a call from the first rows and the distinct labels."""
-    network = None if net is None else name_network(FitSettings(net).net)
-    given = _imply_options(data, network, loss) | options
-    names = {key: given[key] for key in ("features", "label", "task") if key in given}
-    draft = resolve_spec({"features": [FEATURES]} | names)
+    """Complete a call from the first rows and the distinct labels. The form of the data has `implied` some options."""
+    network = None if net is None else name_network(FitSettings(net).net) or OWN_NETWORK
+    arguments = _imply_options(data, network, loss, implied) | options
+    roles = {key: value for key, value in arguments.items() if key in ROLES}
+    draft = resolve_spec({"features": [FEATURES]} | roles)
     find_named_task(draft)  # which rejects an unknown name
-    is_matrix = is_array_pair(data)
-    if is_rdd(data) and "features" not in given:
-        from sparkdl.api._rdds import convert_rdd
-
-        data = convert_rdd(data, draft, all_except=excluded)
-    data = convert_frame(convert_unlabeled_array(data, draft), draft)
-    vectors = _list_ml_vectors(data)
-    if FEATURES in vectors and FEATURES not in excluded:  # in Spark ML, the other columns are inputs of its stages
-        given.setdefault("features", [FEATURES])
-    inferred = _infer_config(data, draft, given, excluded, loss)
-    if get_image_side(network) is not None:
-        inferred = _select_images(inferred, str(network), given)
-    sections = replace(inferred, ambiguous=()).to_dict()
-    suggested = sections.get("model", {}).get("name", DEFAULT)
-    if net is None:
-        network = _choose_network(inferred, given, is_matrix or inferred.features.keys() <= {*vectors}) or suggested
-        if network == "mlp" and (kinds := _find_word_vectors(data, inferred, given)):
-            network = DEFAULT
-            given["columns"] = kinds
-    chosen = {key: value for key, value in sections["data"].items() if key in ("features", "task")}
-    if network == suggested or network in (DEFAULT, *TABLE_NETWORKS):  # other networks take the columns as they are
-        chosen["columns"] = sections["data"].get("columns", {}) | dict(given.pop("columns", {}))
-    if network == suggested:
-        chosen |= _select_array_options(sections["data"], given, has_validation_set)
-    spec = resolve_spec(chosen | given | {"features": chosen["features"]})
-    implied = None if spec.task_name else sections.get("loss", {}).get("name")
-    call = Call(data, network if net is None else net, spec, implied if loss is None else loss)
+    task = arguments.get("task")
+    if task is None and (loss is not None or _is_categorical(data, draft.label)):
+        task = "classification"  # a loss overrules it, so that the labels need not be read
+    features = draft.features if "features" in arguments else ()
+    opened = open_rows(data, draft, features, given.exclude)
+    if lacks_label(draft):
+        raise ConfigError(
+            f"fit needs the column to predict; got no label. Pass label=..., with one of "
+            f"{format_names(opened.rows.schema.names)}."
+        )
+    given = given.add_options(arguments)._replace(features=opened.features, task=task, network=network)
+    given = given._replace(reads_contents=given.reads_contents and may_read_contents(draft))
+    with supervise(opened.rows):
+        inferred, hints = infer_config(opened.rows, DataConfig(draft, opened.path), given, opened.door)
+    chosen = inferred.spec_arguments
+    columns = {"columns": {**chosen.get("columns", {}), **(arguments.get("columns") or {})}}
+    spec = resolve_spec(chosen | arguments | columns | {"features": chosen["features"]})
+    default_loss = None if spec.task_name else inferred.loss
+    call = Call(opened.data, inferred.network if net is None else net, spec, default_loss if loss is None else loss)
     call = call._replace(
-        hints=NO_HINTS if "ambiguous" in given else ColumnHints(inferred.ambiguous),
-        keeps_recipe=_has_recipe(network),
+        hints=hints._replace(possible_codes=()) if "ambiguous" in arguments else hints,
+        keeps_recipe=_has_recipe(network or inferred.network),
     )
     return _explain(call, INFERRED, options, net, loss, inferred.skipped)
 
@@ -233,54 +224,12 @@ def _has_recipe(network: str | None) -> bool:
     return network in ZOO and network != DEFAULT
 
 
-def _list_ml_vectors(data: Any) -> list[str]:
-    return [name for name, kind in data.dtypes if kind == "vector"] if is_spark_frame(data) else []
-
-
-def _choose_network(inferred: InferredConfig, given: Mapping[str, Any], is_matrix: bool) -> str | None:
-    """Return the network that the user's options imply, or that a NumPy or Spark ML feature matrix does, or None."""
-    if inferred.task:
-        return None
-    if given.get("columns"):
-        return DEFAULT
-    if "shape" in given or given.get("image", "none") != "none":
-        return "cnn" if "image" in given or np.size(given["shape"]) == 3 else None
-    shape = next(iter(inferred.features.values())).get("shape", ())
-    is_table = is_matrix and len(shape) == 1 and shape[0] <= MAX_TABLE_WIDTH and not given.keys() & {*SCALING}
-    return DEFAULT if is_table else None
-
-
-def _find_word_vectors(data: Any, inferred: InferredConfig, given: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return the kind of a frame's only feature if it holds sparse vectors, unless the user treats it as an array."""
-    if isinstance(data, str | os.PathLike) or given.keys() & {"shape", "columns", *SCALING}:
-        return {}
-    spec = DataSpec(tuple(inferred.features))
-    return find_sparse_kinds(spec, _open_source(data, None, spec, info=None, labels=None, preprocess=None))
-
-
-def _select_images(inferred: InferredConfig, network: str, given: Mapping[str, Any]) -> InferredConfig:
-    """Keep only the images for an image network. Raise ConfigError if an array has another shape."""
-    for name, column in inferred.features.items():
-        shape = () if "shape" in given else column.get("shape", ())
-        has_channels_first = is_image_shape(shape[::-1]) and not is_image_shape(shape)
-        if len(shape) == 1 or has_channels_first:
-            fix = 'Pass spec={"shape": (H, W, C)}' if len(shape) == 1 else "Move the channels to the last axis"
-            raise ConfigError(f"{network} takes images (H, W, C); column {name!r} has the shape {shape}. {fix}.")
-    images = {name: column for name, column in inferred.features.items() if column["kind"] == "image"}
-    if "features" in given or not images:
-        return inferred
-    others = {name: f"{network} reads only images" for name in inferred.features if name not in images}
-    return replace(inferred, features=images, skipped=inferred.skipped | others, ambiguous=())
-
-
-def _imply_options(data: Any, network: str | None, loss: Any) -> dict[str, Any]:
+def _imply_options(data: Any, network: str | None, loss: Any, implied: Mapping[str, Any]) -> dict[str, Any]:
     """Return the label and the task, as far as the form of the data or the network implies them."""
-    options: dict[str, Any] = {}
+    options = dict(implied)
     if is_array_pair(data):
         labels = name_labels(data[1])
         options["label"] = labels[0] if len(labels) == 1 else labels
-    elif isinstance(data, str | os.PathLike) and is_image_folder(os.fspath(data)):
-        options = {"label": LABEL, "task": "classification"}
     if network is not None and network in NETWORK_TASKS:
         options["task"] = NETWORK_TASKS[network].name
     elif network in PIXEL_NETWORKS and loss is None:
@@ -290,46 +239,8 @@ def _imply_options(data: Any, network: str | None, loss: Any) -> dict[str, Any]:
     return options
 
 
-def _infer_config(
-    data: Any, draft: DataSpec, given: Mapping[str, Any], excluded: Sequence[str], loss: Any
-) -> InferredConfig:
-    """Open the rows, and infer their configuration as the command line does."""
-    features = draft.features if "features" in given else ()
-    path = os.fspath(data) if isinstance(data, str | os.PathLike) else ""
-    task = given.get("task")
-    if task is None and (loss is not None or _is_categorical(data, draft.label)):
-        task = "classification"  # a loss overrules it, so that the labels need not be read
-    rows = data
-    if path:
-        rows = open_file_dataset(data, expected_columns=draft.label_columns, text_columns=given.get("text", ()))
-    elif not is_spark_frame(data):
-        if is_instance(data, "pandas", "DataFrame"):  # an excluded column may be one that Arrow cannot convert
-            rows = data.assign(**{name: None for name in excluded if name in data and name not in draft.label_columns})
-        rows = to_arrow_table(rows, [*features, *draft.label_columns, *excluded] if features else ())
-    if lacks_label(draft):
-        raise ConfigError(
-            f"fit needs the column to predict; got no label. Pass label=..., with one of "
-            f"{format_names(rows.schema.names)}."
-        )
-    roles = {key: given[key] for key in ("weight", "valid_column", "text") if key in given}
-    selection = Selection(features, excluded, task, takes_any_type=True, expands_structs=True)
-    with supervise(rows):
-        return infer_columns(rows, DataConfig(replace(draft, **roles), path), selection)
-
-
 def _is_categorical(data: Any, label: object) -> bool:
     return is_instance(data, "pandas", "DataFrame") and str(data.dtypes.get(label)) == "category"
-
-
-def _select_array_options(
-    suggested: Mapping[str, Any], given: Mapping[str, Any], has_validation_set: bool
-) -> dict[str, Any]:
-    """Return the suggested scaling and validation share of an array feature, unless the user has chosen otherwise."""
-    is_open = {
-        "standardize": not given.keys() & {*SCALING},
-        "valid_fraction": not has_validation_set and not given.keys() & {*SPLIT_KEYS},
-    }
-    return {key: value for key, value in suggested.items() if is_open.get(key)}
 
 
 def _explain(

@@ -1,18 +1,22 @@
-"""The network, the columns and the loss with which to train a stored model further."""
+"""What a stored model or a checkpoint decides about the fit that continues it."""
 
 from __future__ import annotations
 
 import os
 from typing import Any
 
+from sparkdl.api.filesystem import resolve_filesystem
 from sparkdl.api.model import TrainedModel, load
 from sparkdl.api.training.presets import map_layer_types_to_config_keys
+from sparkdl.api.training.resume import CheckpointPlan
+from sparkdl.config import CheckpointConfig
 from sparkdl.config.choices import DEFAULT
 from sparkdl.config.settings import flatten_settings
 from sparkdl.defaults.omissions import apply_defaults
 from sparkdl.defaults.repeating import build_arguments
 from sparkdl.defaults.resolved import settings_to_json
 from sparkdl.nn import unwrap_loss
+from sparkdl.train.checkpoint.reader import read_latest_settings
 from sparkdl.train.checkpoint.warm_start import is_weights_file
 
 
@@ -45,3 +49,11 @@ def restore_structure(weights: Any) -> dict[str, Any]:
     if "net" in replacements and arguments.get("loss") is None and weights._module is None:
         arguments["loss"] = loss  # which an imported network may have implied
     return {name: arguments.get(name) for name in derived}
+
+
+def read_resumed_settings(plan: CheckpointPlan | CheckpointConfig | None) -> dict[str, Any]:
+    """Return the flattened settings of the checkpoint that a fit would resume, or {} if there is none."""
+    if plan is None or plan.folder is None or plan.resume == "never":
+        return {}
+    folder = plan.folder if plan.resume == "auto" else plan.resume
+    return read_latest_settings(resolve_filesystem(folder), folder)

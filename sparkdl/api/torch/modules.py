@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Label, Shape
+from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.sources import _open_source
-from sparkdl.api.training.arrays import expect_image_files
 from sparkdl.api.training.columns import Column, describe_columns, has_positions, read_unscaled_rows, scales_arrays
 from sparkdl.api.training.function_losses import convert_loss, is_foreign_loss
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES

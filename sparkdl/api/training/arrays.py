@@ -1,4 +1,4 @@
-"""Features that form one array: finding their shape before the rows are read, and measuring them afterwards."""
+"""Measuring the features that form one array, after the rows have been read."""
 
 from __future__ import annotations
 
@@ -7,93 +7,24 @@ import math
 from dataclasses import replace
 
 import numpy as np
-import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.api.sources import Source
 from sparkdl.api.training.recipes.inputs import IMAGE_RULES
 from sparkdl.api.training.sample import read_spaced_rows
 from sparkdl.backends import Backend, Shards
-from sparkdl.data import DataInfo, DataSpec, Preprocess
-from sparkdl.data.io.arrow import get_logical_type, is_number
-from sparkdl.data.io.columns import measure_value
+from sparkdl.data import Preprocess
 from sparkdl.data.shards.shard import RawRowArrays
 from sparkdl.data.stats.input_profile import is_image_shape, measure_inputs
 from sparkdl.data.stats.quantiles import resample_by_weight
-from sparkdl.data.tabular.kinds.tensors import unnest
 from sparkdl.data.text.detection import MIN_SPARSE_SIZE
-from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
 
 log = logging.getLogger(__name__)
 
-SHAPE_ROWS = 16
 SPARSE_SHARE = 0.01  # of nonzero entries, below which a wide vector should not be dense
 PROFILE_ROWS = 16_384
 PROFILE_VALUES = 1 << 21
 PROFILE_IMAGES = 2048
 PROFILE_SIDE = 32
-
-
-def expect_image_files(spec: DataSpec) -> DataSpec:
-    """Return the spec with which to open the data of a network that may take images.
-
-    The readers accept a folder of images, and complete the relative paths in a table, only for a declared image column.
-    `describe_arrays` then finds out what the column holds.
-    """
-    is_open = len(spec.features) == 1 and not spec.columns and not spec.numbers and spec.image == "none"
-    return replace(spec, image="encoded", shape=None) if is_open else spec
-
-
-def describe_arrays(
-    spec: DataSpec, source: Source, known: DataInfo | None, network: str | None, reads_tokens: bool
-) -> DataSpec:
-    """Return the spec with the shape, the decoding and the padding that a single feature column needs.
-
-    `known` describes the data of a stored model, and `network` is a name in the model zoo. Unless a sequence
-    network `reads_tokens`, each number of a flat list of floats is one step.
-    """
-    fields = source.get_fields(spec.features)
-    if len(spec.features) != 1 or not fields or spec.columns or spec.numbers:
-        return spec
-    kind = get_logical_type(fields[0].type)
-    depth, element = unnest(kind)
-    side = get_image_side(network)
-    if not depth:
-        described: DataSpec = IMAGE_RULES["files"](spec, source, kind, known, side)
-        return described
-    if not is_number(element) or spec.image != "none":
-        return spec
-    if known is not None and known.spec.pad:
-        spec = replace(spec, pad=True)
-    if spec.shape is not None:
-        return spec
-    if isinstance(fields[0].type, pa.FixedShapeTensorType) and (side or network in SEQUENCE_NETWORKS):
-        shape = tuple(fields[0].type.shape)
-    elif spec.pad or network in SEQUENCE_NETWORKS:
-        is_series = network in SEQUENCE_NETWORKS and not reads_tokens and pa.types.is_floating(element)
-        step = _measure_first_array(spec, source, depth)[1:] if depth > 1 else (1,) * is_series
-        return _describe_sequences(spec, source, step, known)
-    elif not (side and depth == 2 and (shape := _measure_first_array(spec, source, depth))):
-        return spec
-    return replace(spec, shape=(*shape, 1) if side and len(shape) == 2 else shape)
-
-
-def _describe_sequences(spec: DataSpec, source: Source, step: tuple[int, ...], known: DataInfo | None) -> DataSpec:
-    """Pad lists to the longest one if their lengths differ. `step` is the shape of one element."""
-    shortest, longest = source.measure_lengths(spec, spec.features[0])
-    if not longest:
-        return spec
-    if shortest == longest and not spec.pad:
-        return replace(spec, shape=(longest, *step))
-    if known is not None:
-        longest = max(longest, known.shape[0])
-    log.info("column %r holds lists of varying length, which are padded to %d steps", spec.features[0], longest)
-    return replace(spec, shape=(longest, *step), pad=True)
-
-
-def _measure_first_array(spec: DataSpec, source: Source, depth: int) -> tuple[int, ...]:
-    shapes = (measure_value(row[0]) for row in source.sample_rows(spec.features, SHAPE_ROWS))
-    return next((shape for shape in shapes if len(shape) == depth and all(shape)), ())
 
 
 def add_profile(shards: Shards, backend: Backend) -> None:

@@ -9,9 +9,8 @@ from functools import partial
 from typing import Any, cast
 
 from sparkdl._typing import Label
-from sparkdl.api.sources import Source, _open_source, create_backend, is_spark_frame
-from sparkdl.api.training.arrays import expect_image_files
-from sparkdl.api.training.column_kinds import (
+from sparkdl.api.autoconfig.arrays import expect_image_files
+from sparkdl.api.autoconfig.encodings import (
     INFERRED,
     adapt_spec_to_text_columns,
     detect_kinds_and_numbers,
@@ -20,6 +19,7 @@ from sparkdl.api.training.column_kinds import (
     suggest_sparse_kinds,
     warn_of_undeclared_numbers,
 )
+from sparkdl.api.sources import Source, _open_source, create_backend, is_spark_frame
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.api.training.later_rows import mark_later_rows
 from sparkdl.api.training.recipes.base import Recipe
@@ -134,7 +134,7 @@ def read_data(request: FitRequest) -> Iterator[Dataset]:
             with source.write_shards(spec, placement) as shards:
                 add_target_statistics(shards, backend, start, inference.adds_statistics, request.hints.statistics)
                 mark_later_rows(shards, backend, start, inference.adds_statistics)
-                if request.encoding is None:
+                if request.encoding is None and not request.hints.is_scaled:
                     request.recipe.profile_inputs(shards, backend)
                 loss = cast("Loss | None", request.settings.loss)
                 yield Dataset(shards, placement, loss, start, cluster, backend, lock, decisions)
@@ -276,7 +276,7 @@ def open_examples(
         preprocess=encoding.preprocess if encoding else start.get_saved_preprocessing(spec.dtype),
         value_counts=hints.value_counts,
     )
-    shaped = spec if recipe is None or encoding else recipe.describe_arrays(spec, source, start.known)
+    shaped = spec if recipe is None or encoding else recipe.describe_arrays(spec, source, start.known, hints)
     if encoding is None and (shaped.image != "none" or shaped.crop_fraction is not None):
         shaped = IMAGE_RULES["cropping"](shaped, start.known)
     inferred = _infer_columns(shaped, source, inference, start.is_from_scratch, hints)

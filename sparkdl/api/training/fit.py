@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import Never
@@ -14,6 +15,7 @@ from sparkdl._compat import resolve_renamed_argument
 from sparkdl._stopping import StopRequest
 from sparkdl._typing import Label
 from sparkdl.api.autoconfig.short_form import complete_call
+from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.frames import convert_training_frame
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, supervise
@@ -35,7 +37,7 @@ from sparkdl.api.training.plan import plan_training
 from sparkdl.api.training.presets import Preset
 from sparkdl.api.training.recording import record_call
 from sparkdl.api.training.refit import refit_on_all_rows
-from sparkdl.api.training.request import resolve_arguments
+from sparkdl.api.training.request import resolve_arguments, to_checkpoint_plan
 from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.api.training.settings import (
     Build,
@@ -206,6 +208,7 @@ def fit(
         classes=classes,
         weights=weights,
         has_validation_set=valid is not None,
+        read_settings=partial(read_resumed_settings, to_checkpoint_plan(checkpoints)),
     )
     sets_keys = isinstance(optimizer, Mapping) and "name" not in optimizer
     fine_tunes = optimizer is None and weights is not None

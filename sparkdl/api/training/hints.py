@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from sparkdl.api.autoconfig.profile import ColumnProfile
 from sparkdl.data.tabular.target_statistics import TargetStatistics
 
 
@@ -17,11 +18,15 @@ class ColumnHints(NamedTuple):
         possible_codes: Numeric columns that look like codes. They join `DataSpec.ambiguous` where a fit may guess.
         value_counts: Tables of (value, count) by column, from which to build the vocabularies instead of the rows.
         statistics: Target statistics whose groups a new model adopts, instead of choosing its own.
+        profiles: The profiles of the columns that have been sampled already.
+        is_scaled: Whether the scaling has been chosen from a sample, so that the inputs need not be measured.
     """
 
     possible_codes: tuple[str, ...] = ()
     value_counts: Mapping[str, pa.Table] | None = None
     statistics: TargetStatistics | None = None
+    profiles: Mapping[str, ColumnProfile] = {}
+    is_scaled: bool = False
 
 
 NO_HINTS = ColumnHints()

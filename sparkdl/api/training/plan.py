@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from sparkdl.api.autoconfig.encodings import INFERRED
 from sparkdl.api.torch.splitting import (
     MAX_DIFFERENCE,
     check_buffer_rules,
@@ -15,7 +16,6 @@ from sparkdl.api.torch.splitting import (
     list_idle_parameters,
     verify_and_adapt,
 )
-from sparkdl.api.training.column_kinds import INFERRED
 from sparkdl.api.training.dataset import Dataset
 from sparkdl.api.training.finishing import Finisher
 from sparkdl.api.training.hyperparameters import Departure, choose_hyperparameters, find_constraints

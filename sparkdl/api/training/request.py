@@ -128,7 +128,7 @@ def resolve_arguments(
         settings=settings,
         strategy=chosen,
         classes=classes,
-        checkpoints=_to_checkpoint_plan(checkpoints),
+        checkpoints=to_checkpoint_plan(checkpoints),
         weights=weights,
         freeze=patterns,
         workers=workers,
@@ -197,7 +197,8 @@ def resolve_spec(spec: DataSpec | HistorySpec | Mapping[str, Any]) -> DataSpec:
     return resolved
 
 
-def _to_checkpoint_plan(value: object) -> CheckpointPlan | None:
+def to_checkpoint_plan(value: object) -> CheckpointPlan | None:
+    """Convert the `checkpoints` argument of `fit`."""
     if isinstance(value, str | os.PathLike):
         return CheckpointPlan(os.fspath(value))
     return None if value is None else convert_argument_to_config(CheckpointPlan, value, "checkpoints")

@@ -32,6 +32,7 @@ from sparkdl.config.settings import (
     get_revision,
 )
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, Preprocess, TableEncoder
+from sparkdl.data.spec import SCALING
 from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import restore_encoders
 from sparkdl.defaults.resuming import build_record, find_stored_values
@@ -61,7 +62,6 @@ log = logging.getLogger(__name__)
 
 INIT = 0  # random stream ID for weight initialization
 UNSCALED_TARGETS: dict[str, Any] = {"standardize_target": False, "target_mean": None, "target_std": None}
-SCALING = ("scale", "standardize", "mean", "std")
 
 
 @accept_config_hash

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
+from sparkdl.api.autoconfig.arrays import expect_image_files
 from sparkdl.api.sources import _open_source, is_spark_frame
-from sparkdl.api.training.arrays import expect_image_files
 from sparkdl.api.training.function_losses import convert_pixel_loss, is_foreign_loss
 from sparkdl.api.training.recipes.selection import name_network
 from sparkdl.data import DataSpec

@@ -17,26 +17,26 @@ import argparse
 import json
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
-from sparkdl.api.filesystem import resolve_filesystem
+from sparkdl.api.autoconfig.choice import COMMAND_LINE
+from sparkdl.api.autoconfig.inference import infer_config
+from sparkdl.api.autoconfig.stored import read_resumed_settings
 from sparkdl.api.training.hints import NO_HINTS, ColumnHints
 from sparkdl.cli import job
 from sparkdl.cli._driver_files import prepare_to_run_without_spark
 from sparkdl.cli._engine import needs_spark_to_train
 from sparkdl.cli._histories import add_history_options, convert_history_options
 from sparkdl.cli._image_columns import label_by_subfolder, warn_unless_shipped
-from sparkdl.cli.autoconfig import add_data_options, infer_config, needs_label
+from sparkdl.cli.autoconfig import add_data_options, needs_label, open_training_data, select_columns
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.compiled.background import compile_in_background
-from sparkdl.config import CheckpointConfig, Config, load
-from sparkdl.config.settings import NEWEST_REVISION, get_revision
+from sparkdl.config import Config, load
+from sparkdl.config.load import apply_override
 from sparkdl.data.tabular.kinds.pretrained import select_pretrained
-from sparkdl.nn.zoo.families import get_image_side
 from sparkdl.tasks.registry import choose_task
 from sparkdl.train import INTERRUPTED
-from sparkdl.train.checkpoint.reader import read_latest_settings
 from sparkdl.train.config import Effort
 
 if TYPE_CHECKING:
@@ -112,33 +112,24 @@ def _start_spark_if_needed(config: Config, master: str | None) -> tuple[Config, 
     return prepare_to_run_without_spark(config, "sparkdl train"), None
 
 
-def _read_earlier_features(checkpoint: CheckpointConfig) -> list[str] | None:
-    """Return the features of the run to resume, if it began with a release that inferred others."""
-    if checkpoint.folder is None or checkpoint.resume == "never":
-        return None
-    folder = checkpoint.folder if checkpoint.resume == "auto" else checkpoint.resume
-    saved = read_latest_settings(resolve_filesystem(folder), folder)
-    return saved.get("data.features") if get_revision(saved) < NEWEST_REVISION else None
-
-
 def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHints]:
     """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     # The features are not known yet, so overrides that refer to them must wait.
-    data_keys = ("train", "label", "format", "options", "weight", "valid_column", "valid_time")
+    data_keys = ("train", "label", "format", "options", "weight", "valid", "defaults_version")
     prefixes = ("training.", "output.", "checkpoint.", *(f"data.{key}" for key in data_keys))
     overrides = [override for override in args.set if override.startswith(prefixes)]
     draft = load(None, overrides, defaults={"data": {"features": [""], **({"task": args.task} if args.task else {})}})
     draft, spark = _start_spark_if_needed(draft, args.master)
     check_output_paths(draft.output)
-    inferred = infer_config(args, spark, draft.data, earlier_features=_read_earlier_features(draft.checkpoint))
+    table: dict[str, Any] = {}
+    for override in args.set:
+        apply_override(table, override, {}, "")
+    keys = table.get("data", {})
+    given = select_columns(args, draft.data).add_options(keys).keep_to(read_resumed_settings(draft.checkpoint))
+    given = given._replace(network=str(table.get("model", {}).get("name", "")).lower() or None)
+    inferred, hints = infer_config(open_training_data(spark, draft.data), draft.data, given, COMMAND_LINE)
     defaults = replace(inferred, ambiguous=()).to_dict()  # only the fit knows whether this guess applies
-    keys = {key.strip(): value.strip(" \"'") for key, _, value in (override.partition("=") for override in args.set)}
-    images = [name for name, column in inferred.features.items() if column["kind"] == "image"]
-    reads_pixels = "data.image" in keys or get_image_side(keys.get("model.name", "").lower()) is not None
-    if images and reads_pixels and not inferred.task:  # the network needs no encoder
-        defaults["data"].pop("columns", None)
-        defaults["model"]["name"] = "cnn"
-    if "data.task" in keys:
+    if "task" in keys:
         defaults.pop("loss", None)  # the task selects its own
     config = load(None, args.set, args.allow_code, defaults=defaults)
     spec = config.data.spec
@@ -146,9 +137,9 @@ def _infer_config_from_data(args: argparse.Namespace) -> tuple[Config, ColumnHin
     goal = f"{task.family} of {spec.label!r}" if task.needs_label else task.name
     print(f"task: {goal} from {len(spec.features)} feature column(s)", flush=True)
     for name, kind in select_pretrained(spec.columns).items():
-        if name in images:
+        if inferred.features.get(name, {}).get("kind") == "image":
             print(f"column {name!r} is read as images, with the encoder {kind.encoder}", flush=True)
             warn_unless_shipped(name, kind.encoder, kind.revision)
     if task.has_tags and isinstance(spec.label, str) and inferred.multilabel:
         print("each label is read as a list of tags; for strings, --task classification makes each one a class")
-    return config, NO_HINTS if "data.ambiguous" in keys else ColumnHints(inferred.ambiguous)
+    return config, hints._replace(possible_codes=()) if "ambiguous" in keys else hints

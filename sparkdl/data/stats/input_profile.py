@@ -94,6 +94,13 @@ def _measure_scales(rows: Array) -> Scales:
     return Scales(np.where(is_indicator, 0.0, mean), np.where(is_indicator, 1.0, std))
 
 
+def has_rare_pixels(x: Array) -> bool:
+    """Return whether samples x (N, D) are pixels, of which standardization would magnify some that are rarely lit."""
+    if x.min() < 0 or not _holds_pixels(x.T):
+        return False
+    return bool((MAX_DEVIATIONS * x.std(axis=0) < np.ptp(x)).any())
+
+
 def _holds_pixels(columns: Array) -> bool:
     """Return whether there are many columns (C, N), of which most span the same range."""
     return len(columns) >= MIN_PIXELS and bool(np.median(np.ptp(columns, axis=1)) > 0.9 * np.ptp(columns))

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Literal, NamedTuple
 
 from sparkdl.api import sources
 from sparkdl.api.training.finishing import Finisher
+from sparkdl.api.training.hints import ColumnHints
 from sparkdl.backends import Backend, Shards
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec, Preprocess
@@ -149,7 +150,9 @@ class Recipe(ABC):
         """Return whether the network's inputs are known to be images before the data is opened."""
         return False
 
-    def describe_arrays(self, spec: DataSpec, source: sources.Source, known: DataInfo | None) -> DataSpec:
+    def describe_arrays(
+        self, spec: DataSpec, source: sources.Source, known: DataInfo | None, hints: ColumnHints
+    ) -> DataSpec:
         """Infer the shape and decoding of an image or list column. `known` describes the data of a stored model."""
         return spec
 

@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sparkdl.api import sources
+from sparkdl.api.autoconfig.arrays import describe_arrays
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training import arrays
 from sparkdl.api.training.batch_norm import settle_statistics
 from sparkdl.api.training.finishing import FinishedLoop, Finisher, assess
+from sparkdl.api.training.hints import ColumnHints
 from sparkdl.api.training.networks import build_network
 from sparkdl.api.training.recipes.base import Choice, Origin, Recipe, varies_loss
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
@@ -60,10 +62,12 @@ class PlainRecipe(Recipe):
     def takes_images(self, spec: DataSpec) -> bool:
         return get_image_side(self.name) is not None or len(spec.shape or ()) == 3
 
-    def describe_arrays(self, spec: DataSpec, source: sources.Source, known: DataInfo | None) -> DataSpec:
+    def describe_arrays(
+        self, spec: DataSpec, source: sources.Source, known: DataInfo | None, hints: ColumnHints
+    ) -> DataSpec:
         if getattr(self.net, "is_imported", False):  # the import has fixed the inputs
             return spec
-        return arrays.describe_arrays(spec, source, known, self.name, self.reads_tokens)
+        return describe_arrays(spec, source, known, self.name, self.reads_tokens, hints.profiles)
 
     def profile_inputs(self, shards: Shards, backend: Backend) -> None:
         arrays.add_profile(shards, backend)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from sparkdl.api.autoconfig.profile import DENSITY_ROWS, measure_word_vectors
 from sparkdl.api.training.recipes.inputs import choose_input_recipe
 from sparkdl.data import Category, DataSpec, Number, SparseVector, Time
 from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number, is_text
@@ -22,7 +23,6 @@ from sparkdl.data.ml_attributes import MAX_ENTRIES, count_declared_entries, get_
 from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME, holds_integer_categories
 from sparkdl.data.tabular.kinds.base import MAX_EXACT_INTEGER, Kind
 from sparkdl.data.tabular.kinds.numeric import ANY_WORD
-from sparkdl.data.tabular.kinds.sparse_vectors import unpack_vectors
 from sparkdl.data.tabular.string_columns import (
     Findings,
     apply_unit,
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 VECTOR_SAMPLE_BYTES = 32 << 20
-DENSITY_ROWS = 10
-MAX_WORD_DENSITY = 0.1  # share of stored entries; the pixels of handwritten digits have twice as many
 INFERRED = RuleSource("inferred from the rows", __name__)
 
 
@@ -204,7 +202,7 @@ def warn_of_undeclared_numbers(spec: DataSpec, source: Source) -> None:
 
 def suggest_sparse_kinds(spec: DataSpec, source: Source) -> None:
     """Name the setting for sparse vectors that are read as dense numbers, which keeps the model exportable to ONNX."""
-    for name, kind in ({} if spec.shape else find_sparse_kinds(spec, source)).items():
+    for name, kind in ({} if spec.shape else _find_sparse_kinds(spec, source)).items():
         log.warning(
             "sparse vector %r is read as dense numbers. If it holds words, setting data.columns to %s is usually "
             "more accurate, but rules out ONNX export. Set data.shape to [%d] to keep it dense",
@@ -214,7 +212,7 @@ def suggest_sparse_kinds(spec: DataSpec, source: Source) -> None:
         )
 
 
-def find_sparse_kinds(spec: DataSpec, source: Source) -> dict[str, dict[str, Any]]:
+def _find_sparse_kinds(spec: DataSpec, source: Source) -> dict[str, dict[str, Any]]:
     """Return the entries of `data.columns` for the undeclared vectors that are long and sparse, like hashed words."""
     kinds = {}
     for field in source.get_fields([name for name in spec.features if name not in spec.columns]):
@@ -223,9 +221,7 @@ def find_sparse_kinds(spec: DataSpec, source: Source) -> dict[str, dict[str, Any
         if not is_vector or 0 < count_declared_entries(source.rows, name) <= MAX_ENTRIES:
             continue
         vectors = [row[0] for row in source.sample_rows([name], DENSITY_ROWS)]
-        lengths, _, _, stored = unpack_vectors(convert_vectors(vectors))
-        size = int(lengths.max(initial=0))
-        if size > MAX_ENTRIES and len(stored) < MAX_WORD_DENSITY * lengths.sum():
+        if size := measure_word_vectors(convert_vectors(vectors)):
             numbers = list(_find_vector_numbers(source, name, size))
             kinds[name] = {"kind": "sparse_vector", "size": size, "numbers": numbers}
     return kinds

@@ -1,0 +1,92 @@
+"""The shape, the decoding and the padding with which a network reads a single column."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+
+import pyarrow as pa
+
+from sparkdl._typing import Shape
+from sparkdl.api.autoconfig.profile import ColumnProfile
+from sparkdl.api.autoconfig.sampling import sample_and_profile
+from sparkdl.api.sources import Source
+from sparkdl.api.training.recipes.inputs import IMAGE_RULES
+from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data.io.arrow import get_logical_type, is_number
+from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.nn.zoo.families import SEQUENCE_NETWORKS, get_image_side
+
+log = logging.getLogger(__name__)
+
+
+def expect_image_files(spec: DataSpec) -> DataSpec:
+    """Return the spec with which to open the data of a network that may take images.
+
+    The readers accept a folder of images, and complete the relative paths in a table, only for a declared image column.
+    `describe_arrays` then finds out what the column holds.
+    """
+    is_open = len(spec.features) == 1 and not spec.columns and not spec.numbers and spec.image == "none"
+    return replace(spec, image="encoded", shape=None) if is_open else spec
+
+
+def describe_arrays(
+    spec: DataSpec,
+    source: Source,
+    known: DataInfo | None,
+    network: str | None,
+    reads_tokens: bool,
+    profiles: Mapping[str, ColumnProfile],
+) -> DataSpec:
+    """Return the spec with the shape, the decoding and the padding that a single feature column needs.
+
+    `known` describes the data of a stored model, and `network` is a name in the model zoo. Unless a sequence
+    network `reads_tokens`, each number of a flat list is one step. The column is sampled if `profiles` lacks it.
+    """
+    fields = source.get_fields(spec.features)
+    if len(spec.features) != 1 or not fields or spec.columns or spec.numbers:
+        return spec
+    (field,) = fields
+
+    def profile() -> ColumnProfile:
+        return profiles.get(field.name) or sample_and_profile(source.rows, field.name)
+
+    kind = get_logical_type(field.type)
+    depth, element = unnest(kind)
+    side = get_image_side(network)
+    takes_sequences = network in SEQUENCE_NETWORKS
+    if not depth:
+        described: DataSpec = IMAGE_RULES["files"](spec, source, kind, known, side)
+        return described
+    if not is_number(element) or spec.image != "none":
+        return spec
+    if known is not None and known.spec.pad:
+        spec = replace(spec, pad=True)
+    if spec.shape is not None:
+        return spec
+    if isinstance(field.type, pa.FixedShapeTensorType) and (side or takes_sequences):
+        shape = tuple(field.type.shape)
+    elif spec.pad or takes_sequences:
+        column = profile()
+        is_series = takes_sequences and not reads_tokens and pa.types.is_floating(element)
+        step = column.shape[1:] if depth > 1 else (1,) * is_series
+        return _describe_steps(spec, source, column, step, known)
+    elif not (side and depth == 2 and (shape := profile().shape)):
+        return spec
+    return replace(spec, shape=(*shape, 1) if side and len(shape) == 2 else shape)
+
+
+def _describe_steps(
+    spec: DataSpec, source: Source, column: ColumnProfile, step: Shape, known: DataInfo | None
+) -> DataSpec:
+    """Pad lists to the longest one if their lengths differ. `step` is the shape of one element."""
+    shortest, longest = source.measure_lengths(spec, column.name)
+    if not longest:
+        return spec
+    if shortest == longest and not spec.pad:
+        return replace(spec, shape=(longest, *step))
+    if known is not None:
+        longest = max(longest, known.shape[0])
+    log.info("column %r holds lists of varying length, which are padded to %d steps", column.name, longest)
+    return replace(spec, shape=(longest, *step), pad=True)

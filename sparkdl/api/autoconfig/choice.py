@@ -1,0 +1,161 @@
+"""The choice of the features, the network and the loss. It reads no rows, and serves every entry point."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from sparkdl.api.autoconfig.config import InferredConfig
+from sparkdl.api.autoconfig.features import Kinds, Selection, select_features
+from sparkdl.api.autoconfig.profile import ColumnProfile
+from sparkdl.config import DataConfig
+from sparkdl.config.choices import DEFAULT
+from sparkdl.data.io.arrow import get_element_type
+from sparkdl.data.ml_attributes import MAX_ENTRIES
+from sparkdl.data.spec import SEGMENTATION
+from sparkdl.nn.zoo.families import TABLE_NETWORKS
+from sparkdl.tasks import Task
+
+ARRAY_VALID_FRACTION = 0.15
+
+
+class Door(NamedTuple):
+    """The answers in which the entry points differ, because released programs depend on them.
+
+    Attributes:
+        takes_any_type: Whether the network's own checks decide which types the listed features may have.
+        expands_structs: Whether the fields of structs are features by default.
+        encodes_images: Whether image files get a pretrained encoder by default.
+        recognizes_pixels: Whether an array with the shape of an image selects a network for images.
+        follows_shape: Whether a `data.shape` of three sizes does so.
+        max_table_width: Most entries of a flat array that are read as the columns of a table.
+        scaling_keeps_array: Whether such an array stays one if the user has set its scaling.
+        finds_words: Whether long vectors that are as sparse as hashed words are read as words.
+        scales_any_array: Whether an array is standardized and split for any network and any scaling.
+        splits_arrays: Whether such an array gets validation rows.
+    """
+
+    takes_any_type: bool = True
+    expands_structs: bool = True
+    encodes_images: bool = True
+    recognizes_pixels: bool = True
+    follows_shape: bool = True
+    max_table_width: int = 0
+    scaling_keeps_array: bool = True
+    finds_words: bool = False
+    scales_any_array: bool = False
+    splits_arrays: bool = True
+
+
+COMMAND_LINE = Door(takes_any_type=False, expands_structs=False, follows_shape=False, scales_any_array=True)
+FIT_ON_PATH = Door()
+FIT_ON_FRAME = Door(finds_words=True)
+FIT_ON_MATRIX = Door(finds_words=True, max_table_width=100)  # a wider one more likely holds pixels or embeddings
+ESTIMATOR = Door(
+    encodes_images=False,
+    recognizes_pixels=False,
+    max_table_width=MAX_ENTRIES,
+    scaling_keeps_array=False,
+    splits_arrays=False,
+)
+
+
+class Situation(NamedTuple):
+    """What decides the default network. `column` and `kind` describe the first feature."""
+
+    column: ColumnProfile
+    kind: str
+    given: Selection
+    door: Door
+
+    @property
+    def is_matrix(self) -> bool:
+        """Whether the feature is a flat array that is narrow enough for a table."""
+        column, kind, given, door = self
+        if kind != "array" or given.shape or (given.has_scaling and door.scaling_keeps_array):
+            return False
+        has_numbers = not pa.types.is_boolean(get_element_type(column.type))
+        return has_numbers and len(column.shape) == 1 and column.shape[0] <= door.max_table_width
+
+
+# The first rule that applies names the network, and gives the reason.
+NETWORK_RULES: tuple[tuple[str, str, Callable[[Situation], object]], ...] = (
+    ("unet", "the label holds masks", lambda s: s.given.task == SEGMENTATION),
+    (DEFAULT, "data.columns is set", lambda s: s.given.has_columns),
+    ("cnn", "data.image is set", lambda s: s.given.has_image_options),
+    ("cnn", "data.shape is that of an image", lambda s: len(s.given.shape) == 3 and s.door.follows_shape),
+    ("cnn", "the feature holds images", lambda s: s.kind == "image" and not s.door.encodes_images),
+    ("cnn", "the feature has the shape of an image", lambda s: s.kind == "pixels" and s.door.recognizes_pixels),
+    ("lstm_classifier", "the feature holds recordings of varying length", lambda s: s.kind == "recording"),
+    (DEFAULT, "the feature is a narrow matrix", lambda s: s.is_matrix),
+    ("mlp", "the feature is one array", lambda s: s.kind in ("array", "pixels")),
+    (DEFAULT, "the features form a table", lambda s: True),
+)
+
+
+def choose(
+    columns: Sequence[ColumnProfile], task: Task | None, data: DataConfig, given: Selection, door: Door
+) -> InferredConfig:
+    """Choose the configuration for profiled columns and the task of the label, which is None if a loss decides.
+
+    Raises:
+        ConfigError: If the network that the user has named cannot read the columns.
+        DataError: If a listed feature is unusable, or no column is usable.
+    """
+    features, skipped, warnings = select_features(columns, data, given, door.takes_any_type)
+    by_name = {column.name: column for column in columns}
+    first = by_name[next(iter(features))]
+    if door.finds_words and given.network is None and first.words and not (given.declares_array or given.has_columns):
+        features = {first.name: {"kind": "sparse_vector", **first.words}} if len(features) == 1 else features
+    situation = Situation(first, features[first.name]["kind"], given, door)
+    default, reason = next((network, reason) for network, reason, applies in NETWORK_RULES if applies(situation))
+    if (unlabeled := given.unlabeled_task) is not None:
+        features |= unlabeled.suggest_column_kinds(list(features))
+        default = unlabeled.network or DEFAULT
+        reason = f"the task is {unlabeled.name}"
+    network = given.network or default
+    options: dict[str, Any] = {}
+    # Other networks take the columns as they are.
+    if network in (DEFAULT, *TABLE_NETWORKS) and not given.has_image_options:
+        options["columns"] = _select_declared(features)
+    if unlabeled is None and default != "unet":
+        options |= _choose_array_options(situation, network, default)
+    named = given.task if default == "unet" or unlabeled is not None else None
+    return InferredConfig(
+        data,
+        features,
+        skipped,
+        regression=task is not None and not task.is_classification,
+        multilabel=task is not None and task.has_tags,
+        ambiguous=tuple(name for name in features if by_name[name].may_hold_codes and named is None),
+        network=default,
+        task=named,
+        options={key: value for key, value in options.items() if value},
+        reason=reason,
+        warnings=warnings,
+    )
+
+
+def _select_declared(features: Kinds) -> Kinds:
+    """Return the kinds that a fit cannot derive from a column's type."""
+    return {name: kind for name, kind in features.items() if kind.keys() & {"length", "encoder", "size"}}
+
+
+def _choose_array_options(situation: Situation, network: str, default: str) -> Mapping[str, Any]:
+    """Return the padding, the scaling and the validation share of a feature that is one array."""
+    column, kind, given, door = situation
+    if kind == "recording":
+        return {"pad": network in ("mlp", default)}
+    is_array = kind == "array" and not given.has_columns
+    if not (is_array and door.scales_any_array) and not network == default == "mlp":
+        return {}
+    options: dict[str, Any] = {}
+    if column.brightest and given.reads_contents and not given.has_scaling:
+        options["scale"] = float(f"{1 / column.brightest:.3g}")  # its own deviation would magnify a rarely lit pixel
+    elif door.scales_any_array or not given.has_scaling:
+        options["standardize"] = True
+    if door.splits_arrays and not given.has_split:
+        options["valid_fraction"] = ARRAY_VALID_FRACTION
+    return options

@@ -1,0 +1,102 @@
+"""Inference of a configuration from opened rows: one sample, the profiles of its columns, and the choice."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+
+from sparkdl.api.autoconfig.choice import ESTIMATOR, Door, choose
+from sparkdl.api.autoconfig.config import InferredConfig
+from sparkdl.api.autoconfig.features import Selection
+from sparkdl.api.autoconfig.files import find_file_content
+from sparkdl.api.autoconfig.profile import ColumnProfile, profile_columns
+from sparkdl.api.autoconfig.sampling import iterate_distinct_labels, list_leaves, read_sample, sample_and_profile
+from sparkdl.api.sources import is_spark_frame
+from sparkdl.api.training.hints import ColumnHints
+from sparkdl.config import DataConfig
+from sparkdl.data.io.arrow import get_logical_type, is_number, is_text
+from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.names import match_batch, select_sources
+from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spec import SEGMENTATION, DataSpec
+from sparkdl.errors import DataError
+from sparkdl.tasks.inference import infer_task
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
+
+log = logging.getLogger(__name__)
+
+
+def infer_config(rows: Any, data: DataConfig, given: Selection, door: Door) -> tuple[InferredConfig, ColumnHints]:
+    """Infer the configuration for a DataFrame, a table or files. Also return what spares the fit another sample.
+
+    Raises:
+        ConfigError: If the network that the user has named cannot read the columns.
+        DataError: If a named column is missing, or no column can be used as a feature.
+    """
+    spec = data.spec
+    path = data.train or ""
+    sample = read_sample(rows, spec.label_columns)
+    if not sample.num_rows:
+        raise DataError(f"{path or 'The data'} must have rows; got no rows. Check the path and any row filter.")
+    sample, names = _list_candidates(sample, data, given, door)
+    columns = profile_columns(sample, names, rows, path)
+    has_images = any(column.holds in ("images", "image paths") for column in columns)
+    if has_images and (given.task == SEGMENTATION or (not given.task and _holds_masks(sample, spec, path))):
+        given = given._replace(task=SEGMENTATION, features=())  # of the listed columns, only the images are read
+    if given.earlier_features is not None and not is_spark_frame(rows):
+        # Every release has read these, while Spark's reader missed the columns that a first file lacks.
+        scalars = [column.name for column in columns if is_number(column.type) or is_text(column.type)]
+        given = given._replace(earlier_features=[*given.earlier_features, *scalars])
+    task = None
+    if given.task != SEGMENTATION and given.unlabeled_task is None:
+        label_type = get_logical_type(sample[spec.label_columns[0]].type)
+        task = infer_task(spec, label_type, iterate_distinct_labels(rows, spec.label_columns), given.task)
+    config = _report(choose(columns, task, data, given, door))
+    profiles = {column.name: column for column in columns if column.name in config.features}
+    return config, ColumnHints(config.ambiguous, profiles=profiles, is_scaled="scale" in config.options)
+
+
+def infer_network(rows: DataFrame, data: DataConfig, given: Selection) -> InferredConfig:
+    """Infer the network for an estimator's features. Several features form a table, so they need no sample."""
+    names = data.spec.features
+    columns = [ColumnProfile(name, pa.null()) for name in names]
+    if len(names) == rows.columns.count(names[0]) == 1 and not given.has_columns:
+        columns = [sample_and_profile(rows, names[0])]
+    return _report(choose(columns, None, data, given, ESTIMATOR))
+
+
+def _report(config: InferredConfig) -> InferredConfig:
+    for warning in config.warnings:
+        log.warning("%s", warning)
+    return config
+
+
+def _list_candidates(sample: pa.Table, data: DataConfig, given: Selection, door: Door) -> tuple[pa.Table, list[str]]:
+    """Return the sample with its columns named as the user names them, and the names of the possible features."""
+    spec = data.spec
+    listed = [*given.features, *given.exclude]
+    # A list of columns may include the label, in another letter case.
+    sources = select_sources(sample.column_names, spec.label_columns)
+    twins = {name for name in sources if name.lower() in map(str.lower, spec.label_columns)} - {*spec.label_columns}
+    if twins := twins & {*listed}:
+        raise DataError(f"Column {min(twins)!r} is the label, so it must not be listed. Remove it from the list.")
+    sample = match_batch(sample, [*spec.required_columns, *listed])
+    require_columns_exactly_once(listed, sample.column_names)
+    excluded = {*spec.label_columns, spec.weight, spec.valid_column, *given.exclude}
+    names = [name for name in given.features or sample.column_names if name not in excluded]
+    if given.features or not door.expands_structs:
+        return sample, names
+    ignored = {name.lower() for name in excluded if name}
+    names = list(dict.fromkeys(leaf for name in names for leaf in list_leaves(name, sample[name].type, ignored)))
+    return match_batch(sample, names), names
+
+
+def _holds_masks(sample: pa.Table, spec: DataSpec, path: str) -> bool:
+    """Return whether labels are image files or their paths. Paths that repeat are classes."""
+    values = decode_arrow_encodings(sample[spec.label_columns[0]].combine_chunks())
+    content = find_file_content(values, path)
+    return content == "images" or (content == "image paths" and 2 * len(values.unique()) > len(values))

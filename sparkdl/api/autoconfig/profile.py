@@ -1,0 +1,222 @@
+"""What each column holds, from one sample of the rows. Nothing here decides how a column is used."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Literal
+
+import numpy as np
+import pyarrow as pa
+
+from sparkdl._typing import Shape
+from sparkdl.api.autoconfig.files import find_file_content
+from sparkdl.api.autoconfig.lists import MAX_VALUES, ListProfile, profile_lists
+from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_number, is_text
+from sparkdl.data.io.columns import measure_value
+from sparkdl.data.io.normalize import decode_arrow_encodings
+from sparkdl.data.ml_attributes import MAX_ENTRIES, get_attributes_by_type
+from sparkdl.data.stats.input_profile import has_rare_pixels
+from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
+from sparkdl.data.tabular.identifiers import IDENTIFIER_NAME
+from sparkdl.data.tabular.kinds.sparse_vectors import unpack_vectors
+from sparkdl.data.tabular.kinds.tensors import unnest
+from sparkdl.data.tabular.string_columns import (
+    LEVELS,
+    MAX_CODES,
+    MIN_CODE_DIGITS,
+    PERIOD,
+    choose_kind,
+    choose_unit,
+    examine_strings,
+    is_formatted,
+)
+from sparkdl.data.text.detection import detect_text_or_sparse_vector
+from sparkdl.data.text.vector_numbers import find_numbers
+from sparkdl.errors import DataError
+
+Content = Literal[
+    "values", "images", "image paths", "file names", "file metadata", "vector", "array", "recording", "tokens", "other"
+]
+
+MAX_CODE_RATIO = 100  # of the largest code to the smallest, which may have lost a leading zero
+DENSITY_ROWS = 10
+MAX_WORD_DENSITY = 0.1  # share of stored entries; the pixels of handwritten digits have twice as many
+MAX_KEY_COLUMNS = 3
+MIN_COLLISIONS = 5  # that chance would cause among columns that are no key
+FILE_METADATA = ("path", "modificationTime", "length")  # the columns of Spark's binaryFile source beside `content`
+KEY_NAME = re.compile(r"(?i:(.*[_ .])?(id|uuid|key|index)|_c0|Unnamed: 0|__index_level_0__)|.*[a-z]I[dD]")
+# What a row index is called once it has been saved, or read back and saved again.
+FIRST_UNNAMED = r"Unnamed(: |\.\.|_+)0(\.\d+)*|row\.?names"
+INDEX_NAME = r"index|level_0|Unnamed: \d+|\.\.\.\d+"
+DEFAULT_NAME = r"X1?(\.\d+)?|V1|Column1|Index"
+
+
+@dataclass(frozen=True)
+class ColumnProfile:
+    """What a sample shows about one column.
+
+    Attributes:
+        name: The column's name.
+        type: Its logical type.
+        holds: Its content. "values" are numbers, categories, times or text, and "file names" lead to no image.
+        kind: The encoding of its scalars or sparse vectors in a table, such as "number", or None if there is none.
+        shape: The shape of the first array or vector.
+        lists: The lengths and the elements of a column of lists.
+        words: The `SparseVector` arguments of long vectors that are sparse like hashed words.
+        brightest: The greatest value of flat pixels, if some of them are rarely lit.
+        is_distinct: Whether the column has integers, strings or times, and none of them repeats.
+        is_key: Whether the column identifies rows or groups, alone or with other columns.
+        is_saved_index: Whether the column has the name and the values of a row index that pandas or R has saved.
+        may_hold_codes: Whether numbers look like postal codes or customer numbers.
+    """
+
+    name: str
+    type: pa.DataType
+    holds: Content = "other"
+    kind: str | None = None
+    shape: Shape = ()
+    lists: ListProfile | None = None
+    words: Mapping[str, Any] | None = None
+    brightest: float | None = None
+    is_distinct: bool = False
+    is_key: bool = False
+    is_saved_index: bool = False
+    may_hold_codes: bool = False
+
+    @property
+    def is_row_id(self) -> bool:
+        """Whether both the name and the values are those of an id."""
+        return self.is_distinct and KEY_NAME.fullmatch(self.name) is not None
+
+
+def profile_columns(sample: pa.Table, names: Sequence[str], rows: Any, path: str = "") -> tuple[ColumnProfile, ...]:
+    """Profile the named columns of a sample of `rows`. File names are looked up beside the table at `path`."""
+    columns = [profile_column(name, sample[name], rows, path) for name in names]
+    if {*FILE_METADATA, "content"} <= {*sample.column_names}:
+        columns = [replace(c, holds="file metadata") if c.name in FILE_METADATA else c for c in columns]
+    parts = [column.name for column in columns if column.kind != "text" and _is_discrete(column.type)]
+    if _form_key(sample.select(parts)):
+        columns = [replace(column, is_key=column.name in parts) for column in columns]
+    return tuple(columns)
+
+
+def profile_column(name: str, sample: pa.ChunkedArray, rows: Any, path: str = "") -> ColumnProfile:
+    """Profile one column. `rows` supplies only the ML attributes of vectors."""
+    dtype = get_logical_type(sample.type)
+    values = decode_arrow_encodings(sample.combine_chunks())
+    depth, element = unnest(dtype)
+    if is_ml_vector_type(dtype):
+        return _profile_vectors(name, values, rows)
+    if depth and (is_number(element) or (depth == 1 and is_text(element))):
+        holds, lists = profile_lists(name, values)
+        brightest = _find_brightest(values) if holds == "array" and depth == 1 else None
+        return ColumnProfile(name, dtype, holds, shape=_measure_first_value(values), lists=lists, brightest=brightest)
+    kind = _find_kind(name, sample)
+    is_discrete = _is_discrete(dtype) and kind != "text"
+    is_distinct = _is_discrete(dtype) and len(values.unique()) == len(values)
+    return ColumnProfile(
+        name,
+        dtype,
+        find_file_content(values, path) or ("values" if kind else "other"),
+        kind,
+        is_distinct=is_distinct,
+        is_key=is_discrete and (is_distinct or KEY_NAME.fullmatch(name) is not None),
+        is_saved_index=_is_saved_index(name, sample),
+        may_hold_codes=_may_hold_codes(name, sample),
+    )
+
+
+def _is_discrete(dtype: pa.DataType) -> bool:
+    return bool(pa.types.is_integer(dtype) or is_text(dtype) or pa.types.is_temporal(dtype))
+
+
+def _form_key(parts: pa.Table) -> bool:
+    """Return whether no combination of a few columns repeats, although chance would repeat several."""
+    if not 1 < parts.num_columns <= MAX_KEY_COLUMNS:
+        return False
+    columns = [column.to_pylist() for column in parts.columns]
+    combinations = math.prod(len({*values}) for values in columns)
+    is_unique = len({*zip(*columns, strict=True)}) == parts.num_rows
+    return is_unique and parts.num_rows**2 > 2 * MIN_COLLISIONS * combinations
+
+
+def _measure_first_value(values: pa.Array) -> Shape:
+    """Return the shape of the first value that is not empty."""
+    shapes = (measure_value(value.as_py()) for value in values if value.is_valid)
+    return next(filter(all, shapes), ())
+
+
+def _profile_vectors(name: str, vectors: pa.Array, rows: Any) -> ColumnProfile:
+    kind = "sparse_vector" if detect_text_or_sparse_vector(pa.chunked_array([vectors])) else None
+    column = ColumnProfile(name, vectors.type, "vector", kind, _measure_first_value(vectors))
+    vectors = vectors.drop_null()
+    size = measure_word_vectors(vectors[:DENSITY_ROWS])
+    if kind:
+        return column
+    if not size:
+        return replace(column, brightest=_find_brightest(vectors))
+    numbers = find_numbers(vectors, get_attributes_by_type(rows, name))
+    return replace(column, words={"size": size, "numbers": [index for index in numbers if 0 <= index < size]})
+
+
+def _find_brightest(arrays: pa.Array) -> float | None:
+    """Return the greatest value of flat arrays or vectors if they are pixels, of which some are rarely lit."""
+    arrays = arrays.drop_null()
+    (size,) = _measure_first_value(arrays) or (0,)
+    lengths, rows, indices, values = unpack_vectors(arrays[: MAX_VALUES // max(size, 1)])
+    if not len(values) or (lengths != size).any() or not 0 <= indices.min() <= indices.max() < size:
+        return None
+    x = np.zeros((len(lengths), size))
+    x[rows, indices] = np.nan_to_num(values, posinf=0)
+    return float(x.max()) if has_rare_pixels(x) else None
+
+
+def measure_word_vectors(vectors: pa.Array) -> int:
+    """Return the size of vectors that are long and sparse, like hashed words. Otherwise return 0."""
+    lengths, _, _, stored = unpack_vectors(vectors)
+    size = int(lengths.max(initial=0))
+    return size if size > MAX_ENTRIES and len(stored) < MAX_WORD_DENSITY * lengths.sum() else 0
+
+
+def _find_kind(name: str, values: pa.ChunkedArray) -> str | None:
+    """Return the encoding of scalars in a table, such as "category", or None if they cannot be a feature."""
+    kind = detect_text_or_sparse_vector(values)
+    if kind is None and is_text(values.type):
+        strings = values.combine_chunks()
+        if is_formatted(name, strings, ()):
+            kind = choose_kind(name, examine_strings(strings, ()), None)
+        if kind is None and (unit := choose_unit(name, strings, ())) not in ("", LEVELS):
+            return "time" if unit == PERIOD else "number"
+    try:
+        return str(kind_to_json(kind or infer_column_kind(name, get_logical_type(values.type)))["kind"])
+    except DataError:
+        return None
+
+
+def _may_hold_codes(name: str, values: pa.ChunkedArray) -> bool:
+    """Return whether numbers are many long integers of similar length."""
+    if not (pa.types.is_integer(values.type) or pa.types.is_floating(values.type)) or IDENTIFIER_NAME.search(name):
+        return False
+    x = values.drop_null().unique().cast(pa.float64(), safe=False).to_numpy()
+    x = x[~np.isnan(x)]
+    if len(x) <= MAX_CODES or (x != np.floor(x)).any():
+        return False
+    return bool(x.min() >= 10 ** (MIN_CODE_DIGITS - 1) and x.max() < MAX_CODE_RATIO * x.min())
+
+
+def _is_saved_index(name: str, values: pa.ChunkedArray) -> bool:
+    is_scalar = is_number(values.type) or is_text(values.type)
+    is_unique = is_scalar and len(values.drop_null().unique()) == len(values) > 1
+    if not is_unique or re.fullmatch(FIRST_UNNAMED, name):
+        return is_unique
+    if not pa.types.is_integer(values.type):
+        return False
+    if re.fullmatch(INDEX_NAME, name):
+        return True
+    # A real column may have such a name too, so it must count the rows.
+    return bool(re.fullmatch(DEFAULT_NAME, name)) and values.to_pylist() in (
+        list(range(first, first + len(values))) for first in (0, 1)
+    )
