@@ -51,7 +51,7 @@ def grow_under_dynamic_allocation(app):
     app.add_workers(1)
     with mock.patch.object(base, "ARRIVAL_S", 2.0):
         for session in (app.spark, app.spark.newSession()):  # the default is two executors
-            assert count_workers(fit_paced(app.read_rows(session), 0.0, 1, strategy="allreduce")) == 1
+            assert count_workers(fit_paced(app.read_rows(session), 0.0, 2, strategy="allreduce")) == 1
     assert app.log.getvalue().count("Only 1 of 2 workers got a task slot within 2 s") == 1
 
     model = fit_until_grown(app, 2, partial(app.add_workers, 1), training=VIRTUAL)

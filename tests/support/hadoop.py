@@ -131,6 +131,7 @@ class HadoopCluster(ExitStack):
             hdfs |= {f"dfs.{daemon}.kerberos.principal": SERVICE, f"dfs.{daemon}.keytab.file": keytab}
         yarn = {
             "nodemanager.disk-health-checker.enable": "false",
+            "nodemanager.disk-health-checker.max-disk-utilization-per-disk-percentage": "100",  # checked at startup
             "nodemanager.env-whitelist": "JAVA_HOME,JAVA_TOOL_OPTIONS,KRB5_CONFIG,LANG,PATH,SPARK_LOCAL_IP",
             "nodemanager.local-dirs": f"{folder}/disk1,{folder}/disk2",
             "nodemanager.log-dirs": folder / "containers",
