@@ -13,11 +13,11 @@ from sparkdl.api.filesystem import get_active_session, identify
 from sparkdl.cli.spark_install import find_conf_folder, read_spark_defaults
 from sparkdl.config import Config
 from sparkdl.data.io.files import (
+    FOLDER_FORMAT,
     DataFile,
     choose_format,
     find_format_that_spark_lacks,
     list_data_files,
-    lists_image_folder,
 )
 from sparkdl.data.io.options import (
     FORMAT_NAMES,
@@ -100,9 +100,10 @@ def needs_spark_to_read(path: str, file_format: str | None, options: Mapping[str
         files = list_data_files(path, file_format)
     except DataError:  # an empty folder or a nested table, which Spark's reader explains
         return True
-    if lists_image_folder(files) and any(map(is_file_listing_option, options)):
+    lacked = find_format_that_spark_lacks(files)
+    if lacked == FOLDER_FORMAT and any(map(is_file_listing_option, options)):
         return True  # they may select a table among the images
-    if find_format_that_spark_lacks(files):
+    if lacked:
         return False  # at any size, since only the driver could read them for Spark
     if sum(os.path.getsize(file.path) for file in files) > MAX_LOCAL_BYTES:
         return True

@@ -23,7 +23,7 @@ from sparkdl.data.io import decoding, image_files
 from sparkdl.data.io import options as reader_options
 from sparkdl.data.io._excel import CellTypes, convert_workbook_to_csv
 from sparkdl.data.io._signatures import guess_text_format
-from sparkdl.data.io.arrow import find_common_type, get_logical_type
+from sparkdl.data.io.arrow import find_common_type, get_logical_type, is_text
 from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.normalize import decode_arrow_encodings
@@ -32,6 +32,10 @@ from sparkdl.data.io.spark_intervals import list_duration_features, restore_inte
 from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResult
 from sparkdl.data.io.unpacking import NOT_ON_SPARK, UNPACKING_ERRORS, Content, unpack
 from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.data.layouts import contents
+from sparkdl.data.layouts.examples import Examples, is_litter, list_examples
+from sparkdl.data.layouts.matching import Listing
+from sparkdl.data.layouts.named_files import SAMPLE_NAMES
 from sparkdl.data.ml_attributes import METADATA_KEY, add_footer_metadata, compare_ml_attributes
 from sparkdl.data.names import (
     match_batch,
@@ -55,6 +59,7 @@ from sparkdl.storage.markers import is_hidden
 
 log = get_reader_logger(__name__)
 
+FOLDER_FORMAT = "folder of examples"  # one file per row
 BATCH_ROWS = 10_000
 IMAGE_BATCH_ROWS = 256  # paths, which grow when they are decoded
 BATCH_BYTES = 16 << 20  # bounds batches of wide rows, such as images
@@ -71,6 +76,7 @@ class DataFile:
     path: str
     partitions: dict[str, str | None]
     sheet: str | None = None
+    relative_path: str = ""  # from the folder that was listed
 
     @property
     def extension(self) -> str:
@@ -129,7 +135,6 @@ class FileDataset:
     _read: Callable[[DataFile, Sequence[str]], Iterator[pa.RecordBatch]]
     # The columns to which `read_files` gives another type on Spark.
     spark_types: Mapping[str, pa.DataType] = dataclasses.field(default_factory=dict)
-    _resolve_paths: Callable[[pa.RecordBatch], pa.RecordBatch] | None = None
 
     def require_columns(self, names: Collection[str], path: str | os.PathLike[str]) -> None:
         """Raise DataError, naming `path`, unless the files have all of the named columns."""
@@ -146,8 +151,7 @@ class FileDataset:
         for file in self._files:
             with _convert_io_errors_to_data_error(file.name):
                 for batch in self._read(file, [name for name in self.schema.names if name not in file.partitions]):
-                    rows = cast_batch_to_schema(batch, self.schema, file.partitions, file.name)
-                    yield rows if self._resolve_paths is None else self._resolve_paths(rows)
+                    yield cast_batch_to_schema(batch, self.schema, file.partitions, file.name)
 
 
 def read_path(
@@ -157,7 +161,7 @@ def read_path(
 
     Columns are matched by name and widened to a type that holds the values of all files. A column is null for the rows
     of a file that lacks it. Folders named `key=value` become columns, as in Spark. A folder of images gives their
-    paths as `image` and their subfolders as `label`.
+    paths as `image`, and their class folders as `label` or their masks as `mask`. Documents give `text` and `label`.
 
     Args:
         path: File, folder or object-store URL. Use `DataFiles` to add reader options.
@@ -210,11 +214,15 @@ def open_file_dataset(
         return _open_table_dataset(table, columns)
     sheet, options = reader_options.split_sheet_option(source.options)
     files = [replace(file, sheet=sheet) for file in list_data_files(os.fspath(source), source.format)]
-    file_format = choose_format(files, source.format)
-    if file_format == image_files.IMAGE_FOLDER:
-        is_training = info is None and (spec is not None or bool(expected_columns))
-        names = image_files.name_folder_columns(spec, info)
-        return _open_image_folder(source, files, names, columns, is_training)
+    listing = None if source.format else _make_listing(os.fspath(source), files)
+    # Options that describe a table settle what text files are.
+    if listing and (listing.contents != contents.TEXTS or set(source.options) <= {"encoding"}):
+        examples = list_examples(listing, open_filesystem(listing.root), spec, info, expected_columns)
+        if isinstance(examples, Examples):
+            return _open_examples(examples, listing.contents, source.options, columns)
+        source = replace(source, path=examples)
+        files = [replace(file, sheet=sheet) for file in list_data_files(examples, None)]
+    file_format = _choose_table_format(files, source.format)
     choices = like.choices if isinstance(like, FileDataset) else like
     reader = CsvJsonReader(
         file_format,
@@ -243,10 +251,26 @@ def open_file_dataset(
         dataset = _open_columnar_files(files, columns, partitions, _read_feather_schema, _read_feather_file)
     else:
         dataset = _open_text_files(files, reader, partitions, name)
-    if not (images := image_files.list_file_columns(spec, info)):
+    return _resolve_file_columns(dataset, os.fspath(source), spec, info)
+
+
+def _resolve_file_columns(dataset: FileDataset, path: str, spec: DataSpec | None, info: DataInfo | None) -> FileDataset:
+    """Replace the names of images and masks by their paths."""
+    declared = image_files.list_file_columns(spec, info)
+    fields = [field for field in dataset.schema if field.name in declared]
+    names = [field.name for field in fields if is_text(field.type) or pa.types.is_integer(field.type)]
+    if not names or len(dataset._files) > 1 or (first := next(dataset.batches(), None)) is None:
         return dataset
-    folder = image_files.find_table_folder(os.fspath(source))
-    return replace(dataset, _resolve_paths=partial(image_files.resolve_paths, folder, images))
+    samples = {name: first[name].drop_null()[:SAMPLE_NAMES].to_pylist() for name in names}
+    found = {name: image_files.locate_column(path, name, sample, spec, info) for name, sample in samples.items()}
+    located = {name: files for name, files in found.items() if files}
+    resolve = partial(image_files.resolve_paths, located)
+    return replace(
+        dataset,
+        schema=resolve(first.slice(0, 0)).schema,
+        _read=lambda *_: map(resolve, dataset.batches()),
+        spark_types={name: kind for name, kind in dataset.spark_types.items() if name not in located},
+    )
 
 
 def _respell_partitions(file: DataFile, names: Collection[str]) -> DataFile:
@@ -264,8 +288,12 @@ def find_format(path: str | os.PathLike[str]) -> str:
 
 def choose_format(files: Sequence[DataFile], declared: str | None) -> str:
     """Return the declared format, or that of a folder's extensions, or that of the first file's content."""
-    if declared is None and lists_image_folder(files):
-        return image_files.IMAGE_FOLDER
+    if declared is None and _detect_contents(files):
+        return FOLDER_FORMAT
+    return _choose_table_format(files, declared)
+
+
+def _choose_table_format(files: Sequence[DataFile], declared: str | None) -> str:
     named = reader_options.detect_format([file.path for file in files], declared)
     if declared is not None:
         named = NOT_ON_SPARK.get(declared.lower(), named)
@@ -282,7 +310,45 @@ def choose_format(files: Sequence[DataFile], declared: str | None) -> str:
 
 def lists_image_folder(files: Sequence[DataFile]) -> bool:
     """Return whether the files form a folder of images."""
-    return image_files.is_image_folder([file.path for file in files])
+    return _detect_contents(files) == contents.IMAGES
+
+
+def list_local_folder(path: str) -> Listing | None:
+    """List a folder without Spark. Return None if it holds tables, or has a problem that reading it will report."""
+    try:
+        return _make_listing(path, list_data_files(path, None))
+    except DataError:
+        return None
+
+
+def _make_listing(path: str, files: Sequence[DataFile]) -> Listing | None:
+    """Return the listing of the files at a path, unless they are tables. One image counts as a folder."""
+    if (found := _detect_contents(files)) is None:
+        return None
+    root = path.rstrip("/") if is_remote(path) else os.path.abspath(to_local_path(path))
+    if not files[0].relative_path:
+        root, _, name = root.rpartition("/")
+        return Listing(root, [name], found, sample_table)
+    return Listing(root, [file.relative_path for file in files], found, sample_table)
+
+
+def sample_table(path: str) -> dict[str, list[str]]:
+    """Return the first values of each column of a table file as strings, or nothing if it cannot be read."""
+    try:
+        first = next(open_file_dataset(path).batches())[:SAMPLE_NAMES]
+    except (DataError, ConfigError, StopIteration):
+        return {}
+    return {name: list(map(str, values)) for name, values in first.to_pydict().items()}
+
+
+def _detect_contents(files: Sequence[DataFile]) -> str | None:
+    def read_head(path: str) -> bytes:
+        file = by_path[path]
+        with _convert_io_errors_to_data_error(file.name), file.filesystem.open_input_file(file.path) as stream:
+            return bytes(stream.read(contents.HEAD_BYTES))
+
+    by_path = {file.relative_path or file.path: file for file in files}
+    return contents.detect_contents(list(by_path), read_head)
 
 
 def find_format_that_spark_lacks(files: Sequence[DataFile]) -> str | None:
@@ -290,8 +356,8 @@ def find_format_that_spark_lacks(files: Sequence[DataFile]) -> str | None:
 
     Of a folder, only the first file is opened.
     """
-    if lists_image_folder(files):
-        return image_files.IMAGE_FOLDER
+    if _detect_contents(files):
+        return FOLDER_FORMAT
     files = [file for file in files if not reader_options.is_backup_file(file.path)] or files
     file = next((file for file in files if file.extension in NOT_ON_SPARK), files[0])
     with file.open() as content:
@@ -324,33 +390,46 @@ def _open_table_dataset(source: TableSource, columns: Collection[str] | None) ->
     return FileDataset(select_fields(schema, columns), reader.schema.names, choices, [whole_table], read_batches)
 
 
-def _open_image_folder(
-    source: reader_options.DataFiles,
-    files: Sequence[DataFile],
-    names: tuple[str, str],
-    columns: Collection[str] | None,
-    is_training: bool,
+def _open_examples(
+    examples: Examples, kind: str, options: Mapping[str, Any], columns: Collection[str] | None
 ) -> FileDataset:
-    """List the paths and the classes of images under the two `names`. The files are read when they are decoded."""
-    if source.options:
-        raise ConfigError(f"A folder of images has no reader options; got {', '.join(source.options)}. Remove them.")
-    path = os.fspath(source).rstrip("/")
-    name = redact(path)
-    root = path if is_remote(path) else os.path.abspath(to_local_path(path))
-    by_path = {file.name[len(name) + 1 :] or file.name.rpartition("/")[2]: file for file in files}
-    labels = image_files.label_images(name, list(by_path), is_training=is_training)
-    table = pa.table({names[0]: [root + by_path[relative].name[len(name) :] for relative in labels]})
-    if any(labels.values()):
-        table = table.append_column(names[1], pa.array(labels.values(), pa.string()))
+    """Open the rows of a folder. Images stay paths until they are decoded."""
+
+    def read_batches(_: DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        batches = table.to_batches(IMAGE_BATCH_ROWS)
+        if kind == contents.TEXTS and examples.feature in names:
+            return _read_documents(examples.root, batches, encoding)
+        return iter(batches)
+
+    if options and kind == contents.IMAGES:
+        raise ConfigError(f"A folder of images has no reader options; got {', '.join(options)}. Remove them.")
+    encoding = reader_options.ReaderOptions.parse(options).encoding
+    table = pa.table({examples.feature: [f"{examples.root}/{path}" for path in examples.labels]})
+    if examples.label:
+        prefix = f"{examples.root}/" if examples.has_masks else ""
+        labels = [label and prefix + label for label in examples.labels.values()]
+        table = table.append_column(examples.label, pa.array(labels, pa.string()))
+    if kind == contents.TEXTS and "path" not in table.column_names and columns is None and not examples.label:
+        table = table.append_column("path", table[0])
     schema = pa.schema([field for field in table.schema if columns is None or field.name in columns])
-    first = replace(files[0], partitions={})
-    return FileDataset(
-        schema,
-        table.column_names,
-        reader_options.SavedReaderSettings(),
-        [first],
-        lambda *_: iter(table.to_batches(IMAGE_BATCH_ROWS)),
-    )
+    folder = DataFile(str(redact(examples.root)), fs.LocalFileSystem(), "", {})
+    return FileDataset(schema, table.column_names, reader_options.SavedReaderSettings(), [folder], read_batches)
+
+
+def _read_documents(root: str, batches: Sequence[pa.RecordBatch], encoding: str | None) -> Iterator[pa.RecordBatch]:
+    """Replace the paths in the first column by the text of the files."""
+    storage = open_filesystem(root)
+    assumed = []
+    for batch in batches:
+        texts = []
+        for path in batch[0].to_pylist():
+            text, is_assumed = contents.decode_document(storage.read_bytes(path), redact(path), encoding)
+            texts.append(text)
+            if is_assumed:
+                assumed.append(redact(path))
+        yield batch.set_column(0, batch.field(0), pa.array(texts, pa.string()))
+    if assumed:
+        log.warning(contents.ASSUMED_ENCODING, len(assumed), assumed[0])
 
 
 def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, object]) -> None:
@@ -529,16 +608,19 @@ def list_data_files(path: str, declared_format: str | None) -> list[DataFile]:
     relative = sorted(
         (entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file
     )
-    files = [
-        DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
+    listed = [
+        DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]), None, "/".join(parts))
         for parts, full_path in relative
-        if not any(map(is_hidden, parts[:-1])) and not re.fullmatch(reader_options.NEVER_DATA, parts[-1])
+        if not re.fullmatch(reader_options.NEVER_DATA, parts[-1])
     ]
-    visible = [file for file in files if not is_hidden(file.path.rpartition("/")[2])]
-    # Cameras write names such as _DSC0001.JPG.
-    photos = [file for file in files if re.search(r"/_[^/=]*$", file.path) and IMAGE_NAME.fullmatch(file.path)]
-    has_photos = not visible or any(IMAGE_NAME.fullmatch(file.path) for file in visible)
-    files = [*visible, *photos] if has_photos else visible
+    files = [file for file in listed if not any(map(is_hidden, file.relative_path.split("/")))]
+    if len(files) < len(listed):
+        # Classes have names such as _background, and cameras write _DSC0001.JPG.
+        shown = {file.path for file in files}
+        others = [file for file in listed if file.path not in shown and not is_litter(file.relative_path)]
+        has_images = not files or any(IMAGE_NAME.fullmatch(file.path) for file in files)
+        if others and (kind := contents.IMAGES if has_images else _detect_contents(files)):
+            files += [file for file in others if contents.FILE_NAMES[kind].fullmatch(file.relative_path)]
     nested = find_nested_table(name, ("/".join(parts) for parts, _ in relative))
     if nested is not None and nested.path != name:
         opening.reject_table_files(name, nested, declared_format)

@@ -1,33 +1,19 @@
-"""Folders with one subfolder of images per class, and tables that name the image files beside them."""
+"""The columns whose strings are the paths of images or masks."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 
 import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
-from sparkdl.data.io.arrow import is_text
-from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.data.layouts.named_files import NamedFiles, locate_files
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Image
-from sparkdl.data.vision.values import IMAGE_NAME
-from sparkdl.errors import DataError
 from sparkdl.storage.files import to_local_path
 
-log = get_reader_logger(__name__)
-
-IMAGE_FOLDER = "image folder"  # the name of the format
-IMAGE = "image"
 LABEL = "label"
-SPLITS = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}
-
-
-def is_image_folder(paths: Collection[str]) -> bool:
-    """Return whether files are mainly images. Each may have an annotation file beside it."""
-    images = sum(bool(IMAGE_NAME.fullmatch(path)) for path in paths)
-    return images == len(paths) > 0 or (images > 1 and 2 * images >= len(paths) - 1)
 
 
 def list_image_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str]:
@@ -44,40 +30,21 @@ def list_file_columns(spec: DataSpec | None, info: DataInfo | None) -> list[str]
     return [*spec.features, *spec.label_columns] if spec and spec.has_masks else list_image_columns(spec, None)
 
 
-def name_folder_columns(spec: DataSpec | None, info: DataInfo | None) -> tuple[str, str]:
-    """Return the names of a folder's images and labels. They follow a trained model that has one image column."""
-    images = list_image_columns(spec, info)
-    if info is not None and len(images) == 1:
-        return images[0], info.spec.label if isinstance(info.spec.label, str) else LABEL
-    if spec is not None and IMAGE in spec.features and IMAGE not in images:
-        raise DataError(
-            f"The data is a folder of images, so the column {IMAGE!r} needs an encoding. In data.columns, give it the "
-            'kind "image" and an encoder, or set data.image = "encoded" to train from scratch.'
-        )
-    return IMAGE, LABEL
+def locate_column(
+    table_path: str, column: str, sample: Sequence[object], spec: DataSpec | None, info: DataInfo | None
+) -> NamedFiles | None:
+    """Find the files of one of `list_file_columns`. Return None if its values stay as they are.
 
-
-def label_images(name: str, relative_paths: Sequence[str], *, is_training: bool) -> dict[str, str | None]:
-    """Map each image in the folder `name` to its class, which is its first subfolder. Other files are skipped."""
-    labels = {
-        path: path.partition("/")[0].removeprefix(f"{LABEL}=") if "/" in path else None
-        for path in relative_paths
-        if IMAGE_NAME.fullmatch(path)
-    }
-    if others := [path for path in relative_paths if path not in labels]:
-        log.warning("skipping %d file(s) in %s that are not images, such as %s", len(others), name, others[0])
-    classes = sorted({label for label in labels.values() if label})
-    if is_training and not classes:
-        raise DataError(
-            f"{name} has images without classes. Put them in one subfolder per class, or pass a table with a column "
-            "of their paths and a label column."
-        )
-    if is_training and SPLITS.issuperset(map(str.lower, classes)) and any(path.count("/") > 1 for path in labels):
-        raise DataError(
-            f"The subfolders of {name} must be classes; got the splits {', '.join(classes)}. Pass each split on its "
-            "own, as in --data FOLDER/train --test FOLDER/test."
-        )
-    return labels
+    Raises:
+        DataError: If the names fit the files of several folders equally well.
+    """
+    spec = spec or (None if info is None else info.spec)
+    names = [str(value) for value in sample if value is not None]
+    files = locate_files(table_path, names, are_masks=spec is not None and column in spec.label_columns)
+    if files is None or (files.paths is None and any(isinstance(value, int) for value in sample)):
+        return None
+    files.require_no_tie(column)
+    return files
 
 
 def find_table_folder(table_path: str) -> str | None:
@@ -88,18 +55,13 @@ def find_table_folder(table_path: str) -> str | None:
     return None if folder == os.getcwd() else folder
 
 
-def resolve_paths(folder: str | None, names: Collection[str], batch: pa.RecordBatch) -> pa.RecordBatch:
-    """In the named string columns, complete each relative path that leads to a file from `folder`."""
-    if folder is None:
-        return batch
-
-    def resolve(path: str | None) -> str | None:
-        return os.path.join(folder, path) if path and os.path.isfile(os.path.join(folder, path)) else path
-
-    columns = [
-        pa.array(map(resolve, column.to_pylist()), field.type)
-        if field.name in names and is_text(field.type)
-        else column
-        for field, column in zip(batch.schema, batch.columns, strict=True)
-    ]
-    return pa.RecordBatch.from_arrays(columns, schema=batch.schema)
+def resolve_paths(files: Mapping[str, NamedFiles], batch: pa.RecordBatch) -> pa.RecordBatch:
+    """In the given columns, replace each name of a file by its path."""
+    for name, found in files.items():
+        position = batch.schema.get_field_index(name)
+        field = batch.schema.field(position)
+        if pa.types.is_integer(field.type):
+            field = field.with_type(pa.string())
+        paths = map(found.resolve, batch.column(position).cast(field.type).to_pylist())
+        batch = batch.set_column(position, field, pa.array(paths, field.type))
+    return batch

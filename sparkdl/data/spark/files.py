@@ -30,7 +30,6 @@ from sparkdl.data.io.copies import CopyTarget
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
 from sparkdl.data.io.files import cast_batch_to_schema, open_file_dataset
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
-from sparkdl.data.io.image_files import list_file_columns
 from sparkdl.data.io.inference import ColumnTypeCandidates
 from sparkdl.data.io.options import (
     NEVER_DATA,
@@ -60,7 +59,7 @@ from sparkdl.data.spark._input_plan import InputPlan, name_reader
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.file_options import check_file_options
 from sparkdl.data.spark.hadoop_fs import anchor_local_path
-from sparkdl.data.spark.image_files import read_image_folder, resolve_path_columns
+from sparkdl.data.spark.image_files import read_folder, resolve_path_columns
 from sparkdl.data.spark.location import escape_glob, find_catalog_table, is_in_catalog_namespace, locate
 from sparkdl.data.spark.native_csv import read_with_spark_parser
 from sparkdl.data.spark.parquet_types import check_integer_units, is_rejected_type_error
@@ -82,6 +81,7 @@ log = get_reader_logger(__name__)
 
 CHOICES_KEY = "sparkdl.reader"  # column metadata that carries reader settings from `read_files` to the model
 MAX_CHECKED_FOLDERS = 64  # on an object store, each check for a table costs several requests
+MAX_FILES_BESIDE_EXAMPLES = 32  # a folder with more CSV or JSON files at its top is not searched for images
 LINE = "_sparkdl_line"  # Spark's default name, "value", could clash with a partition column
 
 
@@ -148,14 +148,20 @@ def read_files(
         return rows if is_scored else _store_reader_options_in_metadata(rows, files.choices, label)
     _, options = split_sheet_option(options)
     try:
-        file_format = file_format or detect_format(map(unquote, _load_raw_lines(spark, paths, listing).inputFiles()))
-        if len(paths) == 1 and (file_format or "binaryFile").lower() == "binaryfile" and options == listing:
-            is_training = info is None and (spec is not None or bool(expected_columns))
-            images = read_image_folder(
-                spark, paths[0], listing, spec, info, is_declared=bool(file_format), is_training=is_training
-            )
-            if images is not None:
-                return images
+        is_declared = (file_format or "").lower() == "binaryfile"
+        may_hold_examples = is_declared
+        if file_format is None:
+            top = [unquote(uri) for uri in _load_raw_lines(spark, paths, listing).inputFiles()]
+            file_format = detect_format(top)
+            has_few_texts = file_format in TEXT_FORMATS and len(top) <= MAX_FILES_BESIDE_EXAMPLES
+            may_hold_examples = file_format is None or (has_few_texts and not any("=" in uri for uri in top))
+        if len(paths) == 1 and may_hold_examples and options.keys() - {"encoding"} == listing.keys():
+            found = read_folder(spark, paths[0], options, spec, info, expected_columns, is_declared=is_declared)
+            if isinstance(found, str):
+                paths = [found]
+                file_format = detect_format(paths)
+            elif found is not None:
+                return found
         file_format = file_format or "parquet"
         spark_options = {key: options[key] for key in options if key.lower() not in _list_own_options(file_format)}
         ignored = check_file_options(spark, file_format, spark_options)
@@ -176,7 +182,7 @@ def read_files(
             rows = _read_self_describing_format(spark, paths, reader, options, format)
             if file_format == "parquet":
                 _check_integer_units(rows, spec, info)
-            return resolve_path_columns(rows, paths[0], list_file_columns(spec, info))
+            return resolve_path_columns(rows, paths[0], spec, info)
         lines = _load_raw_lines(spark, paths, listing)
         uris = lines.inputFiles()
         backups = _find_backup_files(uris, paths)
@@ -196,7 +202,7 @@ def read_files(
                 "`sparkdl submit` or spark-submit, or set spark.jars.packages."
             ) from error
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
-    rows = resolve_path_columns(rows, paths[0], list_file_columns(spec, info))
+    rows = resolve_path_columns(rows, paths[0], spec, info)
     return rows if is_scored else _store_reader_options_in_metadata(rows, choices, label)
 
 

@@ -1,84 +1,193 @@
-"""Reading of image folders through Spark's binaryFile source, and of tables that name the files beside them."""
+"""Reading of folders of images or documents through Spark's binaryFile source, and of tables that name images."""
 
 from __future__ import annotations
 
-import os
 import posixpath
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
-from pyspark.sql import DataFrame, SparkSession
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame, DataFrameReader, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl.credentials import redact
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import image_files
+from sparkdl.data.io.files import list_local_folder, sample_table
+from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.data.layouts import contents
+from sparkdl.data.layouts.examples import Examples, is_litter, list_examples
+from sparkdl.data.layouts.matching import Listing, find_wrapper
+from sparkdl.data.layouts.named_files import SAMPLE_NAMES, may_have_files
 from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.hadoop_fs import get_session_filesystem, to_spark_url
+from sparkdl.data.spark.location import escape_glob, to_url
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.vision.values import IMAGE_NAME
-from sparkdl.storage.markers import SYSTEM_FOLDER, is_hidden
+from sparkdl.spark.errors import SPARK_ERRORS
+from sparkdl.spark.jobs import is_connect_session
+from sparkdl.spark.session import use_driver_python
+from sparkdl.storage.files import Files, LocalFiles
+from sparkdl.storage.location import Location
+from sparkdl.versions import create_dataframe
+
+log = get_reader_logger(__name__)
 
 CONTENT_KEY = "sparkdl.file_content"  # column metadata that marks the bytes of a folder's images
-SAMPLE_PATHS = 100
+KEY = "_sparkdl_key"
+VALUE = "_sparkdl_value"
+MAX_DOCUMENT_BYTES = 1 << 20  # a larger file is taken for a table, since it could only be read as a whole
 
 
-def read_image_folder(
+def _find_storage(spark: SparkSession, path: str) -> Files | None:
+    """Return the file system that lists a folder, or None if only Spark's readers can."""
+    if is_connect_session(spark):
+        return None
+    storage = get_session_filesystem(path, spark)
+    return storage if set("*?[{").isdisjoint(path) or storage.exists(path) else None
+
+
+def describe_path(spark: SparkSession, path: str) -> tuple[Listing | None, Files | None]:
+    """Return the listing of a path unless it holds tables, and the file system that can list its surroundings."""
+    path = to_spark_url(path, spark)
+    storage = _find_storage(spark, path)
+    if storage is not None and contents.is_table_folder(Location(storage, path)):
+        return None, None
+    try:
+        return _list_folder(spark, path, storage, {}), storage
+    except (*SPARK_ERRORS, OSError):  # reading the data reports it
+        return None, None
+
+
+def _list_folder(spark: SparkSession, path: str, storage: Files | None, options: Mapping[str, Any]) -> Listing | None:
+    """List a folder or a pattern, unless it holds tables. Without `storage`, names that start with _ are missed."""
+
+    def read_head(name: str) -> bytes:
+        file = f"{root}/{name}"
+        if storage is None:
+            rows = spark.read.format("binaryFile").load(escape_glob(file)).where(f"length < {MAX_DOCUMENT_BYTES}")
+            return next((bytes(row.content) for row in rows.select("content").collect()), b"\0")
+        return storage.read_bytes(file) if storage.size(file) < MAX_DOCUMENT_BYTES else b"\0"
+
+    if isinstance(storage, LocalFiles):
+        return list_local_folder(path)
+    if storage is not None and (location := Location(storage, path)).entries:
+        root = location.path.rstrip("/")
+        paths = location.contents
+    else:
+        source = spark.read.format("binaryFile").options(**options).option("recursiveFileLookup", True)
+        root, paths = _split_root(path, list(map(unquote, source.load(path).inputFiles())))
+    paths = [name for name in paths if not is_litter(name)]
+    kind = contents.detect_contents(paths, lambda name: read_head(name)[: contents.HEAD_BYTES])
+    return None if kind is None else Listing(root, paths, kind, sample_table)
+
+
+def read_folder(
     spark: SparkSession,
     path: str,
     options: Mapping[str, Any],
     spec: DataSpec | None,
     info: DataInfo | None,
+    expected_columns: Collection[str],
     *,
     is_declared: bool,
-    is_training: bool,
-) -> DataFrame | None:
-    """Read the images in a folder, with their subfolder as the label. Return None if it holds other data.
+) -> DataFrame | str | None:
+    """Read the images or documents in a folder, with their classes or masks.
 
     If the format binaryFile `is_declared`, Spark's columns and partitions are kept.
+
+    Returns:
+        The rows, or the path of the table that has them, or None if the folder holds other data.
     """
+    encoding = options.get("encoding")
+    options = {key: value for key, value in options.items() if key != "encoding"}
     source = spark.read.format("binaryFile").options(**options)
     if is_declared and len(source.load(path).columns) > len(("path", "modificationTime", "length", "content")):
         return None
-    rows = source.option("recursiveFileLookup", True).load(path)
-    files = [re.split("/+", unquote(uri)) for uri in rows.inputFiles()]
-    if not image_files.is_image_folder([parts[-1] for parts in files]):
+    storage = None if options else _find_storage(spark, path)
+    listing = _list_folder(spark, path, storage, options)
+    if listing is None or (is_declared and listing.contents != contents.IMAGES):
         return None
-    depth = _count_root_segments(path, files)
-    relative = sorted("/".join(parts[depth:]) for parts in files if not any(map(is_hidden, parts[depth:])))
-    labels = image_files.label_images(str(redact(path)), relative, is_training=is_training and not is_declared)
-    rows = rows.where(F.col("path").rlike(f"{IMAGE_NAME.pattern}$"))
-    image, label = image_files.name_folder_columns(spec, info)
-    segments = F.split("path", "/+")
-    below = F.slice(segments, depth + 1, F.size(segments))
-    rows = rows.where(~F.exists(below, lambda name: name.rlike(f"^(?:{SYSTEM_FOLDER.pattern})$")))
-    subfolder = F.when(F.size(segments) > depth + 1, F.regexp_replace(segments[depth], f"^{image_files.LABEL}=", ""))
-    label_column = [subfolder.alias(label)] if any(labels.values()) else []
-    if is_declared and (image == "content" or not image_files.list_image_columns(None, info)):
-        return rows.select("*", *label_column)
-    content = F.col("content").alias(image, metadata={CONTENT_KEY: True})
-    return rows.select(F.col("path").alias("file" if image == "path" else "path"), content, *label_column)
+    examples = list_examples(listing, storage, spec, info, expected_columns)
+    if not isinstance(examples, Examples):
+        return examples
+    load = partial(_load_files, spark, source.option("recursiveFileLookup", True), examples.root)
+    table = pa.table({KEY: list(examples.labels), VALUE: pa.array(examples.labels.values(), pa.string())})
+    rows = load(examples.labels).join(F.broadcast(create_dataframe(spark, table)), KEY)
+    label = F.col(VALUE)
+    if examples.has_masks:
+        masks = load(list(filter(None, examples.labels.values())))
+        rows = rows.join(masks.select(F.col(KEY).alias(VALUE), F.col("content").alias("_mask")), VALUE, "left")
+        label = F.col("_mask")
+    labels = (
+        [label.alias(examples.label, metadata={CONTENT_KEY: True} if examples.has_masks else {})]
+        if examples.label
+        else []
+    )
+    if is_declared and (examples.feature == "content" or not image_files.list_image_columns(None, info)):
+        return rows.select("path", "modificationTime", "length", "content", *labels)
+    content = F.col("content").alias(examples.feature, metadata={CONTENT_KEY: True})
+    if listing.contents == contents.TEXTS:
+        content = _decode_documents(rows, encoding).alias(examples.feature)
+    return rows.select(F.col("path").alias("file" if examples.feature == "path" else "path"), content, *labels)
 
 
-def resolve_path_columns(rows: DataFrame, table_path: str, names: Sequence[str]) -> DataFrame:
-    """Complete the relative paths in the named columns, if the first ones lead to files from the table's folder."""
-    strings = [field for field in rows.schema if field.name in names and field.dataType == T.StringType()]
-    if not strings or (folder := image_files.find_table_folder(table_path)) is None:
-        return rows
-    for field in strings:
+def resolve_path_columns(rows: DataFrame, table_path: str, spec: DataSpec | None, info: DataInfo | None) -> DataFrame:
+    """Replace the names of images and masks by their paths, if the first ones lead to files beside the table."""
+    names = image_files.list_file_columns(spec, info)
+    fields = [f for f in rows.schema if f.name in names and isinstance(f.dataType, T.StringType | T.IntegralType)]
+    for field in fields if fields and may_have_files(table_path) else ():
         column = quote_column(field.name)
-        is_relative = ~column.rlike(r"^(/|[\w+.-]+:/)") & column.rlike(f"{IMAGE_NAME.pattern}$")
-        sample = rows.where(is_relative).select(column).take(SAMPLE_PATHS)
-        if any(os.path.isfile(os.path.join(folder, path)) for (path,) in sample):
-            resolved = F.when(is_relative, F.concat(F.lit(f"{folder}/"), column)).otherwise(column)
-            rows = rows.withColumn(field.name, resolved).withMetadata(field.name, field.metadata)
+        text = column.cast("string")
+        is_relative = ~text.rlike(r"^(/|[\w+.-]+:/)")
+        sample = [value for (value,) in rows.where(is_relative).select(column).take(SAMPLE_NAMES)]
+        files = image_files.locate_column(table_path, field.name, sample, spec, info)
+        if files is None or (files.paths is None and all(files.resolve(name) == name for name in sample)):
+            continue
+        columns = list(map(quote_column, rows.columns))
+        relative = F.when(is_relative & text.rlike(f"{IMAGE_NAME.pattern}$"), text)
+        if files.paths is not None:
+            table = pa.table({KEY: list(files.paths), VALUE: list(files.paths.values())})
+            rows = rows.join(F.broadcast(create_dataframe(rows.sparkSession, table)), text == F.col(KEY), "left")
+            relative = F.col(VALUE)
+        resolved = F.coalesce(F.concat(F.lit(f"{files.folder}/"), relative), text)
+        rows = rows.withColumn(field.name, resolved).select(*columns).withMetadata(field.name, field.metadata)
     return rows
 
 
-def _count_root_segments(path: str, files: Sequence[list[str]]) -> int:
-    """Return how many leading segments of the files' URIs name the folder that was asked for."""
-    common = posixpath.commonpath(["/".join(parts[:-1]) for parts in files]).split("/")
+def _load_files(spark: SparkSession, source: DataFrameReader, root: str, paths: Collection[str]) -> DataFrame:
+    """Load the folder that has the files, with their paths from `root` as KEY."""
+    if unseen := [path for path in paths if posixpath.basename(path).startswith("_")]:
+        log.warning(
+            "Spark skips %d file(s) in %s whose names start with _, such as %s", len(unseen), redact(root), unseen[0]
+        )
+    # Spark enters a folder whose name starts with _ only if it is asked for it.
+    hidden = {folder[0] for path in paths if (folder := re.match(r"(.*/)?_[^/=]*/", path))}
+    folders = {find_wrapper(list(paths)), *hidden} if len(paths) > 1 else paths
+    rows = source.load(
+        [escape_glob(to_url(spark, f"{root}/{folder}".removeprefix("file:"))) for folder in sorted(folders)]
+    )
+    segments = F.split("path", "/+")
+    return rows.withColumn(KEY, F.array_join(F.slice(segments, len(re.split("/+", root)) + 1, F.size(segments)), "/"))
+
+
+def _decode_documents(rows: DataFrame, encoding: str | None) -> Column:
+    """Return the text of the files. All are read once here, to report their encoding on the driver."""
+    use_driver_python(rows.sparkSession)
+    decode = F.udf(partial(contents.decode_document, encoding=encoding), "text string, is_assumed boolean")
+    decoded = decode("content", "path")
+    if assumed := rows.where(decoded["is_assumed"]).select("path").collect():
+        log.warning(contents.ASSUMED_ENCODING, len(assumed), redact(assumed[0].path))
+    return decoded["text"]
+
+
+def _split_root(path: str, uris: Sequence[str]) -> tuple[str, list[str]]:
+    """Return the URI of the folder that was asked for, and the files' paths from there."""
+    common = find_wrapper(uris).split("/")[:-1]
     name = path.rstrip("/").rpartition("/")[2]
-    return len(common) - (common[::-1].index(name) if name in common else 0)
+    root = "/".join(common[: len(common) - (common[::-1].index(name) if name in common else 0)])
+    return root, sorted(uri[len(root) + 1 :] for uri in uris)

@@ -1,0 +1,117 @@
+"""Whether a folder holds tables or one file per example, and the decoding of documents."""
+
+from __future__ import annotations
+
+import csv
+import posixpath
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from sparkdl.data.io.decoding import detect_utf16_or_utf32
+from sparkdl.data.io.options import OPTION_HELP
+from sparkdl.data.vision.values import IMAGE_NAME
+from sparkdl.errors import DataError
+from sparkdl.storage.location import Location
+
+IMAGES = "images"
+TEXTS = "text files"
+FILE_NAMES = {
+    IMAGES: IMAGE_NAME,
+    "audio files": re.compile(r"(?is).*\.(wav|mp3|flac|og[ga]|opus|m4a|aac|aiff?|au|wma|midi?)"),
+    "videos": re.compile(r"(?is).*\.(mp4|avi|mov|mkv|webm|mpe?g|wmv|flv)"),
+    "medical scans": re.compile(r"(?is).*\.(dcm|dicom|nii(\.gz)?|nrrd|mh[ad]|svs)"),
+    "array files": re.compile(r"(?is).*\.(np[yz]|mat|h5|hdf5|pt|pkl|tfrec(ords?)?)"),
+    "formatted documents": re.compile(r"(?is).*\.(pdf|docx?|rtf|html?|xml)"),
+    # The files of Hadoop's writers and of partitions are always tables.
+    TEXTS: re.compile(r"(?is)(?!.*=.*/)(.*/)?(?!part-)([^/.]+|[^/]+\.(txt|eml))"),
+}
+ASSUMED_ENCODING = (
+    "%d file(s) are not UTF-8 and were read as Windows-1252, such as %s. If that is wrong, set the option encoding"
+)
+WRITTEN_NAME = re.compile(r"part-\d.*|(?!label=).+=.*")  # the files and partitions of a table
+HEAD_BYTES = 4096
+SAMPLE_FILES = 7
+MAX_ACCENTED_SHARE = 0.2  # of the bytes of a text in Windows-1252
+
+
+def detect_contents(paths: Sequence[str], read_head: Callable[[str], bytes]) -> str | None:
+    """Return the key of FILE_NAMES for the files in a folder, or None if they are tables.
+
+    Only files that are named like text are opened, and only a few of them.
+    """
+    if all(path.endswith((".parquet", ".csv", ".json", ".jsonl", ".orc", ".avro", ".gz")) for path in paths):
+        return "medical scans" if paths and paths[0].endswith(".nii.gz") else None
+    for contents, pattern in FILE_NAMES.items():
+        found = list(filter(pattern.fullmatch, paths))
+        if contents == IMAGES and len(found) == len(paths):
+            return contents
+        if len(found) < 2:
+            continue
+        if contents == TEXTS:
+            sample = found[len(found) // (2 * SAMPLE_FILES) :: 1 + len(found) // SAMPLE_FILES]
+            is_prose = 2 * len(found) > len(paths) and not _are_tables(list(map(read_head, sample)))
+            return contents if is_prose else None
+        # Each file may have annotations under its own name.
+        stems = set(map(get_stem, found))
+        if sum(get_stem(path) not in stems for path in paths) <= len(found) + 1:
+            return contents
+    return None
+
+
+def is_table_folder(location: Location) -> bool:
+    """Return whether a look at the top of a path rules out one file per example, which spares a full listing."""
+    try:
+        if (
+            location.table
+            or not location.files.exists(location.path)
+            or location.files.exists(f"{location.path}/_SUCCESS")
+        ):
+            return True
+        names = [name for name in location.entries or () if not name.startswith((".", "_"))]
+        return 2 * sum(bool(WRITTEN_NAME.fullmatch(name)) for name in names) > len(names) or not names
+    except OSError:  # reading the data reports it
+        return True
+
+
+def get_stem(path: str) -> str:
+    """Return a file's name without its folder and extension."""
+    return posixpath.splitext(path.rpartition("/")[2])[0]
+
+
+def decode_document(data: bytes, name: str, encoding: str | None) -> tuple[str, bool]:
+    """Return the text of a file, and whether Windows-1252 had to be assumed.
+
+    Raises:
+        DataError: If the text is not in the given encoding, or seems to be in another script.
+    """
+    known = encoding or detect_utf16_or_utf32(data)
+    try:
+        return data.decode(known or "utf-8").removeprefix("\ufeff"), False
+    except UnicodeError:
+        accented = sum(byte > 127 for byte in data)
+        if known or accented > max(3, MAX_ACCENTED_SHARE * len(data)):
+            raise DataError(
+                f"{name} is not valid {known or 'UTF-8'}. Save the files as UTF-8, or set the option encoding, for "
+                f'example to "cp1251" or "shift_jis". {OPTION_HELP}'
+            ) from None
+    return data.decode("cp1252", "replace"), True
+
+
+def _are_tables(heads: Sequence[bytes]) -> bool:
+    """Return whether files share a header, or at least half of them are binary, JSON or delimited."""
+    texts = [head.decode(detect_utf16_or_utf32(head) or "utf-8-sig", "ignore") for head in heads]
+    lines = [[line for line in text.splitlines() if line.strip()] for text in texts]
+    if len({tuple(each[:1]) for each in lines}) == 1:
+        return True
+    return 2 * sum(map(_is_table, lines)) >= len(heads)
+
+
+def _is_table(lines: Sequence[str]) -> bool:
+    if re.search(r'^\s*(\[\s*)?\{\s*"|^PAR1|[\x00-\x07]', "".join(lines)):
+        return True
+    for separator in ",;\t|":
+        widths = Counter(map(len, csv.reader(lines, delimiter=separator)))
+        if any(width > 1 and count > max(1, 0.6 * widths.total()) for width, count in widths.items()):
+            return True
+    return False

@@ -1,0 +1,157 @@
+"""The rows that the readers make of a folder: each file with its class or its mask."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from sparkdl.data.info import DataInfo
+from sparkdl.data.io.image_files import list_image_columns
+from sparkdl.data.io.options import NEVER_DATA
+from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.data.layouts import matching
+from sparkdl.data.layouts.contents import IMAGES, TEXTS
+from sparkdl.data.layouts.matching import LABEL, MASK, Listing, Match
+from sparkdl.data.layouts.words import names_masks, remove_roles
+from sparkdl.data.spec import DataSpec
+from sparkdl.errors import DataError, SparkdlError
+from sparkdl.storage.files import Files
+from sparkdl.storage.location import Location
+from sparkdl.storage.markers import is_hidden
+
+log = get_reader_logger(__name__)
+
+FEATURES = {IMAGES: "image", TEXTS: "text"}
+MAX_PARENTS = 3
+SPLIT_FLAGS = {"train": "--data", "valid": "--valid", "test": "--test"}
+
+
+class Examples(NamedTuple):
+    """The rows of a folder.
+
+    Attributes:
+        root: The folder from which the paths start. It is a parent if the masks are outside the requested folder.
+        labels: The class or the mask's path for each file, or None.
+        feature: Name of the column of the files.
+        label: Name of the column of the labels, or None if there are none.
+        has_masks: Whether the labels are paths.
+    """
+
+    root: str
+    labels: dict[str, str | None]
+    feature: str
+    label: str | None
+    has_masks: bool
+
+
+def list_examples(
+    listing: Listing, storage: Files | None, spec: DataSpec | None, info: DataInfo | None, expected: Collection[str]
+) -> Examples | str:
+    """Return the rows of a folder, or the path of the table that has them.
+
+    If the spec or the `expected` columns ask for labels, files without one are left out. Otherwise all are rows.
+
+    Raises:
+        DataError: If the files cannot be read, or labels are asked for and the folder has none or has splits.
+    """
+    known = spec if info is None else info.spec
+    labels = [*expected, *(spec.label_columns if spec else ())]
+    wants_masks = MASK in labels or (known is not None and known.has_masks)
+    try:
+        match = matching.choose_layout(listing, reads_tables=bool(labels))
+    except DataError:
+        if labels or listing.contents not in FEATURES:
+            raise
+        match = None
+    is_open = match is None and known is None
+    if storage and (is_open or (wants_masks and (match is None or match.label == LABEL))):
+        if nearby := find_masks_nearby(listing, storage):
+            listing, match = nearby
+    if labels:
+        if match is None:
+            raise matching.explain_refusal(listing)
+        if match.label is None and len(match.splits) == 1:
+            return f"{listing.root}/{match.splits['train']}"
+        _refuse_splits(listing, match)
+    found = match.labels if match else {}
+    has_masks = match is not None and match.label == MASK
+    masks = set(found.values()) if has_masks else set()
+    rows = {path: found.get(path) for path in listing.examples if path in found or not (labels or path in masks)}
+    report_skipped(listing, match if labels else None, set(listing.paths) - rows.keys() - masks)
+    if labels and match and (merged := matching.find_merged_folders(match)):
+        log.warning(
+            "the classes of %s are its first subfolders, so %d deeper folders are merged, such as %s. If those are "
+            "the classes, move them up",
+            listing,
+            len(merged),
+            " and ".join(merged[:2]),
+        )
+    feature, label = _name_columns(listing.contents, has_masks, spec, info)
+    return Examples(listing.root, rows, feature, label if found else None, has_masks)
+
+
+def find_masks_nearby(listing: Listing, storage: Files) -> tuple[Listing, Match] | None:
+    """Pair a folder's images with masks outside it, as of images/train with masks/train. Paths start from a parent."""
+    root = listing.root
+    for _ in range(MAX_PARENTS if listing.contents == IMAGES else 0):
+        root, name = posixpath.split(root)
+        masks: list[str] = []
+        with suppress(OSError, SparkdlError):  # the parent may be closed to the user
+            for sibling in storage.listdir(root):
+                if sibling != name and names_masks(sibling) and remove_roles(sibling) in ("", remove_roles(name)):
+                    paths = Location(storage, f"{root}/{sibling}").contents
+                    masks += [f"{sibling}/{path}" for path in paths if not is_litter(path)]
+        own = [f"{listing.root[len(root) :].lstrip('/')}/{path}" for path in listing.paths]
+        if masks and (match := matching.ImagesBesideMasks().match(replace(listing, root=root, paths=own + masks))):
+            return replace(listing, root=root, paths=[*own, *match.labels.values()]), match._replace(splits={})
+    return None
+
+
+def is_litter(path: str) -> bool:
+    """Return whether a relative path belongs to a system or a tool. Other names may start with an underscore."""
+    *folders, name = path.split("/")
+    if any(each in ("__MACOSX", "__pycache__", "_temporary") or is_hidden(each.lstrip("_")) for each in folders):
+        return True
+    return name.startswith(".") or re.fullmatch(rf"_SUCCESS|{NEVER_DATA}", name) is not None
+
+
+def report_skipped(listing: Listing, match: Match | None, paths: Iterable[str]) -> None:
+    """Warn of the files that are not used."""
+    if skipped := sorted(paths):
+        kind = listing.contents
+        if match is not None:
+            kind += {LABEL: " in a class folder", MASK: " with a mask", None: " with labels"}[match.label]
+        summary = matching.summarize_files(skipped)
+        log.warning("skipping %d file(s) in %s that are not %s: %s", len(skipped), listing, kind, summary)
+
+
+def _refuse_splits(listing: Listing, match: Match) -> None:
+    if match.splits:
+        flags = " ".join(f"{SPLIT_FLAGS[split]} {listing}/{path}" for split, path in match.splits.items())
+        raise DataError(
+            f"{listing} must hold one set of rows; got the splits {', '.join(sorted(match.splits.values()))}. Pass "
+            f"each split on its own, as in {flags}."
+        )
+
+
+def _name_columns(contents: str, has_masks: bool, spec: DataSpec | None, info: DataInfo | None) -> tuple[str, str]:
+    """Name the columns of the files and the labels. They follow a trained model, or a spec for masks."""
+    feature = FEATURES[contents]
+    label = MASK if has_masks else LABEL
+    known = spec if info is None else info.spec
+    if known is None:
+        return feature, label
+    readers = list(known.features) if contents == TEXTS or known.has_masks else list_image_columns(spec, info)
+    if len(readers) == 1 and (info is not None or known.has_masks):
+        fits = isinstance(known.label, str) and known.has_masks == has_masks
+        return readers[0], str(known.label) if fits else label
+    if contents == IMAGES and spec is not None and feature in spec.features and feature not in readers:
+        raise DataError(
+            f"The data is a folder of images, so the column {feature!r} needs an encoding. In data.columns, give it "
+            'the kind "image" and an encoder, or set data.image = "encoded" to train from scratch.'
+        )
+    return feature, label

@@ -1,0 +1,104 @@
+"""What a folder holds, for the calls and commands that choose the settings of a fit."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from sparkdl.data.io.files import list_local_folder
+from sparkdl.data.io.warnings import get_reader_logger
+from sparkdl.data.layouts.contents import IMAGES, is_table_folder
+from sparkdl.data.layouts.examples import FEATURES, find_masks_nearby, report_skipped
+from sparkdl.data.layouts.matching import LABEL, MASK, Listing, Match, choose_layout, explain_refusal
+from sparkdl.data.layouts.named_files import TABLE_NAME
+from sparkdl.errors import DataError
+from sparkdl.storage.files import Files
+from sparkdl.storage.filesystems import open_filesystem
+from sparkdl.storage.location import Location
+
+log = get_reader_logger(__name__)
+
+TASKS = {LABEL: "classification", MASK: "segmentation", None: None}
+
+
+class FolderContents(NamedTuple):
+    """The layout of a folder of images or text files.
+
+    Attributes:
+        description: One line for the user.
+        train: Path of the training rows, which the readers open without options.
+        valid: Path of the validation rows, if the folder has such a split with labels.
+        test: Path of the test rows, likewise.
+        label: The label column, or None if a table has the labels.
+        task: "classification" or "segmentation", or None for a table.
+        features: The feature columns. Empty for a table.
+        has_images: Whether the files are images.
+    """
+
+    description: str
+    train: str
+    valid: str | None
+    test: str | None
+    label: str | None
+    task: str | None
+    features: tuple[str, ...]
+    has_images: bool
+
+
+def describe_folder(path: str, spark: Any = None) -> FolderContents | None:
+    """Find the layout of a folder, and warn of the files that none of its splits uses.
+
+    Args:
+        path: Path or URL.
+        spark: A session whose file systems list the folder.
+
+    Returns:
+        The layout, or None for a file, a folder of table files, a table, a catalog name or a missing path.
+
+    Raises:
+        DataError: If the folder has files that cannot be read, has no labels, or can be read in several ways.
+    """
+    listing, storage = _list(path, spark)
+    if listing is None:
+        return None
+    match = choose_layout(listing)
+    if match is None or match.strength < 0:
+        if storage is None or (nearby := find_masks_nearby(listing, storage)) is None:
+            raise explain_refusal(listing)
+        match = nearby[1]
+    paths = {"train": path}
+    description = match.description
+    if match.splits:
+        paths = {split: f"{path.rstrip('/')}/{name}" for split, name in match.splits.items()}
+        *others, last = match.splits.values()
+        description += f", in the splits {', '.join(others)} and {last}" if others else f", in {last}"
+        _report_unused(listing, match)
+    if "train" not in paths:
+        raise DataError(f"{listing} must have a training split; got {description}. Pass the path of one split.")
+    features = (FEATURES[listing.contents],) if match.label else ()
+    splits = (paths["train"], paths.get("valid"), paths.get("test"))
+    return FolderContents(description, *splits, match.label, TASKS[match.label], features, listing.contents == IMAGES)
+
+
+def _list(path: str, spark: Any) -> tuple[Listing | None, Files | None]:
+    if spark is None:
+        storage = open_filesystem(path)
+        return None if is_table_folder(Location(storage, path)) else list_local_folder(path), storage
+    from sparkdl.data.spark.image_files import describe_path
+
+    return describe_path(spark, path)
+
+
+def _report_unused(listing: Listing, match: Match) -> None:
+    """Warn of what the readers of the splits will not see."""
+    if match.label is None:
+        for table in sorted(set(filter(TABLE_NAME.fullmatch, listing.paths)) - set(match.splits.values())):
+            log.warning("%s/%s is not used, because it is no split that names images and has labels", listing, table)
+        return
+    prefixes = tuple(f"{name}/" for name in match.splits.values())
+    masks = {mask for path, mask in match.labels.items() if path.startswith(prefixes)}
+    report_skipped(listing, match, (path for path in set(listing.paths) - masks if not path.startswith(prefixes)))
+    for prefix in prefixes if match.label == LABEL else ():
+        present = {label for path, label in match.labels.items() if path.startswith(prefix)}
+        if lacking := sorted(set(match.labels.values()) - present):
+            split = f"{listing}/{prefix[:-1]}"
+            log.warning("%s lacks %d class(es) of the other splits: %s", split, len(lacking), ", ".join(lacking[:5]))

@@ -1,0 +1,294 @@
+"""The layouts of folders. Each says whether it matches a listing, and which file has which label."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import product
+from typing import NamedTuple
+
+from sparkdl.credentials import redact
+from sparkdl.data.layouts.contents import FILE_NAMES, IMAGES, TEXTS, get_stem
+from sparkdl.data.layouts.named_files import TABLE_NAME, find_named_files
+from sparkdl.data.layouts.words import SPLITS, find_split, names_masks, names_wearing, remove_roles
+from sparkdl.errors import DataError
+
+LABEL = "label"
+MASK = "mask"
+USED_SPLITS = ("train", "valid", "test")
+NOT_A_CLASS = re.compile(r"(?i)((jpeg|train|val|test)[a-z]*[-_ ]?)?(images?|imgs?)[-_ ]?\d*|.*images.part.?\d+")
+NO_CLASS = "unsup"  # the unlabeled documents of aclImdb
+MAX_TABLES = 16
+ADVICE = (
+    "A folder can hold tables, one subfolder per class of images or text files, images beside masks with the same "
+    "names, or images beside a table with their names and labels, each also in splits such as train and test. Convert "
+    "other data to a table of numbers, arrays or image paths. Object detection is not supported."
+)
+
+
+@dataclass(frozen=True)
+class Listing:
+    """The files in a folder.
+
+    Attributes:
+        root: Path or URL of the folder.
+        paths: The relative paths of its files, without those of the operating system.
+        contents: What most files are, as a key of FILE_NAMES.
+        sample_table: Returns the first values of each column of a table file, as strings.
+    """
+
+    root: str
+    paths: Sequence[str]
+    contents: str
+    sample_table: Callable[[str], dict[str, list[str]]]
+
+    @cached_property
+    def examples(self) -> list[str]:
+        """The files that are of the kind of `contents`."""
+        return list(filter(FILE_NAMES[self.contents].fullmatch, self.paths))
+
+    def __str__(self) -> str:
+        return str(redact(self.root))
+
+
+class Match(NamedTuple):
+    """How a layout reads a listing.
+
+    Attributes:
+        description: The layout, in the user's terms.
+        strength: How specific the evidence is. The strongest match is taken. Below 0, it cannot be trained on.
+        label: LABEL or MASK, or None if a table has the labels.
+        labels: The class or the mask of each file that has one.
+        splits: The relative path of each split. Empty if the whole folder is the data.
+    """
+
+    description: str
+    strength: int
+    label: str | None
+    labels: Mapping[str, str]
+    splits: Mapping[str, str]
+
+
+class ClassFolders:
+    """One subfolder of images or text files per class, possibly in splits and in single wrapper folders."""
+
+    def match(self, listing: Listing) -> Match | None:
+        labels = self._label(listing.examples, "")
+        folders = {_cut_after(path, name) for path, name in labels.items()}
+        splits = {}
+        if self._are_splits(set(labels.values())):
+            by_folder = {each: self._label(listing.examples, f"{each}/") for each in sorted(folders)}
+            trained = {
+                name for each in folders if _find_own_split(each) == "train" for name in by_folder[each].values()
+            }
+            usable = [each for each in by_folder if not trained.isdisjoint(by_folder[each].values())]
+            splits = _choose_splits(listing, {each: _find_own_split(each) for each in usable})
+            labels = {path: name for each in splits.values() for path, name in by_folder[each].items()}
+        classes = set(labels.values())
+        plain = {name for name in classes if not NOT_A_CLASS.fullmatch(name)}
+        if not classes or (len(plain) < 2 and (splits or plain != classes)):
+            return None
+        return Match(f"class folders of {listing.contents}", 1 if len(classes) > 1 else -1, LABEL, labels, splits)
+
+    def _label(self, paths: Sequence[str], prefix: str) -> dict[str, str]:
+        """Map the files below `prefix` to the first folder that is not a mere wrapper."""
+        below = {path: path[len(prefix) :].split("/") for path in paths if path.startswith(prefix)}
+        names = {path: parts[0] for path, parts in below.items() if len(parts) > 1 and parts[0] != NO_CLASS}
+        if len(set(names.values())) == 1 and 2 * sum(len(below[path]) > 2 for path in names) > len(names):
+            return self._label(paths, f"{prefix}{min(names.values())}/")
+        return {path: name.removeprefix(f"{LABEL}=") for path, name in names.items()}
+
+    def _are_splits(self, names: Collection[str]) -> bool:
+        """Tell splits from classes such as "train", "bullet_train" and "test_tube"."""
+        splits = list(filter(None, map(find_split, names)))
+        exact = {SPLITS[name.lower()] for name in names if name.lower() in SPLITS}
+        if len(set(splits)) > 1:
+            return len(exact) > 1 or 2 * len(splits) > len(names)
+        return len(splits) == len(names) > 1 and bool(exact)
+
+
+class ImagesBesideMasks:
+    """Images, and masks of the same names in a folder that is named for masks, or with a suffix such as _mask."""
+
+    def match(self, listing: Listing) -> Match | None:
+        if listing.contents != IMAGES:
+            return None
+        wrapper = find_wrapper(listing.examples)
+        folders = defaultdict(list)
+        for path in listing.examples:
+            folders[posixpath.dirname(path[len(wrapper) :])].append(path)
+        labels = self._pair_folders(listing, folders) or self._pair_within_folders(folders)
+        if not labels:
+            return None
+        names = {posixpath.dirname(path) for path in labels}
+        found = {_cut_after_split(name, wrapper): find_split(name[len(wrapper) :]) for name in sorted(names)}
+        splits = _choose_splits(listing, found) if len(set(found.values()) - {None}) > 1 else {}
+        return Match("images beside masks", 2, MASK, labels, splits)
+
+    def _pair_folders(self, listing: Listing, folders: Mapping[str, list[str]]) -> dict[str, str]:
+        masks = list(filter(names_masks, folders))
+        images = defaultdict(list)
+        for name in sorted(folders.keys() - masks):
+            images[remove_roles(name)].append(name)
+        twins = [(image, mask) for mask in masks for image in images.get(remove_roles(mask), ())]
+        others = folders.keys() - masks
+        if not twins and len(others) == 1 and not names_wearing(min(others)):
+            # Beside a folder of any other name, photos are a class, as in faces/ and masks/.
+            lossless = [name for name in masks if not remove_roles(name) and not _is_jpeg(folders[name][0])]
+            twins = list(product(others, lossless))
+        labels: dict[str, str] = {}
+        for image, mask in twins:
+            pairs = self._pair(folders[image], folders[mask])
+            if 2 * len(pairs) <= min(len(folders[image]), len(folders[mask])):
+                continue
+            if twice := min(pairs.keys() & labels.keys(), default=None):
+                raise DataError(
+                    f"An image in {listing} must have one mask; got {labels[twice]} and {pairs[twice]}. Move one of "
+                    "the folders away, or pass a table with the paths of the images and the masks."
+                )
+            labels |= pairs
+        return labels
+
+    def _pair_within_folders(self, folders: Mapping[str, list[str]]) -> dict[str, str]:
+        labels = {}
+        for paths in folders.values():
+            masks = {path for path in paths if names_masks(get_stem(path)) or get_stem(path).endswith("_L")}
+            pairs = self._pair([path for path in paths if path not in masks], sorted(masks)) if masks else {}
+            if 4 * len(pairs) >= len(paths):
+                labels |= pairs
+        return labels
+
+    def _pair(self, images: Sequence[str], masks: Sequence[str]) -> dict[str, str]:
+        """Pair by the stem, or else by the stem without words for the role and CamVid's suffixes."""
+        exact = {get_stem(path): path for path in masks}
+        loose = {remove_roles(re.sub("_[LP]$", "", stem)): path for stem, path in exact.items()}
+        pairs = {path: exact.get(get_stem(path)) or loose.get(remove_roles(get_stem(path))) for path in images}
+        return {path: mask for path, mask in pairs.items() if mask}
+
+
+class TableBesideImages:
+    """Tables, one per split, with a column that names the images."""
+
+    def match(self, listing: Listing) -> Match | None:
+        tables = [path for path in listing.paths if TABLE_NAME.fullmatch(path) and "submission" not in path.lower()]
+        if listing.contents != IMAGES or not 0 < len(tables) <= MAX_TABLES:
+            return None
+        samples = {path: listing.sample_table(f"{listing.root}/{path}") for path in tables}
+        files = {path: self._list_files(f"{listing.root}/{path}", sample) for path, sample in samples.items()}
+        wrapper = find_wrapper(listing.paths)
+        found = {path: find_split(get_stem(path)) or find_split(path[len(wrapper) :]) for path in tables if files[path]}
+        if "train" not in found.values():
+            found = {path: split or "train" for path, split in found.items()}
+        train = _choose_splits(listing, {path: split for path, split in found.items() if split == "train"}).get("train")
+        if train is None or len(samples[train]) < 2:
+            return None
+        # The test table of a competition lacks the label.
+        labeled = {path: split for path, split in found.items() if samples[path].keys() >= samples[train].keys()}
+        strength = self._weigh(train[len(wrapper) :], samples[train], files[train])
+        return Match("a table that names images", strength, None, {}, _choose_splits(listing, labeled))
+
+    def _list_files(self, table: str, sample: Mapping[str, list[str]]) -> list[list[str]]:
+        """Return the relative paths of the sampled files, for each column that names some."""
+        found = [(find_named_files(table, names), names) for names in sample.values()]
+        return [[(files.paths or {}).get(name, name) for name in names] for files, names in found if files]
+
+    def _weigh(self, table: str, sample: Mapping[str, list[str]], files: Sequence[list[str]]) -> int:
+        """A table that names masks beats other layouts. One whose labels contradict class folders ties with them."""
+        if len(files) > 1 and any(names_masks(paths[0]) for paths in files):
+            return 3
+        folders = list(map(posixpath.dirname, files[0]))
+        for values in sample.values():
+            if len(set(zip(folders, values, strict=False))) == len(set(folders)) == len(set(values)):
+                return 0
+        return int(bool(re.search("(?i)train|label", table)))
+
+
+def choose_layout(listing: Listing, *, reads_tables: bool = True) -> Match | None:
+    """Return the strongest match, if there is one.
+
+    Raises:
+        DataError: If the files can be read in several ways.
+    """
+    if listing.contents not in (IMAGES, TEXTS):
+        raise explain_refusal(listing)
+    layouts = (ImagesBesideMasks(), ClassFolders(), *([TableBesideImages()] if reads_tables else []))
+    matches = sorted(filter(None, (layout.match(listing) for layout in layouts)), key=lambda match: -match.strength)
+    if len(matches) > 1 and matches[0].strength == matches[1].strength:
+        raise DataError(
+            f"{listing} must have one layout; got {matches[0].description} and {matches[1].description}. Pass "
+            f"{listing}/{matches[1].splits['train']} for the labels in that table, or else move it away."
+        )
+    return matches[0] if matches else None
+
+
+def explain_refusal(listing: Listing) -> DataError:
+    """Return the error for a folder without a layout, which says what was found and what would work."""
+    problem = "without labels" if listing.contents in (IMAGES, TEXTS) else "that sparkdl does not read"
+    return DataError(f"{listing} has {listing.contents} {problem}; found {summarize_files(listing.paths)}. {ADVICE}")
+
+
+def summarize_files(paths: Iterable[str], shown: int = 6) -> str:
+    """Describe files by their first folders and extension, as in "20 in images/ (such as images/a.png)"."""
+    groups = defaultdict(list)
+    for path in paths:
+        extension = posixpath.splitext(path)[1].lower()
+        groups[path[: path.find("/") + 1], extension].append(path)
+    parts = [
+        each[0] if len(each) == 1 else f"{len(each)} files such as {each[0]}"
+        for each in sorted(groups.values(), key=len, reverse=True)
+    ]
+    return ", ".join(parts[:shown]) + (", ..." if len(parts) > shown else "")
+
+
+def find_merged_folders(match: Match) -> list[str]:
+    """Return the folders whose files share a class with those of another folder."""
+    folders = {posixpath.dirname(path): name for path, name in match.labels.items() if match.label == LABEL}
+    counts = Counter(folders.values())
+    return sorted(folder for folder, name in folders.items() if counts[name] > 1)
+
+
+def _choose_splits(listing: Listing, found: Mapping[str, str | None]) -> dict[str, str]:
+    """Map each split to one of the paths that were found for it. A plain name such as "train" beats "train_extra"."""
+    splits = {}
+    for split in USED_SPLITS:
+        paths = [path for path in found if found[path] == split]
+        plain = [path for path in paths if get_stem(path).lower() in (*SPLITS, "labels")]
+        best = [path for path in plain if get_stem(path).lower() == split] or plain or paths
+        if len(best) > 1:
+            raise DataError(
+                f"{listing} must have one {split} split; got {', '.join(best)}. Pass the path of each split, as in "
+                f"--data {listing}/{best[0]}."
+            )
+        if best:
+            splits[split] = best[0]
+    return splits
+
+
+def find_wrapper(paths: Sequence[str]) -> str:
+    """Return the folders that all paths start with, including the last slash."""
+    common = posixpath.commonprefix(list(paths))
+    return common[: common.rfind("/") + 1]
+
+
+def _find_own_split(folder: str) -> str | None:
+    return find_split(posixpath.basename(folder))
+
+
+def _cut_after(path: str, name: str) -> str:
+    """Return the folder of a file up to the first part called `name`."""
+    before, found, _ = f"/{path}".partition(f"/{name}/")
+    return (before + found).strip("/")
+
+
+def _cut_after_split(folder: str, wrapper: str) -> str:
+    parts = folder[len(wrapper) :].split("/")
+    depth = next((position for position, part in enumerate(parts) if find_split(part)), len(parts))
+    return wrapper + "/".join(parts[: depth + 1])
+
+
+def _is_jpeg(path: str) -> bool:
+    return path.lower().endswith((".jpg", ".jpeg"))

@@ -1,0 +1,181 @@
+"""The image files that a column of a table names, in the folders beside the table."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import islice
+from typing import NamedTuple
+
+import pyarrow as pa
+from pyarrow import fs
+
+from sparkdl.credentials import redact
+from sparkdl.data.layouts.contents import get_stem
+from sparkdl.data.layouts.words import find_split, names_images, names_masks
+from sparkdl.data.vision.values import IMAGE_NAME
+from sparkdl.errors import DataError, SparkdlError
+from sparkdl.storage.files import to_local_path
+from sparkdl.storage.filesystems import arrow_filesystem, is_remote
+from sparkdl.storage.markers import is_hidden
+
+SAMPLE_NAMES = 100
+TABLE_NAME = re.compile(r"(?is).*\.(csv|tsv|jsonl|ndjson|parquet|xlsx?|feather)(\.(gz|zip))?")
+PEEKED_ENTRIES = 200  # a folder without an image among its first entries is not listed further
+MAX_OTHER_FOLDERS = 50  # beside the table, with names that say nothing about images
+MAX_FOLDERS = 2000
+MAX_DEPTH = 3
+
+
+class NamedFiles(NamedTuple):
+    """The files that the values of a column name.
+
+    Attributes:
+        folder: The table's folder.
+        paths: The path from `folder` for each name. None if the names are such paths themselves.
+        tie: Files that fit one name equally well.
+    """
+
+    folder: str
+    paths: dict[str, str] | None = None
+    tie: Sequence[str] = ()
+
+    def require_no_tie(self, column: str) -> None:
+        """Raise DataError if the names fit the files of several folders."""
+        if self.tie:
+            raise DataError(
+                f"A name in the column {column!r} must lead to one file in {redact(self.folder)}; got "
+                f"{' and '.join(self.tie)}. Put the paths from that folder in the column."
+            )
+
+    def resolve(self, name: str | None) -> str | None:
+        """Return the complete path for a name, or the name itself if there is no such file."""
+        if not name:
+            return name
+        if self.paths is not None:
+            return f"{self.folder}/{self.paths[name]}" if name in self.paths else name
+        path = os.path.join(self.folder, name)
+        return path if self.folder != os.getcwd() and os.path.isfile(path) else name
+
+
+def find_named_files(table_path: str, names: Sequence[str]) -> NamedFiles | None:
+    """Find out whether the sampled values of a column name image files beside the table.
+
+    Args:
+        table_path: Path or URL of the table file.
+        names: Values of the column, as strings.
+
+    Returns:
+        The files, or None unless most values are distinct and name one.
+    """
+    # Labels and counts may equal the stems of numbered files, but they repeat.
+    distinct_share = 0.5 if any(map(IMAGE_NAME.fullmatch, names)) else 0.9
+    if len(set(names)) <= distinct_share * len(names):
+        return None
+    found = locate_files(table_path, names, is_cached=True)
+    if found and found.paths is None:
+        is_file = [IMAGE_NAME.fullmatch(name) and os.path.isfile(os.path.join(found.folder, name)) for name in names]
+        return found if 2 * sum(map(bool, is_file)) > len(names) else None
+    return found
+
+
+def locate_files(
+    table_path: str, names: Sequence[str], *, are_masks: bool = False, is_cached: bool = False
+) -> NamedFiles | None:
+    """Find the files of a column that is known to name images or masks, from a sample of its values."""
+    names = [name for name in names if name and not re.match(r"/|[\w+.-]+:/", name)]
+    if not may_have_files(table_path):
+        return None
+    if not is_remote(table_path):
+        table_path = os.path.abspath(to_local_path(table_path))
+    folder = posixpath.dirname(table_path)
+    direct = None if is_remote(folder) else NamedFiles(folder)
+    if not names or any(os.path.isfile(os.path.join(base, name)) for base in (folder, "") for name in names):
+        return direct
+    stem = get_stem(table_path)
+    version = 0 if is_remote(folder) else max(os.stat(each).st_mtime_ns for each in (folder, table_path))
+    hints = frozenset([stem, *(name.partition("/")[0] for name in names if "/" in name)])
+    list_images = _list_images if is_cached else _list_images.__wrapped__
+    return _match_names(folder, list_images(folder, hints, version), stem, names, are_masks) or direct
+
+
+def may_have_files(table_path: str) -> bool:
+    """Return whether a path is that of one table file, beside which there may be images."""
+    if is_remote(table_path):
+        return TABLE_NAME.fullmatch(table_path) is not None
+    return os.path.isfile(to_local_path(table_path))
+
+
+def _match_names(
+    folder: str, images: dict[str, list[str]], table: str, names: Sequence[str], are_masks: bool
+) -> NamedFiles | None:
+    """Among the groups of subfolders that have most of the names, take the one whose name fits the table best."""
+    groups = defaultdict(list)
+    for subfolder in images:
+        split = find_split(subfolder)
+        fits_table = split == find_split(table) or table in subfolder.split("/")
+        groups[names_masks(subfolder) == are_masks, fits_table, split is None, names_images(subfolder)].append(
+            subfolder
+        )
+    ranked = [groups[rank] for rank in sorted(groups, reverse=True)]
+    depths = {name.count("/") for name in names}
+    # The files of one table may also be spread over all folders.
+    for subfolders in (*ranked, list(images)):
+        paths = (posixpath.join(subfolder, file) for subfolder in subfolders for file in images[subfolder])
+        index = _index_by_name(paths, depths)
+        if 2 * sum(name in index for name in names) > len(names):
+            tie = next((index[name] for name in names if len(index.get(name, ())) > 1), [])
+            return NamedFiles(folder, {name: each[0] for name, each in index.items() if len(each) == 1}, tie[:2])
+    return None
+
+
+def _index_by_name(paths: Iterable[str], depths: Iterable[int]) -> dict[str, list[str]]:
+    """Map names with `depths` folders to files. A name may lack the extension, and a number its leading zeros."""
+    index = defaultdict(list)
+    for path in paths:
+        for name in {"/".join(path.split("/")[-1 - depth :]) for depth in depths}:
+            stem = name.rpartition(".")[0]
+            for key in {name, stem, str(int(stem)) if stem.isdecimal() else stem}:
+                index[key].append(path)
+    return index
+
+
+@lru_cache(maxsize=4)
+def _list_images(root: str, hints: frozenset[str], version: int) -> dict[str, list[str]]:
+    """List the images by subfolder. The search goes deep only below names that suggest images, and the `hints`."""
+    images = {}
+    queue = deque([("", False)])
+    for _ in range(MAX_FOLDERS):
+        if not queue:
+            break
+        folder, is_promising = queue.popleft()
+        scan = _scan(posixpath.join(root, folder))
+        entries = list(islice(scan, PEEKED_ENTRIES if folder else 10 * PEEKED_ENTRIES))
+        if is_promising or any(IMAGE_NAME.fullmatch(name) for name, _ in entries):
+            entries += scan
+        if files := sorted(name for name, _ in entries if IMAGE_NAME.fullmatch(name) and not name.startswith(".")):
+            images[folder] = files
+        names = sorted(name for name, is_folder in entries if is_folder and not is_hidden(name) and "=" not in name)
+        if folder.count("/") + 1 >= MAX_DEPTH or (folder and not is_promising and len(entries) > 1):
+            continue
+        for position, name in enumerate(names):
+            fits = is_promising or name in hints or bool(find_split(name)) or names_images(name) or names_masks(name)
+            if fits or (position < MAX_OTHER_FOLDERS and not is_remote(root)):
+                queue.append((posixpath.join(folder, name), fits))
+    return images
+
+
+def _scan(folder: str) -> Iterator[tuple[str, bool]]:
+    """Yield the name of each entry and whether it is a folder. A folder that cannot be listed is empty."""
+    with suppress(OSError, pa.ArrowException, SparkdlError):
+        if is_remote(folder):
+            filesystem, path = arrow_filesystem(folder)
+            yield from ((each.base_name, not each.is_file) for each in filesystem.get_file_info(fs.FileSelector(path)))
+        else:
+            with os.scandir(folder) as entries:
+                yield from ((each.name, each.is_dir()) for each in entries)

@@ -1,0 +1,54 @@
+"""What the names of folders and files say about their role: a split, images or masks."""
+
+from __future__ import annotations
+
+import re
+
+SPLITS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("val", "valid", "validation", "dev"), "valid"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+    **dict.fromkeys(("pred", "predict", "prediction", "unlabeled", "unlabelled"), "unlabeled"),
+}
+MASK = r"masks?|labels?|labelids|annotations?|annot|anno?|gt(fine)?|ground.?truths?|trimaps?|seg(mentation(s|class)?)?"
+IMAGE = r"(jpeg)?images?|imgs?|leftimg8bit|photos?|pictures?|frames?|inputs?|originals?|rgb|sat"
+# A word ends at any character but a letter. Splits are often joined to the next word, as in "trainannot".
+START = r"(?:(?<![a-z])|(?<=train)|(?<=val)|(?<=valid)|(?<=test))"
+MASK_WORD = re.compile(rf"{START}({MASK})(?![a-z])")
+IMAGE_WORD = re.compile(rf"{START}({IMAGE})(?![a-z])")
+SPLIT_WORD = re.compile(rf"(?<![a-z])({'|'.join(SPLITS)})(set|data|{MASK}|{IMAGE})?(?![a-z])")
+# These make a class of a name with a word for masks.
+WEARING = re.compile(
+    r"(?<![a-z])(with(out)?|no[nt]?|(in)?correct(ly)?|wearing)(?![a-z])|(no|un|with|without|face)mask|masked"
+)
+
+
+def find_split(path: str) -> str | None:
+    """Return the first split that a path names: "train", "valid", "test" or "unlabeled"."""
+    word = SPLIT_WORD.search(_separate_words(path))
+    return SPLITS[word[1]] if word else None
+
+
+def names_masks(path: str) -> bool:
+    """Return whether a path has a word for masks, as "train_labels" does and the class "with_mask" does not."""
+    return bool(MASK_WORD.search(_separate_words(path))) and not names_wearing(path)
+
+
+def names_wearing(path: str) -> bool:
+    """Return whether a path names a class such as "no_mask"."""
+    return bool(WEARING.search(_separate_words(path)))
+
+
+def names_images(path: str) -> bool:
+    """Return whether a path has a word for images."""
+    return bool(IMAGE_WORD.search(_separate_words(path)))
+
+
+def remove_roles(path: str) -> str:
+    """Remove the words for images and masks, so that "train/images" and "masks/train" become equal."""
+    words = IMAGE_WORD.sub("", MASK_WORD.sub("", _separate_words(path)))
+    return " ".join(re.findall(r"[^\W_]+", words))
+
+
+def _separate_words(path: str) -> str:
+    return re.sub(r"(?<=[a-z])(?<!Segmentation)(?<!label)(?<!gt)(?<!left)(?=[A-Z])", " ", path).lower()

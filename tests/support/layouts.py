@@ -1,0 +1,57 @@
+"""Folders in the layouts of public data sets."""
+
+import re
+
+import numpy as np
+import pandas as pd
+
+from tests.support.pictures import encode
+
+ROOT = (".", None, None)
+# Name -> the files, the paths of the three splits, and the classes or the end of each mask's path.
+LAYOUTS = {
+    "vehicles": ("{bus,train,_background}/#.png __MACOSX/bus/._#.png .cache/#.png", ROOT, "bus train _background"),
+    "split words": ("{bullet_train,test_tube,cat,dog}/#.png", ROOT, "bullet_train test_tube cat dog"),
+    "wrapped": ("archive/PetImages/{Cat,Dog}/#.jpg", ROOT, "Cat Dog"),
+    "with_mask": ("{with_mask,without_mask}/#.png", ROOT, "with_mask without_mask"),
+    "no_mask": ("{mask,no_mask}/#.png", ROOT, "mask no_mask"),
+    "faces": ("{masks,faces}/#.jpg", ROOT, "masks faces"),
+    "cats": ("{training_set/training_set,test_set/test_set}/{a,b}/#.jpg", ("training_set", None, "test_set"), "a b"),
+    "intel": ("seg_{train/seg_train,test}/{a,b}/#.jpg seg_pred/seg_pred/#.jpg", ("seg_train", None, "seg_test"), "a b"),
+    "tumors": ("x/{Training,Dev,Testing}/{a,b}/#.jpg", ("x/Training", "x/Dev", "x/Testing"), "a b"),
+    "tiny": ("train/{a,b}/images/#.JPEG {val,test}/images/#.JPEG wnids.txt", ("train", None, None), "a b"),
+    "imdb": ("{train,test}/{pos/#.txt,neg/#.txt,urls_pos.txt,a.feat} README", ("train", None, "test"), "pos neg"),
+    "news": ("20news-{train,test}/{sci.med,_rec}/5#", ("20news-train", None, "20news-test"), "sci.med _rec"),
+    "kvasir": ("Kvasir-SEG/{images,masks}/#.jpg Kvasir-SEG/boxes.json", ROOT, "masks/#.jpg"),
+    "x-rays": ("{CXR_png,masks}/#.png", ROOT, "masks/#.png"),
+    "pets": ("images/a_#.jpg annotations/{trimaps/a_#.png,xmls/a_#.xml,list.txt}", ROOT, "trimaps/a_#.png"),
+    "voc": ("JPEGImages/{#,x#}.jpg Segmentation{Class,Object}/#.png Annotations/#.xml", ROOT, "Class/#.png"),
+    "carvana": ("{train/#,test/x#}.jpg train_masks/#_mask.gif", ROOT, "train_masks/#_mask.gif"),
+    "one folder": ("#.png #_mask.png", ROOT, "#_mask.png"),
+    "segnet": ("{train,val,test}{,annot}/#.png train.txt", ("train", "val", "test"), "annot/#.png"),
+    "camvid": ("{train,test}/#.png {train,test}_labels/#_L.png", ("train", None, "test"), "_labels/#_L.png"),
+    "split first": ("{train,test}/{images/img_#.jpg,gt/gt_#.png}", ("train", None, "test"), "gt/gt_#.png"),
+    "role first": ("{images,masks}/{train,val}/#.png", ("images/train", "images/val", None), "#.png"),
+}
+
+
+def expand(pattern):
+    """Expand braces as a shell does, and # to 0, 1 and 2."""
+    if braces := re.search(r"\{(.*?)\}", pattern):
+        return [name for each in braces[1].split(",") for name in expand(pattern.replace(braces[0], each, 1))]
+    return sorted({pattern.replace("#", k) for k in "012"})
+
+
+def write_files(folder, patterns):
+    """Write a tiny image or a line of text for each name. Return the folder as a string."""
+    image = encode(np.eye(8, dtype=np.uint8))
+    for name in (name for pattern in patterns.split() for name in expand(pattern)):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        is_image = name.lower().endswith((".png", ".jpg", ".jpeg", ".gif"))
+        (folder / name).write_bytes(image if is_image else f"Well, this is {name}.".encode())
+    return str(folder)
+
+
+def write_table(path, **columns):
+    getattr(pd.DataFrame(columns), f"to_{path.suffix[1:]}")(path, index=False)
+    return str(path)

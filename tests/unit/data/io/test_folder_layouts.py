@@ -1,0 +1,160 @@
+"""Folders of images, masks and documents, laid out as public data sets are."""
+
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+
+from sparkdl.data import DataFiles, DataSpec, read_path
+from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.layouts.folders import describe_folder
+from sparkdl.data.layouts.named_files import find_named_files
+from sparkdl.errors import DataError
+from tests.support.layouts import LAYOUTS, write_files, write_table
+
+
+def read(path, **arguments):
+    return pa.Table.from_batches(open_file_dataset(path, **arguments).batches()).to_pylist()
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_each_split_is_found_and_read(tmp_path, name):
+    pattern, splits, expected = LAYOUTS[name]
+    found = describe_folder(write_files(tmp_path / "data", pattern))
+    paths = [found.train, found.valid, found.test]
+    assert paths == [split and str(tmp_path / "data" / split) for split in splits]
+    for path in filter(None, paths):
+        rows = read(path, expected_columns=[found.label])
+        assert list(rows[0]) == [*found.features, found.label]
+        assert read(path)[0].keys() == rows[0].keys()
+        if found.task == "classification":
+            assert sorted(row["label"] for row in rows) == sorted(expected.split() * 3)
+        else:
+            assert len(rows) == 3
+            assert all(row["mask"].endswith(expected.replace("#", str(k))) for k, row in enumerate(rows))
+            assert all(Path(file).is_file() for row in rows for file in row.values())
+    if found.test:
+        with pytest.raises(DataError, match=f"--data {found.train} "):
+            read(tmp_path / "data", expected_columns=[found.label])
+
+
+@pytest.mark.parametrize(
+    ("pattern", "message"),
+    [
+        ("{dog,rain}/#.wav", "audio files.*dog/0.wav"),
+        ("{a,b}/#.npy", "array files"),
+        ("train/p#/{1,2}.dcm labels.csv", "medical scans"),
+        ("{train,valid}/images/#.jpg {train,valid}/labels/#.txt data.yaml", "detection"),
+        ("images/{train,val}/#.jpg labels/{train,val}/#.txt", "labels/train/0.txt"),
+        ("JPEGImages/#.jpg Annotations/#.xml", "Annotations/0.xml"),
+        ("{train,val}2017/#.jpg annotations/instances.json", "instances.json"),
+        ("images/a#.png masks/b#.png", "same names"),
+        ("{train,test}/#.jpg", "without labels"),
+        ("images/#.png {masks,labels}/#.png", "one mask"),
+        ("{train_a,train_b,test}/{cat,dog}/#.png", "one train split"),
+    ],
+)
+def test_other_folders_are_refused(tmp_path, pattern, message):
+    path = write_files(tmp_path, pattern)
+    with pytest.raises(DataError, match=message):
+        describe_folder(path)
+    with pytest.raises(DataError, match=message):
+        read(path, expected_columns=["label"])
+
+
+@pytest.mark.parametrize(
+    ("pattern", "message"),
+    [
+        ("train/{a,b}/#.png test/#.png", "test/0.png"),
+        ("{train,test}/{a,b}/#.png train/c/#.png", "test lacks 1 class(es) of the other splits: c"),
+        ("{train,test}/{pos,neg}/#.txt train/unsup/#.txt", "unsup/0.txt"),
+        ("{animals,plants}/{a,b}/#.png", "animals/a and animals/b"),
+        ("{images,masks}/#.png images/alone.png", "images/alone.png"),
+        ("{images,masks}/#.png masks/alone.png", "masks/alone.png"),
+    ],
+)
+def test_nothing_is_lost_in_silence(tmp_path, caplog, pattern, message):
+    found = describe_folder(write_files(tmp_path, pattern))
+    read(found.train, expected_columns=[found.label])
+    assert message in caplog.text
+
+
+def test_images_without_a_mask_are_scored(tmp_path):
+    assert len(read(write_files(tmp_path, "{images,masks}/#.png images/new.png"))) == 4
+
+
+@pytest.mark.parametrize("text", ["x;y\n#;2\n", "x\n#\n", "Report #\nx,y#\n1,2\n3,4\n", '{"x": #}\n'])
+@pytest.mark.parametrize("file", ["{}/a.txt", "{}/000000_0", "day={}/a.txt"])
+def test_folders_of_delimited_text_stay_tables(tmp_path, text, file):
+    for k in "12":
+        (tmp_path / file.format(k)).parent.mkdir()
+        (tmp_path / file.format(k)).write_text(text.replace("#", k))
+    assert describe_folder(str(tmp_path)) is None
+
+
+def test_files_and_missing_paths_have_no_layout(tmp_path):
+    write_files(tmp_path, "#.png")
+    assert [describe_folder(str(path)) for path in (tmp_path / "0.png", tmp_path / "no", "shop.sales")] == [None] * 3
+
+
+def test_encodings_of_documents(tmp_path, caplog):
+    write_files(tmp_path, "{a,b}/#.txt")
+    for k, encoding in enumerate(["cp1252", "utf-16", "utf-8-sig"]):
+        (tmp_path / f"a/{k}.txt").write_text("un café noir", encoding)
+    assert [row["text"] for row in read(tmp_path)[:3]] == ["un café noir"] * 3
+    assert "Windows-1252" in caplog.text
+    (tmp_path / "a/1.txt").write_text("чёрный кофе", "cp1251")
+    with pytest.raises(DataError, match=r"a/1.txt .*encoding"):
+        read(tmp_path)
+    assert read(DataFiles(tmp_path, options={"encoding": "cp1251"}))[1]["text"] == "чёрный кофе"
+
+
+@pytest.mark.parametrize("suffix", ["csv", "parquet"])
+@pytest.mark.parametrize("names", [["00.png", "01.png", "02.png"], ["00", "01", "02"], [0, 1, 2]], ids=str)
+def test_tables_name_the_files_in_their_own_folders(tmp_path, names, suffix):
+    write_files(tmp_path, "{train,test}_images/0#.png")
+    tables = [write_table(tmp_path / f"{split}.{suffix}", id=names, y=[0, 1, 0]) for split in ("train", "test")]
+    write_table(tmp_path / "sample_submission.csv", id=names, y=[0, 0, 0])
+    found = describe_folder(str(tmp_path))
+    assert (found.train, found.test, found.label, found.features) == (*tables, None, ())
+    for table in map(Path, tables):
+        rows = read(table, spec=DataSpec("id", "y", image="encoded"))
+        assert [row["id"] for row in rows] == [f"{tmp_path}/{table.stem}_images/0{k}.png" for k in range(3)]
+    write_table(tmp_path / f"test.{suffix}", id=names)
+    assert describe_folder(str(tmp_path)).test is None
+
+
+def test_a_table_names_masks(tmp_path):
+    write_files(tmp_path, "{images,masks}/#.png")
+    table = write_table(tmp_path / "train.csv", photo=["0", "1", "2"], truth=["0", "1", "2"])
+    row = read(table, spec=DataSpec("photo", "truth", image="encoded", task="segmentation"))[0]
+    assert row == {"photo": f"{tmp_path}/images/0.png", "truth": f"{tmp_path}/masks/0.png"}
+
+
+def test_metadata_tables_are_the_splits(tmp_path):
+    for split in ("train", "test"):
+        write_files(tmp_path / split, "#.png")
+        write_table(tmp_path / split / "metadata.csv", file_name=["0.png", "1.png", "2.png"], y=[0, 1, 0])
+    assert describe_folder(str(tmp_path)).test == f"{tmp_path}/test/metadata.csv"
+    assert read(tmp_path / "test", spec=DataSpec("file_name", "y", image="encoded"))[1]["y"] == 1
+
+
+def test_ties_are_errors(tmp_path):
+    write_files(tmp_path, "{a,b}/#.png")
+    table = write_table(tmp_path / "labels.csv", id=["0", "1", "2"], y=[0, 1, 0])
+    with pytest.raises(DataError, match=r"a/0.png and b/0.png"):
+        read(table, spec=DataSpec("id", "y", image="encoded"))
+    write_table(tmp_path / "labels.csv", id=["a/0.png", "a/1.png", "b/0.png"], y=[0, 1, 0])
+    with pytest.raises(DataError, match="one layout"):
+        describe_folder(str(tmp_path))
+    write_table(tmp_path / "labels.csv", id=["a/0.png", "a/1.png", "b/0.png"], y=[0, 0, 1])
+    assert describe_folder(str(tmp_path)).label == "label"
+
+
+def test_labels_and_distant_files_are_not_named_files(tmp_path):
+    write_files(tmp_path, "images/#.png projects/{a,b}/x#.png")
+    table = write_table(tmp_path / "train.csv", y=[0, 1, 0])
+    assert find_named_files(table, ["0", "1", "2"])
+    assert not find_named_files(table, ["0", "1", "2", "0", "1"])
+    assert not find_named_files(table, ["x0", "x1", "x2"])
+    assert next(read_path(table))["y"].to_pylist() == [0, 1, 0]
