@@ -35,7 +35,7 @@ from sparkdl.data.io.warnings import get_reader_logger
 from sparkdl.data.layouts import contents
 from sparkdl.data.layouts.examples import Examples, is_litter, list_examples
 from sparkdl.data.layouts.matching import Listing
-from sparkdl.data.layouts.named_files import SAMPLE_NAMES
+from sparkdl.data.layouts.named_files import SAMPLE_NAMES, may_have_files
 from sparkdl.data.ml_attributes import METADATA_KEY, add_footer_metadata, compare_ml_attributes
 from sparkdl.data.names import (
     match_batch,
@@ -215,15 +215,16 @@ def open_file_dataset(
     sheet, options = reader_options.split_sheet_option(source.options)
     files = [replace(file, sheet=sheet) for file in list_data_files(os.fspath(source), source.format)]
     listing = None if source.format else _make_listing(os.fspath(source), files)
-    # Options that describe a table settle what text files are.
-    if listing and (listing.contents != contents.TEXTS or set(source.options) <= {"encoding"}):
+    choices = like.choices if isinstance(like, FileDataset) else like
+    # Options that describe a table, also those of the training files, settle what text files are.
+    inherited = choices.options if choices else getattr(info, "csv", {})
+    if listing and (listing.contents != contents.TEXTS or {*source.options, *inherited} <= {"encoding"}):
         examples = list_examples(listing, open_filesystem(listing.root), spec, info, expected_columns)
         if isinstance(examples, Examples):
             return _open_examples(examples, listing.contents, source.options, columns)
         source = replace(source, path=examples)
         files = [replace(file, sheet=sheet) for file in list_data_files(examples, None)]
     file_format = _choose_table_format(files, source.format)
-    choices = like.choices if isinstance(like, FileDataset) else like
     reader = CsvJsonReader(
         file_format,
         options,
@@ -259,7 +260,7 @@ def _resolve_file_columns(dataset: FileDataset, path: str, spec: DataSpec | None
     declared = image_files.list_file_columns(spec, info)
     fields = [field for field in dataset.schema if field.name in declared]
     names = [field.name for field in fields if is_text(field.type) or pa.types.is_integer(field.type)]
-    if not names or len(dataset._files) > 1 or (first := next(dataset.batches(), None)) is None:
+    if not names or not may_have_files(path) or (first := next(dataset.batches(), None)) is None:
         return dataset
     samples = {name: first[name].drop_null()[:SAMPLE_NAMES].to_pylist() for name in names}
     found = {name: image_files.locate_column(path, name, sample, spec, info) for name, sample in samples.items()}

@@ -13,6 +13,7 @@ from sparkdl.data.io.options import OPTION_HELP
 from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.errors import DataError
 from sparkdl.storage.location import Location
+from sparkdl.storage.markers import is_hidden
 
 IMAGES = "images"
 TEXTS = "text files"
@@ -29,7 +30,7 @@ FILE_NAMES = {
 ASSUMED_ENCODING = (
     "%d file(s) are not UTF-8 and were read as Windows-1252, such as %s. If that is wrong, set the option encoding"
 )
-WRITTEN_NAME = re.compile(r"part-\d.*|(?!label=).+=.*")  # the files and partitions of a table
+WRITTEN_NAME = re.compile(r"part-\d{5}(?!.*\.(jpe?g|png)).*|\d{6}_\d+")  # by Spark and by Hive
 HEAD_BYTES = 4096
 SAMPLE_FILES = 7
 MAX_ACCENTED_SHARE = 0.2  # of the bytes of a text in Windows-1252
@@ -61,15 +62,18 @@ def detect_contents(paths: Sequence[str], read_head: Callable[[str], bytes]) -> 
 
 def is_table_folder(location: Location) -> bool:
     """Return whether a look at the top of a path rules out one file per example, which spares a full listing."""
+    files = location.files
+    folder = location.path
     try:
-        if (
-            location.table
-            or not location.files.exists(location.path)
-            or location.files.exists(f"{location.path}/_SUCCESS")
-        ):
+        if location.table or not files.exists(folder) or files.exists(f"{folder}/_SUCCESS"):
             return True
-        names = [name for name in location.entries or () if not name.startswith((".", "_"))]
-        return 2 * sum(bool(WRITTEN_NAME.fullmatch(name)) for name in names) > len(names) or not names
+        names = [name for name in location.entries or () if not is_hidden(name)]
+        while names and all("=" in name for name in names):
+            folder = f"{folder}/{names[0]}"
+            names = [name for name in files.listdir(folder) if not is_hidden(name)]
+        if folder != location.path and any("." in name and not IMAGE_NAME.fullmatch(name) for name in names):
+            return not any(map(IMAGE_NAME.fullmatch, names))
+        return all(WRITTEN_NAME.fullmatch(name) for name in names)
     except OSError:  # reading the data reports it
         return True
 
@@ -102,7 +106,9 @@ def _are_tables(heads: Sequence[bytes]) -> bool:
     """Return whether files share a header, or at least half of them are binary, JSON or delimited."""
     texts = [head.decode(detect_utf16_or_utf32(head) or "utf-8-sig", "ignore") for head in heads]
     lines = [[line for line in text.splitlines() if line.strip()] for text in texts]
-    if len({tuple(each[:1]) for each in lines}) == 1:
+    firsts = {"".join(each[:1]) for each in lines}
+    has_rows = any(len(each) > 1 for each in lines) or len(heads[0]) == HEAD_BYTES
+    if len(firsts) == 1 and has_rows and not re.search(r": |[.!?]$", min(firsts)):
         return True
     return 2 * sum(map(_is_table, lines)) >= len(heads)
 

@@ -67,10 +67,9 @@ def list_examples(
         if labels or listing.contents not in FEATURES:
             raise
         match = None
-    is_open = match is None and known is None
-    if storage and (is_open or (wants_masks and (match is None or match.label == LABEL))):
-        if nearby := find_masks_nearby(listing, storage):
-            listing, match = nearby
+    lacks_masks = wants_masks and (match is None or match.label == LABEL)
+    if (lacks_masks or (match is None and known is None)) and (nearby := find_masks_nearby(listing, storage)):
+        listing, match = nearby
     if labels:
         if match is None:
             raise matching.explain_refusal(listing)
@@ -80,7 +79,11 @@ def list_examples(
     found = match.labels if match else {}
     has_masks = match is not None and match.label == MASK
     masks = set(found.values()) if has_masks else set()
-    rows = {path: found.get(path) for path in listing.examples if path in found or not (labels or path in masks)}
+    paths = [path for path in listing.examples if path in found or not labels]
+    if has_masks:
+        start = len(matching.find_wrapper(listing.examples))
+        paths = [path for path in paths if path in found or not (path in masks or names_masks(path[start:]))]
+    rows = {path: found.get(path) for path in paths}
     report_skipped(listing, match if labels else None, set(listing.paths) - rows.keys() - masks)
     if labels and match and (merged := matching.find_merged_folders(match)):
         log.warning(
@@ -94,10 +97,12 @@ def list_examples(
     return Examples(listing.root, rows, feature, label if found else None, has_masks)
 
 
-def find_masks_nearby(listing: Listing, storage: Files) -> tuple[Listing, Match] | None:
+def find_masks_nearby(listing: Listing, storage: Files | None) -> tuple[Listing, Match] | None:
     """Pair a folder's images with masks outside it, as of images/train with masks/train. Paths start from a parent."""
+    if storage is None or listing.contents != IMAGES:
+        return None
     root = listing.root
-    for _ in range(MAX_PARENTS if listing.contents == IMAGES else 0):
+    for _ in range(MAX_PARENTS):
         root, name = posixpath.split(root)
         masks: list[str] = []
         with suppress(OSError, SparkdlError):  # the parent may be closed to the user
@@ -107,7 +112,9 @@ def find_masks_nearby(listing: Listing, storage: Files) -> tuple[Listing, Match]
                     masks += [f"{sibling}/{path}" for path in paths if not is_litter(path)]
         own = [f"{listing.root[len(root) :].lstrip('/')}/{path}" for path in listing.paths]
         if masks and (match := matching.ImagesBesideMasks().match(replace(listing, root=root, paths=own + masks))):
-            return replace(listing, root=root, paths=[*own, *match.labels.values()]), match._replace(splits={})
+            folders = set(map(posixpath.dirname, match.labels.values()))
+            own += [path for path in masks if posixpath.dirname(path) in folders]
+            return replace(listing, root=root, paths=own), match._replace(splits={})
     return None
 
 

@@ -62,7 +62,7 @@ def describe_folder(path: str, spark: Any = None) -> FolderContents | None:
         return None
     match = choose_layout(listing)
     if match is None or match.strength < 0:
-        if storage is None or (nearby := find_masks_nearby(listing, storage)) is None:
+        if (nearby := find_masks_nearby(listing, storage)) is None:
             raise explain_refusal(listing)
         match = nearby[1]
     paths = {"train": path}

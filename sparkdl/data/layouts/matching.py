@@ -14,7 +14,7 @@ from typing import NamedTuple
 from sparkdl.credentials import redact
 from sparkdl.data.layouts.contents import FILE_NAMES, IMAGES, TEXTS, get_stem
 from sparkdl.data.layouts.named_files import TABLE_NAME, find_named_files
-from sparkdl.data.layouts.words import SPLITS, find_split, names_masks, names_wearing, remove_roles
+from sparkdl.data.layouts.words import SPLITS, find_split, names_images, names_masks, names_wearing, remove_roles
 from sparkdl.errors import DataError
 
 LABEL = "label"
@@ -137,13 +137,13 @@ class ImagesBesideMasks:
         twins = [(image, mask) for mask in masks for image in images.get(remove_roles(mask), ())]
         others = folders.keys() - masks
         if not twins and len(others) == 1 and not names_wearing(min(others)):
-            # Beside a folder of any other name, photos are a class, as in faces/ and masks/.
-            lossless = [name for name in masks if not remove_roles(name) and not _is_jpeg(folders[name][0])]
-            twins = list(product(others, lossless))
+            twins = list(product(others, (name for name in masks if not remove_roles(name))))
         labels: dict[str, str] = {}
         for image, mask in twins:
             pairs = self._pair(folders[image], folders[mask])
-            if 2 * len(pairs) <= min(len(folders[image]), len(folders[mask])):
+            # JPEG files beside a folder of any other name are a class, as in face/ and face_mask/.
+            is_class = _is_jpeg(folders[mask][0]) and not (names_images(image) or find_split(image))
+            if is_class or 2 * len(pairs) <= min(len(folders[image]), len(folders[mask])):
                 continue
             if twice := min(pairs.keys() & labels.keys(), default=None):
                 raise DataError(

@@ -156,7 +156,7 @@ def _list_images(root: str, hints: frozenset[str], version: int) -> dict[str, li
         folder, is_promising = queue.popleft()
         scan = _scan(posixpath.join(root, folder))
         entries = list(islice(scan, PEEKED_ENTRIES if folder else 10 * PEEKED_ENTRIES))
-        if is_promising or any(IMAGE_NAME.fullmatch(name) for name, _ in entries):
+        if any(IMAGE_NAME.fullmatch(name) or (is_promising and is_folder) for name, is_folder in entries):
             entries += scan
         if files := sorted(name for name, _ in entries if IMAGE_NAME.fullmatch(name) and not name.startswith(".")):
             images[folder] = files

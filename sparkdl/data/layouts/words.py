@@ -7,7 +7,7 @@ import re
 SPLITS = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("val", "valid", "validation", "dev"), "valid"),
-    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation", "holdout"), "test"),
     **dict.fromkeys(("pred", "predict", "prediction", "unlabeled", "unlabelled"), "unlabeled"),
 }
 MASK = r"masks?|labels?|labelids|annotations?|annot|anno?|gt(fine)?|ground.?truths?|trimaps?|seg(mentation(s|class)?)?"

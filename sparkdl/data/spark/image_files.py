@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -25,14 +26,16 @@ from sparkdl.data.layouts.matching import Listing, find_wrapper
 from sparkdl.data.layouts.named_files import SAMPLE_NAMES, may_have_files
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem, to_spark_url
-from sparkdl.data.spark.location import escape_glob, to_url
+from sparkdl.data.spark.location import escape_glob
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.vision.values import IMAGE_NAME
 from sparkdl.spark.errors import SPARK_ERRORS
 from sparkdl.spark.jobs import is_connect_session
 from sparkdl.spark.session import use_driver_python
 from sparkdl.storage.files import Files, LocalFiles
+from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.location import Location
+from sparkdl.storage.markers import is_hidden
 from sparkdl.versions import create_dataframe
 
 log = get_reader_logger(__name__)
@@ -82,7 +85,8 @@ def _list_folder(spark: SparkSession, path: str, storage: Files | None, options:
         source = spark.read.format("binaryFile").options(**options).option("recursiveFileLookup", True)
         root, paths = _split_root(path, list(map(unquote, source.load(path).inputFiles())))
     paths = [name for name in paths if not is_litter(name)]
-    kind = contents.detect_contents(paths, lambda name: read_head(name)[: contents.HEAD_BYTES])
+    visible = [name for name in paths if not any(map(is_hidden, name.split("/")))]
+    kind = contents.detect_contents(visible, lambda name: read_head(name)[: contents.HEAD_BYTES])
     return None if kind is None else Listing(root, paths, kind, sample_table)
 
 
@@ -115,19 +119,10 @@ def read_folder(
     examples = list_examples(listing, storage, spec, info, expected_columns)
     if not isinstance(examples, Examples):
         return examples
-    load = partial(_load_files, spark, source.option("recursiveFileLookup", True), examples.root)
-    table = pa.table({KEY: list(examples.labels), VALUE: pa.array(examples.labels.values(), pa.string())})
-    rows = load(examples.labels).join(F.broadcast(create_dataframe(spark, table)), KEY)
-    label = F.col(VALUE)
-    if examples.has_masks:
-        masks = load(list(filter(None, examples.labels.values())))
-        rows = rows.join(masks.select(F.col(KEY).alias(VALUE), F.col("content").alias("_mask")), VALUE, "left")
-        label = F.col("_mask")
-    labels = (
-        [label.alias(examples.label, metadata={CONTENT_KEY: True} if examples.has_masks else {})]
-        if examples.label
-        else []
-    )
+    pattern = path if storage is None else None
+    rows = _join_labels(spark, source.option("recursiveFileLookup", True), pattern, examples, listing.contents)
+    metadata = {CONTENT_KEY: True} if examples.has_masks else {}
+    labels = [F.col(VALUE).alias(examples.label, metadata=metadata)] if examples.label else []
     if is_declared and (examples.feature == "content" or not image_files.list_image_columns(None, info)):
         return rows.select("path", "modificationTime", "length", "content", *labels)
     content = F.col("content").alias(examples.feature, metadata={CONTENT_KEY: True})
@@ -159,20 +154,42 @@ def resolve_path_columns(rows: DataFrame, table_path: str, spec: DataSpec | None
     return rows
 
 
-def _load_files(spark: SparkSession, source: DataFrameReader, root: str, paths: Collection[str]) -> DataFrame:
-    """Load the folder that has the files, with their paths from `root` as KEY."""
+def _join_labels(
+    spark: SparkSession, source: DataFrameReader, pattern: str | None, examples: Examples, kind: str
+) -> DataFrame:
+    """Load the files of `examples`, with their class or the content of their mask as VALUE."""
+
+    def load(paths: Collection[str]) -> DataFrame:
+        segments = F.split("path", "/+")
+        relative = F.array_join(F.slice(segments, len(re.split("/+", examples.root)) + 1, F.size(segments)), "/")
+        return source.load(pattern or _list_folders_to_load(examples.root, paths)).withColumn(KEY, relative)
+
+    labels = examples.labels
+    rows = load(labels)
+    if kind == contents.IMAGES and not examples.has_masks:
+        # A constant map by folder needs neither a job nor a join, whose size Spark could not estimate.
+        by_folder = {path[: path.rfind("/") + 1]: label for path, label in labels.items()}
+        classes = F.from_json(F.lit(json.dumps(by_folder)), "map<string, string>")
+        folder = F.regexp_replace(KEY, "[^/]+$", "")
+        rows = rows.where(F.col("path").rlike(f"{IMAGE_NAME.pattern}$") & F.map_contains_key(classes, folder))
+        return rows.withColumn(VALUE, classes[folder])
+    table = pa.table({KEY: list(labels), VALUE: pa.array(labels.values(), pa.string())})
+    rows = rows.join(F.broadcast(create_dataframe(spark, table)), KEY)
+    if not examples.has_masks:
+        return rows
+    masks = load(list(filter(None, labels.values()))).select(KEY, F.col("content").alias(VALUE))
+    return rows.drop(KEY).withColumnRenamed(VALUE, KEY).join(masks, KEY, "left")
+
+
+def _list_folders_to_load(root: str, paths: Collection[str]) -> list[str]:
+    """Return the URLs that hold the files. Spark enters a folder whose name starts with _ only if it is named."""
     if unseen := [path for path in paths if posixpath.basename(path).startswith("_")]:
-        log.warning(
-            "Spark skips %d file(s) in %s whose names start with _, such as %s", len(unseen), redact(root), unseen[0]
-        )
-    # Spark enters a folder whose name starts with _ only if it is asked for it.
+        example = redact(f"{root}/{unseen[0]}")
+        log.warning("Spark skips %d file(s) whose names start with _, such as %s. Rename them", len(unseen), example)
     hidden = {folder[0] for path in paths if (folder := re.match(r"(.*/)?_[^/=]*/", path))}
     folders = {find_wrapper(list(paths)), *hidden} if len(paths) > 1 else paths
-    rows = source.load(
-        [escape_glob(to_url(spark, f"{root}/{folder}".removeprefix("file:"))) for folder in sorted(folders)]
-    )
-    segments = F.split("path", "/+")
-    return rows.withColumn(KEY, F.array_join(F.slice(segments, len(re.split("/+", root)) + 1, F.size(segments)), "/"))
+    url = root if is_remote(root) else f"file:{root}"
+    return [escape_glob(f"{url}/{folder}") for folder in sorted(folders)]
 
 
 def _decode_documents(rows: DataFrame, encoding: str | None) -> Column:

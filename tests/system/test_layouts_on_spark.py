@@ -1,0 +1,61 @@
+"""Spark gives the same rows of a folder as the local reader, also on a file system that only Hadoop knows."""
+
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+
+from sparkdl.data import DataSpec
+from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.layouts.folders import describe_folder
+from sparkdl.data.spark.files import read_files
+from sparkdl.errors import DataError
+from tests.support.layouts import LAYOUTS, write_files, write_table
+
+
+@pytest.fixture
+def mounted(spark, tmp_path):
+    """The URL of `tmp_path` in Hadoop's ViewFs."""
+    host = tmp_path.name.replace("_", "-")
+    key = f"fs.viewfs.mounttable.{host}.link./mount"
+    spark.conf.set(key, tmp_path.as_uri())
+    yield f"viewfs://{host}/mount"
+    spark.conf.unset(key)
+
+
+@pytest.mark.parametrize("name", ["vehicles", "imdb", "kvasir", "camvid"])
+def test_layouts_at_a_url(spark, tmp_path, mounted, name):
+    folder = tmp_path / "a b%20[c]"
+    local = describe_folder(write_files(folder, LAYOUTS[name][0]))
+    for file in folder.rglob("*g"):
+        if file.is_file():
+            file.write_text(str(file))
+    remote = describe_folder(f"{mounted}/{folder.name}", spark)
+    assert remote.train == local.train.replace(str(tmp_path), mounted)
+    assert describe_folder(str(folder), spark) == local
+    columns = [*local.features, local.label]
+    rows = pa.Table.from_batches(open_file_dataset(local.train, expected_columns=columns[1:]).batches()).to_pylist()
+    for path in (local.train, remote.train):
+        found = read_files(spark, path, expected_columns=columns[1:]).select(columns).collect()
+        texts = [tuple(each if isinstance(each, str) else each.decode() for each in row) for row in found]
+        assert sorted(texts) == sorted(tuple(row.values()) for row in rows)
+
+
+def test_tables_and_audio_at_a_url(spark, tmp_path, mounted):
+    write_files(tmp_path, "sounds/{a,b}/#.wav")
+    with pytest.raises(DataError, match="audio files"):
+        read_files(spark, f"{mounted}/sounds")
+    (tmp_path / "table/day=1").mkdir(parents=True)
+    write_table(tmp_path / "table/day=1/a.csv", x=[1])
+    for path in (f"{mounted}/table", f"{mounted}/table/day=1/a.csv", f"{mounted}/missing", "shop.sales"):
+        assert describe_folder(path, spark) is None
+    assert read_files(spark, f"{mounted}/table/day=1").count() == 1
+
+
+@pytest.mark.parametrize("suffix", ["csv", "parquet"])
+def test_integer_ids_become_paths(spark, tmp_path, suffix):
+    write_files(tmp_path, "{train,test}/#.png")
+    table = write_table(tmp_path / f"test.{suffix}", id=[2, 0, 1, 7], y=[0, 1, 0, 1])
+    rows = read_files(spark, table, spec=DataSpec("id", "y", image="encoded"))
+    assert rows.columns == ["id", "y"]
+    assert [row.id for row in rows.collect()] == [*(str(Path(tmp_path, f"test/{k}.png")) for k in (2, 0, 1)), "7"]
